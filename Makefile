@@ -98,8 +98,8 @@ simulate: $(READY) ## N simulated schedules of faults (10000)
 	@$(BIN)/python -m tests.simulation.machines $(or $(N),10000)
 
 # The tests of what `sync` promises.
-OF_SYNC = sync clipping accumulation own_parameters several_models frozen what_scripts_bring \
-  optimizers_of_scripts average_buffers sums after_the_end paces_end
+OF_SYNC = sync clipping accumulation parameter_edits several_models frozen script_features \
+  custom_optimizers average_buffers sums after_stop paces_end
 
 groups: $(READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
 	@TEST_GROUPS=gloo $(PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)

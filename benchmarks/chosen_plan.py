@@ -30,7 +30,7 @@ from typing import Any, NamedTuple, Self
 from benchmarks import five_trainings
 from benchmarks.five_trainings import DIRECTORY, STAMP, TRAININGS
 from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
-from paceline.system.process_stats import activity, descendants
+from paceline.system.process_stats import descendant_pids, measure_activity
 
 CORES = 2
 WAYS = {
@@ -135,7 +135,7 @@ class Training:
         """Stops the launcher before the workers, and wakes it after them, as it replaces workers that are stopped."""
         if self._process.poll() is not None:
             return
-        pids = [self._process.pid, *descendants(self._process.pid)]
+        pids = [self._process.pid, *descendant_pids(self._process.pid)]
         for pid in reversed(pids) if number == signal.SIGCONT else pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -161,7 +161,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         options.rounds, options.seconds = 1, 0.1
     missed = []
     for job in options.jobs:
-        print(f"\n{job}: {TRAININGS[job].told}, batch {TRAININGS[job].batch}", flush=True)
+        print(f"\n{job}: {TRAININGS[job].description}, batch {TRAININGS[job].batch}", flush=True)
         command, why = choose(job)
         print(f"  the plan takes: {command or 'nothing'}\n  as {why}", flush=True)
         own = {} if command in (None, *WAYS.values()) else {"the plan's choice": str(command)}
@@ -172,13 +172,13 @@ def main(argv: Sequence[str] | None = None) -> int:
             missed.append(f"{job}: nothing that works was chosen, as {why}")
             continue
         regret = Regret.of(way, rates)
-        told = str(regret)
+        summary = str(regret)
         if way not in STALE and regret.best in STALE:
             fresh = Regret.of(way, {name: row for name, row in rates.items() if name not in STALE})
-            told += f"; without stale gradients {fresh}"
-        print(f"  {told}", flush=True)
+            summary += f"; without stale gradients {fresh}"
+        print(f"  {summary}", flush=True)
         if regret.times > FARTHEST:
-            missed.append(f"{job}: {told}")
+            missed.append(f"{job}: {summary}")
     right = len(options.jobs) - len(missed)
     print(f"\nat most {FARTHEST} times as long as the best way: {right} of {len(options.jobs)}")
     for miss in missed:
@@ -211,14 +211,14 @@ def measure(
             except TrainingError as error:
                 print(f"  {way} does not train: {error}", flush=True)
         rates: dict[str, list[float]] = {way: [] for way in trainings}
-        begun = (time.monotonic(), worked_s(cores), _ours_s())
+        begun = (time.monotonic(), worked_s(cores), _benchmark_cpu_s())
         for number in range(rounds):
             first = number % len(trainings)  # each round begins with another way
             for way in [*trainings][first:] + [*trainings][:first]:
                 rates[way].append(trainings[way].slice(seconds))
-        ended = (time.monotonic(), worked_s(cores), _ours_s())
-    took_s, busy_s, ours_s = (after - before for before, after in zip(begun, ended, strict=True))
-    if (others := (busy_s - ours_s) / (took_s * len(cores))) > QUIET:
+        ended = (time.monotonic(), worked_s(cores), _benchmark_cpu_s())
+    took_s, busy_s, benchmark_s = (after - before for before, after in zip(begun, ended, strict=True))
+    if (others := (busy_s - benchmark_s) / (took_s * len(cores))) > QUIET:
         print(f"  not to be trusted: other programs took {others:.0%} of the cores")
     return rates
 
@@ -234,8 +234,8 @@ def _script(job: str) -> str:
     return f" {shlex.quote(five_trainings.__file__)} {job}"
 
 
-def _ours_s() -> float:
-    return activity(Path("/proc"), os.getpid()).cpu_s
+def _benchmark_cpu_s() -> float:
+    return measure_activity(Path("/proc"), os.getpid()).cpu_s
 
 
 if __name__ == "__main__":

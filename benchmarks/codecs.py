@@ -24,8 +24,8 @@ from statistics import mean
 from benchmarks.one_host import names, positive
 from benchmarks.teams import ROOT
 from paceline.config import CODECS
-from paceline.network.job_key import FILE_VARIABLE, new_job_key
-from tests.support.hosts.namespaces import Host, missing, two_hosts
+from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
+from tests.support.hosts.namespaces import Host, two_hosts, unavailable_reason
 
 _ports = itertools.count(29700)
 _HELD_OUT = re.compile(r"held-out loss: ([\d.]+)")
@@ -39,12 +39,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--samples", type=positive(int), default=9600, help="windows of text (default 9600)")
     parser.add_argument("--seeds", type=positive(int), default=2, help="runs of each codec (default 2)")
     options = parser.parse_args(argv)
-    if why := missing():
+    if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
     results: dict[str, list[tuple[float, float, float]]] = {codec: [] for codec in options.codecs}
     with two_hosts() as hosts, tempfile.TemporaryDirectory(prefix="codecs-") as directory:
-        new_job_key(Path(directory) / "job.key")
+        create_job_key_file(Path(directory) / "job.key")
         for host in hosts:
             host.slow(options.rate)
         for seed in range(options.seeds):
@@ -70,10 +70,10 @@ def _train(
     for rank, host in enumerate(hosts):
         place = {"RANK": rank, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": 1, "MASTER_ADDR": hosts[0].address}
         asked = {"CODEC": codec, "PACE": pace, "SEED": seed, "RUN_DIR": f"{directory}/runs", "JSON": 1}
-        told = place | {"MASTER_PORT": port, "OMP_NUM_THREADS": 1, FILE_VARIABLE: f"{directory}/job.key"}
-        told |= {f"PACELINE_{name}": value for name, value in asked.items()}
-        command = [*host.inside, sys.executable, f"{ROOT}/examples/text.py", "--samples", str(samples)]
-        environment = os.environ | {name: str(value) for name, value in told.items()}
+        variables = place | {"MASTER_PORT": port, "OMP_NUM_THREADS": 1, KEY_FILE_ENV_VAR: f"{directory}/job.key"}
+        variables |= {f"PACELINE_{name}": value for name, value in asked.items()}
+        command = [*host.exec_prefix, sys.executable, f"{ROOT}/examples/text.py", "--samples", str(samples)]
+        environment = os.environ | {name: str(value) for name, value in variables.items()}
         started.append(
             subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         )

@@ -6,7 +6,8 @@
 Each site has a table, its net and the optimizer of that. The server has the labels and the other layers. All know which
 batch comes next, so no numbers of rows are sent. A group call reaches both sites at once. The forms are:
 
-- ``example``: as NVFLARE's example ``simple_split_learning``, with the calls ``forward`` and ``backward`` in each step.
+- ``demo_script_path``: as NVFLARE's example ``simple_split_learning``, with the calls ``forward`` and ``backward`` in
+  each step.
 - ``best``: one call a step, which brings the last batch's gradients and returns the next one's activations. Tensors are
   sent within the messages (``tensor_download_chunk_size`` 0); else the receiver fetches each with calls of its own.
 
@@ -91,11 +92,11 @@ def train() -> None:
         found = {site: activations.requires_grad_() for site, activations in collab.clients.forward(gradients)}
         optimizer.zero_grad()
         F.binary_cross_entropy_with_logits(top(flights, *(found[party] for party in PARTIES)), late).backward()
-        told = {site: activations.grad for site, activations in found.items()}
+        site_gradients = {site: activations.grad for site, activations in found.items()}
         if is_best:
-            gradients = told
+            gradients = site_gradients
         else:
-            collab.clients.backward(told)
+            collab.clients.backward(site_gradients)
         optimizer.step()
 
     listen(step, 0, os.environ[_SOCKET])

@@ -68,7 +68,7 @@ class TableTeam(Team):
     """``nvflare``: the folder of its environment."""
 
     def __init__(self, way: TableWay, size: str, directory: Path, nvflare: Path) -> None:
-        self._its, self._nvflare = way, nvflare
+        self._table_way, self._nvflare = way, nvflare
         self._keys = {party: directory / f"{size}-{party}.key" for party in PARTIES}
         if way.joins:
             self._port = _free_ports(len(PARTIES))
@@ -85,7 +85,7 @@ class TableTeam(Team):
                     os.kill(int(entry.parent.name), signal.SIGKILL)
 
     def _command(self, job: str, rank: int) -> list[str]:
-        way, path = self._its, str(self._path)
+        way, path = self._table_way, str(self._path)
         if way.kind == "apart":
             return [sys.executable, "-m", "benchmarks.tables", job, path, str(way.threads)]
         if way.kind == "nvflare":
@@ -130,8 +130,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         if "nvflare" in options.ways:
             _install(options.nvflare)
         for size in options.sizes:
-            its = SIZES[size]
-            print(f"\n{size}: each table's net has layers of {its.fields}, {its.hidden} and {its.out}")
+            dimensions = SIZES[size]
+            print(
+                f"\n{size}: each table's net has layers of {dimensions.fields}, {dimensions.hidden} and "
+                f"{dimensions.out}"
+            )
             _measure(size, options.ways, options.rounds, options.seconds, cores, options.nvflare)
     except (TeamError, subprocess.CalledProcessError) as error:
         print(f"error: {error}", file=sys.stderr)
@@ -164,19 +167,19 @@ def _measure(size: str, ways: list[str], rounds: int, seconds: float, cores: lis
                 rate, others = take_slice(team, seconds, cores)
                 rates[team.way.name].append(rate)
                 disturbed += others > QUIET
-    found = {base: [rates[way] for way in its if way in rates] for base, its in _BASES.items()}
-    bases = {base: max(its, key=median) for base, its in found.items() if its}
+    found = {base: [rates[way] for way in group if way in rates] for base, group in _BASES.items()}
+    bases = {base: max(group, key=median) for base, group in found.items() if group}
     print(f"{'':47}{'steps/s':>25}" + "".join(f"{f'x {base}':>25}" for base in bases))
     for way, own in rates.items():
-        compared = "".join(f"{_told(ratios(own, its), 2):>25}" for its in bases.values())
-        print(f"{way:13}{WAYS[way].told:34}{_told(own, 1):>25}{compared}", flush=True)
+        compared = "".join(f"{_format_spread(ratios(own, group), 2):>25}" for group in bases.values())
+        print(f"{way:13}{WAYS[way].description:34}{_format_spread(own, 1):>25}{compared}", flush=True)
     if disturbed:
         print(f"other programs disturbed {disturbed} of {rounds * len(teams)} slices")
 
 
-def _told(values: list[float], digits: int) -> str:
-    its = spread(values)
-    return f"{its.median:.{digits}f} ({its.min:.{digits}f} to {its.max:.{digits}f})"
+def _format_spread(values: list[float], digits: int) -> str:
+    stats = spread(values)
+    return f"{stats.median:.{digits}f} ({stats.min:.{digits}f} to {stats.max:.{digits}f})"
 
 
 if __name__ == "__main__":

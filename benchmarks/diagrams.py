@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paceline.core.data.assign import cut, owners
+from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
 
 WIDTH, LINE = 440, 20  # pixels: the picture, the height of a line
 DIRECTORY = Path(__file__).parents[1] / "docs" / "images"
@@ -96,15 +96,15 @@ def processes() -> Diagram:
 def assignment() -> Diagram:
     """Which of three workers trains on which sample, computed by the code that decides it."""
     samples, size, workers = 24, 2, 3
-    bounds = cut(samples, size, workers)
-    of_batch = np.repeat(owners("round_robin", np.arange(len(bounds) - 1), None, workers, 0, 0), np.diff(bounds))
+    bounds = batch_bounds(samples, size, workers)
+    of_batch = np.repeat(owner_ranks("round_robin", np.arange(len(bounds) - 1), None, workers, 0, 0), np.diff(bounds))
     numbers = np.arange(samples)
     rows: dict[str, tuple[Sequence[int], str]] = {
         "round_robin": (of_batch.tolist(), "batches in turn (default)"),
         "lease": (_leased(samples // size, size), "the next batch when free; worker 2 is slow"),
-        "block": (owners("block", numbers, samples, workers, 0, 0).tolist(), "a range each"),
-        "hash": (owners("hash", numbers, samples, workers, 0, 0).tolist(), "the same samples in every epoch"),
-        "random": (owners("random", numbers, samples, workers, 0, 1).tolist(), "others in every epoch"),
+        "block": (owner_ranks("block", numbers, samples, workers, 0, 0).tolist(), "a range each"),
+        "hash": (owner_ranks("hash", numbers, samples, workers, 0, 0).tolist(), "the same samples in every epoch"),
+        "random": (owner_ranks("random", numbers, samples, workers, 0, 1).tolist(), "others in every epoch"),
     }
     picture = Diagram(
         "24 samples in batches of 2, and the worker that trains on each, for five values of --assign", 324
@@ -183,8 +183,8 @@ def networks() -> Diagram:
         corners = [(x, 34.0), (x - 44, 110.0), (x + 44, 110.0)]
         middle = (x, 78.0)
         pairs = [(corners[i], corners[(i + 1) % 3]) for i in range(3)] if not centre else [(c, middle) for c in corners]
-        for one, other in pairs:
-            picture.line(one, other)
+        for start, end in pairs:
+            picture.line(start, end)
         for cx, cy in corners:
             picture.rectangle(cx - 12, cy - 12, 24, 24, "box")
         if centre:

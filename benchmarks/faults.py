@@ -122,15 +122,15 @@ class Run:
     def fault(self, kind: str, rank: int, ahead: int) -> dict[str, float]:
         """Do this to a worker or a server; seconds until it was seen, the others trained again, a new one did."""
         role, number = ("server" if kind == "server" else "worker"), _SIGNALS[kind]
-        pid, deaths = self.pid(role, rank), self.run_state.deaths[rank] if role == "worker" else 0
-        told: Callable[[], bool] = lambda: self.run_state.deaths[rank] > deaths  # noqa: E731
+        pid, deaths = self.pid(role, rank), self.run_state.num_deaths[rank] if role == "worker" else 0
+        is_reported: Callable[[], bool] = lambda: self.run_state.num_deaths[rank] > deaths  # noqa: E731
         if role != "worker":
             self._events.seek(0, os.SEEK_END)
-            told = lambda: f"(pid {pid})".encode() in self._events.read()  # noqa: E731
+            is_reported = lambda: f"(pid {pid})".encode() in self._events.read()  # noqa: E731
         others = [worker for worker in range(self.workers) if role != "worker" or worker != rank]
         begun_s = time.monotonic()
         os.kill(pid, number)
-        found = {"seen": self._until(told, "a word of the death") - begun_s}
+        found = {"seen": self._until(is_reported, "a word of the death") - begun_s}
 
         def again() -> float:
             since = [[step for step in self.steps_of(w) if step > begun_s] for w in others]
@@ -189,7 +189,7 @@ def times(way: str, kinds: Sequence[str], count: int, workers: int) -> dict[str,
 
 def memory(way: str, seconds: float, every_s: float, workers: int) -> list[dict[str, Any]]:
     """What launcher, zygote and the worker that is spared have, looked at before every fault."""
-    looks: list[dict[str, Any]] = []
+    snapshots: list[dict[str, Any]] = []
     kinds = ["kill", "stop"] + (["server"] if "servers" in way else [])
     with tempfile.TemporaryDirectory(prefix="faults-") as directory:
         run = Run(WAYS[way], workers, Path(directory))
@@ -202,16 +202,18 @@ def memory(way: str, seconds: float, every_s: float, workers: int) -> list[dict[
             }
             begun_s = time.monotonic()
             while (now_s := time.monotonic() - begun_s) < seconds:
-                looks.append({"time_s": now_s, **{name: _look(pid) for name, pid in pids.items()}})
-                kind = kinds[len(looks) % len(kinds)]
-                run.fault(kind, len(looks) // 2 % (2 if kind == "server" else spared), _AHEAD[way.partition(",")[0]])
-                time.sleep(max(0.0, every_s * len(looks) - (time.monotonic() - begun_s)))
+                snapshots.append({"time_s": now_s, **{name: _sample_process(pid) for name, pid in pids.items()}})
+                kind = kinds[len(snapshots) % len(kinds)]
+                run.fault(
+                    kind, len(snapshots) // 2 % (2 if kind == "server" else spared), _AHEAD[way.partition(",")[0]]
+                )
+                time.sleep(max(0.0, every_s * len(snapshots) - (time.monotonic() - begun_s)))
         finally:
             run.close()
-    return looks
+    return snapshots
 
 
-def _look(pid: int) -> dict[str, float]:
+def _sample_process(pid: int) -> dict[str, float]:
     """Megabytes, and a number."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]
     sizes = {line.partition(":")[0]: int(line.split()[1]) / 1e3 for line in lines}
@@ -236,9 +238,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     answer: dict[str, Any] = {}
     for way in options.ways.split():
         if options.memory is not None:
-            answer[way] = looks = memory(way, options.memory, options.every, options.workers)
+            answer[way] = snapshots = memory(way, options.memory, options.every, options.workers)
             if not options.json:
-                _print_looks(way, looks)
+                _print_memory_samples(way, snapshots)
         else:
             answer[way] = found = times(way, options.faults.split(), options.count, options.workers)
             if not options.json:
@@ -254,12 +256,12 @@ def _print_times(way: str, found: dict[str, dict[str, list[float]]]) -> None:
         print(f"{way:20}{kind:8}{len(columns['seen']):4} faults, s: {', '.join(cells)}", flush=True)
 
 
-def _print_looks(way: str, looks: list[dict[str, Any]]) -> None:
-    print(f"{way}: {len(looks)} faults; at the start, median, at the end", flush=True)
-    for name in looks[0].keys() - {"time_s"}:
+def _print_memory_samples(way: str, snapshots: list[dict[str, Any]]) -> None:
+    print(f"{way}: {len(snapshots)} faults; at the start, median, at the end", flush=True)
+    for name in snapshots[0].keys() - {"time_s"}:
         cells = []
         for what in ("rss", "pss", "private", "fds"):
-            values = [look[name][what] for look in looks]
+            values = [snapshot[name][what] for snapshot in snapshots]
             cells.append(f"{what} {values[0]:.1f} {median(values):.1f} {values[-1]:.1f}")
         print(f"  {name:12}{', '.join(cells)}", flush=True)
 

@@ -26,8 +26,8 @@ from typing import Any
 
 import torch
 
-from paceline.cli.main import answer
-from tests.support.processes.federation import Direct, load
+from paceline.cli.main import run_command_line
+from tests.support.processes.federation import InProcessGrid, load
 
 BATCH = 32
 
@@ -96,9 +96,9 @@ def plain_client(directory: Path) -> Any:
         model, optimizer, loader = parts.job(BATCH)
         model.load_state_dict(message.content["arrays"].to_torch_state_dict())
         parts.train(model, optimizer, loader)
-        told = MetricRecord({"num-examples": len(loader.dataset)})
+        metrics = MetricRecord({"num-examples": len(loader.dataset)})
         return Message(
-            content=RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": told}), reply_to=message
+            content=RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}), reply_to=message
         )
 
     return app
@@ -119,16 +119,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         Path(name, "train.py").write_text(_SCRIPT)
         line = ["export", "flower", "--clients=1", f"--workers={cores}", f"--output={directory}", f"{name}/train.py"]
         with contextlib.redirect_stdout(io.StringIO()):
-            answer(line)
+            run_command_line(line)
         (directory / "job.py").write_text(_JOB)
         settings = tomllib.loads((directory / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
         clients = {"plain loop": plain_client(directory), "paceline": load(directory / "client_app.py").app}
-        print(f"{'samples':>8}", *(f"{told:>24}" for told in clients), "   plain / paceline")
+        print(f"{'samples':>8}", *(f"{label:>24}" for label in clients), "   plain / paceline")
         for samples in args.samples.split(","):
             os.environ["SAMPLES"] = samples
             took_s = _take_turns(directory, clients, settings, args.rounds)
             shown = [f"{median(times):.1f} ({min(times):.1f} to {max(times):.1f})" for times in took_s.values()]
-            ratios = sorted(plain / ours for plain, ours in zip(*took_s.values(), strict=True))
+            ratios = sorted(plain / with_paceline for plain, with_paceline in zip(*took_s.values(), strict=True))
             ratio = f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
             print(f"{samples:>8}", *(f"{text:>24}" for text in shown), f"  {ratio:>17}", flush=True)
     return 0
@@ -148,7 +148,7 @@ def _take_turns(
         for name, client in clients.items():
             begun = time.monotonic()
             with contextlib.redirect_stdout(io.StringIO()):
-                strategy.start(Direct(client, 1, settings), first, 1)
+                strategy.start(InProcessGrid(client, 1, settings), first, 1)
             took_s[name].append(time.monotonic() - begun)
     return took_s
 

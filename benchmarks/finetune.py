@@ -28,7 +28,7 @@ from benchmarks.one_host import names, positive
 from benchmarks.second_machine import Pair
 from benchmarks.teams import ROOT
 from paceline.config import CODECS
-from tests.support.hosts.namespaces import missing, two_hosts
+from tests.support.hosts.namespaces import two_hosts, unavailable_reason
 
 _SCRIPT = f"{ROOT}/examples/finetune.py"
 _MODEL = "HuggingFaceTB/SmolLM2-135M"
@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--samples", type=positive(int), default=18, help="pieces of text in a run (default 18)")
     parser.add_argument("--rounds", type=positive(int), default=3, help="runs of each way (default 3)")
     options = parser.parse_args(argv)
-    if why := missing():
+    if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
     model = snapshot_download(_MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])  # hosts have no internet

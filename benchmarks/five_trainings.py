@@ -27,7 +27,7 @@ DIRECTORY = "FIVE_TRAININGS_FOLDER"  # environment variable: where each process 
 
 
 class Training(NamedTuple):
-    told: str
+    description: str
     model: Callable[[], nn.Module]
     data: Callable[[], Dataset[Any]]
     batch: int

@@ -92,7 +92,7 @@ class Report:
     def __init__(self, path: Path | None) -> None:
         self._path, self._begun_s = path, time.monotonic()
 
-    def say(self, line: str) -> None:
+    def log(self, line: str) -> None:
         line = f"{time.monotonic() - self._begun_s:4.0f} s  {line}"
         print(line, flush=True)
         if self._path is not None:
@@ -111,18 +111,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     gpus = torch.cuda.device_count() if options.device == "cuda" else 0
     report, place = Report(options.to), Place(options.device, gpus, options.small, options.rounds)
     if options.device == "cuda" and not gpus:
-        report.say("torch sees no GPU: nothing was tried. --device cpu --small tries this program itself")
+        report.log("torch sees no GPU: nothing was tried. --device cpu --small tries this program itself")
         return 1
-    report.say(f"torch {torch.__version__}; GPUs: {[torch.cuda.get_device_name(gpu) for gpu in range(gpus)]}")
+    report.log(f"torch {torch.__version__}; GPUs: {[torch.cuda.get_device_name(gpu) for gpu in range(gpus)]}")
     failed = 0
     for part in options.parts:
         try:
             _PARTS[part](report, place)
         except (TeamError, subprocess.SubprocessError, OSError, RuntimeError) as error:
             failed += 1
-            report.say(f"{part} FAILED: {error}")
+            report.log(f"{part} FAILED: {error}")
     if gpus < 2 and place.members < 2:
-        report.say("not tried, for want of a second GPU: NCCL between GPUs, and a death in its all-reduce")
+        report.log("not tried, for want of a second GPU: NCCL between GPUs, and a death in its all-reduce")
     return 1 if failed else 0
 
 
@@ -140,8 +140,8 @@ def _command(*arguments: str, directory: str = ROOT, **variables: str) -> str:
 
 
 def _tests(report: Report, place: Place) -> None:
-    told = _command("-m", "pytest", "tests/gpu", "-m", "long or not long", "-p", "no:cacheprovider")
-    report.say(f"tests/gpu: {told.strip().splitlines()[-1]}")
+    output = _command("-m", "pytest", "tests/gpu", "-m", "long or not long", "-p", "no:cacheprovider")
+    report.log(f"tests/gpu: {output.strip().splitlines()[-1]}")
 
 
 def _run(place: Place, groups: str, *arguments: str, pace: str = "sync") -> tuple[float, dict[str, Any]]:
@@ -150,8 +150,8 @@ def _run(place: Place, groups: str, *arguments: str, pace: str = "sync") -> tupl
     with tempfile.TemporaryDirectory(prefix="gpu-") as directory:
         Path(directory, "train.py").write_text(_SCRIPT)
         options = ["--json", "--workers", str(workers), "--pace", pace, "train.py", place.device, "8", *arguments]
-        told = _command("-m", "paceline", "run", *options, directory=directory, PACELINE_GROUPS=groups)
-        return float(Path(directory, "sum").read_text()), json.loads(told.splitlines()[-1])
+        output = _command("-m", "paceline", "run", *options, directory=directory, PACELINE_GROUPS=groups)
+        return float(Path(directory, "sum").read_text()), json.loads(output.splitlines()[-1])
 
 
 def _ways(place: Place) -> list[str]:
@@ -168,21 +168,21 @@ def _equal(report: Report, place: Place) -> None:
         found, summary = _run(place, groups)
         difference = abs(found / alone - 1)
         is_equal = "equal" if difference < 1e-9 else "DIFFER FROM"
-        report.say(f"{summary['workers']} workers, groups {groups}: {is_equal} one process, to {difference:.0e}")
+        report.log(f"{summary['workers']} workers, groups {groups}: {is_equal} one process, to {difference:.0e}")
 
 
 def _death(report: Report, place: Place) -> None:
     for pace, groups in [*(("sync", groups) for groups in _ways(place)), ("local:8", "off")]:
         _, summary = _run(place, groups, "dies", pace=pace)
-        told = f"{summary['samples']} of {_EPOCHS * _SAMPLES} samples, {summary['seconds']:.1f} s"
-        report.say(f"a worker killed, {pace}, groups {groups}: {told}")
+        text = f"{summary['samples']} of {_EPOCHS * _SAMPLES} samples, {summary['seconds']:.1f} s"
+        report.log(f"a worker killed, {pace}, groups {groups}: {text}")
 
 
 def _groups(report: Report, place: Place) -> None:
     """Process groups as paceline uses them: time to form one, to average, and to leave a collective that hangs."""
     with tempfile.TemporaryDirectory(prefix="gpu-") as directory:
         spawn = multiprocessing.get_context("spawn")
-        members = [spawn.Process(target=_be_member, args=(place, rank, directory)) for rank in range(place.members)]
+        members = [spawn.Process(target=_run_member, args=(place, rank, directory)) for rank in range(place.members)]
         for member in members:
             member.start()
         until_s = time.monotonic() + _PART_S
@@ -194,16 +194,16 @@ def _groups(report: Report, place: Place) -> None:
             raise RuntimeError(f"process groups: the members ended with {[member.exitcode for member in members]}")
         times_s = json.loads(Path(directory, "times").read_text())
     for what, values in times_s.items():
-        told = f"median {1000 * median(values):.1f} ms, {1000 * min(values):.1f} to {1000 * max(values):.1f}"
-        report.say(f"{place.backend}, {place.members} members, {what}: {told}")
+        text = f"median {1000 * median(values):.1f} ms, {1000 * min(values):.1f} to {1000 * max(values):.1f}"
+        report.log(f"{place.backend}, {place.members} members, {what}: {text}")
 
 
-def _be_member(place: Place, rank: int, directory: str) -> None:
+def _run_member(place: Place, rank: int, directory: str) -> None:
     if place.gpus:
         torch.cuda.set_device(rank % place.gpus)
     groups, members = ProcessGroups(place.backend, Path(directory, "group"), rank), tuple(range(place.members))
-    one, many = (torch.ones(size, device=place.device) for size in (1, 10_000 if place.small else 25_000_000))
-    times_s: dict[str, list[float]] = {"form": [], f"average {many.nbytes / 1e6:g} MB": [], "leave": []}
+    small, large = (torch.ones(size, device=place.device) for size in (1, 10_000 if place.small else 25_000_000))
+    times_s: dict[str, list[float]] = {"form": [], f"average {large.nbytes / 1e6:g} MB": [], "leave": []}
 
     def now_s() -> float:
         if place.gpus:
@@ -212,22 +212,22 @@ def _be_member(place: Place, rank: int, directory: str) -> None:
 
     for number in range(3 if place.small else 20):
         moments = [now_s()]
-        group = groups.get(members, f"{number}", lambda: True)
-        groups.sum(group, [one], lambda: False)  # NCCL connects only now
+        group = groups.get_or_create(members, f"{number}", lambda: True)
+        groups.all_reduce(group, [small], lambda: False)  # NCCL connects only now
         moments.append(now_s())
-        groups.sum(group, [many], lambda: False)
+        groups.all_reduce(group, [large], lambda: False)
         moments.append(now_s())
-        groups.drop()
+        groups.close_groups()
         moments.append(now_s())
         for values, begun_s, ended_s in zip(times_s.values(), moments, moments[1:], strict=False):
             values.append(ended_s - begun_s)
-    groups.sum(groups.get(members, "idle", lambda: True), [one], lambda: False)
+    groups.all_reduce(groups.get_or_create(members, "idle", lambda: True), [small], lambda: False)
     time.sleep(_IDLE_S)
     begun_s = now_s()
-    groups.drop()
+    groups.close_groups()
     times_s[f"leave after {_IDLE_S} idle seconds"] = [now_s() - begun_s]
     if place.members > 1:
-        times_s["leave an all-reduce that lacks worker 0"] = [_leave_hanging(groups, members, rank, many, now_s)]
+        times_s["leave an all-reduce that lacks worker 0"] = [_leave_hanging(groups, members, rank, large, now_s)]
     if rank == place.members - 1:
         Path(directory, "times").write_text(json.dumps(times_s))
 
@@ -236,15 +236,15 @@ def _leave_hanging(
     groups: ProcessGroups, members: tuple[int, ...], rank: int, tensor: torch.Tensor, now_s: Callable[[], float]
 ) -> float:
     """Returns the seconds from when a worker hears of a death until it can use its device again."""
-    group = groups.get(members, "hanging", lambda: True)
-    groups.sum(group, [tensor], lambda: False)
+    group = groups.get_or_create(members, "hanging", lambda: True)
+    groups.all_reduce(group, [tensor], lambda: False)
     seen_s = time.monotonic() + _STUCK_S
     if rank:
         with suppress(RuntimeError):
-            groups.sum(group, [tensor], lambda: time.monotonic() > seen_s)
+            groups.all_reduce(group, [tensor], lambda: time.monotonic() > seen_s)
     else:
         time.sleep(2 * _STUCK_S)
-    groups.drop()
+    groups.close_groups()
     return now_s() - seen_s
 
 
@@ -265,11 +265,11 @@ def _speed(job: str, report: Report, place: Place) -> None:
         most = {
             way: max(int(path.read_text()) for path in Path(directory).glob(f"{job}-{way}.*.bytes")) for way in WAYS
         }
-    report.say(f"{JOBS[job].told}; workers: {place.workers}")
+    report.log(f"{JOBS[job].description}; workers: {place.workers}")
     for way in WAYS:
         shares = ratios(rates[way], rates["plain"])
-        told = f"{median(shares):.3f} x plain ({min(shares):.3f} to {max(shares):.3f}), {most[way] / 1e9:.2f} GB"
-        report.say(f"  {way:9}{median(rates[way]):7.2f} steps/s, {told}")
+        text = f"{median(shares):.3f} x plain ({min(shares):.3f} to {max(shares):.3f}), {most[way] / 1e9:.2f} GB"
+        report.log(f"  {way:9}{median(rates[way]):7.2f} steps/s, {text}")
 
 
 class _GpuTeam(Team):

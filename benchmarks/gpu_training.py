@@ -66,7 +66,7 @@ def gpt(vocabulary: int, length: int, width: int, heads: int, layers: int) -> nn
 
 @dataclass(frozen=True)
 class Job:
-    told: str
+    description: str
     model: Callable[[], nn.Module]
     batch: Callable[[], tuple[Tensor, Tensor]]
 

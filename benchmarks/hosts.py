@@ -51,12 +51,12 @@ from typing import Any
 
 from benchmarks import wire
 from benchmarks.jobs import JOBS, find_job
-from benchmarks.one_host import Spread, beside, cores_apart, names, positive, ratios, spread
+from benchmarks.one_host import Spread, comparison_lines, cores_apart, names, positive, ratios, spread
 from benchmarks.rivals import Way
 from benchmarks.teams import ROOT, Team, TeamError
 from paceline.config import CODECS
-from paceline.network.job_key import FILE_VARIABLE, new_job_key
-from tests.support.hosts.namespaces import Host, missing, some_hosts
+from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 
 _DDP, _APART, _LEAST = "ddp", "apart", "least"
 _STARTED = {_APART: "ceiling", "ddp_fp16": "ddp_fp16", "ddp_power": "ddp_power"}  # as rivals.py has it, else by kind
@@ -81,7 +81,7 @@ WAYS = {
     _APART: Way(_APART, "processes that share nothing", "apart"),
 }
 _JOBS = ("mlp", "gpt", "sparse")
-_USUAL = (_DDP, "plain", "tls", _APART)
+_DEFAULT_ROWS = (_DDP, "plain", "tls", _APART)
 _PORT, _ports = 29600, itertools.count()  # a store may outlive its job for a moment
 _SIZES_MB = (25.0, 100.0)
 _LEAST_S = 1.0  # a bare socket is measured for so long
@@ -136,7 +136,7 @@ class HostTeam(Team):
             "PACELINE_PACE": self.way.pace,
         }
         if self.way.name in _ENCRYPTED:
-            environment[FILE_VARIABLE] = str(self._directory / "job.key")
+            environment[KEY_FILE_ENV_VAR] = str(self._directory / "job.key")
         else:
             environment["PACELINE_INSECURE"] = "1"
             environment["PACELINE_CODEC"] = self.way.name if self.way.name in CODECS else "none"
@@ -148,7 +148,7 @@ class HostTeam(Team):
         with self._log(rank).open("wb") as log:
             return subprocess.Popen(
                 [
-                    *host.inside,
+                    *host.exec_prefix,
                     *(sys.executable, "-m", "benchmarks.rivals"),
                     *(
                         f"{_STARTED.get(self.way.name.partition('@')[0], self.way.kind)}@{self.way.workers}",
@@ -170,7 +170,7 @@ class HostTeam(Team):
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = _parse(argv)
-    why = missing()
+    why = unavailable_reason()
     cores = cores_apart()
     if why:
         print(f"error: {why}", file=sys.stderr)
@@ -209,8 +209,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130
     if options.json:
-        told = {rate: [asdict(row) for row in rows] for rate, rows in moved.items()}
-        print(json.dumps({"machine": machine, "push_pull": told, "jobs": [asdict(table) for table in tables]}))
+        push_pull = {rate: [asdict(row) for row in rows] for rate, rows in moved.items()}
+        print(json.dumps({"machine": machine, "push_pull": push_pull, "jobs": [asdict(table) for table in tables]}))
     return 0
 
 
@@ -222,7 +222,7 @@ def _parse(argv: Sequence[str] | None) -> Any:
     parser.add_argument("--stretch", type=positive(float), default=1.0, help="time takes so many times longer")
     parser.add_argument("--jobs", type=names(JOBS), default=list(_JOBS), help=f"of {','.join(JOBS)}")
     parser.add_argument("--clip", type=positive(float), help="clip gradients to this norm, with every way")
-    parser.add_argument("--rows", type=names(WAYS), default=list(_USUAL), help=f"of {','.join(WAYS)}")
+    parser.add_argument("--rows", type=names(WAYS), default=list(_DEFAULT_ROWS), help=f"of {','.join(WAYS)}")
     parser.add_argument("--rounds", type=positive(int), default=5, help="slices of each way (default 5)")
     parser.add_argument("--seconds", type=positive(float), default=2.0, help="of a slice (default 2)")
     parser.add_argument("--sizes", type=_numbers(float), default=_SIZES_MB, help="of push/pull, MB; 0: none")
@@ -247,7 +247,7 @@ def _measure(job: str, hosts: Sequence[Host], options: Any, rate: str, bare_mb_s
     busy: dict[str, list[float]] = {way: [] for way in options.rows}
     workers = len(hosts) * options.workers
     with tempfile.TemporaryDirectory(prefix="hosts-") as directory, ExitStack() as stack:
-        new_job_key(Path(directory) / "job.key")
+        create_job_key_file(Path(directory) / "job.key")
         teams = []
         for way in options.rows:
             port = _PORT + next(_ports)
@@ -275,7 +275,7 @@ def _measure(job: str, hosts: Sequence[Host], options: Any, rate: str, bare_mb_s
 
 def _carried(host: Host) -> tuple[int, int]:
     """Bytes that the interface has received, and sent."""
-    counts = Path(f"/sys/class/net/{host.outer}/statistics")
+    counts = Path(f"/sys/class/net/{host.bridge_interface}/statistics")
     return int((counts / "rx_bytes").read_text()), int((counts / "tx_bytes").read_text())
 
 
@@ -288,13 +288,13 @@ def _lines(table: Table) -> list[str]:
         f"{'':38}{'samples/s':>10}{'x ddp':>8}{'lower':>7}{'range':>14}{'wire':>7}{'all':>7}",
     ]
     for way, row in table.rows.items():
-        line = f"{way:8}{WAYS[way].told:30}{median(row.samples_per_s):10,.0f}"
+        line = f"{way:8}{WAYS[way].description:30}{median(row.samples_per_s):10,.0f}"
         if row.x_ddp is not None:
             span = f"{row.x_ddp.min:.2f}..{row.x_ddp.max:.2f}"
             line += f"{row.x_ddp.median:8.2f}{row.x_ddp.lower_quartile:7.2f}{span:>14}"
         lines.append(f"{line}{row.wire.median:7.0%}{row.all.median:7.0%}")
     compared = {"batches": ("plain", "loader"), "rows": ("tls",), "ahead": ("tls",), "arows": ("async",)}
-    return lines + [line for way, others in compared.items() for line in beside(table.rows, way, others)]
+    return lines + [line for way, others in compared.items() for line in comparison_lines(table.rows, way, others)]
 
 
 # --- the wire ---
@@ -340,9 +340,9 @@ def _pair(hosts: Sequence[Host], giver: int, taker: int) -> Iterator[None]:
     try:
         yield
     finally:
-        for one in (giving, taking):
-            one.terminate()
-            one.join()
+        for process in (giving, taking):
+            process.terminate()
+            process.join()
 
 
 def _take_from_one(namespace: str, host: str, there: Connection) -> None:

@@ -42,7 +42,7 @@ class Job:
     ``clip``: the largest norm of a gradient."""
 
     name: str
-    told: str
+    description: str
     samples: int
     model: Callable[[], nn.Module]
     draw: Callable[[int, torch.Generator], Batch]
@@ -140,7 +140,7 @@ class _Recommender(nn.Module):
         return score.squeeze(1)
 
 
-def on_row_servers(model: nn.Module) -> None:
+def on_embedding_servers(model: nn.Module) -> None:
     """Replaces the table of a recommender by one without a size. Leaves other models as they are."""
     import paceline
 

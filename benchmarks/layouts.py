@@ -42,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     ways = list(dict.fromkeys([_ONE, _RIVAL, *options.ways]))
     try:
         for job in options.jobs:
-            print(f"\n{job}: {find_job(job).told}")
+            print(f"\n{job}: {find_job(job).description}")
             _measure(job, ways, options.rounds, options.seconds, cores)
     except TeamError as error:
         print(f"error: {error}", file=sys.stderr)
@@ -68,7 +68,7 @@ def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list
         memory = {team.way.name: team.peak_mb(seconds) for team in teams}
     print(f"{'':44}{'samples/s':>10}{'x one process':>26}{'x 1F1B':>26}{'training, MB':>14}{'all':>6}")
     for way, own in rates.items():
-        line = f"{way:10}{WAYS[way].told:34}{spread(own).median:10,.0f}"
+        line = f"{way:10}{WAYS[way].description:34}{spread(own).median:10,.0f}"
         for base in (_ONE, _RIVAL):
             ratio = spread(ratios(own, rates[base]))
             line += f"{f'{ratio.median:.2f} ({ratio.min:.2f} to {ratio.max:.2f})':>26}"

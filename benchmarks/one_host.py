@@ -68,7 +68,7 @@ _WAYS_IN_PICTURE = {
     "rpc": "torch.distributed.rpc",
     "ray": "Ray",
 }
-_INK, _GREY, _OURS = "#22272e", "#7a828c", "#1f5fa8"
+_INK, _GREY, _PACELINE_BLUE = "#22272e", "#7a828c", "#1f5fa8"
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for job in options.jobs:
             rows = [row for row in options.rows if JOBS[job].can_fuse or not WAYS[row].fused]
             table = results[job] = _measure(job, rows, options.rounds, options.seconds, cores)
-            print(f"\n{job}: {JOBS[job].told}; {table.parameters_mb:.1f} MB of parameters")
+            print(f"\n{job}: {JOBS[job].description}; {table.parameters_mb:.1f} MB of parameters")
             print("\n".join(_lines(table.rows)), flush=True)
             if table.others > QUIET:
                 print(f"not to be trusted: other programs took {table.others:.0%} of the cores", flush=True)
@@ -165,9 +165,9 @@ def names(known: Iterable[str]) -> Callable[[str], list[str]]:
 
     def read(text: str) -> list[str]:
         chosen = [name.strip() for name in text.split(",")]
-        strangers = [name for name in chosen if name not in known]
-        if strangers:
-            raise argparse.ArgumentTypeError(f"{strangers[0]!r} is none of {', '.join(known)}")
+        unknown = [name for name in chosen if name not in known]
+        if unknown:
+            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(known)}")
         return list(dict.fromkeys(chosen))
 
     return read
@@ -205,7 +205,7 @@ def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list
             for team in teams[first:] + teams[:first]:
                 rates[team.way.name].append(team.slice(seconds) * JOBS[job].samples)
         ended = (time.monotonic(), worked_s(cores), sum(team.cpu_s() for team in teams))
-        took_s, busy_s, ours_s = (after - before for before, after in zip(begun, ended, strict=True))
+        took_s, busy_s, benchmark_s = (after - before for before, after in zip(begun, ended, strict=True))
         _progress("")
         bases = [way for way in (_CEILING, *_RIVALS) if way in rates]
         rows = {}
@@ -213,7 +213,7 @@ def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list
             own = rates[team.way.name]
             to_bases = {base: spread(ratios(own, rates[base])) for base in bases}
             rows[team.way.name] = Row([round(rate, 2) for rate in own], to_bases, *team.memory_mb())
-        others = max(round((busy_s - ours_s) / (took_s * len(cores)), 4), 0.0)
+        others = max(round((busy_s - benchmark_s) / (took_s * len(cores)), 4), 0.0)
         return Table(teams[0].parameter_bytes / 1e6, others, rows)
 
 
@@ -230,7 +230,7 @@ def _lines(rows: dict[str, Row]) -> list[str]:
     ]
     for way, row in rows.items():
         share = row.ratios[_CEILING]
-        line = f"{way:14}{WAYS[way].told:33}{median(row.samples_per_s):11,.0f}"
+        line = f"{way:14}{WAYS[way].description:33}{median(row.samples_per_s):11,.0f}"
         line += f"{share.median:9.1%}{share.lower_quartile:6.0%}{f'{share.min:.0%}..{share.max:.0%}':>14}"
         for rival in _RIVALS:
             ratio = row.ratios.get(rival)
@@ -240,10 +240,14 @@ def _lines(rows: dict[str, Row]) -> list[str]:
         kept = sorted(ratios(rows["sync"].samples_per_s, rows["sync_bare"].samples_per_s))
         low, middle, high = quantiles(kept, n=4, method="inclusive") if len(kept) > 1 else kept * 3
         lines.append(f"saving what a step overwrites costs {1 - middle:.1%} of it ({1 - high:.1%} to {1 - low:.1%})")
-    return lines + beside(rows, "sync", ("threads", "ddp_best")) + beside(rows, "sync_batches", ("sync", "sync_loader"))
+    return (
+        lines
+        + comparison_lines(rows, "sync", ("threads", "ddp_best"))
+        + comparison_lines(rows, "sync_batches", ("sync", "sync_loader"))
+    )
 
 
-def beside(rows: Mapping[str, Any], way: str, bases: Iterable[str]) -> list[str]:
+def comparison_lines(rows: Mapping[str, Any], way: str, bases: Iterable[str]) -> list[str]:
     """Returns a line with the speed of ``way`` as a multiple of each base, if both were measured."""
     lines = []
     for base in (base for base in bases if {way, base} <= rows.keys()):
@@ -277,7 +281,7 @@ def _draw(results: dict[str, Table], path: Path) -> None:
         for place, way in enumerate(ways):
             if way not in rows:
                 continue
-            share, color = rows[way].ratios[_CEILING], _OURS if WAYS[way].kind == "paceline" else _GREY
+            share, color = rows[way].ratios[_CEILING], _PACELINE_BLUE if WAYS[way].kind == "paceline" else _GREY
             axes.plot([100 * share.min, 100 * share.max], [place, place], color=color, linewidth=1.5)
             axes.plot(100 * share.median, place, "o", color=color, markersize=6)
             # The medians stand in a column of their own, where no line crosses them.
@@ -286,7 +290,7 @@ def _draw(results: dict[str, Table], path: Path) -> None:
         axes.axvline(100, color=_INK, linewidth=0.8, linestyle=":")
         axes.set_title(_JOBS_IN_PICTURE.get(job, job), loc="left", fontsize=10, color=_INK)
         axes.set_xlim(0, 1.05 * max(100.0, *(100 * rows[way].ratios[_CEILING].max for way in rows)))
-        axes.set_yticks(range(len(ways)), labels=[_WAYS_IN_PICTURE.get(way, WAYS[way].told) for way in ways])
+        axes.set_yticks(range(len(ways)), labels=[_WAYS_IN_PICTURE.get(way, WAYS[way].description) for way in ways])
         axes.set_ylim(len(ways) - 0.5, -0.6)
         axes.spines[["top", "right"]].set_visible(False)
         axes.spines[["left", "bottom"]].set_color(_GREY)

@@ -21,9 +21,9 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
-from benchmarks.jobs import Batch, Job, Steps, find_job, halves, make_step, on_row_servers
+from benchmarks.jobs import Batch, Job, Steps, find_job, halves, make_step, on_embedding_servers
 from benchmarks.slices import die_with_the_benchmark, listen
-from paceline.extensions.layouts.pipelined_model import MICRO_BATCHES
+from paceline.extensions.layouts.pipelined_model import DEFAULT_MAX_MICRO_BATCHES
 
 _GLOO_S = 120.0
 _EPOCH_BATCHES = 100_000  # so many that hardly a slice has the end of an epoch
@@ -35,7 +35,7 @@ class Way:
     """``started`` processes are started by the benchmark: the workers, or who starts them, and a server of rpc's."""
 
     name: str
-    told: str
+    description: str
     kind: Literal["apart", "ddp", "pipelining", "rpc", "ray", "paceline", "elsewhere", "least", "nvflare"]
     workers: int = 2
     servers: int = 0
@@ -147,7 +147,7 @@ def _make(way: Way, job: Job) -> tuple[nn.Module, optim.Optimizer]:
     torch.manual_seed(0)
     model = job.model()
     if way.rows:
-        on_row_servers(model)
+        on_embedding_servers(model)
     return model, job.optimizer(model, way.fused)
 
 
@@ -191,7 +191,7 @@ def _train_pipelining(way: Way, job: Job, rank: int, path: str) -> None:
     part = halves(job.model())[rank]
     optimizer = job.optimizer(part, way.fused)
     stage = pipelining.PipelineStage(part, rank, way.workers, torch.device("cpu"))
-    schedule = getattr(pipelining, way.layout)(stage, MICRO_BATCHES, loss_fn=job.loss)
+    schedule = getattr(pipelining, way.layout)(stage, DEFAULT_MAX_MICRO_BATCHES, loss_fn=job.loss)
     batches = cycle(job.batches(seed=0))
 
     def step() -> None:
@@ -272,7 +272,7 @@ def _train_paceline(rank: int, way: str, job: str, path: str) -> None:
     if find_way(way).bare:
         _save_nothing()
     if find_way(way).small_pages:
-        segment.enlarge = lambda memory, ranges: None
+        segment.use_huge_pages = lambda memory, ranges: None
     run = paceline.init()
     model, optimizer = run.wrap(*_make(find_way(way), find_job(job)))
     batches = _from_loader(run, find_job(job)) if find_way(way).loader else None
@@ -287,14 +287,14 @@ def _from_loader(run: Any, job: Job) -> Iterator[Batch]:
 
 
 def _save_nothing() -> None:
-    from paceline.core.params.shard import Shard
+    from paceline.core.params.param_shard import ParamShard
 
-    step = Shard.update_shard
+    step = ParamShard.update_shard
 
-    def bare(shard: Shard, *args: Any, rate: float = 1.0, **undo: Any) -> None:
-        step(shard, *args, rate=rate)
+    def bare(shard: ParamShard, *args: Any, rate: float = 1.0, **undo: Any) -> None:
+        step(shard, *args, lr_scale=rate)
 
-    Shard.update_shard = bare  # type: ignore[method-assign, assignment]
+    ParamShard.update_shard = bare  # type: ignore[method-assign, assignment]
 
 
 def _answer(

@@ -25,8 +25,8 @@ import paceline
 from benchmarks import servers
 from benchmarks.rivals import Way
 from benchmarks.slices import die_with_the_benchmark, listen
-from paceline.extensions.embeddings.row_files import piece_rows
-from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizer, RowStore
+from paceline.extensions.embeddings.row_files import rows_per_chunk
+from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizerSpec, RowStore
 from paceline.extensions.embeddings.table_spec import Array
 
 SAMPLES, IDS = 512, 26  # samples of a batch, ids of a sample
@@ -73,7 +73,7 @@ class ClickData:
 
     def loader(self, factor: int, batches: int = _EPOCH_BATCHES, first: int = 0) -> DataLoader[Any]:
         numbers: Any = range(first, first + batches)
-        return DataLoader(numbers, collate_fn=lambda one: self.batch(one[0], factor))
+        return DataLoader(numbers, collate_fn=lambda indices: self.batch(indices[0], factor))
 
 
 class Clicks(nn.Module):
@@ -83,7 +83,7 @@ class Clicks(nn.Module):
         self.top = nn.Sequential(nn.Linear(IDS * width, 64), nn.ReLU(), nn.Linear(64, 1))
 
     def forward(self, ids: Tensor) -> Any:
-        return self.score([table(its) for table, its in zip(self.tables, ids, strict=True)])
+        return self.score([table(table_ids) for table, table_ids in zip(self.tables, ids, strict=True)])
 
     def score(self, vectors: list[Tensor]) -> Any:
         return self.top(torch.cat(vectors, 1).flatten(1)).squeeze(1)
@@ -99,17 +99,19 @@ def wrap_filled(run: Any, data: ClickData, batches: int = _EPOCH_BATCHES) -> Any
     """Returns model, optimizer and loader of a run. A new run fills its row servers as from a checkpoint."""
     model, optimizer = _model("sync", data)
     for table in model.tables:
-        rows, store = table.window.rows, RowStore(table.window.rows.spec)
+        rows, store = table.window.row_source, RowStore(table.window.row_source.spec)
         none = torch.empty(0, dtype=torch.int64)
-        store.step(1, RowGradient(none, torch.empty(0, data.width), none, none), RowOptimizer(optim.Adagrad, {}))
-        rows.parts = partial(iter, [(store.snapshot().head, _records(store, data))])
+        store.apply_step(
+            1, RowGradient(none, torch.empty(0, data.width), none, none), RowOptimizerSpec(optim.Adagrad, {})
+        )
+        rows.iter_partitions = partial(iter, [(store.snapshot().encoded_metadata, _records(store, data))])
     return *run.wrap(model, optimizer), run.wrap(data.loader(_ODD, batches), count=lambda _: SAMPLES)
 
 
 def _records(store: RowStore, data: ClickData) -> Iterator[Array]:
     """Yields all records, the most frequent first. Training creates them in roughly this order."""
-    for start in range(0, data.table_rows, count := piece_rows(store.table.head.layout.size_bytes)):
-        yield store.new_records(np.arange(start, min(start + count, data.table_rows)) * _ODD)
+    for start in range(0, data.table_rows, count := rows_per_chunk(store.table.metadata.record_layout.record_bytes)):
+        yield store.initial_records(np.arange(start, min(start + count, data.table_rows)) * _ODD)
 
 
 def _model(way: str, data: ClickData) -> tuple[Any, optim.Optimizer]:
@@ -133,9 +135,9 @@ def _train_alone(way: str, data: ClickData, path: str) -> None:
     model, optimizer = _model(way, data)
     if way not in SIZED:
         train_step(model, optimizer, data.batch(0, _ODD))  # gives the records the optimizer's columns
-        for store in (table.window.rows.store for table in model.tables):
+        for store in (table.window.row_source.store for table in model.tables):
             for records in _records(store, data):
-                store.put(records)
+                store.put_records(records)
     _answer(partial(train_step, model, optimizer), data.loader(1 if way in SIZED else _ODD), path)
 
 
@@ -147,7 +149,7 @@ def _train_worker(rank: int, way: str, sizes: tuple[int, int, int], path: str) -
     else:
         model, optimizer, loader = wrap_filled(run, data)
     if way == "late":
-        loader._paceline.coming = None
+        loader._paceline.prefetch_hook = None
     _answer(partial(train_step, model, optimizer), loader, path)
 
 
@@ -159,13 +161,13 @@ _lock = threading.Lock()
 
 
 def _read(ids: list[Tensor]) -> list[Tensor]:
-    return [table.weight.detach().index_select(0, its) for table, its in zip(_tables, ids, strict=True)]
+    return [table.weight.detach().index_select(0, table_ids) for table, table_ids in zip(_tables, ids, strict=True)]
 
 
 def _step(ids: list[Tensor], gradients: list[Tensor]) -> None:
     with _lock:
-        for table, its, values in zip(_tables, ids, gradients, strict=True):
-            table.weight.grad = torch.sparse_coo_tensor(its[None], values, table.weight.shape, is_coalesced=True)
+        for table, table_ids, values in zip(_tables, ids, gradients, strict=True):
+            table.weight.grad = torch.sparse_coo_tensor(table_ids[None], values, table.weight.shape, is_coalesced=True)
         _optimizers[0].step()
 
 
@@ -180,12 +182,12 @@ def _train_rpc(data: ClickData, rank: int, path: str) -> None:
     optimizer = optim.Adagrad(model.parameters(), lr=_RATE)
 
     def step(batch: Batch) -> None:
-        ids, places = zip(*(its.unique(return_inverse=True) for its in batch[0]), strict=True)
-        rows = [one.requires_grad_() for one in rpc.rpc_sync("server", _read, (list(ids),))]
+        ids, places = zip(*(table_ids.unique(return_inverse=True) for table_ids in batch[0]), strict=True)
+        rows = [table_rows.requires_grad_() for table_rows in rpc.rpc_sync("server", _read, (list(ids),))]
         scores = model.score([nn.functional.embedding(*pair) for pair in zip(places, rows, strict=True)])
         optimizer.zero_grad()
         nn.functional.binary_cross_entropy_with_logits(scores, batch[1]).backward()
-        stepped = rpc.rpc_async("server", _step, (list(ids), [one.grad for one in rows]))
+        stepped = rpc.rpc_async("server", _step, (list(ids), [table_rows.grad for table_rows in rows]))
         optimizer.step()
         stepped.wait()
 

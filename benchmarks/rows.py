@@ -35,7 +35,7 @@ from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, wor
 from benchmarks.row_memory import ServerMemory, processes_in
 from benchmarks.row_trainings import IDS, SIZED, WAYS, ClickData
 from benchmarks.teams import Team, TeamError
-from paceline.core.memory.disk_tensors import directory_on_disk
+from paceline.core.memory.disk_tensors import disk_temp_directory
 
 _VARIANTS = ("async", "late", "saving")  # of "sync"; a group of their own would take minutes to fill
 _SPARSE_COPIES = 4  # of values and state, roughly: each worker makes its own before they share one
@@ -123,32 +123,34 @@ def _groups(ways: list[str], data: ClickData, *, is_limited: bool) -> tuple[list
     def size_bytes(way: str) -> int:
         if way in SIZED:
             return data.rows * 8 * data.width * (_SPARSE_COPIES if way == "sparse" else 1)
-        return 0 if is_limited and _has_row_server(way) else data.rows * (8 * data.width + _RECORD_BYTES)
+        return 0 if is_limited and _has_embedding_server(way) else data.rows * (8 * data.width + _RECORD_BYTES)
 
     room_bytes, groups, left_out = _USABLE * psutil.virtual_memory().total, list[list[str]](), []
     for way in ways:
         if way in SIZED and size_bytes(way) > room_bytes:
-            left_out.append(f"{way:8}{WAYS[way].told:39}does not fit: needs about {size_bytes(way) / 1e9:.0f} GB")
+            left_out.append(
+                f"{way:8}{WAYS[way].description:39}does not fit: needs about {size_bytes(way) / 1e9:.0f} GB"
+            )
         elif groups and sum(map(size_bytes, [*groups[-1], way])) <= room_bytes:
             groups[-1].append(way)
         elif way in _VARIANTS and "sync" in ways[: ways.index(way)]:
-            left_out.append(f"{way:8}{WAYS[way].told:39}does not fit beside sync; alone: --ways {way}")
+            left_out.append(f"{way:8}{WAYS[way].description:39}does not fit beside sync; alone: --ways {way}")
         else:
             groups.append([way])
     return groups, left_out
 
 
-def _has_row_server(way: str) -> bool:
+def _has_embedding_server(way: str) -> bool:
     return WAYS[way].kind == "paceline" and way not in SIZED
 
 
 def _measure(group: int, ways: list[str], data: ClickData, options: Any, cores: list[int]) -> dict[str, Measured]:
     """Raises TeamError, and OSError if a cgroup cannot be made."""
     found, teams, limits = {way: Measured(group) for way in ways}, [], {}
-    with tempfile.TemporaryDirectory(prefix="rows-", dir=directory_on_disk()) as directory, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="rows-", dir=disk_temp_directory()) as directory, ExitStack() as stack:
         for way in ways:
             (folder := Path(directory, way)).mkdir()
-            if options.server_memory and _has_row_server(way):
+            if options.server_memory and _has_embedding_server(way):
                 limits[way] = stack.enter_context(ServerMemory(folder, options.server_memory * 10**6))
             teams.append(stack.enter_context(RowTeam(way, data, folder)))
         for team in teams:
@@ -162,7 +164,7 @@ def _measure(group: int, ways: list[str], data: ClickData, options: Any, cores: 
                 own.steps_per_s.append(team.slice(options.seconds))
                 own.steps += own.steps_per_s[-1] * (time.monotonic() - slice_s)
                 own.cpu_s += team.cpu_s() - cpu_s
-        others_s = worked_s(cores) - busy_s - sum(one.cpu_s for one in found.values())
+        others_s = worked_s(cores) - busy_s - sum(measured.cpu_s for measured in found.values())
         if (others := others_s / (time.monotonic() - began_s) / len(cores)) > QUIET:
             print(f"group {group}: other programs, or the kernel for the disk, took {others:.0%} of the cores")
         for way, limit in limits.items():
@@ -175,7 +177,7 @@ def _lines(found: dict[str, Measured], rows_of_batch: float) -> list[str]:
     for way, own in found.items():
         rates = [rate * rows_of_batch / 1000 for rate in own.steps_per_s]
         low, middle, high = quantiles(rates, n=4, method="inclusive") if len(rates) > 1 else rates * 3
-        line = f"{way:8}{WAYS[way].told:39}{middle:12,.0f}{f'{low:,.0f}..{high:,.0f}':>16}"
+        line = f"{way:8}{WAYS[way].description:39}{middle:12,.0f}{f'{low:,.0f}..{high:,.0f}':>16}"
         for base, width in (("torch", 9), ("sync", 8)):
             times = f"{median(ratios(own.steps_per_s, found[base].steps_per_s)):.2f}" if base in found else "-"
             line += times.rjust(width)

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from paceline.core.checkpoint.checkpoint_schedule import SHORTEST_S
+from paceline.core.checkpoint.checkpoint_schedule import MIN_INTERVAL_S
 
 _SCRIPT = """
 import sys
@@ -74,7 +74,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"{without_s:6.2f} s without, {with_s:6.2f} s with {saved} checkpoints", flush=True)
     print(f"without checkpoints   {_spread(never_s)}")
     print(f"cost of a checkpoint  {_spread(each_s)}")
-    print(f"at most {median(each_s) / SHORTEST_S:.1%} of the time by default, with one a minute or fewer")
+    print(f"at most {median(each_s) / MIN_INTERVAL_S:.1%} of the time by default, with one a minute or fewer")
     return 0
 
 

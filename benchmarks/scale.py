@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"error: {error}", file=sys.stderr)
         return 1
     for job, ways in curves.items():
-        print(f"\n{job}: {JOBS[job].told}; % of the same way's {_BASE} workers: median (lowest to highest)")
+        print(f"\n{job}: {JOBS[job].description}; % of the same way's {_BASE} workers: median (lowest to highest)")
         print(f"{'workers':10}" + "".join(f"{count:>22}" for count in counts))
         for way, curve in ways.items():
             cells = [f"{median(r):.0%} ({min(r):.0%} to {max(r):.0%})" for r in curve]

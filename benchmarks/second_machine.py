@@ -25,8 +25,8 @@ from statistics import median
 from benchmarks import five_trainings
 from benchmarks.five_trainings import TRAININGS
 from benchmarks.one_host import names, positive
-from paceline.network.job_key import FILE_VARIABLE, new_job_key
-from tests.support.hosts.namespaces import Host, missing, two_hosts
+from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
+from tests.support.hosts.namespaces import Host, two_hosts, unavailable_reason
 
 _PORT = "29531"
 _LONGEST_S = 300
@@ -38,15 +38,15 @@ class Pair:
     def __init__(self, hosts: tuple[Host, Host], directory: Path) -> None:
         self._hosts, self._directory = hosts, directory
         self._cores = sorted(os.sched_getaffinity(0))[:2]
-        new_job_key(directory / "job.key")
+        create_job_key_file(directory / "job.key")
 
     def start(self, host: int, *command: str, **variables: str) -> subprocess.Popen[str]:
-        own = {FILE_VARIABLE: str(self._directory / "job.key"), "PYTHONPATH": str(Path(__file__).parent.parent)}
+        own = {KEY_FILE_ENV_VAR: str(self._directory / "job.key"), "PYTHONPATH": str(Path(__file__).parent.parent)}
         on = ["taskset", "--cpu-list", str(self._cores[host]), sys.executable, "-m", "paceline"]
         if command[0].endswith(".py"):
             on = on[:-2]
         return subprocess.Popen(
-            [*self._hosts[host].inside, *on, *command],
+            [*self._hosts[host].exec_prefix, *on, *command],
             cwd=self._directory, env=os.environ | own | variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
             text=True,
         )  # fmt: skip
@@ -55,11 +55,11 @@ class Pair:
         """Returns the lowest and the highest speedup that the plan expects, with so many workers on each host."""
         listening = self.start(1, "doctor", "--listen")
         try:
-            told, _ = self.start(0, "plan", "--json", "--peer", self._hosts[1].address, *_script(job)).communicate()
+            output, _ = self.start(0, "plan", "--json", "--peer", self._hosts[1].address, *_script(job)).communicate()
         finally:
             listening.kill()
             listening.communicate()
-        planned = json.loads(told.splitlines()[-1])
+        planned = json.loads(output.splitlines()[-1])
         if "none" not in planned["peer"]["speedups"]:
             raise SystemExit(f"error: the plan predicts nothing: {planned['why']}")
         lowest, highest = planned["peer"]["speedups"]["none"]
@@ -103,7 +103,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=positive(int), default=3, help="runs of one host and of both (default 3)")
     parser.add_argument("--steps", type=positive(int), default=200, help="of each run (default 200)")
     options = parser.parse_args(argv)
-    if why := missing():
+    if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
     with two_hosts() as hosts, tempfile.TemporaryDirectory(prefix="second-machine-") as name:

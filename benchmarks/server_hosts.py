@@ -30,8 +30,8 @@ from benchmarks.one_host import cores_apart, names, positive, ratios, spread
 from benchmarks.rivals import Way
 from benchmarks.teams import TeamError
 from paceline.config import CODECS
-from paceline.network.job_key import new_job_key
-from tests.support.hosts.namespaces import Host, missing, some_hosts
+from paceline.network.job_key import create_job_key_file
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 
 _PORT = 29800
 
@@ -59,13 +59,13 @@ class ServersTeam(HostTeam):
 
     def _begin(self, job: str, rank: int) -> subprocess.Popen[bytes]:
         place = self._place
-        told = {
+        variables = {
             "PACELINE_SERVERS": str(place.servers),
             "PACELINE_SERVER_HOSTS": f"own:{place.on}",
             "PACELINE_PACE": self.way.pace,
             "PACELINE_CODEC": place.codec,
         }
-        return self._start_on(place.hosts[rank], job, rank, len(place.hosts), 1, **told)
+        return self._start_on(place.hosts[rank], job, rank, len(place.hosts), 1, **variables)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -82,7 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--codecs", type=names(CODECS), default=["none"], help=f"of {','.join(CODECS)}")
     parser.add_argument("--tls", action="store_true", help="with TLS, as users have it")
     options = parser.parse_args(argv)
-    if why := missing():
+    if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -107,7 +107,7 @@ def _measure(job: str, pace: str, hosts: Sequence[Host], options: Any, port: int
     rates: dict[tuple[int, str], list[float]] = {way: [] for way in ways}
     most = max(options.hosts)
     with tempfile.TemporaryDirectory(prefix="servers-") as directory, ExitStack() as stack:
-        new_job_key(Path(directory) / "job.key")
+        create_job_key_file(Path(directory) / "job.key")
         teams = {}
         for place, (count, codec) in enumerate(ways):
             folder = Path(directory) / f"{count}-{codec}"
@@ -122,8 +122,8 @@ def _measure(job: str, pace: str, hosts: Sequence[Host], options: Any, port: int
         for team in teams.values():
             team.warm_up(options.seconds)
         for number in range(options.rounds):
-            for one in ways[number % len(teams) :] + ways[: number % len(teams)]:
-                rates[one].append(teams[one].slice(options.seconds) * find_job(job).samples)
+            for way_name in ways[number % len(teams) :] + ways[: number % len(teams)]:
+                rates[way_name].append(teams[way_name].slice(options.seconds) * find_job(job).samples)
     lines = [f"\n{job}, {pace}, {options.workers} workers, {options.servers or most} servers, {options.rate}"]
     for (count, codec), own in rates.items():
         line = f"on {count} host{'s' if count > 1 else ''}, {codec:4}{median(own):12,.0f} samples/s"

@@ -33,7 +33,7 @@ _served: _Served | None = None
 
 
 @rpc.functions.async_execution  # type: ignore[untyped-decorator]
-def _bring(gradients: list[Tensor]) -> torch.futures.Future[list[Tensor]]:
+def _push_gradients(gradients: list[Tensor]) -> torch.futures.Future[list[Tensor]]:
     """Runs in the server; the answer comes when all workers have brought theirs."""
     assert _served is not None
     with _served.lock:
@@ -82,7 +82,7 @@ class ThroughServer:
             parameter.grad = None
 
     def step(self) -> None:
-        fresh = rpc.rpc_sync(_SERVER, _bring, args=([parameter.grad for parameter in self._parameters],))
+        fresh = rpc.rpc_sync(_SERVER, _push_gradients, args=([parameter.grad for parameter in self._parameters],))
         with torch.no_grad():
             for parameter, value in zip(self._parameters, fresh, strict=True):
                 parameter.copy_(value)
@@ -101,7 +101,11 @@ class _RayServer:
         return [parameter.detach().numpy() for parameter in self._model.parameters()]
 
     def apply(self, *given: list[Any]) -> list[Any]:
-        _step(list(self._model.parameters()), self._optimizer, [[torch.from_numpy(g) for g in one] for one in given])
+        _step(
+            list(self._model.parameters()),
+            self._optimizer,
+            [[torch.from_numpy(g) for g in worker_gradients] for worker_gradients in given],
+        )
         return self.weights()
 
 

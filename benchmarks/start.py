@@ -45,14 +45,14 @@ def main(argv: Sequence[str] | None = None) -> int:
             "paceline run --workers 2 empty.py": [*paceline, "run", "--workers", "2", str(script)],
             "paceline run --workers 8 empty.py": [*paceline, "run", "--workers", "8", str(script)],
         }
-        took_s: dict[str, list[float]] = {told: [] for told in commands}
+        took_s: dict[str, list[float]] = {label: [] for label in commands}
         for _ in range(rounds):
-            for told, command in commands.items():
+            for label, command in commands.items():
                 begun = time.monotonic()
                 subprocess.run(command, cwd=directory, env=environment, stdout=subprocess.DEVNULL, check=True)
-                took_s[told].append(time.monotonic() - begun)
-    for told, times in took_s.items():
-        print(f"{told:36}{median(times):6.2f}   ({min(times):.2f} to {max(times):.2f})")
+                took_s[label].append(time.monotonic() - begun)
+    for label, times in took_s.items():
+        print(f"{label:36}{median(times):6.2f}   ({min(times):.2f} to {max(times):.2f})")
     return 0
 
 

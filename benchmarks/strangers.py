@@ -39,9 +39,9 @@ from benchmarks import wire
 from benchmarks.hosts import WAYS, HostTeam
 from benchmarks.jobs import JOBS
 from benchmarks.one_host import spread
-from paceline.network.job_key import JobKey, new_job_key
-from paceline.network.tls import NAME, Credentials
-from tests.support.hosts.namespaces import Host, missing, some_hosts
+from paceline.network.job_key import JobKey, create_job_key_file
+from paceline.network.tls import SERVER_NAME, TlsCredentials
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 
 _PORT, _WAIT_S, _STAY_S = 29500, 5.0, 5.0
 _LISTENS = "0A"  # as /proc/net/tcp has it
@@ -56,14 +56,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--slow", type=int, default=10_000, help="slow connections (default 10000)")
     parser.add_argument("--wrong", type=int, default=4, help="other strangers a second (default 4)")
     options = parser.parse_args(argv)
-    if why := missing():
+    if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with some_hosts(3) as (*hosts, outside), tempfile.TemporaryDirectory(prefix="paceline-bench-") as directory:
         for host in (*hosts, outside):
             host.slow("1gbit")
-        new_job_key(Path(directory) / "job.key")
+        create_job_key_file(Path(directory) / "job.key")
         with HostTeam(replace(WAYS["tls"], workers=2), options.job, Path(directory), hosts, _PORT) as team:
             team.ready()
             team.warm_up(options.seconds)
@@ -72,23 +72,25 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"{options.job}, two hosts, TLS, 1 Gbit/s; {len(endpoints)} ports are bothered")
             for name, bother, count in (("slow", _slow, options.slow), ("wrong", _wrong, options.wrong)):
                 before = _memory_mb(listening)
-                strangers = partial(_strangers, outside, bother, endpoints, count)
-                came_s, stay_s = _taken_s(strangers(), listening)
+                peers = partial(_unauthorized_peers, outside, bother, endpoints, count)
+                connect_s, stay_s = _cpu_cost_s(peers(), listening)
                 ratios = [
-                    _share(lambda: team.slice(options.seconds), strangers(), first=number % 2 == 0)
+                    _relative_speed(lambda: team.slice(options.seconds), peers(), first=number % 2 == 0)
                     for number in range(options.rounds)
                 ]
-                told, more = spread(ratios), _memory_mb(listening) - before
+                stats, more = spread(ratios), _memory_mb(listening) - before
                 print(
-                    f"{name:6} {count:6}   speed x {told.median:.3f}, lower quartile {told.lower_quartile:.3f}, "
-                    f"range {told.min:.2f} to {told.max:.2f}; {more:.1f} MB more at most; "
-                    f"{1000 * came_s:.0f} ms of a processor as they come, {1000 * stay_s:.0f} ms a second then"
+                    f"{name:6} {count:6}   speed x {stats.median:.3f}, lower quartile {stats.lower_quartile:.3f}, "
+                    f"range {stats.min:.2f} to {stats.max:.2f}; {more:.1f} MB more at most; "
+                    f"{1000 * connect_s:.0f} ms of a processor as they come, {1000 * stay_s:.0f} ms a second then"
                 )
     return 0
 
 
 @contextmanager
-def _strangers(outside: Host, bother: Callable[..., None], endpoints: list[Endpoint], count: int) -> Iterator[None]:
+def _unauthorized_peers(
+    outside: Host, bother: Callable[..., None], endpoints: list[Endpoint], count: int
+) -> Iterator[None]:
     """From when they are all there."""
     ready = multiprocessing.Event()
     process = multiprocessing.get_context("fork").Process(
@@ -101,25 +103,25 @@ def _strangers(outside: Host, bother: Callable[..., None], endpoints: list[Endpo
     process.join()
 
 
-def _share(measure: Callable[[], float], strangers: AbstractContextManager[None], *, first: bool) -> float:
+def _relative_speed(measure: Callable[[], float], peers: AbstractContextManager[None], *, first: bool) -> float:
     """The speed beside strangers, as a share of that without them just before or after."""
     quiet = measure() if first else 0.0
-    with strangers:
+    with peers:
         bothered = measure()
     return bothered / (quiet or measure())
 
 
-def _taken_s(strangers: AbstractContextManager[None], listening: dict[int, list[Endpoint]]) -> tuple[float, float]:
+def _cpu_cost_s(peers: AbstractContextManager[None], listening: dict[int, list[Endpoint]]) -> tuple[float, float]:
     """Of a processor, by those who listen: until all strangers are there, and in a second after that."""
     before_s = _cpu_s(listening)
     time.sleep(_STAY_S)
-    usual = (_cpu_s(listening) - before_s) / _STAY_S
+    baseline = (_cpu_s(listening) - before_s) / _STAY_S
     began_s, before_s = time.monotonic(), _cpu_s(listening)
-    with strangers:
-        came_s = _cpu_s(listening) - before_s - usual * (time.monotonic() - began_s)
+    with peers:
+        connect_s = _cpu_s(listening) - before_s - baseline * (time.monotonic() - began_s)
         before_s = _cpu_s(listening)
         time.sleep(_STAY_S)
-        return came_s, (_cpu_s(listening) - before_s) / _STAY_S - usual
+        return connect_s, (_cpu_s(listening) - before_s) / _STAY_S - baseline
 
 
 def _slow(namespace: str, endpoints: list[Endpoint], count: int, ready: Event) -> None:
@@ -143,7 +145,7 @@ def _wrong(namespace: str, endpoints: list[Endpoint], count: int, ready: Event) 
     wire.enter(namespace)
     plain = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     plain.check_hostname, plain.verify_mode = False, ssl.CERT_NONE
-    other = Credentials.issue(JobKey(os.urandom(32))).client
+    other = TlsCredentials.issue(JobKey(os.urandom(32))).client_context
     ready.set()
     number = 0
     while True:
@@ -156,7 +158,7 @@ def _wrong(namespace: str, endpoints: list[Endpoint], count: int, ready: Event) 
                 case 2:
                     sock = plain.wrap_socket(sock)
                 case 3:
-                    sock = other.wrap_socket(sock, server_hostname=NAME)
+                    sock = other.wrap_socket(sock, server_hostname=SERVER_NAME)
             with sock:
                 while sock.recv(4096):
                     pass

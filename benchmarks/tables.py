@@ -104,7 +104,7 @@ class Late(nn.Module):
         self.parts, self.top = nn.ModuleList(parts), Top(size)
 
     def forward(self, flights: Tensor, *rows: Tensor) -> Tensor:
-        late: Tensor = self.top(flights, *(part(its) for part, its in zip(self.parts, rows, strict=True)))
+        late: Tensor = self.top(flights, *(part(part_rows) for part, part_rows in zip(self.parts, rows, strict=True)))
         return late
 
 
@@ -113,10 +113,10 @@ def make_optimizer(model: nn.Module) -> optim.Optimizer:
 
 
 def make_step(model: nn.Module, optimizer: optim.Optimizer, batches: Iterable[Any]) -> Callable[[], None]:
-    its: Iterator[Any] = iter(batches)
+    iterator: Iterator[Any] = iter(batches)
 
     def step() -> None:
-        *inputs, late = next(its)
+        *inputs, late = next(iterator)
         optimizer.zero_grad()
         F.binary_cross_entropy_with_logits(model(*inputs), late).backward()
         optimizer.step()
@@ -146,10 +146,10 @@ def train(size: Size, path: str, parties: Iterable[str] = PARTIES) -> None:
 
 
 if __name__ == "__main__":
-    its, place, *more = SIZES[sys.argv[1]], *sys.argv[2:]
+    table_size, place, *more = SIZES[sys.argv[1]], *sys.argv[2:]
     if place in PARTIES:
-        train(its, "", [place])
+        train(table_size, "", [place])
     elif more:
-        train_alone(its, place, int(more[0]))
+        train_alone(table_size, place, int(more[0]))
     else:
-        train(its, place)
+        train(table_size, place)

@@ -20,7 +20,7 @@ from benchmarks.rivals import Way
 from paceline.system import allocator
 
 _START_S, _END_S = 180.0, 15.0
-_LOOK_S = 0.02  # between two looks at the memory
+_POLL_INTERVAL_S = 0.02  # between two looks at the memory
 _LEAD_S = 0.01  # between telling workers and the moment they begin: all are awake by then
 ROOT = str(Path(__file__).resolve().parent.parent)
 
@@ -61,7 +61,7 @@ class Team:
             "PYTHONPATH": python_path(),
         }
         if self.way.keeps:
-            environment |= allocator.settings(environment)
+            environment |= allocator.malloc_environment(environment)
         with self._log(rank).open("wb") as log:
             return subprocess.Popen(
                 self._command(job, rank),
@@ -168,7 +168,7 @@ class Team:
         with ThreadPoolExecutor(1) as other:
             training = other.submit(self.slice, seconds)
             seen = [self.memory_mb()]
-            while wait([training], _LOOK_S).not_done:
+            while wait([training], _POLL_INTERVAL_S).not_done:
                 seen.append(self.memory_mb())
             training.result()
         return max(workers for workers, _ in seen), max(everyone for _, everyone in seen)
@@ -202,8 +202,8 @@ class Team:
             process.wait(_END_S)
 
     def _error(self, what: str) -> TeamError:
-        said = [self._log(rank).read_text(errors="replace")[-2000:] for rank in range(self.way.started)]
-        return TeamError("\n".join([f"{self._path.name}: a process {what}", *filter(None, said)]))
+        logs = [self._log(rank).read_text(errors="replace")[-2000:] for rank in range(self.way.started)]
+        return TeamError("\n".join([f"{self._path.name}: a process {what}", *filter(None, logs)]))
 
 
 def _family(pid: int) -> list[psutil.Process]:

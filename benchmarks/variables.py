@@ -35,7 +35,7 @@ import paceline
 from paceline.core.epochs.variable_saver import VariableSaver
 
 width, batches, extra, seconds = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3], float(sys.argv[4])
-save = VariableSaver.save
+save = VariableSaver.save_snapshot
 
 
 def timed(*arguments):
@@ -44,7 +44,7 @@ def timed(*arguments):
     VariableSaver.costs.append(time.perf_counter() - began)
 
 
-VariableSaver.save, VariableSaver.costs = timed, []
+VariableSaver.save_snapshot, VariableSaver.costs = timed, []
 run = paceline.init()
 if extra == "data":
     features, names = torch.rand(500_000, 1000), [f"sample {number}" for number in range(1_000_000)]

@@ -29,7 +29,7 @@ import msgspec
 from paceline.network import tls
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link, LinkSettings, PeerConnected, Received
+from paceline.network.link import Link, LinkSettings, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
 from paceline.protocol.hosts.link_session import Peer
 
@@ -127,7 +127,7 @@ def rivals(
     bare = socket.create_connection((host, bare_port))
     bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if secure:
-        bare = tls.Credentials.issue(KEY).client.wrap_socket(bare, server_hostname=tls.NAME)
+        bare = tls.TlsCredentials.issue(KEY).client_context.wrap_socket(bare, server_hostname=tls.SERVER_NAME)
 
     def by_link(vector: memoryview) -> None:
         _send(link, vector, piece_bytes)
@@ -167,7 +167,7 @@ def _answer(there: Connection, secure: bool, max_bytes: int, piece_bytes: int, h
         bare, _ = endpoint.accept()
         bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if secure:
-            bare = tls.Credentials.issue(KEY).server.wrap_socket(bare, server_side=True)
+            bare = tls.TlsCredentials.issue(KEY).server_context.wrap_socket(bare, server_side=True)
         head = memoryview(bytearray(8))
         with bare:
             while _fill(bare, head):
@@ -188,13 +188,13 @@ def _end(host: int, secure: bool, vector: memoryview) -> tuple[LinkSettings, que
     def place(link: Link, piece: Any, size_bytes: int) -> memoryview:
         return vector[piece.start : piece.start + size_bytes]
 
-    credentials = tls.Credentials.issue(KEY) if secure else None
+    credentials = tls.TlsCredentials.issue(KEY) if secure else None
     end = LinkSettings(
-        me=Peer(host, "bench"),
-        job="bench",
-        messages=Piece,
-        sink=events.put,
-        place=place,
+        identity=Peer(host, "bench"),
+        job_name="bench",
+        message_types=Piece,
+        on_event=events.put,
+        get_buffer=place,
         credentials=credentials,
         insecure=not secure,
     )
@@ -211,7 +211,7 @@ def _collect(events: queue.SimpleQueue[Any], size_bytes: int | None) -> int | No
     taken = 0
     while size_bytes is None or taken < size_bytes:
         event = events.get()
-        if not isinstance(event, Received):
+        if not isinstance(event, PeerMessage):
             return None
         size_bytes = event.message.size_bytes
         taken += len(event.payload or b"")

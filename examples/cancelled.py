@@ -60,8 +60,8 @@ loader = DataLoader(TensorDataset(x_train, y_train.float()), batch_size=128, sam
 run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-3, len(loader)))
-for inputs, wanted in loader:
-    loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), wanted)
+for inputs, targets in loader:
+    loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), targets)
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
@@ -70,9 +70,9 @@ for inputs, wanted in loader:
 
 
 def tell(what: str, scores: Tensor) -> None:
-    found = y_test[scores.argsort(descending=True)[: len(scores) // 20]].sum() / y_test.sum()
+    recall = y_test[scores.argsort(descending=True)[: len(scores) // 20]].sum() / y_test.sum()
     precision = average_precision_score(y_test, scores)
-    print(f"{what}: average precision {precision:.3f}; {found:.0%} are among the 5 % with the highest scores")
+    print(f"{what}: average precision {precision:.3f}; {recall:.0%} are among the 5 % with the highest scores")
 
 
 if run.is_main:

@@ -71,15 +71,15 @@ def net(width: int) -> nn.Module:
 
 def weather_office() -> paceline.Columns:
     table = read("weather.csv")
-    known = table.numbers("temp", "dewp", "humid", "wind_speed", "wind_gust", "precip", "pressure", "visib")
-    return paceline.Columns(keys=(table.origin, table.time_hour), features=known, net=net(known.shape[1]))
+    features = table.numbers("temp", "dewp", "humid", "wind_speed", "wind_gust", "precip", "pressure", "visib")
+    return paceline.Columns(keys=(table.origin, table.time_hour), features=features, net=net(features.shape[1]))
 
 
 def airport() -> paceline.Columns:
     table = read("flights.csv.zip")
-    known = punctuality(table, table.origin != "")
+    features = punctuality(table, table.origin != "")
     keys = np.repeat(AIRPORTS, HOURS), np.tile(np.arange(HOURS), len(AIRPORTS))
-    return paceline.Columns(keys=keys, features=known, net=net(known.shape[1]))
+    return paceline.Columns(keys=keys, features=features, net=net(features.shape[1]))
 
 
 class Delay(nn.Module):
@@ -91,8 +91,8 @@ class Delay(nn.Module):
         self.top = nn.Sequential(nn.ReLU(), nn.Linear(WIDTH * (1 + len(others)), 32), nn.ReLU(), nn.Linear(32, 1))
 
     def forward(self, own: Tensor, *rows: Tensor) -> Tensor:
-        found = [other(its) for other, its in zip(self.others, rows, strict=True)]
-        logits: Tensor = self.top(torch.cat([self.own(own), *found], 1))
+        outputs = [other(indices) for other, indices in zip(self.others, rows, strict=True)]
+        logits: Tensor = self.top(torch.cat([self.own(own), *outputs], 1))
         return logits.squeeze(1)
 
 
@@ -115,13 +115,13 @@ others = {name: run.columns(name, build) for name, build in tables.items() if na
 
 flights = read("flights.csv.zip")
 united = flights.carrier == "UA"
-mine = united & ~np.isnan(flights.arr_delay)
-origin, hour, time = flights.origin[mine], hours(flights.time_hour)[mine], flights.time_hour[mine]
-late = torch.tensor(flights.arr_delay[mine] >= 15).float()
+is_usable = united & ~np.isnan(flights.arr_delay)
+origin, hour, time = flights.origin[is_usable], hours(flights.time_hour)[is_usable], flights.time_hour[is_usable]
+late = torch.tensor(flights.arr_delay[is_usable] >= 15).float()
 
 place, day = np.searchsorted(AIRPORTS, origin), (hour - 5) // 24  # New York is 5 hours behind
-clock = (flights.hour[mine] + flights.minute[mine] / 60) * np.pi / 12
-kinds = [place, day % 7, np.unique(flights.dest[mine], return_inverse=True)[1]]
+clock = (flights.hour[is_usable] + flights.minute[is_usable] / 60) * np.pi / 12
+kinds = [place, day % 7, np.unique(flights.dest[is_usable], return_inverse=True)[1]]
 own = [np.sin(clock), np.cos(clock), *punctuality(flights, united)[place * HOURS + hour].T]
 inputs = [torch.tensor(np.column_stack([*own, *(np.eye(kind.max() + 1)[kind] for kind in kinds)])).float()]
 if "weather" in others:
@@ -145,8 +145,8 @@ def score(days: Tensor) -> float:
 
 
 for epoch in range(1, args.epochs + 1):
-    for *batch, wanted in loader:
-        loss = F.binary_cross_entropy_with_logits(model(*batch), wanted)
+    for *batch, targets in loader:
+        loss = F.binary_cross_entropy_with_logits(model(*batch), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -156,6 +156,6 @@ for epoch in range(1, args.epochs + 1):
         print(f"epoch {epoch}: AUC {score(choose):.3f} on the days for choosing", flush=True)
 
 if run.is_main:
-    found = score(test)
-    run.log(test_auc=found)
-    print(f"AUC {found:.3f} on the days for testing")
+    auc_on_test = score(test)
+    run.log(test_auc=auc_on_test)
+    print(f"AUC {auc_on_test:.3f} on the days for testing")

@@ -50,5 +50,5 @@ for epoch in range(math.ceil(args.steps / len(loader))):
             break
 
 if run.is_main:
-    right = (model(images[test]).argmax(1) == labels[test]).sum().item()
-    print(f"test accuracy: {right / len(test):.4f} ({right} of {len(test)})")
+    correct = (model(images[test]).argmax(1) == labels[test]).sum().item()
+    print(f"test accuracy: {correct / len(test):.4f} ({correct} of {len(test)})")

@@ -50,8 +50,8 @@ run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, args.epochs * len(loader)))
 for _ in range(args.epochs):
-    for inputs, wanted in loader:
-        loss = F.cross_entropy(model(inputs), wanted)
+    for inputs, targets in loader:
+        loss = F.cross_entropy(model(inputs), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

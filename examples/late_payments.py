@@ -95,8 +95,8 @@ loader = DataLoader(TensorDataset(*data[past]), batch_size=512, shuffle=True)
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, args.epochs * len(loader)))
 for _ in range(args.epochs):
-    for inputs, rows, wanted in loader:
-        loss = binary_cross_entropy_with_logits(model(inputs, rows), wanted, pos_weight=weight)
+    for inputs, rows, targets in loader:
+        loss = binary_cross_entropy_with_logits(model(inputs, rows), targets, pos_weight=weight)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -104,18 +104,18 @@ for _ in range(args.epochs):
         run.log(loss=loss)
 
 
-def tell(what: str, scores: Tensor, late: Tensor) -> None:
-    found = late[scores.argsort(descending=True)[:CALLS]].sum() / late.sum()
-    print(f"{what}: average precision {average_precision_score(late, scores):.3f}, {found:.0%} found by {CALLS} calls")
+def report(what: str, scores: Tensor, late: Tensor) -> None:
+    recall = late[scores.argsort(descending=True)[:CALLS]].sum() / late.sum()
+    print(f"{what}: average precision {average_precision_score(late, scores):.3f}, {recall:.0%} found by {CALLS} calls")
 
 
 if run.is_main:
-    inputs, rows, wanted = data[~past]
+    inputs, rows, targets = data[~past]
     with torch.no_grad():
         logits = model(inputs, rows)
     alone = LogisticRegression(class_weight="balanced").fit(own[is_past], bank.late[is_past])
-    print(f"{wanted.mean():.1%} of {len(wanted):,} payments are late")
-    tell("the bank alone", torch.tensor(alone.decision_function(own[~is_past])), wanted)
-    tell("with the telecom company", logits, wanted)
+    print(f"{targets.mean():.1%} of {len(targets):,} payments are late")
+    report("the bank alone", torch.tensor(alone.decision_function(own[~is_past])), targets)
+    report("with the telecom company", logits, targets)
     expected = (logits - weight.log()).sigmoid().sum()  # without the class weight, these are probabilities
-    print(f"expected late payments: {expected:.0f}, and there are {wanted.sum():.0f}")
+    print(f"expected late payments: {expected:.0f}, and there are {targets.sum():.0f}")

@@ -78,8 +78,8 @@ loader = DataLoader(TensorDataset(ids[train], ratings[train]), batch_size=256, s
 run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 for _ in range(args.epochs):
-    for batch, wanted in loader:
-        loss = mse_loss(model(batch), wanted)
+    for batch, targets in loader:
+        loss = mse_loss(model(batch), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

@@ -49,17 +49,17 @@ model = nn.Sequential(weather, nn.ReLU(), nn.Linear(8, 1))
 
 flights = read("flights.csv.zip")
 day = flights.time_hour.astype("datetime64[D]")
-is_mine = (flights.carrier == "UA") & (day < FIRST_SCORED if args.score is None else day == args.score)
-rows = weather.rows(flights.origin[is_mine], flights.time_hour[is_mine])
+is_selected = (flights.carrier == "UA") & (day < FIRST_SCORED if args.score is None else day == args.score)
+rows = weather.rows(flights.origin[is_selected], flights.time_hour[is_selected])
 
 if args.score is None:
-    late = torch.tensor(flights.dep_delay[is_mine] >= 15).float()
+    late = torch.tensor(flights.dep_delay[is_selected] >= 15).float()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
     loader = DataLoader(TensorDataset(rows, late), batch_size=256, shuffle=True)
     model, optimizer, loader = run.wrap(model, optimizer, loader)
     for _ in range(3):
-        for batch, wanted in loader:
-            loss = nn.functional.binary_cross_entropy_with_logits(model(batch).squeeze(1), wanted)
+        for batch, targets in loader:
+            loss = nn.functional.binary_cross_entropy_with_logits(model(batch).squeeze(1), targets)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
@@ -71,4 +71,7 @@ else:
     with torch.no_grad():
         chance = model(rows).squeeze(1).sigmoid()
     for place in chance.argsort(descending=True)[:5].tolist():
-        print(f"{flights.flight[is_mine][place]:5} {flights.origin[is_mine][place]}: late with {chance[place]:.0%}")
+        print(
+            f"{flights.flight[is_selected][place]:5} {flights.origin[is_selected][place]}: late with "
+            f"{chance[place]:.0%}"
+        )

@@ -39,8 +39,8 @@ loader = DataLoader(TensorDataset(x[train], y[train]), batch_size=128, shuffle=T
 run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 for _ in range(args.epochs):
-    for inputs, wanted in loader:
-        loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), wanted)
+    for inputs, targets in loader:
+        loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

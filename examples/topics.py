@@ -70,8 +70,8 @@ run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-4, args.epochs * len(loader)))
 for _ in range(args.epochs):
-    for ids, mask, wanted in loader:
-        loss = F.cross_entropy(model(ids, mask), wanted)
+    for ids, mask, targets in loader:
+        loss = F.cross_entropy(model(ids, mask), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -80,10 +80,10 @@ for _ in range(args.epochs):
 
 if run.is_main:
     model.eval()
-    ids, mask, wanted = data[test]
+    ids, mask, targets = data[test]
     with torch.no_grad():
-        named = model(ids, mask).argmax(1)
+        predicted = model(ids, mask).argmax(1)
     words = TfidfVectorizer().fit_transform(sentences).toarray()
     linear = LogisticRegression(C=10, max_iter=1000).fit(words[train], topics[train])
     print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} sorted right")
-    print(f"the fine-tuned model: {(named == wanted).float().mean():.1%}")
+    print(f"the fine-tuned model: {(predicted == targets).float().mean():.1%}")

@@ -52,7 +52,7 @@ for number, fold in enumerate(folds):
         scores[fold] = model(inputs[fold]).squeeze(1)
 
 
-def found(scores: Tensor, alarmed: float = 0.02) -> float:
+def recall(scores: Tensor, alarmed: float = 0.02) -> float:
     """The share of malignant tumours with a score that only 2 % of the benign ones exceed."""
     limit = scores[malignant == 0].quantile(1 - alarmed)
     return (scores[malignant == 1] > limit).float().mean().item()
@@ -60,5 +60,5 @@ def found(scores: Tensor, alarmed: float = 0.02) -> float:
 
 if run.is_main:
     print("malignant tumours found, with 2 % of the benign ones taken for malignant:")
-    print(f"by the largest nuclei: {found(cells[:, list(table.feature_names).index('worst radius')]):.1%}")
-    print(f"by the networks: {found(scores):.1%}")
+    print(f"by the largest nuclei: {recall(cells[:, list(table.feature_names).index('worst radius')]):.1%}")
+    print(f"by the networks: {recall(scores):.1%}")

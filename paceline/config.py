@@ -12,26 +12,36 @@ from pathlib import Path
 from typing import Any
 
 from paceline.config_conflicts import check_conflicts, server_sharding_conflict
-from paceline.config_values import MAX_SERVERS, parse_adapt, parse_layout, parse_server_hosts, seconds_of
+from paceline.config_values import MAX_SERVERS, parse_adapt, parse_duration_s, parse_layout, parse_server_hosts
 from paceline.errors import UsageError
-from paceline.paces import MAX_WORKERS, MOST, Pace, Sync, is_number, parse_pace, require, within
+from paceline.paces import (
+    MAX_INT_OPTION,
+    MAX_WORKERS,
+    Pace,
+    Sync,
+    is_number,
+    parse_pace,
+    require_int_in_range,
+    require_option,
+)
 
 # Most steps that --profile records. A transformer's uncompressed trace takes 0.1 MB per step, worker and layer.
-MAX_PROFILED = 20
+MAX_PROFILED_STEPS = 20
 MAX_BATCHES_PER_STEP = 1024  # limit of --batches-per-step; each batch needs a gradient in shared memory
 MAX_VARIABLES_MB = 4000  # limit of --save-variables; msgpack holds at most 4 GiB in one value
 MAX_COMPENSATION = 1e38  # limit of --compensate; a larger factor does not fit into float32
 
-ASSIGNMENTS = ("round_robin", "hash", "random", "block", "lease")
-DATA = ("shared", "own", "served")
-CHECKS = ("warn", "error", "off")
+ASSIGN_MODES = ("round_robin", "hash", "random", "block", "lease")
+DATA_MODES = ("shared", "own", "served")
+FIRST_STEP_CHECK_MODES = ("warn", "error", "off")
 ENGINES = ("local", "ray", "ssh", "torchrun")
-STANDBY = ("auto", "none")
-COMPENSATION = 0.04  # default strength of the correction of stale gradients (lambda of Zheng et al. 2017)
+STANDBY_MODES = ("auto", "none")
+DEFAULT_COMPENSATION = 0.04  # default strength of the correction of stale gradients (lambda of Zheng et al. 2017)
 TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # experiment trackers, by their Python package names
 CODECS = ("none", "bf16", "int8", "int4", "int2")  # ways to compress gradients, with error feedback
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
-OLD_NAMES = {"runs": "run_dir"}  # former name -> current name of a Job field; scripts and config files may use either
+# Former name -> current name of a Job field; scripts and config files may use either.
+RENAMED_OPTIONS = {"runs": "run_dir"}
 # Field of Job -> the option's name for users. Fields, and the keys that a run writes, keep their released names.
 OPTION_NAMES = {
     "begin_with": "init_weights",
@@ -40,22 +50,22 @@ OPTION_NAMES = {
     "return_timeout": "reconnect_timeout",
     "keep": "keep_checkpoints",
 }
-FIELD_ALIASES = OLD_NAMES | {name: field for field, name in OPTION_NAMES.items()}
-OLD_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
+FIELD_ALIASES = RENAMED_OPTIONS | {name: field for field, name in OPTION_NAMES.items()}
+DEPRECATED_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
 
 
-class _Default(int):
+class _DefaultInt(int):
     """An integer setting that the user has not given. It stays one through ``dataclasses.replace``."""
 
 
-_KEEP = _Default(2)  # checkpoints kept during a run
+_DEFAULT_KEEP = _DefaultInt(2)  # checkpoints kept during a run
 
 
 def option_name(field: str) -> str:
     return OPTION_NAMES.get(field, field)
 
 
-def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
+def translate_old_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Replaces the names of options by their fields, and ``server_hosts="own:2"`` by ``server_hosts=2,
     servers_apart=True``."""
     # Aliases come last, and so win: ``dataclasses.replace`` passes all fields beside the changed option.
@@ -66,30 +76,32 @@ def renamed(options: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def check_names(caller: str, options: Mapping[str, Any], known: set[str], fixes: Mapping[str, str]) -> None:
-    """Raises UsageError for an option that is not in ``known``. ``fixes``: advice to show for specific unknown
+def check_option_names(
+    caller: str, options: Mapping[str, Any], valid_names: set[str], fixes: Mapping[str, str]
+) -> None:
+    """Raises UsageError for an option that is not in ``valid_names``. ``fixes``: advice to show for specific unknown
     options."""
-    for name in sorted(options.keys() - known):
-        names = sorted(map(option_name, known - {OLD_OPTION}))
-        close = difflib.get_close_matches(name, names, n=1)
+    for name in sorted(options.keys() - valid_names):
+        names = sorted(map(option_name, valid_names - {DEPRECATED_OPTION}))
+        close_matches = difflib.get_close_matches(name, names, n=1)
         raise UsageError(
             f"{caller} has no option {name!r}",
             why=f"its options are {', '.join(names)}",
             fix=fixes.get(name, ""),
-            options={close[0]: options[name]} if close else {},
+            options={close_matches[0]: options[name]} if close_matches else {},
         )
 
 
-def _with_old_names(init: Callable[..., None]) -> Callable[..., None]:
+def _accept_old_option_names(init: Callable[..., None]) -> Callable[..., None]:
     """Makes ``Job.__init__`` accept old names of options, and raise UsageError for unknown options."""
 
     @wraps(init)
-    def checked(self: Job, *args: Any, **options: Any) -> None:
-        options = renamed(options)
-        check_names("a run", options, set(Job.__dataclass_fields__), {})
+    def checked_init(self: Job, *args: Any, **options: Any) -> None:
+        options = translate_old_options(options)
+        check_option_names("a run", options, set(Job.__dataclass_fields__), {})
         init(self, *args, **options)
 
-    return checked
+    return checked_init
 
 
 @dataclass(frozen=True)
@@ -97,7 +109,7 @@ class Job:
     """All settings of a run. docs/cli.md explains them as options; ``OPTION_NAMES`` has those with other names.
 
     - ``name``: part of the run directory's name
-    - ``max_workers``, ``max_servers``: if None, the properties ``places`` and ``server_places`` give the defaults
+    - ``max_workers``, ``max_servers``: if None, the properties ``worker_limit`` and ``server_limit`` give the defaults
     - ``assign``: if None, becomes ``lease`` in the modes bounded and async, else ``round_robin``
     - ``engine``: ``ssh`` with ``hosts``; ``torchrun`` if torchrun has started the script
     - ``server_hosts``: with Ray, 0 means one machine per server, or fewer if the cluster has fewer.
@@ -151,7 +163,7 @@ class Job:
     min_workers: int | None = None
     hang_timeout: float = 600.0
     checkpoint_every: int | str | None = None
-    keep: int = _KEEP
+    keep: int = _DEFAULT_KEEP
     threads: int | None = None
     seed: int = 0
     steps: int | None = None
@@ -169,20 +181,23 @@ class Job:
     allow_changes: bool = False
 
     def __post_init__(self) -> None:
-        own = vars(self)  # a frozen dataclass cannot assign to its attributes
-        own["run_dir"] = Path(self.run_dir)
-        if own["keep"] is None:
-            own["keep"] = _KEEP
+        attributes = vars(self)  # a frozen dataclass cannot assign to its attributes
+        attributes["run_dir"] = Path(self.run_dir)
+        if attributes["keep"] is None:
+            attributes["keep"] = _DEFAULT_KEEP
         if isinstance(self.pace, str):
-            own["pace"] = parse_pace(self.pace)
+            attributes["pace"] = parse_pace(self.pace)
         self._check_values()
         if self.assign is None:
-            own["assign"] = "lease" if self.pace.applies_on_arrival and self.data != "own" else "round_robin"
+            attributes["assign"] = "lease" if self.pace.applies_on_arrival and self.data != "own" else "round_robin"
         if self.audit or self.batches_per_step:
-            own["batches_per_step"], own["threads"] = self.batches_per_step or self.workers, self.threads or 1
-        by_ray = self.engine == "ray" and self.servers > 1 and not self.servers_apart and self.stages == 1
-        if not self.server_hosts and not (by_ray and server_sharding_conflict(self) is None):
-            own["server_hosts"] = 1
+            attributes["batches_per_step"], attributes["threads"] = (
+                self.batches_per_step or self.workers,
+                self.threads or 1,
+            )
+        ray_places_servers = self.engine == "ray" and self.servers > 1 and not self.servers_apart and self.stages == 1
+        if not self.server_hosts and not (ray_places_servers and server_sharding_conflict(self) is None):
+            attributes["server_hosts"] = 1
         check_conflicts(self)
 
     def _check_values(self) -> None:
@@ -193,80 +208,84 @@ class Job:
             ("max_workers", self.workers, MAX_WORKERS),
             ("min_workers", 1, self.workers),
             ("server_hosts", 0, MAX_SERVERS),
-            ("threads", 1, MOST),
+            ("threads", 1, MAX_INT_OPTION),
             ("batches_per_step", 1, MAX_BATCHES_PER_STEP),
-            ("steps", 0, MOST),
-            ("epochs", 1, MOST),
-            ("patience", 1, MOST),
-            ("watch_gradients", 1, MOST),
-            ("profile", 0, MAX_PROFILED),
-            ("restarts", 0, MOST),
-            ("keep", 1, MOST),
+            ("steps", 0, MAX_INT_OPTION),
+            ("epochs", 1, MAX_INT_OPTION),
+            ("patience", 1, MAX_INT_OPTION),
+            ("watch_gradients", 1, MAX_INT_OPTION),
+            ("profile", 0, MAX_PROFILED_STEPS),
+            ("restarts", 0, MAX_INT_OPTION),
+            ("keep", 1, MAX_INT_OPTION),
             ("save_variables", 0, MAX_VARIABLES_MB),
             ("seed", 0, 2**63 - 1),
             ("port", 0, 2**16 - 1),
         ):
             if getattr(self, name) is not None or getattr(Job, name) is not None:
-                within(option_name(name).replace("_", "-"), getattr(self, name), low, high)
+                require_int_in_range(option_name(name).replace("_", "-"), getattr(self, name), low, high)
         if self.max_servers is not None:
             if not self.servers:
                 why = "servers can only be added to a run that was started with one"
                 raise UsageError("max-servers is set, but the run has no servers", why=why, options={"servers": 1})
-            within("max-servers", self.max_servers, self.servers, MAX_SERVERS)
+            require_int_in_range("max-servers", self.max_servers, self.servers, MAX_SERVERS)
         for name in ("hang_timeout", "return_timeout"):
             value = getattr(self, name)
-            require(
+            require_option(
                 is_number(value) and value > 0,
                 option_name(name).replace("_", "-"),
                 value,
                 "a number of seconds above 0",
                 60,
             )
-        require(self.until_loss == self.until_loss, "until-loss", self.until_loss, "a number", 0.1)
+        require_option(self.until_loss == self.until_loss, "until-loss", self.until_loss, "a number", 0.1)
         if self.clip is not None:
-            require(is_number(self.clip) and 0 < self.clip < math.inf, "clip", self.clip, "a number above 0", 1.0)
-        require(is_number(self.audit) and 0 <= self.audit <= 1, "audit", self.audit, "a share from 0 to 1", 0.01)
+            require_option(
+                is_number(self.clip) and 0 < self.clip < math.inf, "clip", self.clip, "a number above 0", 1.0
+            )
+        require_option(is_number(self.audit) and 0 <= self.audit <= 1, "audit", self.audit, "a share from 0 to 1", 0.01)
         if self.compensate is not None:
-            is_right = is_number(self.compensate) and 0 <= self.compensate <= MAX_COMPENSATION
-            wanted = f"a number from 0 to {MAX_COMPENSATION:g}"
-            require(is_right, "compensate", self.compensate, wanted, COMPENSATION)
-        is_right = is_number(self.gpus) and (0 <= self.gpus < 1 or (self.gpus < MOST and self.gpus == int(self.gpus)))
-        require(is_right, "gpus", self.gpus, "a whole number, or a fraction such as 0.5", 1)
+            is_valid = is_number(self.compensate) and 0 <= self.compensate <= MAX_COMPENSATION
+            expected = f"a number from 0 to {MAX_COMPENSATION:g}"
+            require_option(is_valid, "compensate", self.compensate, expected, DEFAULT_COMPENSATION)
+        is_valid = is_number(self.gpus) and (
+            0 <= self.gpus < 1 or (self.gpus < MAX_INT_OPTION and self.gpus == int(self.gpus))
+        )
+        require_option(is_valid, "gpus", self.gpus, "a whole number, or a fraction such as 0.5", 1)
         every = self.checkpoint_every
         if isinstance(every, str):
-            wanted = "a number of steps, a time (30s, 5m, 2h) or never"
-            require(every == NEVER or seconds_of(every) > 0, "checkpoint-every", every, wanted, "5m")
+            expected = "a number of steps, a time (30s, 5m, 2h) or never"
+            require_option(every == NEVER or parse_duration_s(every) > 0, "checkpoint-every", every, expected, "5m")
         elif every is not None:
-            within("checkpoint-every", every, 1, MOST)
-        _among("codec", self.codec, CODECS)
+            require_int_in_range("checkpoint-every", every, 1, MAX_INT_OPTION)
+        _require_choice("codec", self.codec, CODECS)
         for tracker in self.trackers:
-            _among("track", tracker, TRACKERS)
-        _among("data", self.data, DATA)
+            _require_choice("track", tracker, TRACKERS)
+        _require_choice("data", self.data, DATA_MODES)
         if self.standby is not None:
-            _among("standby", self.standby, STANDBY)
-        _among("check-first-step", self.check_first_step, CHECKS)
+            _require_choice("standby", self.standby, STANDBY_MODES)
+        _require_choice("check-first-step", self.check_first_step, FIRST_STEP_CHECK_MODES)
         if self.engine != "torchrun":  # users cannot choose it: paceline sets it if torchrun has started the script
-            _among("engine", self.engine, ENGINES[: 3 if self.hosts else 2])
+            _require_choice("engine", self.engine, ENGINES[: 3 if self.hosts else 2])
         if self.assign is not None:
-            _among("assign", self.assign, ASSIGNMENTS)
+            _require_choice("assign", self.assign, ASSIGN_MODES)
 
     def setting(self, name: str) -> Any:
         """Returns a field as files and messages have it: ``keep`` is None unless the user has given it."""
         value = getattr(self, name)
-        return None if isinstance(value, _Default) else value
+        return None if isinstance(value, _DefaultInt) else value
 
     @property
     def slowed(self) -> dict[int, float]:
         """The workers that ``--slow`` slows down on purpose: maps each rank to its slowdown factor. Raises
         UsageError."""
         try:
-            texts = [one.strip().removesuffix("x") for one in (self.slow or "").split(",") if one.strip()]
-            found = {int(worker): float(times) for worker, _, times in (one.partition(":") for one in texts)}
+            texts = [item.strip().removesuffix("x") for item in (self.slow or "").split(",") if item.strip()]
+            slowdowns = {int(worker): float(factor) for worker, _, factor in (item.partition(":") for item in texts)}
         except ValueError:
-            found = {-1: 0.0}
-        is_right = all(0 <= worker < MAX_WORKERS and 1 <= times <= 1000 for worker, times in found.items())
-        require(is_right, "slow", self.slow, "the number of a worker, and how many times slower it is", "1:3x")
-        return found
+            slowdowns = {-1: 0.0}
+        is_valid = all(0 <= worker < MAX_WORKERS and 1 <= factor <= 1000 for worker, factor in slowdowns.items())
+        require_option(is_valid, "slow", self.slow, "the number of a worker, and how many times slower it is", "1:3x")
+        return slowdowns
 
     @property
     def adapts(self) -> dict[str, int]:
@@ -325,7 +344,7 @@ class Job:
     @property
     def checkpoint_seconds(self) -> float | None:
         every = self.checkpoint_every
-        return seconds_of(every) if isinstance(every, str) and every != NEVER else None
+        return parse_duration_s(every) if isinstance(every, str) and every != NEVER else None
 
     @property
     def saves_by_itself(self) -> bool:
@@ -339,7 +358,7 @@ class Job:
         return self.setting("keep") is not None or self.checkpoint_every not in (None, NEVER)
 
     @property
-    def places(self) -> int:
+    def worker_limit(self) -> int:
         """The largest number of workers that the run can ever have. By default this is more than ``workers``, so that
         ``paceline scale`` can add some: unused shared memory costs little."""
         if self.max_workers is not None:
@@ -365,10 +384,12 @@ class Job:
         return "own" if self.server_hosts <= 1 else f"own:{self.server_hosts}"
 
     @property
-    def server_places(self) -> int:
+    def server_limit(self) -> int:
         if self.server_hosts > 1:
             return self.servers
         return self.max_servers if self.max_servers is not None else min(2 * self.servers, MAX_SERVERS)
+
+    places, server_places = worker_limit, server_limit  # their names in version 0.2
 
     def servers_on(self, host: int) -> range:
         """Returns the indices of the parameter servers on a host. Host 0 is the machine that coordinates the run."""
@@ -389,14 +410,14 @@ class Job:
 
         The key file is "" if this run starts the process itself (``--local-parties``).
         """
-        apart = dict.fromkeys((name.strip() for name in (self.apart or "").split(",") if name.strip()), "")
-        return apart | dict(self.other_owners)
+        local_parties = dict.fromkeys((name.strip() for name in (self.apart or "").split(",") if name.strip()), "")
+        return local_parties | dict(self.other_owners)
 
     @property
     def other_owners(self) -> list[tuple[str, str]]:
         """The (table name, key file) of each external data owner in vertical federated learning (``--party``). The key
         file is "?" if the user named none."""
-        pairs = (one.partition("=") for one in (self.party or "").split(",") if one.strip())
+        pairs = (item.partition("=") for item in (self.party or "").split(",") if item.strip())
         return [(name.strip(), key.strip() or "?") for name, _, key in pairs]
 
     @property
@@ -406,9 +427,9 @@ class Job:
         return sum(not key for key in self.parties.values())
 
 
-Job.__init__ = _with_old_names(Job.__init__)  # type: ignore[method-assign]
+Job.__init__ = _accept_old_option_names(Job.__init__)  # type: ignore[method-assign]
 
 
-def _among(name: str, value: object, known: tuple[str, ...]) -> None:
-    close = difflib.get_close_matches(str(value).strip().lower(), known, n=1) or known
-    require(value in known, name, value, f"one of: {', '.join(known)}", close[0])
+def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
+    close_matches = difflib.get_close_matches(str(value).strip().lower(), choices, n=1) or choices
+    require_option(value in choices, name, value, f"one of: {', '.join(choices)}", close_matches[0])

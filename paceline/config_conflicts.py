@@ -16,7 +16,7 @@ def check_conflicts(job: JobView) -> None:
     _check_servers(job)
     _check_layout(job)
     _check_parties(job)
-    _check_speeds(job)
+    _check_speed_options(job)
     _check_split_batches(job)
     _check_batches_per_step(job)
 
@@ -24,11 +24,11 @@ def check_conflicts(job: JobView) -> None:
 def _check_pace(job: JobView) -> None:
     pace = job.pace
     if pace.quorum > job.workers:
-        there = "is 1 worker" if job.workers == 1 else f"are {job.workers} workers"
-        what = f"pace {pace} needs {pace.quorum} workers, and there {there}"
+        count_phrase = "is 1 worker" if job.workers == 1 else f"are {job.workers} workers"
+        what = f"pace {pace} needs {pace.quorum} workers, and there {count_phrase}"
         raise UsageError(what, options={"workers": pace.quorum})
-    corrects = {"staleness-damping": job.staleness_damping, "compensate": job.compensate is not None}
-    for name, is_set in corrects.items():
+    staleness_options = {"staleness-damping": job.staleness_damping, "compensate": job.compensate is not None}
+    for name, is_set in staleness_options.items():
         if is_set and not pace.applies_on_arrival:
             what = f"{name} is for paces bounded and async; the pace is {pace}"
             why = "at the other paces no gradient is stale"
@@ -56,8 +56,8 @@ def _check_servers(job: JobView) -> None:
         options: dict[str, object] = {"engine": "ray", "servers": max(job.servers, hosts, 1)}
         options |= {"hosts": None} if job.hosts else {}
         options["server_hosts"] = text if job.servers_apart else hosts
-        where = "this run is on one machine" if not job.hosts else "with --hosts, servers are on this machine"
-        raise UsageError(f"server-hosts is {text}; {where}", options=options)
+        location = "this run is on one machine" if not job.hosts else "with --hosts, servers are on this machine"
+        raise UsageError(f"server-hosts is {text}; {location}", options=options)
     if job.servers_apart and not job.servers:
         what = f"server-hosts is {text}, but the run has no servers"
         raise UsageError(what, options={"servers": max(hosts, 1)})
@@ -70,11 +70,11 @@ def _check_servers(job: JobView) -> None:
             options={"server_hosts": f"own:{hosts}"},
         )
     if hosts > job.servers:
-        there = "is 1 server" if job.servers == 1 else f"are {job.servers} servers"
-        what = f"server-hosts is {text}, and there {there}: each host needs one"
+        count_phrase = "is 1 server" if job.servers == 1 else f"are {job.servers} servers"
+        what = f"server-hosts is {text}, and there {count_phrase}: each host needs one"
         raise UsageError(what, options={"servers": hosts})
-    if (refused := server_sharding_conflict(job)) is not None:
-        raise refused
+    if (conflict := server_sharding_conflict(job)) is not None:
+        raise conflict
 
 
 def server_sharding_conflict(job: JobView) -> UsageError | None:
@@ -104,25 +104,25 @@ def server_sharding_conflict(job: JobView) -> UsageError | None:
 def _check_layout(job: JobView) -> None:
     if not job.has_remote_stages:
         return
-    over = f"layout {job.layout} over several machines"
+    layout_text = f"layout {job.layout} over several machines"
     if job.engine == "ssh":
-        raise UsageError(f"{over} needs Ray or torchrun", options={"hosts": None, "engine": "ray"})
+        raise UsageError(f"{layout_text} needs Ray or torchrun", options={"hosts": None, "engine": "ray"})
     if job.workers > 1 and not job.pace.averages_gradients:
         raise UsageError(
-            f"pace {job.pace} does not work with {over} and {job.workers} workers",
+            f"pace {job.pace} does not work with {layout_text} and {job.workers} workers",
             why="layers on other machines are updated with the average of all workers' gradients",
             options={"pace": "sync"},
         )
-    for name, is_set, instead in (
+    for name, is_set, suggestion in (
         ("server_hosts", job.servers_apart or job.server_hosts > 1, 1),
-        ("max_workers", job.places > job.workers, job.workers),
+        ("max_workers", job.worker_limit > job.workers, job.workers),
         ("gpus", job.gpus > 0, 0),
     ):
         if is_set:
-            raise UsageError(f"{name.replace('_', '-')} does not work with {over}", options={name: instead})
+            raise UsageError(f"{name.replace('_', '-')} does not work with {layout_text}", options={name: suggestion})
     if job.clip:
         fix = "in the script: nn.utils.clip_grad_norm_(model.parameters(), 1.0)"
-        raise UsageError(f"clip does not work with {over}", fix=fix)
+        raise UsageError(f"clip does not work with {layout_text}", fix=fix)
 
 
 def _check_parties(job: JobView) -> None:
@@ -135,14 +135,14 @@ def _check_parties(job: JobView) -> None:
             fix="paceline key weather.key; then: --party weather=weather.key",
         )
     owners = dict(job.other_owners)
-    doubled = next((name for name, key in job.other_owners if key != owners[name]), None)
-    if doubled is not None:
+    duplicate = next((name for name, key in job.other_owners if key != owners[name]), None)
+    if duplicate is not None:
         raise UsageError(
-            f"party {doubled} has two keys",
+            f"party {duplicate} has two keys",
             why="each table has one owner, and one key",
-            fix=f"--party {doubled}={owners[doubled]}   (and another name for another table)",
+            fix=f"--party {duplicate}={owners[duplicate]}   (and another name for another table)",
         )
-    for name, is_set, instead in (
+    for name, is_set, suggestion in (
         ("pace", not job.pace.averages_gradients, "sync"),
         ("hosts", job.engine == "ssh", None),
         ("engine", job.engine != "local", "local"),
@@ -151,20 +151,20 @@ def _check_parties(job: JobView) -> None:
     ):
         if is_set:
             what = f"{name.replace('_', '-')} is {getattr(job, name)}, which does not work with parties"
-            raise UsageError(f"{what} (local-parties, party)", options={name: instead})
+            raise UsageError(f"{what} (local-parties, party)", options={name: suggestion})
 
 
-def _check_speeds(job: JobView) -> None:
-    if job.balance and (refused := why_not_balanced(job)) is not None:
-        raise refused
-    for name, is_set, can_be in (
+def _check_speed_options(job: JobView) -> None:
+    if job.balance and (conflict := balance_conflict(job)) is not None:
+        raise conflict
+    for name, is_set, action in (
         ("slow", job.slowed, "held back"),
         ("profile", job.profile, "profiled"),
         ("adapt", job.adapts, "added, removed or measured"),
     ):
         if is_set and job.engine != "local":
             what = f"{name} does not work with engine {job.engine}"
-            raise UsageError(what, why=f"only workers on this machine can be {can_be}", options={"engine": "local"})
+            raise UsageError(what, why=f"only workers on this machine can be {action}", options={"engine": "local"})
     if "servers" in job.adapts and not job.servers:
         raise UsageError("adapt has servers, and the run has none", options={"servers": 1})
     if "pace" in job.adapts and not (job.pace.bound or job.pace.averages_parameters):
@@ -181,7 +181,7 @@ def _check_split_batches(job: JobView) -> None:
     The option needs ``--pace sync``. Only in that mode does each step use every worker's slice of the batch, as it must
     to match single-process training.
     """
-    for option, is_set, instead in (
+    for option, is_set, suggestion in (
         ("pace", not isinstance(job.pace, Sync), "sync"),
         ("data", job.data != "shared", "shared"),
         ("assign", job.assign != "round_robin", "round_robin"),
@@ -190,14 +190,14 @@ def _check_split_batches(job: JobView) -> None:
         if job.split_batches and is_set:
             what = f"split-batches does not work with {option} {str(getattr(job, option)).lower()}"
             why = "workers take their pieces of a batch in turn, and average their gradients"
-            raise UsageError(what, why=why, options={option: instead})
+            raise UsageError(what, why=why, options={option: suggestion})
 
 
 def _check_batches_per_step(job: JobView) -> None:
     if not job.batches_per_step:
         return
     name = "audit" if job.audit else "batches-per-step"
-    for option, is_set, instead, why in (
+    for option, is_set, suggestion, why in (
         ("pace", not isinstance(job.pace, Sync), "sync", "only at sync, a step waits for all its batches"),
         ("data", job.data != "shared", "shared", "any worker must be able to read any batch"),
         ("assign", job.assign != "round_robin", "round_robin", "a step has the next batches of one order"),
@@ -209,16 +209,16 @@ def _check_batches_per_step(job: JobView) -> None:
     ):
         if is_set:
             what = f"{name} does not work with {option} {str(getattr(job, option)).lower()}"
-            raise UsageError(what, why=why, options={option: instead})
+            raise UsageError(what, why=why, options={option: suggestion})
     if job.audit and job.workers == 1:
         why = "another worker computes a batch again"
         raise UsageError("audit needs 2 workers or more, and there is 1", why=why, options={"workers": 2})
 
 
-def why_not_balanced(job: JobView) -> UsageError | None:
+def balance_conflict(job: JobView) -> UsageError | None:
     """Returns an error if ``--balance`` (slower workers get smaller parts of each batch) conflicts with another option,
     else None."""
-    for option, is_set, instead, why in (
+    for option, is_set, suggestion, why in (
         ("pace", not isinstance(job.pace, Sync), "sync", "only at sync, each step waits for the slowest worker"),
         ("data", job.data != "shared", "shared", "it divides batches that all workers can read"),
         ("assign", job.assign != "round_robin", "round_robin", "it needs round-robin assignment of batches"),
@@ -226,7 +226,7 @@ def why_not_balanced(job: JobView) -> UsageError | None:
     ):
         if is_set:
             what = f"balance does not work with {option} {getattr(job, option)}"
-            return UsageError(what, why=why, options={option: instead})
+            return UsageError(what, why=why, options={option: suggestion})
     return None
 
 
@@ -290,7 +290,7 @@ class JobView(Protocol):
     @property
     def has_remote_stages(self) -> bool: ...
     @property
-    def places(self) -> int: ...
+    def worker_limit(self) -> int: ...
     @property
     def server_hosts_text(self) -> str: ...
     @property

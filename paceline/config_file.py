@@ -15,24 +15,24 @@ from typing import Any
 
 import msgspec
 
-from paceline.config import FIELD_ALIASES, OLD_OPTION, Job, option_name
+from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import parse_pace
 
 JOB_KEYS = tuple(field.name for field in dataclasses.fields(Job))
-KEYS = ("script", "args", *JOB_KEYS)
+CONFIG_KEYS = ("script", "args", *JOB_KEYS)
 _QUOTES = "\"'"
 
 
-def dump(job: Job, script: str | None, args: tuple[str, ...]) -> str:
+def dump_config(job: Job, script: str | None, args: tuple[str, ...]) -> str:
     """Returns the text of config.toml, without settings that are None. ``script`` is None if the run trains a function
     (``paceline.launch``) instead of a script."""
     values: dict[str, object] = {"script": script, "args": args if script is not None else None}
     values |= {key: job.setting(key) for key in JOB_KEYS if key != "allow_changes"}  # holds for one resume
-    return "".join(f"{key} = {_toml(key, value)}\n" for key, value in values.items() if value is not None)
+    return "".join(f"{key} = {_format_toml_value(key, value)}\n" for key, value in values.items() if value is not None)
 
 
-def load(path: Path) -> dict[str, object]:
+def load_config(path: Path) -> dict[str, object]:
     """Returns the settings in a TOML file, converted to the types of ``Job``'s fields. The settings may be inside a
     TOML table such as ``[run]``.
 
@@ -42,25 +42,27 @@ def load(path: Path) -> dict[str, object]:
     try:
         data = path.read_bytes()
     except OSError as error:
-        close = difflib.get_close_matches(str(path), map(str, path.parent.glob("*.toml")), n=1)
+        close_matches = difflib.get_close_matches(str(path), map(str, path.parent.glob("*.toml")), n=1)
         why = "every run writes one to its folder: runs/<time>-<script>-<pace>/config.toml" if not path.exists() else ""
         what = f"config file {str(path)!r} cannot be read: {error.strerror}"
-        raise UsageError(what, why=why, meant=(str(path), close[0]) if close and why else None) from None
-    text = _decoded(path, data)
+        raise UsageError(
+            what, why=why, meant=(str(path), close_matches[0]) if close_matches and why else None
+        ) from None
+    text = _decode_text(path, data)
     try:
         raw = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise _not_toml(path, text, str(error)) from None
+        raise _toml_syntax_error(path, text, str(error)) from None
     except (RecursionError, ValueError) as error:  # tomllib raises these for deeply nested lists or huge numbers
         why = "lists are nested too deeply" if isinstance(error, RecursionError) else "a number has too many digits"
         raise ConfigError(f"{path} cannot be read: {why}", fix="keep only the options of paceline run") from None
     values: dict[str, object] = {}
     for key, value in raw.items():
-        values |= value if isinstance(value, dict) and key not in KEYS else {key: value}
-    return {FIELD_ALIASES.get(key, key): _checked(path, key, value) for key, value in values.items()}
+        values |= value if isinstance(value, dict) and key not in CONFIG_KEYS else {key: value}
+    return {FIELD_ALIASES.get(key, key): _convert_value(path, key, value) for key, value in values.items()}
 
 
-def _decoded(path: Path, data: bytes) -> str:
+def _decode_text(path: Path, data: bytes) -> str:
     """Decodes UTF-8 or UTF-16, with or without a byte-order mark, and turns all line ends into ``\\n``."""
     if data[:2] in (b"\xff\xfe", b"\xfe\xff"):
         encoding = "utf-16"
@@ -81,22 +83,24 @@ def _decoded(path: Path, data: bytes) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _not_toml(path: Path, text: str, said: str) -> ConfigError:
-    """Returns the error for a TOML syntax error, with a suggested correction of the line. ``said`` is tomllib's error
-    message."""
-    place = re.search(r" \(at line (\d+), column \d+\)$", said)
-    number = int(place[1]) if place else len(text.splitlines())
-    line = text.splitlines()[number - 1].strip() if text.strip() else ""
+def _toml_syntax_error(path: Path, text: str, message: str) -> ConfigError:
+    """Returns the error for a TOML syntax error, with a suggested correction of the line. ``message`` is tomllib's
+    error message."""
+    location = re.search(r" \(at line (\d+), column \d+\)$", message)
+    line_number = int(location[1]) if location else len(text.splitlines())
+    line = text.splitlines()[line_number - 1].strip() if text.strip() else ""
     key, _, value = (part.strip() for part in line.replace(":", "=", "=" not in line).partition("="))
-    if not value or _is_toml(line):  # if the line parses on its own, its key is a duplicate: comment it out
+    if not value or _is_valid_toml(line):  # if the line parses on its own, its key is a duplicate: comment it out
         fix = f"# {line}"
     else:
-        fix = f"{key} = {value}" if _is_toml(f"{key} = {value}") else f"{key} = '{value.strip(_QUOTES)}'"
-    reason = said[: place.start()] if place else said
-    return ConfigError(f"{path} is not TOML: line {number} is {line!r}", why=reason[:1].lower() + reason[1:], fix=fix)
+        fix = f"{key} = {value}" if _is_valid_toml(f"{key} = {value}") else f"{key} = '{value.strip(_QUOTES)}'"
+    reason = message[: location.start()] if location else message
+    return ConfigError(
+        f"{path} is not TOML: line {line_number} is {line!r}", why=reason[:1].lower() + reason[1:], fix=fix
+    )
 
 
-def _is_toml(text: str) -> bool:
+def _is_valid_toml(text: str) -> bool:
     try:
         tomllib.loads(text)
     except tomllib.TOMLDecodeError:
@@ -104,49 +108,50 @@ def _is_toml(text: str) -> bool:
     return True
 
 
-def _toml(key: str, value: object) -> str:
+def _format_toml_value(key: str, value: object) -> str:
     """Returns the value as TOML: the same text as in JSON, except for infinite numbers and the DEL character."""
     if isinstance(value, float):
         return repr(value)
     text = json.dumps(value, ensure_ascii=False, default=str)
-    if any("\ud800" <= letter <= "\udfff" for letter in text):
+    if any("\ud800" <= char <= "\udfff" for char in text):
         raise ConfigError(f"{key} has bytes that are not UTF-8: {text!r}", fix="use a name in UTF-8")
     return text.replace("\x7f", "\\u007f")
 
 
-def _checked(path: Path, key: str, value: object) -> object:
+def _convert_value(path: Path, key: str, value: object) -> object:
     key = FIELD_ALIASES.get(key, key)
-    if key not in KEYS:
-        keys = [option_name(name) for name in KEYS if name != OLD_OPTION]
-        close = difflib.get_close_matches(key.replace("-", "_"), keys, n=1)
+    if key not in CONFIG_KEYS:
+        keys = [option_name(name) for name in CONFIG_KEYS if name != DEPRECATED_OPTION]
+        close_matches = difflib.get_close_matches(key.replace("-", "_"), keys, n=1)
         raise ConfigError(
             f"{path} has an unknown key {key!r}",
             why=f"the keys are {', '.join(keys)}",
-            fix=f"{close[0]} = {json.dumps(value, ensure_ascii=False, default=str)}" if close else "",
+            fix=f"{close_matches[0]} = {json.dumps(value, ensure_ascii=False, default=str)}" if close_matches else "",
         )
-    kind, wanted, example = _KINDS[key]
+    value_type, expected, example = _TYPES_BY_KEY[key]
     try:
-        converted = msgspec.convert(value, kind)
+        converted = msgspec.convert(value, value_type)
     except msgspec.ValidationError:
         with contextlib.suppress(msgspec.ValidationError):
-            example = json.dumps(msgspec.convert(value, kind, strict=False))  # suggests 4 if the file has '4'
-        raise ConfigError(f"{path}: {key} is {value!r}; it must be {wanted}", fix=f"{key} = {example}") from None
-    return _OBJECTS[key](converted) if key in _OBJECTS else converted
+            example = json.dumps(msgspec.convert(value, value_type, strict=False))  # suggests 4 if the file has '4'
+        raise ConfigError(f"{path}: {key} is {value!r}; it must be {expected}", fix=f"{key} = {example}") from None
+    return _VALUE_PARSERS[key](converted) if key in _VALUE_PARSERS else converted
 
 
-_OBJECTS: dict[str, Callable[[str], object]] = {"pace": parse_pace, "run_dir": Path}
-_TEXT = (str, "a string", '"..."')
+_VALUE_PARSERS: dict[str, Callable[[str], object]] = {"pace": parse_pace, "run_dir": Path}
+_STRING_TYPE = (str, "a string", '"..."')
 # Type annotation of a ``Job`` field -> (type in TOML, type in words, example)
-_OF_FIELDS: dict[str, tuple[Any, str, str]] = {
+_TYPES_BY_ANNOTATION: dict[str, tuple[Any, str, str]] = {
     "bool": (bool, "true or false", "true"),
     "int": (int, "a whole number", "2"),
     "float": (float, "a number", "0.5"),
 }
-_KINDS = {
-    field.name: _OF_FIELDS.get(str(field.type).removesuffix(" | None"), _TEXT) for field in dataclasses.fields(Job)
+_TYPES_BY_KEY = {
+    field.name: _TYPES_BY_ANNOTATION.get(str(field.type).removesuffix(" | None"), _STRING_TYPE)
+    for field in dataclasses.fields(Job)
 }
-_KINDS |= {
-    "script": _TEXT,
+_TYPES_BY_KEY |= {
+    "script": _STRING_TYPE,
     "args": (tuple[str, ...], "a list of strings", '["--lr", "0.1"]'),
     "checkpoint_every": (int | str, "a number of steps, a time ('5m') or 'never'", '"5m"'),
     "server_hosts": (int | str, "a whole number, 'own' or 'own:N'", "2"),

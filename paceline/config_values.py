@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from paceline.errors import UsageError
-from paceline.paces import require
+from paceline.paces import require_option
 
 MAX_SERVERS = 64
 MAX_STAGES = 64
-_ADAPTED = ("workers", "servers", "pace")
-_TIMES_S = {"s": 1, "m": 60, "h": 3600}
+_ADAPTABLE_SETTINGS = ("workers", "servers", "pace")
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600}
 
 
 def parse_layout(text: str) -> tuple[int, int]:
@@ -17,32 +17,32 @@ def parse_layout(text: str) -> tuple[int, int]:
     ``"none"`` -> (1, 1). ``"pipeline:2"`` -> (2, 0), where 0 means that paceline chooses the number of micro-batches
     when it sees the first batch. Raises UsageError.
     """
-    word, *numbers = str(text).strip().lower().split(":")
-    if word == "none" and not numbers:
+    kind, *arguments = str(text).strip().lower().split(":")
+    if kind == "none" and not arguments:
         return 1, 1
     why = "pipeline:S spreads each worker's layers over S processes; pipeline:S:M cuts batches into M parts"
-    if word in ("tensor", "fsdp", "zero"):
+    if kind in ("tensor", "fsdp", "zero"):
         why = "on CPUs it is slower than one process: workers of one machine share parameters anyway"
-    are_numbers = all(number.isascii() and number.isdigit() for number in numbers)
-    is_pipeline = word == "pipeline" and len(numbers) in (1, 2) and are_numbers
-    require(is_pipeline, "layout", text, "none or pipeline:S", "pipeline:2", why=why)
-    stages, *parts = map(int, numbers)
-    if not 2 <= stages <= MAX_STAGES or not all(1 <= number <= MAX_STAGES for number in parts):
+    are_numbers = all(argument.isascii() and argument.isdigit() for argument in arguments)
+    is_pipeline = kind == "pipeline" and len(arguments) in (1, 2) and are_numbers
+    require_option(is_pipeline, "layout", text, "none or pipeline:S", "pipeline:2", why=why)
+    stages, *micro_batches = map(int, arguments)
+    if not 2 <= stages <= MAX_STAGES or not all(1 <= argument <= MAX_STAGES for argument in micro_batches):
         what = f"layout {text!r} must have 2 to {MAX_STAGES} processes, and 1 to {MAX_STAGES} micro-batches"
         raise UsageError(what, options={"layout": "none" if stages < 2 else "pipeline:2"})
-    return stages, parts[0] if parts else 0
+    return stages, micro_batches[0] if micro_batches else 0
 
 
 def parse_server_hosts(text: str) -> int:
     """Parses ``--server-hosts own:N`` and returns N, the number of machines that run only parameter servers. Raises
     UsageError."""
-    word, colon, number = text.strip().lower().partition(":")
-    counts = [str(count) for count in range(1, MAX_SERVERS + 1)]
+    word, colon, count_text = text.strip().lower().partition(":")
+    valid_counts = [str(count) for count in range(1, MAX_SERVERS + 1)]
     why = f"own:N gives the servers N machines without workers, 1 to {MAX_SERVERS}; own gives them one"
-    meant = int(word) if word in counts and not colon else "own"
-    is_own = word == "own" and (not colon or number in counts)
-    require(is_own, "server-hosts", text, "a whole number, own or own:N", meant, why=why)
-    return int(number or 1)
+    suggestion = int(word) if word in valid_counts and not colon else "own"
+    is_dedicated = word == "own" and (not colon or count_text in valid_counts)
+    require_option(is_dedicated, "server-hosts", text, "a whole number, own or own:N", suggestion, why=why)
+    return int(count_text or 1)
 
 
 def parse_adapt(text: str) -> dict[str, int]:
@@ -50,17 +50,19 @@ def parse_adapt(text: str) -> dict[str, int]:
 
     ``"workers:8,pace"`` -> {"workers": 8, "pace": 0}. Raises UsageError.
     """
-    found = dict[str, int]()
-    for one in filter(None, map(str.strip, text.split(","))):
-        name, colon, most = one.partition(":")
-        is_right = name in _ADAPTED and (not colon or (most.isascii() and most.isdigit() and int(most) > 0))
-        require(is_right, "adapt", text, "workers, servers or pace, or several: workers:8,pace", "workers:8")
-        found[name] = int(most or 0)
-    return found
+    limits = dict[str, int]()
+    for item in filter(None, map(str.strip, text.split(","))):
+        name, colon, limit = item.partition(":")
+        is_valid = name in _ADAPTABLE_SETTINGS and (
+            not colon or (limit.isascii() and limit.isdigit() and int(limit) > 0)
+        )
+        require_option(is_valid, "adapt", text, "workers, servers or pace, or several: workers:8,pace", "workers:8")
+        limits[name] = int(limit or 0)
+    return limits
 
 
-def seconds_of(text: str) -> float:
+def parse_duration_s(text: str) -> float:
     """Converts "30s", "5m" or "2h" to seconds. Returns 0 for anything else."""
-    number, unit = text[:-1], text[-1:]
-    is_whole = number.isascii() and number.isdigit()
-    return float(int(number) * _TIMES_S.get(unit, 0)) if is_whole and len(number) < 10 else 0.0
+    digits, unit = text[:-1], text[-1:]
+    is_integer = digits.isascii() and digits.isdigit()
+    return float(int(digits) * _SECONDS_PER_UNIT.get(unit, 0)) if is_integer and len(digits) < 10 else 0.0

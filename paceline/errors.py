@@ -48,27 +48,29 @@ class PacelineError(Exception):
             self.fix = ", ".join(f"{name}={value!r}" for name, value in self.options.items())
 
     def __str__(self) -> str:
-        return _in_lines(self.what, self.why, self.fix, len("error: "))
+        return _format_message(self.what, self.why, self.fix, len("error: "))
 
 
-def warning(what: str, *, why: str = "", fix: str = "") -> str:
-    return _in_lines(f"warning: {what}", why, fix, len("warning: "))
+def format_warning(what: str, *, why: str = "", fix: str = "") -> str:
+    return _format_message(f"warning: {what}", why, fix, len("warning: "))
 
 
-def format_names(names: Iterable[str], *, most: int = 12) -> str:
-    """Joins the first ``most`` distinct names for a message, and says how many more there are."""
+def format_names(names: Iterable[str], *, max_names: int = 12) -> str:
+    """Joins the first ``max_names`` distinct names for a message, and says how many more there are."""
     distinct = list(dict.fromkeys(names))
-    return ", ".join(distinct[:most]) + (f" and {len(distinct) - most} more" if len(distinct) > most else "")
+    return ", ".join(distinct[:max_names]) + (
+        f" and {len(distinct) - max_names} more" if len(distinct) > max_names else ""
+    )
 
 
-def _in_lines(what: str, why: str, fix: str, indent: int) -> str:
+def _format_message(what: str, why: str, fix: str, indent: int) -> str:
     return "\n".join([what, *(f"{name:{indent}}{text}" for name, text in (("why:", why), ("fix:", fix)) if text)])
 
 
-def kind_of(name: str, otherwise: type[PacelineError] = PacelineError) -> type[PacelineError]:
-    """Returns the error class with this name; ``otherwise`` if there is none. Other processes report errors by name."""
-    kind = globals().get(name)
-    return kind if isinstance(kind, type) and issubclass(kind, PacelineError) else otherwise
+def error_class_by_name(name: str, default: type[PacelineError] = PacelineError) -> type[PacelineError]:
+    """Returns the error class with this name; ``default`` if there is none. Other processes report errors by name."""
+    error_class = globals().get(name)
+    return error_class if isinstance(error_class, type) and issubclass(error_class, PacelineError) else default
 
 
 class ScriptError(PacelineError):
@@ -101,7 +103,7 @@ class NotBack(WorkersLost):
 
 
 class ServerLost(WorkersLost):
-    """A parameter server on another machine was lost. With Ray, the run restarts from its newest checkpoint."""
+    """A parameter server on another machine was lost. With Ray, the run restarts from its latest checkpoint."""
 
 
 class Diverged(PacelineError):

@@ -159,10 +159,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
 Record = Started | Wrapped | Epoch | Metric | Output | LongWait | Notice | Summary
 
 
-def read_records(path: Path, kind: type[T]) -> Iterator[T]:
+def read_records(path: Path, record_type: type[T]) -> Iterator[T]:
     """Yields the records of this kind in a file; none if the file is missing. Skips damaged lines, and an incomplete
     one, which the launcher may still be writing."""
-    decode = msgspec.json.Decoder(kind).decode
+    decode = msgspec.json.Decoder(record_type).decode
     with suppress(FileNotFoundError), path.open("rb") as lines:
         for line in lines:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):

@@ -11,34 +11,37 @@ from typing import Any, ClassVar, TypeGuard
 from paceline.errors import UsageError
 
 MAX_WORKERS = 256  # limited by the size of the shared-memory table that holds each process's state
-MOST = 2**53  # upper limit for every integer option
+MAX_INT_OPTION = 2**53  # upper limit for every integer option
 # Parameters inside a --pace value, such as the 2 in quorum:2. They have no command-line flags.
-_NUMBERS = ("quorum", "staleness", "every")
+_PACE_ARGUMENTS = ("quorum", "staleness", "every")
 # (learning rate, momentum) of the outer optimizer of local SGD, by name; "nesterov" is DiLoCo's setting
-OUTERS = {"average": (1.0, 0.0), "nesterov": (0.7, 0.9)}
+OUTER_OPTIMIZERS = {"average": (1.0, 0.0), "nesterov": (0.7, 0.9)}
 
 
 def is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def require(is_right: bool, name: str, value: object, wanted: str, instead: object = None, *, why: str = "") -> None:
-    """Raises UsageError unless ``is_right``. ``wanted`` describes the allowed values; ``instead`` is an example."""
-    if not is_right:
-        options = {} if instead is None or name in _NUMBERS else {name.replace("-", "_"): instead}
-        raise UsageError(f"{name} is {value!r}; it must be {wanted}", why=why, options=options)
+def require_option(
+    is_valid: bool, name: str, value: object, expected: str, suggestion: object = None, *, why: str = ""
+) -> None:
+    """Raises UsageError unless ``is_valid``. ``expected`` describes the allowed values; ``suggestion`` is an
+    example."""
+    if not is_valid:
+        options = {} if suggestion is None or name in _PACE_ARGUMENTS else {name.replace("-", "_"): suggestion}
+        raise UsageError(f"{name} is {value!r}; it must be {expected}", why=why, options=options)
 
 
-def within(name: str, value: Any, low: int, high: int) -> None:
-    require(isinstance(value, int) and is_number(value), name, value, "a whole number", max(low, 1))
-    require(value >= low, name, value, f"{low} or more", low)
-    require(value <= high, name, value, f"{high} or less", high)
+def require_int_in_range(name: str, value: Any, low: int, high: int) -> None:
+    require_option(isinstance(value, int) and is_number(value), name, value, "a whole number", max(low, 1))
+    require_option(value >= low, name, value, f"{low} or more", low)
+    require_option(value <= high, name, value, f"{high} or less", high)
 
 
 class Pace:
     """Base class of the synchronization modes. Other modules read its properties to learn how a mode behaves.
 
-    To add a mode, add a subclass and make the function ``_pace`` parse it.
+    To add a mode, add a subclass and make the function ``_build_pace`` parse it.
     """
 
     averages_gradients: ClassVar = False  # True if each step averages the gradients of all workers
@@ -46,14 +49,16 @@ class Pace:
     applies_on_arrival: ClassVar = False  # True if each gradient is applied as soon as it arrives, so some are stale
 
     @property
-    def meets_in_rounds(self) -> bool:
+    def is_synchronous(self) -> bool:
         """True if all workers wait for each other whenever they average gradients or parameters. If False, workers
         append their gradients to a shared log, whose entries are applied in order."""
         return self.averages_gradients or self.averages_parameters
 
+    meets_in_rounds = is_synchronous  # its name in version 0.2
+
     def waits_for_all(self, workers: int) -> bool:
         """True if every update waits for all workers, so that a batch can be split among them."""
-        return self.meets_in_rounds or self.quorum >= workers
+        return self.is_synchronous or self.quorum >= workers
 
     @property
     def quorum(self) -> int:
@@ -74,7 +79,7 @@ class Pace:
     @property
     def outer_sgd(self) -> tuple[float, float]:
         """Learning rate and momentum of the outer SGD step, which merges the workers' parameters."""
-        return OUTERS["average"]
+        return OUTER_OPTIMIZERS["average"]
 
     @property
     def sends_gradients(self) -> bool:
@@ -99,7 +104,7 @@ class Quorum(Pace):
     count: int
 
     def __post_init__(self) -> None:
-        within("quorum", self.count, 1, MAX_WORKERS)
+        require_int_in_range("quorum", self.count, 1, MAX_WORKERS)
 
     def __str__(self) -> str:
         return f"quorum:{self.count}"
@@ -117,7 +122,7 @@ class Bounded(Pace):
     staleness: int = 3
 
     def __post_init__(self) -> None:
-        within("staleness", self.staleness, 0, MOST)
+        require_int_in_range("staleness", self.staleness, 0, MAX_INT_OPTION)
 
     def __str__(self) -> str:
         return f"bounded:{self.staleness}"
@@ -136,7 +141,7 @@ class Async(Pace):
     every: int = 1
 
     def __post_init__(self) -> None:
-        within("every", self.every, 1, MOST)
+        require_int_in_range("every", self.every, 1, MAX_INT_OPTION)
 
     def __str__(self) -> str:
         return "async" if self.every == 1 else f"async:{self.every}"
@@ -159,16 +164,16 @@ class Local(Pace):
     outer_momentum: float = 0.0
 
     def __post_init__(self) -> None:
-        within("every", self.every, 1, MOST)
+        require_int_in_range("every", self.every, 1, MAX_INT_OPTION)
         for name, high in (("outer_lr", math.inf), ("outer_momentum", 1.0)):
             value = getattr(self, name)
-            wanted = "0 or more and below 1" if high == 1.0 else "a number, 0 or more"
-            require(is_number(value) and 0 <= value < high, name, value, wanted)
+            expected = "0 or more and below 1" if high == 1.0 else "a number, 0 or more"
+            require_option(is_number(value) and 0 <= value < high, name, value, expected)
             object.__setattr__(self, name, float(value))
 
     def __str__(self) -> str:
-        named = {value: f":{name}" for name, value in OUTERS.items()} | {OUTERS["average"]: ""}
-        return f"local:{self.every}" + named.get(self.outer_sgd, f":{self.outer_lr!r}:{self.outer_momentum!r}")
+        suffixes = {value: f":{name}" for name, value in OUTER_OPTIMIZERS.items()} | {OUTER_OPTIMIZERS["average"]: ""}
+        return f"local:{self.every}" + suffixes.get(self.outer_sgd, f":{self.outer_lr!r}:{self.outer_momentum!r}")
 
     @property
     def local_steps(self) -> int:
@@ -179,53 +184,67 @@ class Local(Pace):
         return self.outer_lr, self.outer_momentum
 
 
-PACES = ("sync", "quorum:K", "bounded:S", "async", "async:H", "local:H", "local:H:nesterov", "local:H:LR:MOMENTUM")
+PACE_FORMATS = (
+    "sync",
+    "quorum:K",
+    "bounded:S",
+    "async",
+    "async:H",
+    "local:H",
+    "local:H:nesterov",
+    "local:H:LR:MOMENTUM",
+)
 _EXAMPLES = {"sync": "sync", "quorum": "quorum:2", "bounded": "bounded:4", "async": "async", "local": "local:16"}
 
 
 def parse_pace(text: str) -> Pace:
     """Parses a synchronization mode: ``"bounded:4"`` -> ``Bounded(4)``. Raises UsageError."""
-    word, *numbers = text.strip().lower().split(":")
+    mode, *arguments = text.strip().lower().split(":")
     try:
-        pace = _pace(text, word, numbers)
+        pace = _build_pace(text, mode, arguments)
     except UsageError as error:
         what = error.what if repr(text) in error.what else f"pace {text!r}: {error.what}"
-        raise UsageError(what, options={"pace": _EXAMPLES[word]}) from None
+        raise UsageError(what, options={"pace": _EXAMPLES[mode]}) from None
     if pace is not None:
         return pace
-    if word == "quorum":
+    if mode == "quorum":
         why = "quorum:K takes each step with the first K gradients"
-        raise UsageError(f"pace {text!r} needs one number", why=why, options={"pace": _EXAMPLES[word]})
-    close = difflib.get_close_matches(word, _EXAMPLES, n=1)
+        raise UsageError(f"pace {text!r} needs one number", why=why, options={"pace": _EXAMPLES[mode]})
+    close_matches = difflib.get_close_matches(mode, _EXAMPLES, n=1)
     raise UsageError(
         f"unknown pace {text!r}",
-        why=f"the paces are {', '.join(PACES)}",
-        fix="" if close else "sync (default), quorum:2, bounded:4, async or local:16",
-        options={"pace": ":".join([close[0], *numbers])} if close else {},
+        why=f"the paces are {', '.join(PACE_FORMATS)}",
+        fix="" if close_matches else "sync (default), quorum:2, bounded:4, async or local:16",
+        options={"pace": ":".join([close_matches[0], *arguments])} if close_matches else {},
     )
 
 
-def _pace(text: str, word: str, numbers: list[str]) -> Pace | None:
-    kinds: dict[str, Callable[..., Pace]] = {"quorum": Quorum, "bounded": Bounded, "async": Async, "local": Local}
-    match word, numbers:
+def _build_pace(text: str, mode: str, arguments: list[str]) -> Pace | None:
+    pace_classes: dict[str, Callable[..., Pace]] = {
+        "quorum": Quorum,
+        "bounded": Bounded,
+        "async": Async,
+        "local": Local,
+    }
+    match mode, arguments:
         case "sync", []:
             return Sync()
         case ("quorum", [_]) | ("bounded" | "async" | "local", [] | [_]):
-            return kinds[word](*(_whole(text, number) for number in numbers))
-        case "local", [every, outer] if outer in OUTERS:
-            return Local(_whole(text, every), *OUTERS[outer])
+            return pace_classes[mode](*(_parse_int(text, argument) for argument in arguments))
+        case "local", [every, outer] if outer in OUTER_OPTIMIZERS:
+            return Local(_parse_int(text, every), *OUTER_OPTIMIZERS[outer])
         case "local", [every, lr, momentum]:
-            return Local(_whole(text, every), _number(text, lr), _number(text, momentum))
+            return Local(_parse_int(text, every), _parse_float(text, lr), _parse_float(text, momentum))
     return None
 
 
-def _whole(pace: str, text: str) -> int:
+def _parse_int(pace: str, text: str) -> int:
     if not text.isascii() or not text.isdigit():
         raise UsageError(f"pace {pace!r} has {text!r} where a whole number belongs")
     return int(text)
 
 
-def _number(pace: str, text: str) -> float:
+def _parse_float(pace: str, text: str) -> float:
     try:
         return float(text)
     except ValueError:

@@ -17,50 +17,51 @@ import msgspec
 
 from paceline.errors import UsageError
 
-NAME = "lock"
-# With --hosts, an agent process starts each machine's workers. This subdirectory has one locked folder per agent.
-AGENTS = "hands"
-ORDER = "order.json"  # with --hosts: the start arguments of a machine's agent process; deleted when the run ends
-COORDINATOR = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
+LOCK_FILE = "lock"
+# With --hosts, an agent process starts each machine's workers. This subdirectory has one locked directory per agent.
+AGENTS_DIRECTORY = "hands"
+# With --hosts: the start arguments of a machine's agent process; deleted when the run ends.
+AGENT_CONFIG_FILE = "order.json"
+COORDINATOR_FILE = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 
 
 class _Owner(msgspec.Struct, frozen=True):
-    """The process that has locked a directory. ``began_s`` is its start time, which distinguishes it from a later
+    """The process that has locked a directory. ``start_time_s`` is its start time, which distinguishes it from a later
     process with the same PID."""
 
     pid: int
     host: str
-    began_s: float
+    start_time_s: float = msgspec.field(name="began_s")
 
 
 @contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def lock_run_directory(directory: Path) -> Iterator[None]:
     """Locks ``directory``, so that no other process can train in it. Raises UsageError if it is already locked, and
     OSError if it cannot be written."""
     import fcntl  # imported late, since Windows does not have it
 
     if is_locked(directory):
-        raise still_running(directory)
-    file = os.open(directory / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        raise still_running_error(directory)
+    fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
     try:
         try:
-            fcntl.fcntl(file, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
         except (BlockingIOError, PermissionError):
-            raise still_running(directory) from None
+            raise still_running_error(directory) from None
         except OSError:
             pass  # a file system without locks
-        owner = _Owner(os.getpid(), os.uname().nodename, _began_s(os.getpid()))
+        owner = _Owner(os.getpid(), os.uname().nodename, _process_start_time_s(os.getpid()))
         try:
             with suppress(OSError):  # the disk may be full; the lock works without the owner's PID in the file
-                os.ftruncate(file, 0)
-                os.pwrite(file, msgspec.json.encode(owner), 0)
+                os.ftruncate(fd, 0)
+                os.pwrite(fd, msgspec.json.encode(owner), 0)
             yield
         finally:
             with suppress(OSError):
-                os.ftruncate(file, 0)
+                os.ftruncate(fd, 0)
     finally:
-        os.close(file)
+        os.close(fd)
 
 
 def is_locked(directory: Path) -> bool:
@@ -68,47 +69,47 @@ def is_locked(directory: Path) -> bool:
     import fcntl
 
     try:
-        with open(directory / NAME, "rb") as file:
-            found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-        return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
+        with open(directory / LOCK_FILE, "rb") as file:
+            lock_info = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        return bool(_FLOCK.unpack(lock_info)[0] != fcntl.F_UNLCK)
     except FileNotFoundError:
         return False
     except OSError:  # a file system without locks
-        owner = _owner(directory)
+        owner = _read_owner(directory)
         if owner is None or owner.host != os.uname().nodename:
             return False
-        return abs(_began_s(owner.pid) - owner.began_s) < 1
+        return abs(_process_start_time_s(owner.pid) - owner.start_time_s) < 1
 
 
-def agent_directory(directory: Path, machine: int) -> Path:
-    return directory / AGENTS / str(machine)
+def agent_directory(directory: Path, host: int) -> Path:
+    return directory / AGENTS_DIRECTORY / str(host)
 
 
 def agent_directories(directory: Path) -> list[Path]:
-    """Returns the folders of the agent processes ("hands") that start each machine's workers under ``--hosts``.
+    """Returns the directories of the agent processes that start each machine's workers under ``--hosts``.
 
     There are several if machines share the run's directory, and none without ``--hosts``.
     """
-    return sorted(directory.glob(f"{AGENTS}/*/"))
+    return sorted(directory.glob(f"{AGENTS_DIRECTORY}/*/"))
 
 
-def still_running(directory: Path) -> UsageError:
+def still_running_error(directory: Path) -> UsageError:
     """Returns the error for a process that wants to train in a locked directory."""
-    owner, fix = _owner(directory), "wait until it has ended"
+    owner, fix = _read_owner(directory), "wait until it has ended"
     if owner is not None:
         fix = f"kill -INT {owner.pid}" + f"   (on {owner.host})" * (owner.host != os.uname().nodename)
     why = "stop the run first: this saves a checkpoint"
     return UsageError(f"run {directory.name!r} is still running", why=why, fix=fix)
 
 
-def _owner(directory: Path) -> _Owner | None:
+def _read_owner(directory: Path) -> _Owner | None:
     try:
-        return msgspec.json.decode((directory / NAME).read_bytes(), type=_Owner)
+        return msgspec.json.decode((directory / LOCK_FILE).read_bytes(), type=_Owner)
     except (OSError, msgspec.DecodeError):
         return None
 
 
-def _began_s(pid: int) -> float:
+def _process_start_time_s(pid: int) -> float:
     """Returns when a process was started, in seconds since 1970; 0 if it has ended."""
     import psutil  # imported here, because the import is slow
 

@@ -12,9 +12,9 @@ from hypothesis import settings
 
 from tests.support import rotation
 from tests.support.paths import ROOT
-from tests.support.patience import patience
 from tests.support.processes import fork_server
 from tests.support.processes.runner import Runner
+from tests.support.timeouts import scaled_timeout
 
 # Before anything imports torch or numpy: their thread pools are sized once. A test of N processes on two
 # cores is slow and uneven if each of them brings a pool of its own.
@@ -86,7 +86,7 @@ def runner(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Runner]:
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout's own wrapper
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Gives the test more time on a busy machine."""
-    item.add_marker(pytest.mark.timeout(patience(_timeout_s(item))), append=False)
+    item.add_marker(pytest.mark.timeout(scaled_timeout(_timeout_s(item))), append=False)
     return (yield)
 
 

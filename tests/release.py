@@ -21,18 +21,18 @@ from pathlib import Path
 
 import paceline
 from tests.support.paths import ROOT
-from tests.versions import ENVIRONMENTS, check, conda
+from tests.versions import ENVIRONMENTS, check, find_conda
 
 DIST = ROOT / "dist"
 CHANGELOG = ROOT / "CHANGELOG.md"
 
 
 def main(names: Sequence[str]) -> int:
-    chosen = [one for one in ENVIRONMENTS if one.name in names] if names else list(ENVIRONMENTS)
-    if obstacle := _obstacle(names, len(chosen)):
-        print(obstacle, file=sys.stderr)
+    chosen = [environment for environment in ENVIRONMENTS if environment.name in names] if names else list(ENVIRONMENTS)
+    if blocker := _release_blocker(names, len(chosen)):
+        print(blocker, file=sys.stderr)
         return 2
-    CHANGELOG.write_text(dated(CHANGELOG.read_text(encoding="utf-8")), encoding="utf-8")
+    CHANGELOG.write_text(date_changelog(CHANGELOG.read_text(encoding="utf-8")), encoding="utf-8")
     source, wheel = _build()
     with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(source) as packed:
@@ -41,21 +41,21 @@ def main(names: Sequence[str]) -> int:
         if not _trains_without_compiler(unpacked):
             return 1
         shutil.rmtree(unpacked / "paceline")
-        failed = [one.name for one in chosen if check(one, wheel, unpacked)]
+        failed = [environment.name for environment in chosen if check(environment, wheel, unpacked)]
     if failed:
         print(f"error: the wheel does not pass with {', '.join(failed)}: see above", file=sys.stderr)
         return 1
-    print(left_to_do(source, wheel))
+    print(remaining_steps(source, wheel))
     return 0
 
 
-def dated(changelog: str) -> str:
+def date_changelog(changelog: str) -> str:
     """Gives the section of what is unreleased the version and today's date."""
     today = datetime.date.today().isoformat()
     return changelog.replace("\n## Unreleased\n", f"\n## {paceline.__version__} - {today}\n", 1)
 
 
-def left_to_do(source: Path, wheel: Path) -> str:
+def remaining_steps(source: Path, wheel: Path) -> str:
     version = paceline.__version__
     steps = [
         f"git commit --all --message 'Release {version}' && git tag v{version} && git push --tags origin HEAD",
@@ -70,11 +70,11 @@ def left_to_do(source: Path, wheel: Path) -> str:
     return "\n".join([f"paceline {version} is built and checked. Left to do:", *(f"  {step}" for step in steps)])
 
 
-def _obstacle(names: Sequence[str], found: int) -> str:
+def _release_blocker(names: Sequence[str], found: int) -> str:
     """Returns why there can be no release now, or nothing."""
     if found < len(names):
-        return f"error: unknown environment; there are {', '.join(one.name for one in ENVIRONMENTS)}"
-    if conda() is None:
+        return f"error: unknown environment; there are {', '.join(environment.name for environment in ENVIRONMENTS)}"
+    if find_conda() is None:
         return "error: there is no conda here\nfix:   install micromamba, as mamba.readthedocs.io describes"
     if others := [line for line in _git("status", "--porcelain") if not line.endswith(" CHANGELOG.md")]:
         return "error: the packages would hold what is not committed\nfix:   commit or remove it:\n" + "\n".join(others)

@@ -40,7 +40,7 @@ class Environment:
         if not made_of.is_file() or made_of.read_text() != str(self):
             shutil.rmtree(directory, ignore_errors=True)
             create = [
-                conda(),
+                find_conda(),
                 "create",
                 "--yes",
                 "--quiet",
@@ -64,12 +64,12 @@ class Environment:
         return python
 
 
-def lowest(*requirements: str) -> dict[str, str]:
+def minimum_versions(*requirements: str) -> dict[str, str]:
     """Returns name -> version of requirements such as ``numpy>=1.26``."""
     return dict(re.findall(r"^([\w-]+)>=([\d.]+)", "\n".join(requirements), re.MULTILINE))
 
 
-_LOWEST = lowest(*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["columns"])
+_LOWEST = minimum_versions(*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["columns"])
 _OLDEST_PYTHON = PROJECT["requires-python"].removeprefix(">=")
 ENVIRONMENTS = (
     Environment(
@@ -83,22 +83,27 @@ ENVIRONMENTS = (
 )
 
 
-def conda() -> str | None:
+def find_conda() -> str | None:
     """Returns the program that makes conda environments, or None."""
     return next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
 
 
 def main(names: Sequence[str]) -> int:
-    if conda() is None:
+    if find_conda() is None:
         print("error: there is no micromamba, mamba or conda here", file=sys.stderr)
         print("why:   it installs old and new versions of Python and PyTorch", file=sys.stderr)
         print("fix:   install micromamba, as mamba.readthedocs.io describes", file=sys.stderr)
         return 4
-    unknown = set(names) - {one.name for one in ENVIRONMENTS}
+    unknown = set(names) - {environment.name for environment in ENVIRONMENTS}
     if unknown:
-        print(f"error: unknown: {', '.join(unknown)}; there are {', '.join(one.name for one in ENVIRONMENTS)}")
+        print(
+            f"error: unknown: {', '.join(unknown)}; there are "
+            f"{', '.join(environment.name for environment in ENVIRONMENTS)}"
+        )
         return 2
-    return max([check(one) for one in ENVIRONMENTS if one.name in (names or (one.name,))])
+    return max(
+        [check(environment) for environment in ENVIRONMENTS if environment.name in (names or (environment.name,))]
+    )
 
 
 def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -> int:
@@ -121,11 +126,11 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
     # Warnings are no errors here: old and new libraries deprecate functions that others still call.
     options = ["-W", "default", "-p", "no:cacheprovider", "-n", str(os.cpu_count())]
     tested = subprocess.run([python, "-m", "pytest", *options, "tests/unit", "tests/jobs"], cwd=source).returncode
-    print(f"== {environment.name}: demo {_told(demo)}, tests {_told(tested)}", flush=True)
+    print(f"== {environment.name}: demo {_format_exit_code(demo)}, tests {_format_exit_code(tested)}", flush=True)
     return int(bool(demo or tested))
 
 
-def _told(code: int) -> str:
+def _format_exit_code(code: int) -> str:
     return f"failed ({code})" if code else "passed"
 
 

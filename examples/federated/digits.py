@@ -40,8 +40,8 @@ def net() -> nn.Module:
 def main() -> None:
     (images, labels), _ = read()
     if "PARTITION" in os.environ:
-        mine = owners(labels, int(os.environ["PARTITIONS"])) == int(os.environ["PARTITION"])
-        images, labels = images[mine], labels[mine]
+        is_local = owners(labels, int(os.environ["PARTITIONS"])) == int(os.environ["PARTITION"])
+        images, labels = images[is_local], labels[is_local]
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = DataLoader(TensorDataset(images, labels), batch_size=16, shuffle=True)

@@ -11,13 +11,19 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from paceline.cli.commands.resume import LAST, VARIABLE, announce, checkpoint_of_variable, directory_of
-from paceline.cli.commands.run import train
-from paceline.cli.parsing.options import resolve, show_flags
+from paceline.cli.commands.resume import (
+    RESUME_ENV_VAR,
+    RESUME_LAST,
+    announce_resume,
+    checkpoint_from_env,
+    checkpoint_run_directory,
+)
+from paceline.cli.commands.run import train_and_report
+from paceline.cli.parsing.options import resolve_options, resolve_output_flags
 from paceline.cli.terminal.console import Console
-from paceline.cli.terminal.output import report
-from paceline.cli.terminal.safe_stdio import outlive
-from paceline.config import Job, renamed
+from paceline.cli.terminal.output import print_error
+from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
+from paceline.config import Job, translate_old_options
 from paceline.config_values import MAX_SERVERS, parse_layout
 from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
 from paceline.core.launcher.run_local import run_local
@@ -25,152 +31,182 @@ from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Record, Started, Summary
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
-from paceline.network.advertised_address import own_address
-from paceline.network.job_key import job_key
-from paceline.starters.coordinator_address import hold_ports, ports_of, told, warn_insecure
-from paceline.starters.copies.received_run import Place
+from paceline.network.advertised_address import detect_local_address
+from paceline.network.job_key import job_key_from_env
+from paceline.starters.coordinator_address import (
+    describe_coordinator_address,
+    reserve_proxy_ports,
+    warn_insecure,
+    worker_and_server_ports,
+)
+from paceline.starters.copies.received_run import RunLocation
 from paceline.starters.copies.saved_runs import SavedRun
 from paceline.starters.torchrun.torchrun_coordinator import (
-    COPIES,
-    FETCHING,
-    STARTED,
-    CoordinatorOrder,
+    FETCHING_REPORT,
+    REPLICATION_REPORT,
+    STARTED_REPORT,
+    CoordinatorConfig,
     TorchrunCoordinator,
 )
-from paceline.starters.torchrun.torchrun_replication import Copier, OtherNodes, fetch_newest
-from paceline.system.map_via_proc import this_host
+from paceline.starters.torchrun.torchrun_replication import CheckpointReplicator, ReplicaNodeLinks, fetch_newest
+from paceline.system.map_via_proc import host_id
 
-_HASHES = (
+_HASH_SEED_NOTE = (
     "note: under torchrun, the order of a Python set of strings differs between processes. If the script numbers "
     "labels or words in the order of a set, sort the set, or start with: PYTHONHASHSEED=0 torchrun"
 )
-_CONNECT_S = 45.0  # time limit for all workers to connect; a worker stops trying after 30 s
+_CONNECT_TIMEOUT_S = 45.0  # time limit for all workers to connect; a worker stops trying after 30 s
 
 
 def main() -> NoReturn:
     """Reads the script and the options from standard input, trains, and exits with the run's exit code."""
-    order = msgspec.json.decode(sys.stdin.buffer.read(), type=CoordinatorOrder)
-    outlive()
-    with contextlib.ExitStack() as opened:
-        code = _run(order, opened)
+    config = msgspec.json.decode(sys.stdin.buffer.read(), type=CoordinatorConfig)
+    ignore_stdio_write_errors()
+    with contextlib.ExitStack() as exit_stack:
+        code = _run_coordinator(config, exit_stack)
     sys.exit(code)
 
 
-def _run(order: CoordinatorOrder, opened: contextlib.ExitStack) -> int:
+def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack) -> int:
     try:
-        script = Script(Path(order.script), tuple(order.args))
-        job = resolved(order)
-        nodes = opened.enter_context(contextlib.closing(_other_nodes(order, job))) if len(order.hosts) > 1 else None
-        resume = _checkpoint(order, nodes, Place(job.run_dir, script.path), None if job.allow_changes else script.args)
+        script = Script(Path(config.script), tuple(config.args))
+        job = resolve_job(config)
+        nodes = (
+            exit_stack.enter_context(contextlib.closing(_listen_for_nodes(config, job)))
+            if len(config.processes_per_host) > 1
+            else None
+        )
+        resume = _find_resume_checkpoint(
+            config, nodes, RunLocation(job.run_dir, script.path), None if job.allow_changes else script.args
+        )
         if resume is not None:
-            job = resolved(order, directory_of(resume) / "config.toml")
-        place = own_address(job.interface) if job.interface is not None else None
-        host = order.host if place is None else place.address
-        held = hold_ports(host, job)
+            job = resolve_job(config, checkpoint_run_directory(resume) / "config.toml")
+        interface = detect_local_address(job.interface) if job.interface is not None else None
+        host = config.listen_address if interface is None else interface.address
+        reserved_sockets = reserve_proxy_ports(host, job)
     except PacelineError as error:
-        report(error, sys.stderr)
+        print_error(error, sys.stderr)
         return error.exit_code
-    ports, server_ports = ports_of(job, held)
-    without = _server_only_hosts(job.servers_apart, job.server_hosts)
-    stages, parts = parse_layout(job.layout)
-    here = TorchrunCoordinator(
-        job=order.job,
-        host=host,
-        ports=list(ports),
+    ports, server_ports = worker_and_server_ports(job, reserved_sockets)
+    num_server_hosts = _num_server_only_hosts(job.servers_apart, job.server_hosts)
+    stages, micro_batches = parse_layout(job.layout)
+    coordinator = TorchrunCoordinator(
+        job_id=config.job_id,
+        listen_address=host,
+        worker_ports=list(ports),
         server_ports=list(server_ports),
-        without_workers=without,
-        stages=stages,
-        parts=parts,
-        node=this_host(),
+        num_server_only_hosts=num_server_hosts,
+        num_stages=stages,
+        num_micro_batches=micro_batches,
+        host_id=host_id(),
         pid=os.getpid(),
     )
-    os.write(order.report, msgspec.json.encode(here) + b"\n")
+    os.write(config.report_fd, msgspec.json.encode(coordinator) + b"\n")
     if job.insecure:
         warn_insecure()
     consoles: list[Console] = []
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
-        connect_s = 0.0
-        if len(order.hosts) > 1:  # torchrun has already started on every host, so a time limit for connecting is safe
-            connect_s = job.return_timeout if order.restarts else _CONNECT_S
-        endpoint = ProxyEndpoints(host, ports, order.job, order.starter, job.insecure, server_ports, connect_s)
+        connect_timeout_s = 0.0
+        # Torchrun has already started on every host, so a time limit for connecting is safe.
+        if len(config.processes_per_host) > 1:
+            connect_timeout_s = job.return_timeout if config.has_restarts else _CONNECT_TIMEOUT_S
+        endpoint = ProxyEndpoints(
+            host, ports, config.job_id, config.starter_pid, job.insecure, server_ports, connect_timeout_s
+        )
 
-        def seen(record: Record) -> None:
+        def on_record(record: Record) -> None:
             if isinstance(record, Started):
                 with contextlib.suppress(BrokenPipeError):
-                    os.write(order.report, f"{STARTED} {Path(record.directory).resolve()}\n".encode())
+                    os.write(config.report_fd, f"{STARTED_REPORT} {Path(record.directory).resolve()}\n".encode())
                 if nodes is not None:
-                    copier = Copier(nodes, Path(record.directory), consoles[0].log, is_new=resume is None)
-                    opened.callback(copier.close)
+                    copier = CheckpointReplicator(nodes, Path(record.directory), consoles[0].log, is_new=resume is None)
+                    exit_stack.callback(copier.close)
             watch(record)
 
         return run_local(
             job,
             program,
-            watch=seen,
+            watch=on_record,
             argv=[str(program.path), *program.args],
             resume=resume,
-            roles=lambda job, opened: endpoint.roles(),
-            report=order.report,
-            files=order.files,
+            roles=lambda job, exit_stack: endpoint.proxy_roles(),
+            report_fd=config.report_fd,
+            files=config.file_snapshot,
         )
 
-    def before(console: Console) -> None:
+    def before_training(console: Console) -> None:
         consoles.append(console)
         if resume is not None:
-            announce(resume, order.files, console)
+            announce_resume(resume, config.file_snapshot, console)
         if job.workers > 1 and os.environ.get("PYTHONHASHSEED", "random") in ("", "random"):
-            console.log(_HASHES)
-        console.log(told(host, "from MASTER_ADDR" if place is None else place.reason, held, insecure=job.insecure))
+            console.log(_HASH_SEED_NOTE)
+        console.log(
+            describe_coordinator_address(
+                host,
+                "from MASTER_ADDR" if interface is None else interface.reason,
+                reserved_sockets,
+                insecure=job.insecure,
+            )
+        )
 
-    return train(job, script, show_flags({}, os.environ), engine, before=before)
+    return train_and_report(job, script, resolve_output_flags({}, os.environ), engine, before_training=before_training)
 
 
-def _other_nodes(order: CoordinatorOrder, job: Job) -> OtherNodes:
+def _listen_for_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNodeLinks:
     """Opens a port for the job's other nodes, which keep copies of the checkpoints, and sends its address to rank 0.
 
     With a fixed ``--port``, uses the first port after the workers' and servers' ports.
     """
-    host = order.host if job.interface is None else own_address(job.interface).address
-    port = job.port and job.port + job.places + len(job.servers_elsewhere)
-    nodes = OtherNodes(order.job, host, port, None if job.insecure else job_key(os.environ), len(order.hosts) - 1)
-    _tell_rank_0(order, COPIES, msgspec.json.encode(nodes.address).decode())
+    host = config.listen_address if job.interface is None else detect_local_address(job.interface).address
+    port = job.port and job.port + job.worker_limit + len(job.servers_elsewhere)
+    nodes = ReplicaNodeLinks(
+        config.job_id,
+        host,
+        port,
+        None if job.insecure else job_key_from_env(os.environ),
+        len(config.processes_per_host) - 1,
+    )
+    _notify_rank_0(config, REPLICATION_REPORT, msgspec.json.encode(nodes.address).decode())
     return nodes
 
 
-def _checkpoint(
-    order: CoordinatorOrder, nodes: OtherNodes | None, place: Place, args: tuple[str, ...] | None
+def _find_resume_checkpoint(
+    config: CoordinatorConfig, nodes: ReplicaNodeLinks | None, location: RunLocation, args: tuple[str, ...] | None
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
     nodes are asked for their newest checkpoint too, and only runs with ``args`` count, unless that is None."""
-    wanted = os.environ.get(VARIABLE, "")
-    if nodes is not None and wanted == LAST:
-        newest = fetch_newest(nodes, place, lambda: _tell_rank_0(order, FETCHING), args)
-        if isinstance(newest, SavedRun):
-            print(f"note: run {newest.name!r} is done, so {VARIABLE}={LAST} begins a new one", file=sys.stderr)
+    requested = os.environ.get(RESUME_ENV_VAR, "")
+    if nodes is not None and requested == RESUME_LAST:
+        latest = fetch_newest(nodes, location, lambda: _notify_rank_0(config, FETCHING_REPORT), args)
+        if isinstance(latest, SavedRun):
+            print(
+                f"note: run {latest.name!r} is done, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one",
+                file=sys.stderr,
+            )
             return None
-        wanted = str(newest or LAST)
-    return checkpoint_of_variable({VARIABLE: wanted}, place.script, place.directory, args)
+        requested = str(latest or RESUME_LAST)
+    return checkpoint_from_env({RESUME_ENV_VAR: requested}, location.script_path, location.runs_directory, args)
 
 
-def _tell_rank_0(order: CoordinatorOrder, word: str, text: str = "") -> None:
+def _notify_rank_0(config: CoordinatorConfig, status: str, text: str = "") -> None:
     try:
-        os.write(order.report, f"{word} {text}\n".encode())
+        os.write(config.report_fd, f"{status} {text}\n".encode())
     except BrokenPipeError:
         raise HostError("rank 0 ended before the run began", why="its output has the reason") from None
 
 
-def resolved(order: CoordinatorOrder, config: Path | None = None) -> Job:
+def resolve_job(config: CoordinatorConfig, config_path: Path | None = None) -> Job:
     """Returns the run's options: from ``paceline.init``, else from environment variables, else from the config file.
 
-    ``config``: path of the config file; None: the path in PACELINE_CONFIG. Raises UsageError, ConfigError.
+    ``config_path``: path of the config file; None: the path in PACELINE_CONFIG. Raises UsageError, ConfigError.
     """
-    values: dict[str, Any] = dict(resolve({}, os.environ, str(config) if config else None).values)
-    values = renamed(values | dict(order.options))
-    apart = _server_only_hosts(values.get("servers_apart", False), values.get("server_hosts", 1))
-    processes = sum(order.hosts[apart:])
+    values: dict[str, Any] = dict(resolve_options({}, os.environ, str(config_path) if config_path else None).values)
+    values = translate_old_options(values | dict(config.init_options))
+    num_server_hosts = _num_server_only_hosts(values.get("servers_apart", False), values.get("server_hosts", 1))
+    processes = sum(config.processes_per_host[num_server_hosts:])
     if not processes:
-        raise _nobody_trains(order.hosts, apart)
+        raise _no_worker_hosts_error(config.processes_per_host, num_server_hosts)
     stages, _ = parse_layout(values.get("layout", "none"))
     if processes % stages:
         raise UsageError(
@@ -180,30 +216,33 @@ def resolved(order: CoordinatorOrder, config: Path | None = None) -> Job:
         )
     workers = processes // stages
     values |= {"workers": workers, "max_workers": workers, "engine": "torchrun"}
-    if not order.restarts:  # torchrun was started without --max-restarts
+    if not config.has_restarts:  # torchrun was started without --max-restarts
         values["restarts"] = 0
-    job = Job(name=Path(order.script).stem, **values)
-    _check_server_hosts(job, order.hosts)
+    job = Job(name=Path(config.script).stem, **values)
+    _check_server_hosts(job, config.processes_per_host)
     return job
 
 
-def _server_only_hosts(servers_apart: bool, server_hosts: object) -> int:
+def _num_server_only_hosts(servers_apart: bool, server_hosts: object) -> int:
     """Returns how many hosts run only parameter servers. An invalid ``server_hosts`` counts as 1."""
     if not servers_apart:
         return 0
     return server_hosts if isinstance(server_hosts, int) and 1 <= server_hosts <= MAX_SERVERS else 1
 
 
-def _nobody_trains(hosts: Sequence[int], apart: int) -> UsageError:
+def _no_worker_hosts_error(hosts: Sequence[int], num_server_hosts: int) -> UsageError:
     """Returns the error for a run in which every host is reserved for parameter servers.
 
-    ``hosts``: the number of processes on each host. ``apart``: the number of reserved hosts.
+    ``hosts``: the number of processes on each host. ``num_server_hosts``: the number of reserved hosts.
     """
-    own = "own" if apart == 1 else f"own:{apart}"
-    there = "the servers' host" if apart == 1 else "one host" if len(hosts) == 1 else f"{len(hosts)} hosts"
+    option_value = "own" if num_server_hosts == 1 else f"own:{num_server_hosts}"
+    hosts_text = (
+        "the servers' host" if num_server_hosts == 1 else "one host" if len(hosts) == 1 else f"{len(hosts)} hosts"
+    )
     return UsageError(
-        f"server-hosts is {own}, and all {sum(hosts)} processes are on {there}: no host is left for workers",
-        fix=f"start torchrun on {apart + 1} hosts or more, with --nnodes N",
+        f"server-hosts is {option_value}, and all {sum(hosts)} processes are on {hosts_text}: no host is left for "
+        f"workers",
+        fix=f"start torchrun on {num_server_hosts + 1} hosts or more, with --nnodes N",
     )
 
 
@@ -213,9 +252,9 @@ def _check_server_hosts(job: Job, hosts: Sequence[int]) -> None:
     for host in range(1, job.server_hosts):
         needed = len(job.servers_on(host))
         if hosts[host] < needed:
-            has = "1 process" if hosts[host] == 1 else f"{hosts[host]} processes"
+            processes_text = "1 process" if hosts[host] == 1 else f"{hosts[host]} processes"
             raise UsageError(
-                f"host {host} needs {needed} processes for its servers, and has {has}",
+                f"host {host} needs {needed} processes for its servers, and has {processes_text}",
                 why=f"{job.servers} servers are spread over {job.server_hosts} hosts",
                 fix=f"--nproc-per-node {needed} there; or PACELINE_SERVERS={job.server_hosts}",
             )

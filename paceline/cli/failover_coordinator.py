@@ -12,47 +12,53 @@ from typing import NoReturn
 
 import msgspec
 
-from paceline.cli.commands.run import train
-from paceline.cli.parsing.options import ShowFlags
-from paceline.cli.terminal.formatting import plural
+from paceline.cli.commands.run import train_and_report
+from paceline.cli.parsing.options import OutputFlags
+from paceline.cli.terminal.formatting import pluralize
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.events import Record, Summary
 from paceline.run_lock import agent_directory
-from paceline.starters.coordinator_address import hold_ports
-from paceline.starters.ssh.agent_messages import AgentChannel, Takeover
-from paceline.starters.ssh.ssh_coordinator import FROM_THE_START, Coordination, newest_checkpoint
-from paceline.starters.ssh.standby_worker import add_last_step
-from paceline.system.prctl import die_with
+from paceline.starters.coordinator_address import reserve_proxy_ports
+from paceline.starters.ssh.agent_messages import AgentChannel, FailoverConfig
+from paceline.starters.ssh.ssh_coordinator import NO_CHECKPOINT_TEXT, SshCoordinator, latest_checkpoint_or_reset
+from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
+from paceline.system.prctl import die_with_parent
 
 
-def main(parent: int, line: int, worker: int) -> NoReturn:
+def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     """Continues the run as its new coordinator, and exits with the run's exit code.
 
-    ``parent``: the PID of the agent process that started this one. ``line``: the file descriptor of a socket to that
-    agent. ``worker``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
+    ``parent_pid``: the PID of the agent process that started this one. ``agent_fd``: the file descriptor of a socket to
+    that agent. ``worker_fd``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
     """
-    die_with(parent)
-    told = msgspec.json.decode(sys.stdin.buffer.read(), type=Takeover)
-    order, to_agent = told.order, AgentChannel(socket.socket(fileno=line))
-    own, address = order.machines[order.me], order.addresses[order.me]
-    there = [machine for machine in told.part for _ in range(order.ranks.count(machine))]
-    ranks = [*there, *(machine for machine in order.ranks if machine not in told.part)]
+    die_with_parent(parent_pid)
+    takeover = msgspec.json.decode(sys.stdin.buffer.read(), type=FailoverConfig)
+    config, to_agent = takeover.agent_config, AgentChannel(socket.socket(fileno=agent_fd))
+    local_host, address = config.hosts[config.host_index], config.agent_addresses[config.host_index]
+    surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]
+    ranks = [*surviving_ranks, *(host for host in config.host_by_rank if host not in takeover.surviving_hosts)]
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         assert address is not None
-        checkpoints = Checkpoints(order.directory, job.keep)
-        why = add_last_step(socket.socket(fileno=worker), agent_directory(order.directory, order.me), checkpoints)
-        resume, where = newest_checkpoint(order.directory), FROM_THE_START
+        checkpoints = CheckpointStore(config.run_directory, job.keep)
+        why = collect_standby_checkpoint(
+            socket.socket(fileno=worker_fd), agent_directory(config.run_directory, config.host_index), checkpoints
+        )
+        resume, resume_text = latest_checkpoint_or_reset(config.run_directory), NO_CHECKPOINT_TEXT
         if resume is not None:
-            where = f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
-        lost, workers = order.machines[told.lost].name, plural(len(there), "worker")
-        run = Coordination(order, to_agent, ranks, len(there), hold_ports(address[0], job))
-        news = f"{lost} is lost; {own.name} continues {where} with {workers}"
-        return run.run(resume, watch, f"{news}: {why}" if why and job.pace.averages_gradients else news)
+            resume_text = (
+                f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
+            )
+        lost_host, workers = config.hosts[takeover.lost_host].display_name, pluralize(len(surviving_ranks), "worker")
+        coordination = SshCoordinator(
+            config, to_agent, ranks, len(surviving_ranks), reserve_proxy_ports(address[0], job)
+        )
+        notice = f"{lost_host} is lost; {local_host.display_name} continues {resume_text} with {workers}"
+        return coordination.run(resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice)
 
     # No experiment tracker: this machine may not be logged in to it
-    begun = replace(decode_job(order.job), workers=len(there), track=None)
-    sys.exit(train(begun, Script(Path(own.script), own.args), ShowFlags(), engine))
+    initial_job = replace(decode_job(config.encoded_job), workers=len(surviving_ranks), track=None)
+    sys.exit(train_and_report(initial_job, Script(Path(local_host.script), local_host.args), OutputFlags(), engine))

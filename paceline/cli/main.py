@@ -13,32 +13,32 @@ from typing import NoReturn
 
 import paceline
 from paceline.cli.commands.help import print_help
-from paceline.cli.parsing.command_line import command_of, parse, split
+from paceline.cli.parsing.command_line import find_command_name, parse_command_line, split_script_args
 from paceline.cli.parsing.command_table import COMMANDS
-from paceline.cli.parsing.options import show_flags
-from paceline.cli.terminal.output import print_json, report, result
-from paceline.cli.terminal.safe_stdio import open_closed, outlive
-from paceline.core.launcher.interrupts import Interrupts
+from paceline.cli.parsing.options import resolve_output_flags
+from paceline.cli.terminal.output import build_json_result, print_error, print_json
+from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors, reopen_closed_std_streams
+from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import Interrupted, PacelineError, UsageError
 
-_HELP = ("-h", "--help", "--help-all")
+_HELP_FLAGS = ("-h", "--help", "--help-all")
 # Commands that train; with --json, they print a JSON result even after an error
-_TRAINING = ("run", "resume", "demo", "plan", "lr-find", "compare")
+_TRAINING_COMMANDS = ("run", "resume", "demo", "plan", "lr-find", "compare")
 
 
 def main(tokens: Sequence[str] | None = None) -> NoReturn:
     """Runs a command line, and exits with its code. ``tokens``: the words after ``paceline``; None: ``sys.argv``."""
-    typed = list(sys.argv[1:] if tokens is None else tokens)
-    open_closed()
+    args = list(sys.argv[1:] if tokens is None else tokens)
+    reopen_closed_std_streams()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # prints "?" where the terminal's encoding lacks a character
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, Interrupts().raise_if_new)
-    if typed and typed[0] in _TRAINING:
-        outlive()
+        signal.signal(signal.SIGINT, InterruptCounter().raise_if_new_request)
+    if args and args[0] in _TRAINING_COMMANDS:
+        ignore_stdio_write_errors()
     try:
-        code = answer(typed)
+        code = run_command_line(args)
         sys.stdout.flush()
     except BrokenPipeError:  # stdout was closed, as by `paceline runs list | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -47,33 +47,33 @@ def main(tokens: Sequence[str] | None = None) -> NoReturn:
     sys.exit(code)
 
 
-def answer(tokens: list[str]) -> int:
+def run_command_line(tokens: list[str]) -> int:
     """Runs a command line, prints its error if there is one, and returns the exit code."""
-    ours: list[str] = []
+    launcher_args: list[str] = []
     try:
-        ours, _ = split(tokens)
-        words = [token for token in ours if token not in _HELP]
-        if tokens in ([], ["export"]) or (words != ours and (not words or command_of(words))):
-            print_help(command_of(words), everything="--help-all" in ours)
+        launcher_args, _ = split_script_args(tokens)
+        words = [token for token in launcher_args if token not in _HELP_FLAGS]
+        if tokens in ([], ["export"]) or (words != launcher_args and (not words or find_command_name(words))):
+            print_help(find_command_name(words), show_all="--help-all" in launcher_args)
             return 0
-        if "--version" in ours:
+        if "--version" in launcher_args:
             print(f"paceline {paceline.__version__}")
             return 0
-        name, arguments, flags = parse(tokens)
+        name, arguments, flags = parse_command_line(tokens)
         # Import the command's module only now, so that `paceline --help` does not wait for torch.
-        function = resolve_name(COMMANDS[name].function)
+        function = resolve_name(COMMANDS[name].handler_path)
         return int(function(arguments, flags))
     except PacelineError as error:
         failure = error
     except KeyboardInterrupt:
         failure = Interrupted("stopped by Ctrl-C")
-    if tokens and tokens[0] in _TRAINING and _wants_json(ours):
-        print_json(result(None, None, failure, {}))
-    report(failure, sys.stderr, tokens)
+    if tokens and tokens[0] in _TRAINING_COMMANDS and _is_json_requested(launcher_args):
+        print_json(build_json_result(None, None, failure, {}))
+    print_error(failure, sys.stderr, tokens)
     return failure.exit_code
 
 
-def _wants_json(ours: Sequence[str]) -> bool:
+def _is_json_requested(launcher_args: Sequence[str]) -> bool:
     with suppress(UsageError):  # raised for an invalid value of PACELINE_JSON
-        return "--json" in ours or show_flags({}, os.environ).json
+        return "--json" in launcher_args or resolve_output_flags({}, os.environ).json
     return False

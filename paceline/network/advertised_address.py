@@ -10,7 +10,20 @@ from pathlib import Path
 from paceline.errors import HostError
 
 # Name prefixes of the network interfaces of containers and virtual machines, which other hosts cannot reach.
-_INNER = ("docker", "br-", "veth", "virbr", "cni", "flannel", "cali", "podman", "lxc", "vnet", "kube", "cilium")
+_VIRTUAL_INTERFACE_PREFIXES = (
+    "docker",
+    "br-",
+    "veth",
+    "virbr",
+    "cni",
+    "flannel",
+    "cali",
+    "podman",
+    "lxc",
+    "vnet",
+    "kube",
+    "cilium",
+)
 
 
 @dataclass(frozen=True)
@@ -24,7 +37,7 @@ class Interface:
 
 
 @dataclass(frozen=True)
-class Advertised:
+class AdvertisedAddress:
     """The IP address at which other hosts should connect to this machine. ``reason``: why this address was chosen."""
 
     address: str
@@ -32,63 +45,76 @@ class Advertised:
     reason: str
 
 
-def advertised(
-    interfaces: Sequence[Interface], wanted: str | None = None, default_route: str | None = None
-) -> Advertised:
-    """Chooses the IP address at which other hosts reach this machine. Raises HostError if none matches ``wanted``.
+def choose_address(
+    interfaces: Sequence[Interface], requested: str | None = None, default_route: str | None = None
+) -> AdvertisedAddress:
+    """Chooses the IP address at which other hosts reach this machine. Raises HostError if none matches ``requested``.
 
-    ``wanted`` is an interface's name, an address, or a network such as ``10.0.0.0/8``. Without it, the interface of the
-    default route is chosen, or else the fastest one that is up. IPv4 addresses are preferred.
+    ``requested`` is an interface's name, an address, or a network such as ``10.0.0.0/8``. Without it, the interface of
+    the default route is chosen, or else the fastest one that is up. IPv4 addresses are preferred.
     """
-    found = [(one, address) for one in interfaces for address in sorted(one.addresses, key=_usefulness)]
-    if wanted is not None:
-        return _wanted(wanted, found, interfaces)
-    outer = [
-        (one, address)
-        for one, address in found
-        if one.is_up and not one.name.startswith(_INNER)
-        if _usefulness(address) < _LINK_LOCAL and not ipaddress.ip_address(address).is_loopback
+    candidates = [
+        (interface, address)
+        for interface in interfaces
+        for address in sorted(interface.addresses, key=_preference_rank)
     ]
-    for one, address in outer:
-        if one.name == default_route:
-            return Advertised(address, one.name, f"{one.name} has the default route")
-    if outer:
-        one, address = max(outer, key=lambda pair: pair[0].speed_mbit)
-        others = len({other.name for other, _ in outer}) - 1
-        if not others:
-            return Advertised(address, one.name, f"{one.name} is the only interface that other machines may reach")
-        speed = f"the fastest ({one.speed_mbit} Mbit/s)" if one.speed_mbit else "the first"
-        return Advertised(address, one.name, f"{one.name} is {speed} of {others + 1} that other machines may reach")
-    return Advertised("127.0.0.1", "lo", "no other interface is up, so only this machine can connect")
+    if requested is not None:
+        return _match_requested(requested, candidates, interfaces)
+    reachable = [
+        (interface, address)
+        for interface, address in candidates
+        if interface.is_up and not interface.name.startswith(_VIRTUAL_INTERFACE_PREFIXES)
+        if _preference_rank(address) < _LINK_LOCAL_RANK and not ipaddress.ip_address(address).is_loopback
+    ]
+    for interface, address in reachable:
+        if interface.name == default_route:
+            return AdvertisedAddress(address, interface.name, f"{interface.name} has the default route")
+    if reachable:
+        interface, address = max(reachable, key=lambda pair: pair[0].speed_mbit)
+        num_others = len({other.name for other, _ in reachable}) - 1
+        if not num_others:
+            return AdvertisedAddress(
+                address, interface.name, f"{interface.name} is the only interface that other machines may reach"
+            )
+        speed = f"the fastest ({interface.speed_mbit} Mbit/s)" if interface.speed_mbit else "the first"
+        return AdvertisedAddress(
+            address, interface.name, f"{interface.name} is {speed} of {num_others + 1} that other machines may reach"
+        )
+    return AdvertisedAddress("127.0.0.1", "lo", "no other interface is up, so only this machine can connect")
 
 
-def _wanted(wanted: str, found: list[tuple[Interface, str]], interfaces: Sequence[Interface]) -> Advertised:
+def _match_requested(
+    requested: str, candidates: list[tuple[Interface, str]], interfaces: Sequence[Interface]
+) -> AdvertisedAddress:
     try:
-        network = ipaddress.ip_network(wanted, strict=False)
+        network = ipaddress.ip_network(requested, strict=False)
     except ValueError:
         network = None
-    for one, address in found:
-        if one.name == wanted or (network is not None and ipaddress.ip_address(address) in network):
-            if not one.is_up:
-                raise HostError(f"network interface {one.name} is down", fix=f"ip link set {one.name} up")
-            return Advertised(address, one.name, f"chosen by --interface {wanted}")
-    there = ", ".join(f"{one.name} ({', '.join(one.addresses) or 'no address'})" for one in interfaces) or "none"
+    for interface, address in candidates:
+        if interface.name == requested or (network is not None and ipaddress.ip_address(address) in network):
+            if not interface.is_up:
+                raise HostError(f"network interface {interface.name} is down", fix=f"ip link set {interface.name} up")
+            return AdvertisedAddress(address, interface.name, f"chosen by --interface {requested}")
+    available = (
+        ", ".join(f"{interface.name} ({', '.join(interface.addresses) or 'no address'})" for interface in interfaces)
+        or "none"
+    )
     raise HostError(
-        f"this machine has no network interface or address that fits --interface {wanted}",
-        why=f"it has {there}",
+        f"this machine has no network interface or address that fits --interface {requested}",
+        why=f"it has {available}",
         fix="choose one of these, or leave --interface out",
     )
 
 
-_LINK_LOCAL = 2
+_LINK_LOCAL_RANK = 2
 
 
-def _usefulness(address: str) -> int:
+def _preference_rank(address: str) -> int:
     parsed = ipaddress.ip_address(address)
-    return _LINK_LOCAL if parsed.is_link_local else (0 if parsed.version == 4 else 1)
+    return _LINK_LOCAL_RANK if parsed.is_link_local else (0 if parsed.version == 4 else 1)
 
 
-def of_this_machine() -> list[Interface]:
+def list_local_interfaces() -> list[Interface]:
     import socket
 
     import psutil
@@ -109,18 +135,22 @@ def of_this_machine() -> list[Interface]:
     ]
 
 
-def default_route(routes: str) -> str | None:
+def default_route_interface(routes: str) -> str | None:
     """Returns the interface of the default route. ``routes`` is the text of /proc/net/route."""
     fields = [line.split() for line in routes.splitlines()[1:]]
-    found = [(int(one[6]), one[0]) for one in fields if len(one) >= 8 and one[1] == one[7] == "00000000"]
-    return min(found)[1] if found else None
+    candidates = [
+        (int(columns[6]), columns[0])
+        for columns in fields
+        if len(columns) >= 8 and columns[1] == columns[7] == "00000000"
+    ]
+    return min(candidates)[1] if candidates else None
 
 
-def own_address(wanted: str | None) -> Advertised:
-    """Returns the address at which other hosts reach this machine. ``wanted``: an interface's name, an address or a
+def detect_local_address(requested: str | None) -> AdvertisedAddress:
+    """Returns the address at which other hosts reach this machine. ``requested``: an interface's name, an address or a
     network; None chooses automatically. Raises HostError."""
     try:
-        route = default_route(Path("/proc/net/route").read_text())
+        route = default_route_interface(Path("/proc/net/route").read_text())
     except OSError:
         route = None
-    return advertised(of_this_machine(), wanted, route)
+    return choose_address(list_local_interfaces(), requested, route)

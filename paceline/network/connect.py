@@ -10,81 +10,96 @@ import msgspec
 
 from paceline.errors import HostError
 from paceline.network import handshake, tls
-from paceline.network.job_key import FILE_VARIABLE
-from paceline.network.link import HANDSHAKE_S, Link, LinkSettings
-from paceline.network.tcp_connection import DOWN, UP, Connection, NotWanted, prepare
+from paceline.network.job_key import KEY_FILE_ENV_VAR
+from paceline.network.link import HANDSHAKE_TIMEOUT_S, Link, LinkSettings
+from paceline.network.tcp_connection import DOWN, UP, DuplexConnection, PeerRefusedError, configure_socket
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts.link_session import SESSION_BYTES, Hello, Peer, Refused, SessionLost, Welcome
+from paceline.protocol.hosts.link_session import SESSION_ID_BYTES, Hello, Peer, Refused, SessionLostError, Welcome
 
 
-def connect(end: LinkSettings, address: tuple[str, int], timeout_s: float = 60.0, fix: str = "") -> Link:
+def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float = 60.0, fix: str = "") -> Link:
     """Connects to the process that listens at ``address``, and returns when both sides have identified themselves.
 
     Retries until ``timeout_s``, so either side may start first. Permanent errors (another job key, another version) are
     raised at once. If the peer disconnects immediately, the returned link may have ended already. Raises HostError;
     ``fix``: advice for the user in this error.
     """
-    session = secrets.token_bytes(SESSION_BYTES)
+    session_id = secrets.token_bytes(SESSION_ID_BYTES)
     attempt = 0
 
-    def dial(link: Link, received: int) -> Connection:
+    def dial(link: Link, received_seq: int) -> DuplexConnection:
         nonlocal attempt
         attempt += 1
-        return _dial(link, end, address, Hello(end.job, end.me, session, attempt, UP, received, link.joined.is_set()))
+        return _dial(
+            link,
+            settings,
+            address,
+            Hello(
+                settings.job_name,
+                settings.identity,
+                session_id,
+                attempt,
+                UP,
+                received_seq,
+                link.first_connect_done.is_set(),
+            ),
+        )
 
-    link = Link(end, Peer(-1, "unknown"), session, dial)
-    if not link.joined.wait(timeout_s):
-        link.end(f"no connection within {timeout_s:g} s: {link.why_not}")
-        link.joined.wait(HANDSHAKE_S)
+    link = Link(settings, Peer(-1, "unknown"), session_id, dial)
+    if not link.first_connect_done.wait(timeout_s):
+        link.abort(f"no connection within {timeout_s:g} s: {link.last_connect_error}")
+        link.first_connect_done.wait(HANDSHAKE_TIMEOUT_S)
     if not link.was_connected:
-        assert link.ended is not None
-        where = f"{address[0]}:{address[1]}"
-        if "job key" in link.ended:
-            fix = f"copy the same key file to all machines, and set there: {FILE_VARIABLE}=job.key"
+        assert link.end_reason is not None
+        address_text = f"{address[0]}:{address[1]}"
+        if "job key" in link.end_reason:
+            fix = f"copy the same key file to all machines, and set there: {KEY_FILE_ENV_VAR}=job.key"
         raise HostError(
-            f"cannot connect to {where}: {link.ended}",
+            f"cannot connect to {address_text}: {link.end_reason}",
             fix=fix
             or f"test the connection: paceline doctor --listen there, then here: paceline doctor --peer {address[0]}",
         )
     return link
 
 
-def _dial(link: Link, end: LinkSettings, address: tuple[str, int], hello: Hello) -> Connection:
+def _dial(link: Link, settings: LinkSettings, address: tuple[str, int], hello: Hello) -> DuplexConnection:
     socks: list[socket.socket] = []
     welcomes: list[Welcome] = []
     with ExitStack() as opened:
-        for lane in (UP, DOWN):
-            sock = opened.enter_context(socket.create_connection(address, HANDSHAKE_S))
-            prepare(sock, HANDSHAKE_S, end.patience.silence_s)
-            if end.credentials is not None:
-                sock = opened.enter_context(end.credentials.client.wrap_socket(sock, server_hostname=tls.NAME))
-            welcomes.append(_greet(sock, msgspec.structs.replace(hello, lane=lane)))
+        for direction in (UP, DOWN):
+            sock = opened.enter_context(socket.create_connection(address, HANDSHAKE_TIMEOUT_S))
+            configure_socket(sock, HANDSHAKE_TIMEOUT_S, settings.limits.silence_timeout_s)
+            if settings.credentials is not None:
+                sock = opened.enter_context(
+                    settings.credentials.client_context.wrap_socket(sock, server_hostname=tls.SERVER_NAME)
+                )
+            welcomes.append(_exchange_handshake(sock, msgspec.structs.replace(hello, direction=direction)))
             socks.append(sock)
         peer = welcomes[0].peer
-        if link.joined.is_set() and peer != link.peer:
-            raise SessionLost(f"{peer} answered in place of {link.peer}")
+        if link.first_connect_done.is_set() and peer != link.peer:
+            raise SessionLostError(f"{peer} answered in place of {link.peer}")
         link.peer = peer
-        connection = link.connection(socks[UP], socks[DOWN], welcomes[UP].received)
+        connection = link.make_connection(socks[UP], socks[DOWN], welcomes[UP].received_seq)
         opened.pop_all()
         return connection
 
 
-def _greet(sock: socket.socket, hello: Hello) -> Welcome:
+def _exchange_handshake(sock: socket.socket, hello: Hello) -> Welcome:
     sock.sendall(handshake.encode(hello))
-    head = _receive(sock, handshake.PREAMBLE_BYTES)
-    answer = handshake.decode(head, _receive(sock, handshake.body_bytes(head)))
-    if isinstance(answer, Refused):
-        raise NotWanted(answer.reason)
-    if not isinstance(answer, Welcome):
-        raise FrameError(f"the peer sent {type(answer).__name__} instead of Welcome")
-    return answer
+    header = _receive_exactly(sock, handshake.PREAMBLE_BYTES)
+    response = handshake.decode(header, _receive_exactly(sock, handshake.parse_body_size(header)))
+    if isinstance(response, Refused):
+        raise PeerRefusedError(response.reason)
+    if not isinstance(response, Welcome):
+        raise FrameError(f"the peer sent {type(response).__name__} instead of Welcome")
+    return response
 
 
-def _receive(sock: socket.socket, size_bytes: int) -> bytes:
+def _receive_exactly(sock: socket.socket, size_bytes: int) -> bytes:
     data = b""
     while len(data) < size_bytes:
-        part = sock.recv(size_bytes - len(data))
-        if not part:
+        chunk = sock.recv(size_bytes - len(data))
+        if not chunk:
             raise EOFError("the peer closed the connection during the handshake")
-        data += part
+        data += chunk
     return data

@@ -23,20 +23,20 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Handshake] = msgspec.msgpack.Decoder(Handshake)
 
 
-class OtherVersion(Exception):
-    """The peer uses another version of the protocol."""
+class ProtocolVersionError(Exception):
+    pass
 
 
 def encode(handshake: Handshake) -> bytes:
     body = _encoder.encode(handshake)
     assert len(body) <= MAX_BYTES, "a greeting is short"
-    head = _PREAMBLE.pack(MAGIC, VERSION, 0, len(body), 0)[:-4]
-    return head + zlib.crc32(body, zlib.crc32(head)).to_bytes(4, "little") + body
+    header = _PREAMBLE.pack(MAGIC, VERSION, 0, len(body), 0)[:-4]
+    return header + zlib.crc32(body, zlib.crc32(header)).to_bytes(4, "little") + body
 
 
-def body_bytes(head: bytes) -> int:
-    """Returns the size of the message that follows the header ``head``. Raises FrameError."""
-    magic, _, _, length, _ = _PREAMBLE.unpack(head)
+def parse_body_size(header: bytes) -> int:
+    """Returns the size of the message that follows the header ``header``. Raises FrameError."""
+    magic, _, _, length, _ = _PREAMBLE.unpack(header)
     if magic != MAGIC:
         raise FrameError(f"the peer is not paceline: it began with {magic!r}, not {MAGIC!r}")
     if length > MAX_BYTES:
@@ -44,13 +44,13 @@ def body_bytes(head: bytes) -> int:
     return int(length)
 
 
-def decode(head: bytes, body: bytes) -> Handshake:
-    """Raises FrameError for damaged data, and OtherVersion if the peer has another version of the protocol."""
-    _, version, _, _, crc = _PREAMBLE.unpack(head)
-    if crc != zlib.crc32(body, zlib.crc32(head[:-4])):
+def decode(header: bytes, body: bytes) -> Handshake:
+    """Raises FrameError for damaged data, and ProtocolVersionError if the peer has another version of the protocol."""
+    _, version, _, _, crc = _PREAMBLE.unpack(header)
+    if crc != zlib.crc32(body, zlib.crc32(header[:-4])):
         raise FrameError("the handshake is damaged: its checksum is wrong")
     if version != VERSION:
-        raise OtherVersion(
+        raise ProtocolVersionError(
             f"the peer has version {version} of paceline's protocol, this process has {VERSION}: install the same "
             "paceline on all machines"
         )

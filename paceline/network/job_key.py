@@ -20,10 +20,10 @@ from typing import NoReturn
 from paceline.errors import ConfigError
 
 KEY_BYTES = 32
-FILE_VARIABLE = "PACELINE_JOB_KEY_FILE"
-VARIABLE = "PACELINE_JOB_KEY"
+KEY_FILE_ENV_VAR = "PACELINE_JOB_KEY_FILE"
+KEY_ENV_VAR = "PACELINE_JOB_KEY"
 _MAX_FILE_BYTES = 1024
-_HOW_TO_MAKE = "create a key: paceline key job.key"
+_CREATE_KEY_HINT = "create a key: paceline key job.key"
 
 
 class JobKey:
@@ -33,9 +33,9 @@ class JobKey:
 
     def __init__(self, secret: bytes) -> None:
         if len(secret) != KEY_BYTES:
-            raise ConfigError(f"a job key has {len(secret)} bytes; it must have {KEY_BYTES}", fix=_HOW_TO_MAKE)
+            raise ConfigError(f"a job key has {len(secret)} bytes; it must have {KEY_BYTES}", fix=_CREATE_KEY_HINT)
         if len(set(secret)) == 1:
-            raise ConfigError(f"a job key is {KEY_BYTES} times the same byte; it must be random", fix=_HOW_TO_MAKE)
+            raise ConfigError(f"a job key is {KEY_BYTES} times the same byte; it must be random", fix=_CREATE_KEY_HINT)
         self._secret = bytes(secret)
 
     @property
@@ -64,7 +64,7 @@ class JobKey:
         raise TypeError("a job key cannot be pickled; every process must read the key itself")
 
 
-def new_job_key(path: str | Path) -> JobKey:
+def create_job_key_file(path: str | Path) -> JobKey:
     """Creates a key and its file, mode 0600. Raises ConfigError if the file exists or cannot be created."""
     secret = secrets.token_bytes(KEY_BYTES)
     try:
@@ -83,14 +83,14 @@ def new_job_key(path: str | Path) -> JobKey:
     return JobKey(secret)
 
 
-def job_key(environment: Mapping[str, str]) -> JobKey | None:
+def job_key_from_env(environment: Mapping[str, str]) -> JobKey | None:
     """Returns the key that the environment names, or None. Raises ConfigError, whose text never contains the key."""
-    path, text = environment.get(FILE_VARIABLE, ""), environment.get(VARIABLE, "")
+    path, text = environment.get(KEY_FILE_ENV_VAR, ""), environment.get(KEY_ENV_VAR, "")
     if path and text:
-        raise ConfigError(f"{FILE_VARIABLE} and {VARIABLE} are both set", fix=f"unset {VARIABLE}")
+        raise ConfigError(f"{KEY_FILE_ENV_VAR} and {KEY_ENV_VAR} are both set", fix=f"unset {KEY_ENV_VAR}")
     if path:
         return read_job_key(path)
-    return JobKey(_parsed(text, VARIABLE)) if text else None
+    return JobKey(_parse_key(text, KEY_ENV_VAR)) if text else None
 
 
 def read_job_key(path: str | Path) -> JobKey:
@@ -99,27 +99,27 @@ def read_job_key(path: str | Path) -> JobKey:
         # O_NONBLOCK: do not block if the path is a pipe
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
-        raise ConfigError(f"the job key's file {path} cannot be read: {error.strerror}", fix=_HOW_TO_MAKE) from None
+        raise ConfigError(f"the job key's file {path} cannot be read: {error.strerror}", fix=_CREATE_KEY_HINT) from None
     try:
-        _check(path, os.fstat(fd))  # check the opened file: the path may name another file by now
+        _check_file_permissions(path, os.fstat(fd))  # check the opened file: the path may name another file by now
         text = os.read(fd, _MAX_FILE_BYTES + 1)
     finally:
         os.close(fd)
     if len(text) > _MAX_FILE_BYTES:
         raise ConfigError(f"the job key's file {path} is longer than {_MAX_FILE_BYTES} bytes: it holds no job key")
-    return JobKey(_parsed(text.decode("ascii", "replace"), str(path)))
+    return JobKey(_parse_key(text.decode("ascii", "replace"), str(path)))
 
 
-def _check(path: str | Path, found: os.stat_result) -> None:
-    if not stat.S_ISREG(found.st_mode):
+def _check_file_permissions(path: str | Path, file_stat: os.stat_result) -> None:
+    if not stat.S_ISREG(file_stat.st_mode):
         raise ConfigError(f"the job key's file {path} is not a regular file")
-    if found.st_uid != os.geteuid():
+    if file_stat.st_uid != os.geteuid():
         raise ConfigError(
-            f"the job key's file {path} belongs to user {found.st_uid}; it must belong to user {os.geteuid()}",
+            f"the job key's file {path} belongs to user {file_stat.st_uid}; it must belong to user {os.geteuid()}",
             why="the file's owner can read and replace the key",
             fix=f"make a copy of your own: install -m 600 {shlex.quote(str(path))} COPY",
         )
-    mode = stat.S_IMODE(found.st_mode)
+    mode = stat.S_IMODE(file_stat.st_mode)
     if mode & 0o177:
         raise ConfigError(
             f"the job key's file {path} has mode {mode:04o}; it must be 0600",
@@ -128,7 +128,7 @@ def _check(path: str | Path, found: os.stat_result) -> None:
         )
 
 
-def _parsed(text: str, where: str) -> bytes:
+def _parse_key(text: str, source: str) -> bytes:
     text = text.strip()
     try:
         if len(text) == 2 * KEY_BYTES:
@@ -136,6 +136,6 @@ def _parsed(text: str, where: str) -> bytes:
         return base64.b64decode(text.replace("-", "+").replace("_", "/"), validate=True)
     except (binascii.Error, ValueError):
         raise ConfigError(
-            f"{where} holds no job key: its {len(text)} characters are not {KEY_BYTES} bytes in hex or base64",
-            fix=_HOW_TO_MAKE,
+            f"{source} holds no job key: its {len(text)} characters are not {KEY_BYTES} bytes in hex or base64",
+            fix=_CREATE_KEY_HINT,
         ) from None

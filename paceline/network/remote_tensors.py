@@ -17,45 +17,45 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from paceline.core.memory import disk_tensors
-from paceline.core.params.packing import Tensors, pack, unpack
+from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.network import tensor_commands
 from paceline.network.tensor_commands import ParameterState, TensorRef
 
-_data: Any = torch.Tensor.data
-# ``_DESCRIBING``: tensor methods that read only metadata, such as the shape. ``_VALUES``: tensor attributes that read
-# the values.
-_DESCRIBING = {
+_data_descriptor: Any = torch.Tensor.data
+# ``_METADATA_METHODS``: tensor methods that read only metadata, such as the shape. ``_VALUE_ATTRIBUTES``: tensor
+# attributes that read the values.
+_METADATA_METHODS = {
     *("size", "dim", "ndimension", "numel", "nelement", "element_size", "stride", "storage_offset", "get_device"),
     *("is_floating_point", "is_complex", "is_signed", "is_contiguous", "is_shared", "is_pinned", "is_inference"),
     *("requires_grad_", "register_hook", "register_post_accumulate_grad_hook", "retain_grad", "__hash__", "__len__"),
 }
-_VALUES = {"data", "real", "imag", "T", "H", "mT", "mH"}
+_VALUE_ATTRIBUTES = {"data", "real", "imag", "T", "H", "mT", "mH"}
 
 
-class Asks(Protocol):
-    """A connection to another process. ``ask`` sends a command, and returns the answer with its tensors."""
+class CommandClient(Protocol):
+    """A connection to another process. ``request`` sends a command, and returns the answer with its tensors."""
 
-    def ask(self, order: str, told: Any, tensors: Sequence[Tensor] = ()) -> tuple[bytes, list[Tensor]]: ...
+    def request(self, command: str, argument: Any, tensors: Sequence[Tensor] = ()) -> tuple[bytes, list[Tensor]]: ...
 
 
 @dataclass(frozen=True)
 class TensorOwner:
     """Reads and writes one tensor that another process stores, and that tensor's optimizer state."""
 
-    stages: Asks
-    which: TensorRef
+    client: CommandClient
+    tensor_ref: TensorRef
     label: str = ""  # the tensor's name in this process's model, if the other process has another name for it
 
     @property
     def name(self) -> str:
-        return self.label or self.which.name
+        return self.label or self.tensor_ref.name
 
     def fetch(self) -> Tensor:
-        _, (values,) = self.stages.ask(tensor_commands.READ, self.which)
-        return disk_tensors.moved(values)
+        _, (values,) = self.client.request(tensor_commands.READ, self.tensor_ref)
+        return disk_tensors.move_to_file(values)
 
     def put(self, values: Tensor) -> None:
-        self.stages.ask(tensor_commands.WRITE, self.which, [values.detach()])
+        self.client.request(tensor_commands.WRITE, self.tensor_ref, [values.detach()])
 
     @property
     def is_private(self) -> bool:
@@ -69,16 +69,16 @@ class TensorOwner:
         self.put(saved)
 
     def state(self) -> dict[str, Any]:
-        told, tensors = self.stages.ask(tensor_commands.READ_STATE, self.which.name)
-        state = msgpack.decode(told, type=ParameterState)
-        values = dict(zip(state.keys, map(disk_tensors.moved, tensors), strict=True))
-        found: dict[str, Any] = unpack(state.document, values)
-        return found
+        response, tensors = self.client.request(tensor_commands.READ_STATE, self.tensor_ref.name)
+        state = msgpack.decode(response, type=ParameterState)
+        values = dict(zip(state.tensor_names, map(disk_tensors.move_to_file, tensors), strict=True))
+        unpacked: dict[str, Any] = unpack(state.packed_state, values)
+        return unpacked
 
     def put_state(self, state: dict[str, Any]) -> None:
-        tensors: Tensors = {}
-        told = ParameterState(self.which.name, pack(state, tensors, ""), list(tensors))
-        self.stages.ask(tensor_commands.WRITE_STATE, told, list(tensors.values()))
+        tensors: TensorsByKey = {}
+        argument = ParameterState(self.tensor_ref.name, pack(state, tensors, ""), list(tensors))
+        self.client.request(tensor_commands.WRITE_STATE, argument, list(tensors.values()))
 
 
 class RemoteTensor(Tensor):
@@ -91,7 +91,7 @@ class RemoteTensor(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if not _reads(func):
+        if not _needs_values(func):
             with torch._C.DisableTorchFunctionSubclass():
                 return func(*args, **kwargs)
         remote = {id(leaf): leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, RemoteTensor)}
@@ -99,8 +99,8 @@ class RemoteTensor(Tensor):
         versions = {key: value._version for key, value in values.items()}
         for key, leaf in remote.items() if torch.is_grad_enabled() else ():
             # Compute gradients for the fetched values, since the loss may depend on them, as with a weight penalty.
-            if leaf.requires_grad and hasattr(leaf.home, "gradient"):
-                values[key].requires_grad_().register_post_accumulate_grad_hook(partial(_deliver, leaf))
+            if leaf.requires_grad and hasattr(leaf.home, "gradient_owner"):
+                values[key].requires_grad_().register_post_accumulate_grad_hook(partial(_accumulate_gradient, leaf))
         args, kwargs = pytree.tree_map(lambda leaf: values.get(id(leaf), leaf), (args, kwargs))
         result = func(*args, **kwargs)
         for key, value in values.items():
@@ -119,37 +119,37 @@ class RemoteTensor(Tensor):
 class RemoteParameter(RemoteTensor, nn.Parameter): ...
 
 
-def _reads(func: Any) -> bool:
+def _needs_values(func: Any) -> bool:
     """True if this function of torch needs the values of its arguments."""
     if type(func).__name__ == "method-wrapper":  # gets or sets an attribute, such as ``tensor.grad``
-        return getattr(func.__self__, "__name__", "") in _VALUES
-    return getattr(func, "__name__", "") not in _DESCRIBING
+        return getattr(func.__self__, "__name__", "") in _VALUE_ATTRIBUTES
+    return getattr(func, "__name__", "") not in _METADATA_METHODS
 
 
-def _deliver(parameter: Tensor, fetched: Tensor) -> None:
+def _accumulate_gradient(parameter: Tensor, fetched: Tensor) -> None:
     """Adds the gradient of ``fetched``, a temporary copy of the parameter's values, to ``parameter.grad``."""
-    given, fetched.grad = fetched.grad, None
-    assert given is not None
+    gradient, fetched.grad = fetched.grad, None
+    assert gradient is not None
     with torch.no_grad():
         if parameter.grad is None:
-            parameter.grad = given  # the next optimizer step sends this gradient to the other process
+            parameter.grad = gradient  # the next optimizer step sends this gradient to the other process
         else:
-            parameter.grad.add_(given)
+            parameter.grad.add_(gradient)
 
 
-def make_remote(tensor: Tensor, home: TensorOwner) -> None:
-    """Frees a tensor's memory. From now on ``home`` reads and writes its values in another process."""
-    _data.__set__(tensor, _without_values(tensor))
+def make_remote(tensor: Tensor, owner: TensorOwner) -> None:
+    """Frees a tensor's memory. From now on ``owner`` reads and writes its values in another process."""
+    _data_descriptor.__set__(tensor, _placeholder_like(tensor))
     tensor.__class__ = RemoteParameter if isinstance(tensor, nn.Parameter) else RemoteTensor
     assert isinstance(tensor, RemoteTensor)
-    tensor.home = home
+    tensor.home = owner
 
 
-def gradient_of(parameter: Tensor, home: TensorOwner) -> Tensor:
-    gradient = _without_values(parameter)
-    make_remote(gradient, home)
+def make_remote_gradient(parameter: Tensor, owner: TensorOwner) -> Tensor:
+    gradient = _placeholder_like(parameter)
+    make_remote(gradient, owner)
     return gradient
 
 
-def _without_values(tensor: Tensor) -> Tensor:
+def _placeholder_like(tensor: Tensor) -> Tensor:
     return torch.zeros((), dtype=tensor.dtype).expand(tensor.shape)

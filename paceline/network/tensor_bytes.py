@@ -18,7 +18,7 @@ def as_bytes(tensor: Tensor) -> memoryview:
     return memoryview(array) if flat.numel() else memoryview(b"")
 
 
-def for_file(tensor: Tensor) -> safetensors.Tensor:
+def to_safetensors_entry(tensor: Tensor) -> safetensors.RawTensor:
     """Converts a tensor on any device to the dtype name, shape and bytes that a safetensors file stores."""
     value = tensor.detach().cpu()
-    return safetensors.Tensor(str(value.dtype).removeprefix("torch."), tuple(value.shape), as_bytes(value))
+    return safetensors.RawTensor(str(value.dtype).removeprefix("torch."), tuple(value.shape), as_bytes(value))

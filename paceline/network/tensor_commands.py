@@ -1,6 +1,7 @@
 """Commands that read or write tensors in another process.
 
-A ``TensorHeader`` (``network/tensor_channel.py``) has the command in its field ``order``, and the argument in ``told``.
+A ``TensorHeader`` (``network/tensor_channel.py``) has the command in its field ``command``, and the argument in
+``argument``.
 """
 
 from __future__ import annotations
@@ -15,46 +16,52 @@ WRITE = "write"  # sets a tensor's values. Argument: a ``TensorRef``, which name
 WRITE_STATE = "write state"  # sets a parameter's optimizer state. Argument: a ``ParameterState``
 READ = "read"  # returns a tensor's values. Argument: a ``TensorRef``, which names the tensor
 READ_STATE = "read state"  # returns a parameter's optimizer state. Argument: its name
-SCALE = "scale"  # multiplies all gradients by a factor. Argument: the factor
+SCALE_GRADIENTS = "scale"  # multiplies all gradients by a factor. Argument: the factor
 
 
 class TensorRef(msgspec.Struct, frozen=True):
-    """Names a parameter or buffer in a command. ``gradient``: True to refer to the parameter's gradient instead."""
+    """Names a parameter or buffer in a command. ``is_gradient``: True to refer to the parameter's gradient instead."""
 
     name: str
-    gradient: bool = False
+    is_gradient: bool = False
 
 
 class ParameterState(msgspec.Struct, frozen=True):
-    """The optimizer state of one parameter. ``document``: the state without tensors; ``keys``: the tensors' names."""
+    """The optimizer state of one parameter. ``packed_state``: the state without tensors; ``tensor_names``: the tensors'
+    names."""
 
     name: str
-    document: Any
-    keys: list[str]
+    packed_state: Any
+    tensor_names: list[str]
 
 
-class Norm(msgspec.Struct, frozen=True):
-    """Requests the sum of ``|g| ** order`` over averaged gradients, or the largest ``|g|`` if ``order`` is infinite."""
+class GradientNormRequest(msgspec.Struct, frozen=True):
+    """Requests the sum of ``|g| ** norm_type`` over averaged gradients, or the largest ``|g|`` if ``norm_type`` is
+    infinite."""
 
-    order: float
-    chosen: bytes  # a byte for each parameter: 1 if its gradient is part of the norm
-    averaged: dict[int, float]  # worker -> weight of its gradient in the average
-    # the partial norm from earlier pipeline stages: their sum of ``|g| ** order``, or their largest ``|g|``
-    total: float = 0.0
-
-
-def encode(told: Any) -> bytes:
-    return msgspec.msgpack.encode(told)
+    norm_type: float
+    param_mask: bytes  # a byte for each parameter: 1 if its gradient is part of the norm
+    gradient_weights: dict[int, float]  # worker -> weight of its gradient in the average
+    # the partial norm from earlier pipeline stages: their sum of ``|g| ** norm_type``, or their largest ``|g|``
+    partial_norm: float = 0.0
 
 
-def mean(gradients: Mapping[int, list[Tensor | None]], weights: Mapping[int, float]) -> list[Tensor | None]:
+def encode_argument(argument: Any) -> bytes:
+    return msgspec.msgpack.encode(argument)
+
+
+def weighted_mean(gradients: Mapping[int, list[Tensor | None]], weights: Mapping[int, float]) -> list[Tensor | None]:
     """Returns the weighted mean of the workers' gradients, by parameter. A missing gradient counts as zero."""
     if len(gradients) == 1:
         return next(iter(gradients.values()))
     total, workers = sum(weights.values()), sorted(gradients)
 
-    def mean_of(some: Sequence[Tensor | None]) -> Tensor | None:
-        parts = [g * (weights[worker] / total) for worker, g in zip(workers, some, strict=True) if g is not None]
-        return sum(parts[1:], parts[0]) if parts else None
+    def mean_of(param_gradients: Sequence[Tensor | None]) -> Tensor | None:
+        terms = [
+            g * (weights[worker] / total) for worker, g in zip(workers, param_gradients, strict=True) if g is not None
+        ]
+        return sum(terms[1:], terms[0]) if terms else None
 
-    return [mean_of(some) for some in zip(*(gradients[worker] for worker in workers), strict=True)]
+    return [
+        mean_of(param_gradients) for param_gradients in zip(*(gradients[worker] for worker in workers), strict=True)
+    ]

@@ -21,17 +21,17 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.x509 import Certificate, CertificateBuilder, Name
 
-NAME = "paceline"  # the host name in every certificate of a job, and the one that clients ask for
-_FROM, _UNTIL = datetime(2020, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
+SERVER_NAME = "paceline"  # the host name in every certificate of a job, and the one that clients ask for
+_VALID_FROM, _VALID_UNTIL = datetime(2020, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
-class Credentials:
-    server: ssl.SSLContext
-    client: ssl.SSLContext
+class TlsCredentials:
+    server_context: ssl.SSLContext
+    client_context: ssl.SSLContext
 
     @staticmethod
-    def issue(key: JobKey) -> Credentials:
+    def issue(key: JobKey) -> TlsCredentials:
         """Issues a new certificate in about 2 ms. Raises HostError without `cryptography`."""
         try:
             from cryptography.hazmat.primitives import serialization
@@ -42,26 +42,26 @@ class Credentials:
                 fix="pip install cryptography",
             ) from None
         authority_key = Ed25519PrivateKey.from_private_bytes(key.derive("authority"))
-        authority = _authority(authority_key, key)
-        own_key = Ed25519PrivateKey.generate()
-        own = _own(own_key, authority_key, authority)
-        pem = own.public_bytes(serialization.Encoding.PEM) + own_key.private_bytes(
+        authority = _derive_ca_certificate(authority_key, key)
+        leaf_key = Ed25519PrivateKey.generate()
+        leaf = _issue_leaf_certificate(leaf_key, authority_key, authority)
+        pem = leaf.public_bytes(serialization.Encoding.PEM) + leaf_key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         trusted = authority.public_bytes(serialization.Encoding.DER)
-        return Credentials(
-            server=_context(ssl.PROTOCOL_TLS_SERVER, trusted, pem),
-            client=_context(ssl.PROTOCOL_TLS_CLIENT, trusted, pem),
+        return TlsCredentials(
+            server_context=_make_ssl_context(ssl.PROTOCOL_TLS_SERVER, trusted, pem),
+            client_context=_make_ssl_context(ssl.PROTOCOL_TLS_CLIENT, trusted, pem),
         )
 
 
-def _context(side: int, trusted: bytes, pem: bytes) -> ssl.SSLContext:
-    context = ssl.SSLContext(side)
+def _make_ssl_context(protocol: int, trusted: bytes, pem: bytes) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
-    context.check_hostname = side == ssl.PROTOCOL_TLS_CLIENT
-    if side == ssl.PROTOCOL_TLS_SERVER:
+    context.check_hostname = protocol == ssl.PROTOCOL_TLS_CLIENT
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
         # Send no session tickets: paceline resumes no TLS session, and a client that only writes would not read them.
         context.num_tickets = 0
     context.load_verify_locations(cadata=trusted)
@@ -77,36 +77,40 @@ def _context(side: int, trusted: bytes, pem: bytes) -> ssl.SSLContext:
     return context
 
 
-def _name(common: str) -> Name:
+def _x509_name(common_name: str) -> Name:
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common)])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _authority(key: Ed25519PrivateKey, job_key: JobKey) -> Certificate:
+def _derive_ca_certificate(key: Ed25519PrivateKey, job_key: JobKey) -> Certificate:
     """Derives the certificate authority. It is the same in every process, as Ed25519 signatures are deterministic."""
-    name = _name(f"paceline job {job_key.fingerprint}")
+    name = _x509_name(f"paceline job {job_key.fingerprint}")
     serial = int.from_bytes(job_key.derive("serial")[:8], "big") | 1
-    return _unsigned(name, name, key, serial, is_authority=True).sign(key, None)
+    return _certificate_builder(name, name, key, serial, is_authority=True).sign(key, None)
 
 
-def _own(key: Ed25519PrivateKey, authority_key: Ed25519PrivateKey, authority: Certificate) -> Certificate:
+def _issue_leaf_certificate(
+    key: Ed25519PrivateKey, authority_key: Ed25519PrivateKey, authority: Certificate
+) -> Certificate:
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     return (
-        _unsigned(_name(NAME), authority.subject, key, x509.random_serial_number(), is_authority=False)
-        .add_extension(x509.ExtendedKeyUsage(both), critical=False)
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), critical=False)
+        _certificate_builder(
+            _x509_name(SERVER_NAME), authority.subject, key, x509.random_serial_number(), is_authority=False
+        )
+        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)
         .add_extension(issuer_key, critical=False)
         .sign(authority_key, None)
     )
 
 
-def _unsigned(
+def _certificate_builder(
     subject: Name, issuer: Name, key: Ed25519PrivateKey, serial: int, *, is_authority: bool
 ) -> CertificateBuilder:
     from cryptography import x509
@@ -128,15 +132,15 @@ def _unsigned(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(serial)
-        .not_valid_before(_FROM)
-        .not_valid_after(_UNTIL)
+        .not_valid_before(_VALID_FROM)
+        .not_valid_after(_VALID_UNTIL)
         .add_extension(x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 
-def in_words(error: BaseException) -> str:
+def describe_connection_error(error: BaseException) -> str:
     """Returns why a connection has failed, as text for users."""
     if not isinstance(error, ssl.SSLError):
         text = error.strerror.lower() if isinstance(error, OSError) and error.strerror else str(error)
@@ -146,10 +150,10 @@ def in_words(error: BaseException) -> str:
         return "the peer has another job key"
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return "the peer closed the connection"
-    return _WORDS.get(reason) or f"the TLS handshake failed: {reason.replace('_', ' ').lower() or error}"
+    return _SSL_ERROR_TEXTS.get(reason) or f"the TLS handshake failed: {reason.replace('_', ' ').lower() or error}"
 
 
-_WORDS = {
+_SSL_ERROR_TEXTS = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer has no job key",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the peer requires a job key, and this process has none",
     "TLSV1_ALERT_UNKNOWN_CA": "the peer refused this process: it has another job key",

@@ -1,12 +1,12 @@
 """Decides whether an all-reduce has succeeded, though a worker may die in the middle of it.
 
-Where gradients stay on their devices, the workers of a round average them by a collective of torch. If one of them
+Where gradients stay on their devices, the workers of a step average them by a collective of torch. If one of them
 dies, the collective may fail on some of the others and succeed on the rest. So it is an *attempt*:
 
   1. Each member publishes DONE when it has the average, or FAILED if its collective raised an error; never both.
   2. The attempt has succeeded when all members have published DONE. No member uses the average before that.
   3. It has failed when any member has published FAILED, or died without DONE. Then one member, under the run's lock,
-     withdraws the gradients of dead members from the round, and counts the failure. All form new process groups and
+     withdraws the gradients of dead members from the step, and counts the failure. All form new process groups and
      try again.
 
 "All are DONE" and "one will never be" exclude each other and stay true, so all members draw the same conclusion. A
@@ -18,54 +18,55 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paceline.protocol.sync_steps import NORMS, Column, Waiting
+from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, IntColumn, Waiting
 
 READY, DONE, FAILED = 1, 2, 3  # a worker's stages in an all-reduce; READY: it is about to form the process group
-# upper limit of ``Attempt.failures``; leaves room for step numbers up to 2^36 when an attempt is encoded in 64 bits
-_FAILURES = 1 << 16
+# upper limit of ``AllReduceAttempt.num_failures``; leaves room for step numbers up to 2^36 when an attempt is encoded
+# in 64 bits
+_MAX_FAILURES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
-    """One attempt to all-reduce the gradients of the workers ``members``. ``number``: identifies the gradient norm or
-    the step (``number_of_push``) that needs the average. ``failures``: how many all-reduces for this optimizer had
-    failed before."""
+class AllReduceAttempt:
+    """One attempt to all-reduce the gradients of the workers ``members``. ``allreduce_id``: identifies the gradient
+    norm or the step (``step_allreduce_id``) that needs the average. ``num_failures``: how many all-reduces for this
+    optimizer had failed before."""
 
-    number: int
-    failures: int
+    allreduce_id: int
+    num_failures: int
     members: tuple[int, ...]
 
-    def word(self, stage: int) -> int:
+    def encode_stage(self, stage: int) -> int:
         """Encodes the attempt and a worker's stage in it as one integer. Later attempts have higher values."""
-        return (self.number * _FAILURES + self.failures) * 4 + stage
+        return (self.allreduce_id * _MAX_FAILURES + self.num_failures) * 4 + stage
 
 
-def number_of_push(round_: int) -> int:
-    """Returns the ID of the all-reduce for step ``round_``. It is higher than the IDs of the step's gradient norms."""
-    return (round_ + 1) * NORMS
+def step_allreduce_id(step: int) -> int:
+    """Returns the ID of the all-reduce for step ``step``. It is higher than the IDs of the step's gradient norms."""
+    return (step + 1) * NORM_IDS_PER_STEP
 
 
-def may_form(attempt: Attempt, stages: Column, is_lost: Callable[[int], bool]) -> bool | Waiting:
+def can_form_group(attempt: AllReduceAttempt, stages: IntColumn, is_lost: Callable[[int], bool]) -> bool | Waiting:
     """Returns True when all workers of the all-reduce are ready to create its process group. Returns False if one has
     died or failed, since creating the group would then block."""
     for worker in attempt.members:
-        if is_lost(worker) or stages[worker] >= attempt.word(FAILED):
+        if is_lost(worker) or stages[worker] >= attempt.encode_stage(FAILED):
             return False  # the worker has died, has failed, or has already begun a later all-reduce
-        if stages[worker] < attempt.word(READY):
+        if stages[worker] < attempt.encode_stage(READY):
             return Waiting(worker, f"worker {worker} is not ready to average gradients")
     return True
 
 
-def has_succeeded(attempt: Attempt, stages: Column, is_lost: Callable[[int], bool]) -> bool | Waiting:
+def has_succeeded(attempt: AllReduceAttempt, stages: IntColumn, is_lost: Callable[[int], bool]) -> bool | Waiting:
     """Returns whether all workers of the all-reduce have the average, or Waiting if that is not known yet.
     ``is_lost(worker)``: True if the worker's process has died."""
-    done, after = attempt.word(DONE), Attempt(attempt.number + 1, 0, ()).word(0)
+    done, next_attempt = attempt.encode_stage(DONE), AllReduceAttempt(attempt.allreduce_id + 1, 0, ()).encode_stage(0)
     waiting: Waiting | None = None
     for worker in attempt.members:
         # check for death before reading the worker's status: a dead worker's status cannot change
         was_lost = is_lost(worker)
         stage = stages[worker]
-        if stage == done or stage >= after:
+        if stage == done or stage >= next_attempt:
             continue  # the worker has the average, or has begun a later all-reduce after this one succeeded
         if stage > done or was_lost:
             return False
@@ -73,7 +74,9 @@ def has_succeeded(attempt: Attempt, stages: Column, is_lost: Callable[[int], boo
     return waiting or True
 
 
-def newest_is_lost(number: int, held: Sequence[int], pushed: Sequence[int], alive: Sequence[int]) -> bool:
-    """True if no living worker has the parameters of step ``number``, or will get them. ``held[w]``: the last step
-    whose parameters worker w has. ``pushed[w]``: the last step for which worker w has completed its gradient."""
-    return not any(held[worker] >= number or pushed[worker] >= number for worker in alive)
+def are_latest_params_lost(
+    step: int, param_steps: Sequence[int], pushed_steps: Sequence[int], alive: Sequence[int]
+) -> bool:
+    """True if no living worker has the parameters of step ``step``, or will get them. ``param_steps[w]``: the last step
+    whose parameters worker w has. ``pushed_steps[w]``: the last step for which worker w has completed its gradient."""
+    return not any(param_steps[worker] >= step or pushed_steps[worker] >= step for worker in alive)

@@ -14,37 +14,37 @@ from typing import NamedTuple
 MAX_VOTES = 4
 
 
-class Vote(NamedTuple):
+class AuditVote(NamedTuple):
     worker: int
     digest: int
 
 
-def audited_batch(seed: int, step: int, batches: int, share: float) -> int | None:
-    """Returns the index of the step's batch that is computed twice as a check, or None. ``batches``: the number of
-    batches in the step. ``share``: the probability that a step is checked."""
-    drawn = int.from_bytes(blake2b(f"{seed} {step}".encode(), digest_size=8).digest())
-    return drawn % batches if drawn >> 32 < share * 2**32 else None
+def pick_audited_batch(seed: int, step: int, num_batches: int, probability: float) -> int | None:
+    """Returns the index of the step's batch that is computed twice as a check, or None. ``num_batches``: the number of
+    batches in the step. ``probability``: the probability that a step is checked."""
+    random_bits = int.from_bytes(blake2b(f"{seed} {step}".encode(), digest_size=8).digest())
+    return random_bits % num_batches if random_bits >> 32 < probability * 2**32 else None
 
 
-def right_digest(votes: Sequence[Vote]) -> int | None:
+def agreed_digest(votes: Sequence[AuditVote]) -> int | None:
     """Returns the gradient hash on which two different workers agree, or None."""
     return next((a.digest for a in votes for b in votes if a.digest == b.digest and a.worker != b.worker), None)
 
 
-def wrong_workers(votes: Sequence[Vote]) -> list[int]:
+def faulty_workers(votes: Sequence[AuditVote]) -> list[int]:
     """Returns the workers whose gradient differs from the one on which two workers agree. Empty until two agree."""
-    right = right_digest(votes)
-    return [] if right is None else sorted({vote.worker for vote in votes if vote.digest != right})
+    agreed = agreed_digest(votes)
+    return [] if agreed is None else sorted({vote.worker for vote in votes if vote.digest != agreed})
 
 
-def is_disputed(votes: Sequence[Vote]) -> bool:
-    return right_digest(votes) is None and len({vote.digest for vote in votes}) > 1
+def is_disputed(votes: Sequence[AuditVote]) -> bool:
+    return agreed_digest(votes) is None and len({vote.digest for vote in votes}) > 1
 
 
-def next_voters(votes: Sequence[Vote], workers: Sequence[int]) -> list[int]:
+def next_voters(votes: Sequence[AuditVote], workers: Sequence[int]) -> list[int]:
     """Returns the workers that may compute the audited batch next; one of them must. Empty if the audit is over."""
     voted = [vote.worker for vote in votes]
-    if right_digest(votes) is not None or len(set(voted)) > 2 or len(votes) >= MAX_VOTES:
+    if agreed_digest(votes) is not None or len(set(voted)) > 2 or len(votes) >= MAX_VOTES:
         return []
-    fresh = [worker for worker in workers if worker not in voted]
-    return fresh or [worker for worker in workers if len(votes) > 1 and voted.count(worker) == 1]
+    non_voters = [worker for worker in workers if worker not in voted]
+    return non_voters or [worker for worker in workers if len(votes) > 1 and voted.count(worker) == 1]

@@ -10,25 +10,25 @@ from dataclasses import dataclass
 
 import msgspec
 
-from paceline.errors import warning
+from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.effects import (
-    Abort,
+    AbortRun,
     AddProcess,
-    Allocate,
-    AskToLeave,
+    AllocateMemory,
     CoordinatorEvent,
+    DropDeadWorker,
     Effect,
-    GiveMemory,
-    GiveUp,
     MessageReceived,
+    RemoveWorker,
+    SendMemory,
     ShowMessage,
     StopServers,
 )
-from paceline.protocol.server_changes import Servers, replaced
+from paceline.protocol.server_changes import ServerScaler, replacement_effects
 
 # A worker sends this text when its script trains before any run.wrap. The coordinator knows whether to show it.
-NEVER_WRAPPED = warning(
+NEVER_WRAPPED_WARNING = format_warning(
     "the script never called run.wrap, so each worker trains a model of its own",
     fix="add these two lines before the training loop:\n"
     "    run = paceline.init()\n"
@@ -37,22 +37,22 @@ NEVER_WRAPPED = warning(
 
 
 @dataclass
-class _Worker:
-    is_coming: bool = False  # the worker was added to the running job, and does not train yet
+class _WorkerStatus:
+    is_joining: bool = False  # the worker was added to the running job, and does not train yet
     is_leaving: bool = False  # the launcher has asked the worker to leave the run
-    has_finished: bool = False  # the user's script has ended
-    has_ended: bool = False  # the worker's process has ended, and will not be replaced
+    script_finished: bool = False  # the user's script has ended
+    process_exited: bool = False  # the worker's process has ended, and will not be replaced
     is_lost: bool = False  # the worker has died, and will not be replaced
-    deaths: int = 0  # how many times in a row the worker's process has died without finishing steps
-    poisoned: int = 0  # how many times the worker was replaced because of its NaN or infinite gradients
-    step_reports: int = 0  # how many times the worker's current process has reported finished steps
-    failure: messages.Failed | None = None  # the error that the worker's process has reported before it ends
+    consecutive_deaths: int = 0  # how many times in a row the worker's process has died without finishing steps
+    num_nonfinite_restarts: int = 0  # how many times the worker was replaced because of its NaN or infinite gradients
+    num_step_reports: int = 0  # how many times the worker's current process has reported finished steps
+    failure: messages.ProcessFailed | None = None  # the error that the worker's process has reported before it ends
 
     @property
     def makes_progress(self) -> bool:
         """True if the worker has reported finished steps twice. One report proves nothing: a dying worker sends one
         too."""
-        return self.step_reports > 1
+        return self.num_step_reports > 1
 
 
 class Coordinator:
@@ -64,332 +64,373 @@ class Coordinator:
     """
 
     def __init__(self, workers: int, servers: int, *, restarts: int = 0, min_workers: int | None = None) -> None:
-        self.wanted = workers
-        self._servers = Servers(servers, restarts)
-        self._restarts, self._min_workers = restarts, min_workers
-        self.parties: Sequence[str] = ()  # data owners (vertical federated learning) whose processes run here
-        self.reason = ""  # why training has ended; empty while training continues
+        self.desired_workers = workers
+        self._servers = ServerScaler(servers, restarts)
+        self._max_restarts, self._min_workers = restarts, min_workers
+        self.party_names: Sequence[str] = ()  # data owners (vertical federated learning) whose processes run here
+        self.stop_reason = ""  # why training has ended; empty while training continues
         self._failed = self._interrupted = False
-        self._workers = {rank: _Worker() for rank in range(workers)}
+        self._workers = {rank: _WorkerStatus() for rank in range(workers)}
         self._party_deaths: dict[int, int] = {}  # data owner -> how many times in a row its process has died
-        self._exceptions: set[str] = set()  # texts of all exceptions that the workers' scripts have raised
+        self._seen_exceptions: set[str] = set()  # texts of all exceptions that the workers' scripts have raised
         # collective calls that wait for more workers: call number -> rank -> request
-        self._asked: dict[int, dict[int, messages.Wrap]] = {}
+        self._pending_collectives: dict[int, dict[int, messages.RequestMemory]] = {}
         # call number -> request, for collective calls whose shared memory is already allocated
-        self._given: dict[int, messages.Wrap] = {}
-        self._wraps = 0
-        self.warns_of_no_wrap = True  # False after the warning, and if the script is not meant to train
+        self._allocated_collectives: dict[int, messages.RequestMemory] = {}
+        self._num_wrap_requests = 0
+        self.should_warn_unwrapped = True  # False after the warning, and if the script is not meant to train
 
     @property
-    def collectives(self) -> int:
-        """The number of the newest collective call whose shared memory is allocated."""
-        return max((number for number in self._given if number != messages.SUMS), default=0)
+    def latest_collective_id(self) -> int:
+        """The number of the latest collective call whose shared memory is allocated."""
+        return max(
+            (
+                collective_id
+                for collective_id in self._allocated_collectives
+                if collective_id != messages.REDUCE_COLLECTIVE_ID
+            ),
+            default=0,
+        )
 
     @property
-    def coming(self) -> set[int]:
+    def joining_workers(self) -> set[int]:
         """The workers that were added to the running job and do not train yet."""
-        return {rank for rank, worker in self._workers.items() if worker.is_coming}
+        return {rank for rank, worker in self._workers.items() if worker.is_joining}
 
     @property
     def was_interrupted(self) -> bool:
         """True if Ctrl-C has ended training early."""
         is_any_lost = any(worker.is_lost for worker in self._workers.values())
-        return self._interrupted and (self.reason == messages.INTERRUPTED or is_any_lost)
+        return self._interrupted and (self.stop_reason == messages.INTERRUPTED or is_any_lost)
 
     @property
-    def _have_all_ended(self) -> bool:
-        return all(worker.has_ended for worker in self._workers.values())
+    def _have_all_exited(self) -> bool:
+        return all(worker.process_exited for worker in self._workers.values())
 
     @property
-    def _finished(self) -> list[int]:
+    def _finished_workers(self) -> list[int]:
         """The workers whose scripts have ended by themselves, not because the launcher asked them to leave."""
-        return [rank for rank, worker in self._workers.items() if worker.has_finished and not worker.is_leaving]
+        return [rank for rank, worker in self._workers.items() if worker.script_finished and not worker.is_leaving]
 
-    def has(self, rank: int) -> bool:
+    def has_worker(self, rank: int) -> bool:
         """True if this worker belongs to the run. False also if it has died and will not be replaced."""
         return rank in self._workers and not self._workers[rank].is_lost
 
     def handle(self, event: CoordinatorEvent) -> list[Effect]:
         match event:
             case MessageReceived(role="worker", rank=rank, message=message):
-                return self._hear(rank, self._workers[rank], message)
-            case MessageReceived(role="server", rank=rank, message=messages.Joined()):
-                return self._servers.joined(rank)
-            case MessageReceived(role=role, rank=rank, message=messages.Failed() as failure):
-                return self._fail(role, rank, failure)
-            case messages.Exited(role="worker", rank=rank):
-                return self._worker_died(rank, self._workers[rank], event)
-            case messages.Exited(role="party"):
-                return self._party_died(event)
-            case messages.Exited():
-                return self._server_died(event)
-            case messages.Scale(workers=workers, servers=servers):
-                effects = [] if workers is None else self._scale(workers)
+                return self._on_worker_message(rank, self._workers[rank], message)
+            case MessageReceived(role="server", rank=rank, message=messages.ProcessJoined()):
+                return self._servers.on_server_ready(rank)
+            case MessageReceived(role=role, rank=rank, message=messages.ProcessFailed() as failure):
+                return self._fail_run(role, rank, failure)
+            case messages.ProcessExited(role="worker", rank=rank):
+                return self._on_worker_exit(rank, self._workers[rank], event)
+            case messages.ProcessExited(role="party"):
+                return self._on_party_exit(event)
+            case messages.ProcessExited():
+                return self._on_server_exit(event)
+            case messages.ScaleRequest(workers=workers, servers=servers):
+                effects = [] if workers is None else self._scale_workers(workers)
                 return effects if servers is None else [*effects, *self._servers.scale(servers)]
-            case messages.MachineChanged(rank=rank, is_back=True) if not self.has(rank) and not self.is_ending:
-                self.wanted = max(self.wanted, rank + 1)
-                return self._open(rank)
+            case messages.HostStatusChanged(rank=rank, is_reconnected=True) if (
+                not self.has_worker(rank) and not self.is_ending
+            ):
+                self.desired_workers = max(self.desired_workers, rank + 1)
+                return self._add_worker(rank)
             case messages.Interrupt() if not self._interrupted:
                 self._interrupted = True
                 return [ShowMessage("interrupt", "stopping after this step and saving a checkpoint")]
         return []
 
-    def _hear(self, rank: int, worker: _Worker, message: messages.AnyMessage) -> list[Effect]:
+    def _on_worker_message(self, rank: int, worker: _WorkerStatus, message: messages.AnyMessage) -> list[Effect]:
         match message:
-            case messages.Wrap():
-                return self._wrap(rank, message)
-            case messages.UserNotice(text=text) if text == NEVER_WRAPPED:
-                return self._warn_of_no_wrap()
-            case messages.Steps():
-                worker.step_reports += 1
+            case messages.RequestMemory():
+                return self._on_memory_request(rank, message)
+            case messages.UserNotice(text=text) if text == NEVER_WRAPPED_WARNING:
+                return self._warn_if_never_wrapped()
+            case messages.StepMetrics():
+                worker.num_step_reports += 1
                 if worker.makes_progress:
-                    was_replaced, worker.deaths = worker.deaths > 0, 0
+                    was_replaced, worker.consecutive_deaths = worker.consecutive_deaths > 0, 0
                     self._servers.deaths.clear()
                     self._party_deaths.clear()
                     return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
-            case messages.Joined(epoch=epoch):
-                worker.is_coming = False
+            case messages.ProcessJoined(epoch=epoch):
+                worker.is_joining = False
                 return [
                     ShowMessage("join", f"worker {rank} trains with the others, from epoch {epoch} on", "worker", rank)
                 ]
-            case messages.Failed():
-                return self._worker_failed(rank, worker, message)
-            case messages.Finished() if not worker.has_finished:
-                worker.has_finished = True
+            case messages.ProcessFailed():
+                return self._on_worker_failure(rank, worker, message)
+            case messages.ScriptFinished() if not worker.script_finished:
+                worker.script_finished = True
                 if worker.is_leaving:
-                    return self._allocate_all()
-                return [ShowMessage("leave", f"worker {rank} has finished", "worker", rank), *self._check_stuck()]
-            case messages.Ended(reason=reason):
-                is_first, by_user = not self.reason, reason == messages.INTERRUPTED
+                    return self._allocate_pending()
+                return [ShowMessage("leave", f"worker {rank} has finished", "worker", rank), *self._check_deadlock()]
+            case messages.TrainingEnded(reason=reason):
+                is_first, by_user = not self.stop_reason, reason == messages.INTERRUPTED
                 if is_first or by_user:
-                    self.reason = reason
+                    self.stop_reason = reason
                 if is_first and not by_user:  # after Ctrl-C, the user has already seen a message
                     return [ShowMessage("stop", f"training has ended: {reason}")]
         return []
 
     # --- collective calls ---
 
-    def _wrap(self, rank: int, request: messages.Wrap) -> list[Effect]:
-        self._wraps += 1
-        known = self._given.get(request.number)
-        if known is not None:
-            if request.kind != known.kind:
-                return self._fail("worker", rank, _not_alike(rank, request, known))
-            return [GiveMemory(rank, request.number)]
-        if request.number == messages.SUMS:
-            self._given[request.number] = request
-            return [Allocate(request, servers=False, workers=(rank,))]
-        self._asked.setdefault(request.number, {})[rank] = request
-        return self._allocate(request.number)
+    def _on_memory_request(self, rank: int, request: messages.RequestMemory) -> list[Effect]:
+        self._num_wrap_requests += 1
+        allocated = self._allocated_collectives.get(request.collective_id)
+        if allocated is not None:
+            if request.kind != allocated.kind:
+                return self._fail_run("worker", rank, _call_kind_failure(rank, request, allocated))
+            return [SendMemory(rank, request.collective_id)]
+        if request.collective_id == messages.REDUCE_COLLECTIVE_ID:
+            self._allocated_collectives[request.collective_id] = request
+            return [AllocateMemory(request, include_servers=False, workers=(rank,))]
+        self._pending_collectives.setdefault(request.collective_id, {})[rank] = request
+        return self._allocate_if_ready(request.collective_id)
 
-    def _allocate(self, number: int) -> list[Effect]:
-        asked = self._asked[number]
+    def _allocate_if_ready(self, collective_id: int) -> list[Effect]:
+        requests = self._pending_collectives[collective_id]
         for rank, worker in self._workers.items():
-            if rank not in asked and not worker.is_lost and not (worker.has_finished and worker.is_leaving):
-                return self._check_stuck()
-        del self._asked[number]
-        first = self._given[number] = asked[min(asked)]
-        for other, its in sorted(asked.items()):
-            if its.kind != first.kind:
-                return self._fail("worker", other, _not_alike(other, its, first))
-        servers = first.kind == "exchange" and self._servers.wanted > 0
-        return [Allocate(first, servers=servers, workers=tuple(sorted(asked)))]
+            if rank not in requests and not worker.is_lost and not (worker.script_finished and worker.is_leaving):
+                return self._check_deadlock()
+        del self._pending_collectives[collective_id]
+        first = self._allocated_collectives[collective_id] = requests[min(requests)]
+        for other, request in sorted(requests.items()):
+            if request.kind != first.kind:
+                return self._fail_run("worker", other, _call_kind_failure(other, request, first))
+        servers = first.kind == "exchange" and self._servers.desired_count > 0
+        return [AllocateMemory(first, include_servers=servers, workers=tuple(sorted(requests)))]
 
-    def _allocate_all(self) -> list[Effect]:
+    def _allocate_pending(self) -> list[Effect]:
         """Called when a worker has left: allocates memory for the collective calls that waited only for this worker."""
-        return [effect for number in sorted(self._asked) for effect in self._allocate(number)]
+        return [
+            effect
+            for collective_id in sorted(self._pending_collectives)
+            for effect in self._allocate_if_ready(collective_id)
+        ]
 
-    def _check_stuck(self) -> list[Effect]:
+    def _check_deadlock(self) -> list[Effect]:
         """Fails the run if a worker waits in a collective call for a worker whose script has ended."""
-        if not self._asked or not self._finished:
+        if not self._pending_collectives or not self._finished_workers:
             return []
-        _, asked = min(self._asked.items())
-        waiting, missing = min(asked), min(self._finished)
-        what = f"worker {missing} has finished, but worker {waiting} waits for it in {_call(asked[waiting])}"
-        return self._fail("worker", missing, _unequal_calls(what))
+        _, requests = min(self._pending_collectives.items())
+        waiting, missing = min(requests), min(self._finished_workers)
+        what = f"worker {missing} has finished, but worker {waiting} waits for it in {_format_call(requests[waiting])}"
+        return self._fail_run("worker", missing, _call_mismatch_failure(what))
 
     # --- failures and ends of processes ---
 
-    def _fail(self, role: str, rank: int, failure: messages.Failed) -> list[Effect]:
+    def _fail_run(self, role: str, rank: int, failure: messages.ProcessFailed) -> list[Effect]:
         if self._failed:
             return []
         self._failed = True
-        return [ShowMessage("failed", _told_of(role, rank, failure), role, rank), Abort(role, rank, failure)]
+        return [ShowMessage("failed", _format_failure(role, rank, failure), role, rank), AbortRun(role, rank, failure)]
 
-    def _worker_failed(self, rank: int, worker: _Worker, failure: messages.Failed) -> list[Effect]:
+    def _on_worker_failure(self, rank: int, worker: _WorkerStatus, failure: messages.ProcessFailed) -> list[Effect]:
         """Stores the error that a worker reports before its process ends, or fails the run."""
-        if worker.is_coming or failure.kind == "NotBack":
-            worker.deaths = self._restarts  # prevents a restart, since a new process would fail too
-        elif failure.kind == "ScriptError":
+        if worker.is_joining or failure.error_class == "NotBack":
+            worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
+        elif failure.error_class == "ScriptError":
             # Restart the worker only if it has trained before and no worker has raised this exception yet. In that case
-            # the cause may be the machine, not the script.
+            # the cause may be the host, not the script.
             exception = failure.what.partition(" raised ")[2]
-            if exception in self._exceptions or not worker.makes_progress or not self._restarts or not exception:
-                return self._fail("worker", rank, failure)
-            self._exceptions.add(exception)
+            if (
+                exception in self._seen_exceptions
+                or not worker.makes_progress
+                or not self._max_restarts
+                or not exception
+            ):
+                return self._fail_run("worker", rank, failure)
+            self._seen_exceptions.add(exception)
             worker.failure = failure
-            return [ShowMessage("raised", _told_of("worker", rank, failure), "worker", rank)]
-        elif failure.kind == "Poisoned":
-            worker.poisoned += 1
-        elif failure.kind != "WorkersLost":  # WorkersLost: a worker on another host has died, and may be replaced
-            return self._fail("worker", rank, failure)
+            return [ShowMessage("raised", _format_failure("worker", rank, failure), "worker", rank)]
+        elif failure.error_class == "Poisoned":
+            worker.num_nonfinite_restarts += 1
+        # WorkersLost: a worker on another host has died, and may be replaced.
+        elif failure.error_class != "WorkersLost":
+            return self._fail_run("worker", rank, failure)
         worker.failure = failure
         return []
 
-    def _worker_died(self, rank: int, worker: _Worker, end: messages.Exited) -> list[Effect]:
-        lost = _describe_death(f"worker {rank}", end)
-        if not worker.has_finished and not self._failed:
-            # a worker on another host was lost; its machine may come back
-            is_remote = worker.failure is not None and worker.failure.kind == "WorkersLost"
-            then = "its place is kept" if is_remote else "another takes its place"
-            failure, worker.failure = worker.failure or lost, None
-            is_told = failure.what.partition(" raised ")[2] in self._exceptions
-            return self._replace(rank, worker, f"worker {rank} has ended" if is_told else failure.what, failure, then)
-        worker.is_coming, worker.has_ended = False, True
+    def _on_worker_exit(self, rank: int, worker: _WorkerStatus, exit_event: messages.ProcessExited) -> list[Effect]:
+        death = _death_failure(f"worker {rank}", exit_event)
+        if not worker.script_finished and not self._failed:
+            # a worker on another host was lost; its host may come back
+            is_remote = worker.failure is not None and worker.failure.error_class == "WorkersLost"
+            outcome = "its place is kept" if is_remote else "another takes its place"
+            failure, worker.failure = worker.failure or death, None
+            is_reported = failure.what.partition(" raised ")[2] in self._seen_exceptions
+            return self._replace_or_drop_worker(
+                rank, worker, f"worker {rank} has ended" if is_reported else failure.what, failure, outcome
+            )
+        worker.is_joining, worker.process_exited = False, True
         if self._failed:
             return []
-        if end.status not in (0, -9):  # SIGKILL (-9) is not an error here: the script had already ended
-            return self._fail_by_death("worker", rank, lost)
+        if exit_event.status not in (0, -9):  # SIGKILL (-9) is not an error here: the script had already ended
+            return self._fail_by_death("worker", rank, death)
         if worker.is_leaving:
-            return self._has_left(rank)
-        if not self._have_all_ended:
+            return self._remove_worker(rank)
+        if not self._have_all_exited:
             return []
-        return [*self._warn_of_no_wrap(), StopServers()]
+        return [*self._warn_if_never_wrapped(), StopServers()]
 
-    def _warn_of_no_wrap(self) -> list[Effect]:
+    def _warn_if_never_wrapped(self) -> list[Effect]:
         # No warning in vertical federated learning, where a script may only predict.
-        if self._wraps or self.parties or not self.warns_of_no_wrap:
+        if self._num_wrap_requests or self.party_names or not self.should_warn_unwrapped:
             return []
-        self.warns_of_no_wrap = False
-        return [ShowMessage("warning", NEVER_WRAPPED)]
+        self.should_warn_unwrapped = False
+        return [ShowMessage("warning", NEVER_WRAPPED_WARNING)]
 
-    def _replace(self, rank: int, worker: _Worker, what: str, failure: messages.Failed, then: str) -> list[Effect]:
+    def _replace_or_drop_worker(
+        self, rank: int, worker: _WorkerStatus, what: str, failure: messages.ProcessFailed, outcome: str
+    ) -> list[Effect]:
         """Replaces a worker that has died, lets the other workers continue without a replacement, or fails the run.
-        ``then``: the end of the message to the user, which says how the worker is replaced."""
-        for asked in self._asked.values():
-            asked.pop(rank, None)
-        self._asked = {number: asked for number, asked in self._asked.items() if asked}
-        worker.step_reports = 0
-        worker.deaths += 1
-        if max(worker.deaths, worker.poisoned) <= self._restarts and not self._interrupted:
-            return replaced("worker", rank, what, then)
+        ``outcome``: the end of the message to the user, which says how the worker is replaced."""
+        for requests in self._pending_collectives.values():
+            requests.pop(rank, None)
+        self._pending_collectives = {
+            collective_id: requests for collective_id, requests in self._pending_collectives.items() if requests
+        }
+        worker.num_step_reports = 0
+        worker.consecutive_deaths += 1
+        if (
+            max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
+            and not self._interrupted
+        ):
+            return replacement_effects("worker", rank, what, outcome)
         worker.is_lost = True
-        left = sum(not (other.is_lost or other.is_leaving) for other in self._workers.values())
-        if worker.is_coming:
-            worker.is_coming = False
-            self.wanted -= 1
-        elif left < (self.wanted if self._min_workers is None else self._min_workers) and not self._interrupted:
-            if failure.kind not in ("Poisoned", "NotBack"):
-                failure = _repeated(failure, worker.deaths)
-            return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail("worker", rank, failure)]
-        worker.has_ended = True
-        ends_run = not left or self._interrupted
+        num_remaining = sum(not (other.is_lost or other.is_leaving) for other in self._workers.values())
+        if worker.is_joining:
+            worker.is_joining = False
+            self.desired_workers -= 1
+        elif (
+            num_remaining < (self.desired_workers if self._min_workers is None else self._min_workers)
+            and not self._interrupted
+        ):
+            if failure.error_class not in ("Poisoned", "NotBack"):
+                failure = _with_death_count(failure, worker.consecutive_deaths)
+            return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail_run("worker", rank, failure)]
+        worker.process_exited = True
+        ends_run = not num_remaining or self._interrupted
         if not ends_run:
-            what += f"; the other{f' {left} go' if left > 1 else ' goes'} on without it"
+            what += f"; the other{f' {num_remaining} go' if num_remaining > 1 else ' goes'} on without it"
         effects: list[Effect] = [
             ShowMessage("died", what, "worker", rank, ends_run),
-            GiveUp(rank),
-            *self._allocate_all(),
+            DropDeadWorker(rank),
+            *self._allocate_pending(),
         ]
-        return [*effects, StopServers()] if self._have_all_ended else effects
+        return [*effects, StopServers()] if self._have_all_exited else effects
 
-    def _server_died(self, end: messages.Exited) -> list[Effect]:
-        if self._failed or (self._have_all_ended and end.status == 0):
+    def _on_server_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:
+        if self._failed or (self._have_all_exited and exit_event.status == 0):
             return []
-        lost = _describe_death(f"server {end.rank}", end)
-        if self._have_all_ended:
-            return self._fail_by_death("server", end.rank, lost)
-        effects = self._servers.died(end.rank, end.status, lost.what, may_replace=not self._interrupted)
-        deaths = self._servers.deaths.get(end.rank, 1)
-        return effects or self._fail_by_death("server", end.rank, _repeated(lost, deaths))
+        death = _death_failure(f"server {exit_event.rank}", exit_event)
+        if self._have_all_exited:
+            return self._fail_by_death("server", exit_event.rank, death)
+        effects = self._servers.on_server_exit(
+            exit_event.rank, exit_event.status, death.what, may_replace=not self._interrupted
+        )
+        deaths = self._servers.deaths.get(exit_event.rank, 1)
+        return effects or self._fail_by_death("server", exit_event.rank, _with_death_count(death, deaths))
 
-    def _party_died(self, end: messages.Exited) -> list[Effect]:
+    def _on_party_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:
         """Restarts the dead process of a data owner (vertical federated learning), unless all workers have ended."""
-        if end.status == 0 or self._failed or self._have_all_ended:
+        if exit_event.status == 0 or self._failed or self._have_all_exited:
             return []
-        lost = _describe_death(f"party {self.parties[end.rank]}", end)
-        deaths = self._party_deaths[end.rank] = self._party_deaths.get(end.rank, 0) + 1
-        if deaths > self._restarts:
-            return self._fail_by_death("party", end.rank, lost)
-        return replaced("party", end.rank, lost.what)
+        death = _death_failure(f"party {self.party_names[exit_event.rank]}", exit_event)
+        deaths = self._party_deaths[exit_event.rank] = self._party_deaths.get(exit_event.rank, 0) + 1
+        if deaths > self._max_restarts:
+            return self._fail_by_death("party", exit_event.rank, death)
+        return replacement_effects("party", exit_event.rank, death.what)
 
-    def _fail_by_death(self, role: str, rank: int, lost: messages.Failed) -> list[Effect]:
-        return [ShowMessage("died", lost.what, role, rank, ends_run=True), *self._fail(role, rank, lost)]
+    def _fail_by_death(self, role: str, rank: int, death: messages.ProcessFailed) -> list[Effect]:
+        return [ShowMessage("died", death.what, role, rank, ends_run=True), *self._fail_run(role, rank, death)]
 
     # --- scaling ---
 
     @property
-    def wanted_servers(self) -> int:
-        return self._servers.wanted
+    def desired_servers(self) -> int:
+        return self._servers.desired_count
 
     @property
     def is_ending(self) -> bool:
         """True once the run is about to end, so that workers and servers can no longer be added or removed."""
-        return bool(self._failed or self._interrupted or self.reason or self._finished)
+        return bool(self._failed or self._interrupted or self.stop_reason or self._finished_workers)
 
-    def _scale(self, workers: int) -> list[Effect]:
+    def _scale_workers(self, workers: int) -> list[Effect]:
         """Starts and stops workers. The highest ranks leave first; worker 0 stays."""
-        self.wanted = workers
+        self.desired_workers = workers
         effects: list[Effect] = []
         for rank in range(workers):
             if rank not in self._workers or self._workers[rank].is_lost:
-                effects += self._open(rank)
+                effects += self._add_worker(rank)
         for rank, worker in sorted(self._workers.items(), reverse=True):
             if rank >= workers and not worker.is_lost and not worker.is_leaving:
                 worker.is_leaving = True
-                effects.append(AskToLeave(rank))
+                effects.append(RemoveWorker(rank))
         return effects
 
-    def _open(self, rank: int) -> list[Effect]:
-        self._workers[rank] = _Worker(is_coming=True)
+    def _add_worker(self, rank: int) -> list[Effect]:
+        self._workers[rank] = _WorkerStatus(is_joining=True)
         return [AddProcess(rank)]
 
-    def _has_left(self, rank: int) -> list[Effect]:
+    def _remove_worker(self, rank: int) -> list[Effect]:
         """Removes a worker that has left the run. Starts it again if the user has asked for more workers meanwhile."""
         del self._workers[rank]
-        number = sum(not worker.is_lost for worker in self._workers.values())
-        text = f"worker {rank} has left; {number} {'goes' if number == 1 else 'go'} on"
+        num_remaining = sum(not worker.is_lost for worker in self._workers.values())
+        text = f"worker {rank} has left; {num_remaining} {'goes' if num_remaining == 1 else 'go'} on"
         effects: list[Effect] = [ShowMessage("leave", text, "worker", rank)]
-        effects += self._open(rank) if rank < self.wanted and not self.is_ending else self._allocate_all()
-        return [*effects, StopServers()] if self._have_all_ended else effects
+        effects += (
+            self._add_worker(rank) if rank < self.desired_workers and not self.is_ending else self._allocate_pending()
+        )
+        return [*effects, StopServers()] if self._have_all_exited else effects
 
 
-def _told_of(role: str, rank: int, failure: messages.Failed) -> str:
+def _format_failure(role: str, rank: int, failure: messages.ProcessFailed) -> str:
     is_named = failure.what.startswith((f"{role} {rank} ", "party "))
     return failure.what if is_named else f"{role} {rank}: {failure.what}"
 
 
-def _not_alike(rank: int, its: messages.Wrap, first: messages.Wrap) -> messages.Failed:
-    return _unequal_calls(f"worker {rank} is in {_call(its)}, but worker 0 is in {_call(first)}")
+def _call_kind_failure(
+    rank: int, request: messages.RequestMemory, first: messages.RequestMemory
+) -> messages.ProcessFailed:
+    return _call_mismatch_failure(
+        f"worker {rank} is in {_format_call(request)}, but worker 0 is in {_format_call(first)}"
+    )
 
 
-def _unequal_calls(what: str) -> messages.Failed:
+def _call_mismatch_failure(what: str) -> messages.ProcessFailed:
     why = "all workers must make the same calls of run.wrap, run.barrier and run.store, in the same order"
     fix = "make these calls on every worker, not within `if run.is_main:` or another condition on the rank"
-    return messages.Failed("ConfigError", what, why, fix)
+    return messages.ProcessFailed("ConfigError", what, why, fix)
 
 
-def _call(request: messages.Wrap) -> str:
-    return f"{request.place or 'run.wrap'} ({request.what})"
+def _format_call(request: messages.RequestMemory) -> str:
+    return f"{request.call_site or 'run.wrap'} ({request.description})"
 
 
-def _describe_death(name: str, end: messages.Exited) -> messages.Failed:
-    what = f"{name} (pid {end.pid}) {how_ended(end.status)}"
-    return messages.Failed("WorkersLost", what, why_ended(end.status), f"tail logs/{end.role}-{end.rank}.log")
+def _death_failure(name: str, exit_event: messages.ProcessExited) -> messages.ProcessFailed:
+    what = f"{name} (pid {exit_event.pid}) {describe_exit_status(exit_event.status)}"
+    return messages.ProcessFailed(
+        "WorkersLost", what, likely_exit_cause(exit_event.status), f"tail logs/{exit_event.role}-{exit_event.rank}.log"
+    )
 
 
-def _repeated(failure: messages.Failed, deaths: int) -> messages.Failed:
+def _with_death_count(failure: messages.ProcessFailed, deaths: int) -> messages.ProcessFailed:
     why = f"{deaths} times in a row, without a step in between" + (f": {failure.why}" if failure.why else "")
     return msgspec.structs.replace(failure, why=why) if deaths > 1 else failure
 
 
-def how_ended(status: int) -> str:
+def describe_exit_status(status: int) -> str:
     if status < 0:
-        return f"was killed by {_SIGNALS.get(-status, f'signal {-status}')}"
+        return f"was killed by {_SIGNAL_NAMES.get(-status, f'signal {-status}')}"
     return f"exited with status {status} in the middle of the run"
 
 
-def why_ended(status: int) -> str:
+def likely_exit_cause(status: int) -> str:
     """Returns a probable cause of an exit status, or an empty string."""
     if status == -9:
         return "the kernel does this when memory runs out (dmesg tells), or somebody has sent the signal"
@@ -398,4 +439,4 @@ def why_ended(status: int) -> str:
     return ""
 
 
-_SIGNALS = {4: "SIGILL", 6: "SIGABRT", 7: "SIGBUS", 8: "SIGFPE", 9: "SIGKILL", 11: "SIGSEGV", 15: "SIGTERM"}
+_SIGNAL_NAMES = {4: "SIGILL", 6: "SIGABRT", 7: "SIGBUS", 8: "SIGFPE", 9: "SIGKILL", 11: "SIGSEGV", 15: "SIGTERM"}

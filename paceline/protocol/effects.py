@@ -17,25 +17,28 @@ class MessageReceived(msgspec.Struct, frozen=True):
 
 # Exited: a process has ended. Scale: the user wants another number of workers or servers, and the host has room for it.
 # Interrupt: the user has pressed Ctrl-C; processes that die after that are not replaced.
-CoordinatorEvent = MessageReceived | messages.Exited | messages.Scale | messages.Interrupt | messages.MachineChanged
+CoordinatorEvent = (
+    MessageReceived | messages.ProcessExited | messages.ScaleRequest | messages.Interrupt | messages.HostStatusChanged
+)
 
 
-class Allocate(msgspec.Struct, frozen=True):
-    """Create the shared memory of ``request``. Send it to ``workers`` and, if ``servers``, to all parameter servers."""
+class AllocateMemory(msgspec.Struct, frozen=True):
+    """Create the shared memory of ``request``. Send it to ``workers`` and, if ``include_servers``, to all parameter
+    servers."""
 
-    request: messages.Wrap
-    servers: bool
+    request: messages.RequestMemory
+    include_servers: bool
     workers: tuple[int, ...]
 
 
-class GiveMemory(msgspec.Struct, frozen=True):
+class SendMemory(msgspec.Struct, frozen=True):
     """Send worker ``rank`` the shared memory of a collective call that the other workers have already made."""
 
     rank: int
-    number: int
+    collective_id: int
 
 
-class Replace(msgspec.Struct, frozen=True):
+class ReplaceProcess(msgspec.Struct, frozen=True):
     """Start a new process for a worker or server that has died, and tell the other workers."""
 
     rank: int
@@ -49,37 +52,35 @@ class AddProcess(msgspec.Struct, frozen=True):
     role: str = "worker"
 
 
-class AskToLeave(msgspec.Struct, frozen=True):
+class RemoveWorker(msgspec.Struct, frozen=True):
     """Ask this worker to leave the run: after its next step with ``--assign lease``, else at the end of the epoch."""
 
     rank: int
 
 
-class SetServers(msgspec.Struct, frozen=True):
+class SetServerGroup(msgspec.Struct, frozen=True):
     """Announce which parameter servers update the parameters from now on. ``server_group`` encodes their number
-    (protocol/server_group.py). Servers with rank ``kept`` or higher must leave the run."""
+    (protocol/server_group.py). Servers with rank ``server_rank_limit`` or higher must leave the run."""
 
     server_group: int
-    kept: int
+    server_rank_limit: int
 
 
-class GiveUp(msgspec.Struct, frozen=True):
+class DropDeadWorker(msgspec.Struct, frozen=True):
     """Let the other workers continue without worker ``rank``, which has died and is not replaced."""
 
     rank: int
 
 
-class Abort(msgspec.Struct, frozen=True):
+class AbortRun(msgspec.Struct, frozen=True):
     """Stop all processes of the run, since the process with this role and rank has failed."""
 
     role: str
     rank: int
-    failure: messages.Failed
+    failure: messages.ProcessFailed
 
 
 class ShowMessage(msgspec.Struct, frozen=True):
-    """Show this text to the user."""
-
     kind: str
     text: str
     role: str = ""
@@ -92,5 +93,14 @@ class StopServers(msgspec.Struct, frozen=True):
 
 
 Effect = (
-    Allocate | GiveMemory | Replace | AddProcess | AskToLeave | SetServers | GiveUp | Abort | ShowMessage | StopServers
+    AllocateMemory
+    | SendMemory
+    | ReplaceProcess
+    | AddProcess
+    | RemoveWorker
+    | SetServerGroup
+    | DropDeadWorker
+    | AbortRun
+    | ShowMessage
+    | StopServers
 )

@@ -10,58 +10,63 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
-LOOKS = 5  # number of gradient norm measurements that a trend is fitted to; it is extrapolated by the same number
-# A gradient explodes if its norm is GROWN times the model's usual norm, and is predicted to reach EXPLODED times.
-GROWN, EXPLODED = 10.0, 1000.0
-# A gradient vanishes if its norm, divided by the largest layer's, is below SMALL and predicted to fall below VANISHED.
-SMALL, VANISHED = 1e-4, 1e-6
-_TINY, _HUGE = 1e-30, 1e30
+# Number of gradient norm measurements that a trend is fitted to; it is extrapolated by the same number.
+TREND_WINDOW = 5
+# A gradient explodes if its norm is GROWTH_RATIO times the model's typical norm, and is predicted to reach
+# EXPLODED_RATIO times.
+GROWTH_RATIO, EXPLODED_RATIO = 10.0, 1000.0
+# A gradient vanishes if its norm, divided by the largest layer's, is below SMALL_RATIO and predicted to fall below
+# VANISHED_RATIO.
+SMALL_RATIO, VANISHED_RATIO = 1e-4, 1e-6
+_MIN_NORM, _MAX_NORM = 1e-30, 1e30
 
 
-class Danger(NamedTuple):
+class UnstableLayer(NamedTuple):
     """A layer whose gradient is about to "vanish" or "explode" (``kind``). ``ratio``: its norm, divided by the largest
-    layer's norm (vanish) or by the model's usual norm (explode)."""
+    layer's norm (vanish) or by the model's typical norm (explode)."""
 
     layer: str
     kind: str
     ratio: float
 
 
-def danger(looks: Sequence[Mapping[str, float | None]]) -> Danger | None:
+def find_unstable_layer(history: Sequence[Mapping[str, float | None]]) -> UnstableLayer | None:
     """Returns the layer whose gradient is about to vanish or explode, the worst one if there are several.
 
-    ``looks``: the norm of each layer at all measurements so far, the newest last. None stands for infinity. To vanish,
-    a gradient must become tiny compared with other layers, since all gradients shrink when a model converges. To
-    explode, it must far exceed the whole model's usual norm, since a layer that begins with zeros may grow a lot.
+    ``history``: the norm of each layer at all measurements so far, the latest last. None stands for infinity. To
+    vanish, a gradient must become tiny compared with other layers, since all gradients shrink when a model converges.
+    To explode, it must far exceed the whole model's typical norm, since a layer that begins with zeros may grow a lot.
     """
-    if len(looks) < LOOKS:
+    if len(history) < TREND_WINDOW:
         return None
-    largest = [max(map(_bounded, look.values()), default=_TINY) for look in looks]
-    usual, recent = median(largest), list(looks)[-LOOKS:]
-    found = []
-    for layer in looks[-1]:
-        if not all(layer in look for look in recent):
+    largest = [max(map(_clamp_norm, layer_norms.values()), default=_MIN_NORM) for layer_norms in history]
+    typical, recent = median(largest), list(history)[-TREND_WINDOW:]
+    candidates = []
+    for layer in history[-1]:
+        if not all(layer in layer_norms for layer_norms in recent):
             continue
-        norms = [_bounded(look[layer]) for look in recent]
-        now, soon = _extended([norm / usual for norm in norms])
-        if now >= GROWN and soon >= EXPLODED:
-            found.append((soon, Danger(layer, "explode", now)))
-        now, soon = _extended([norm / most for norm, most in zip(norms, largest[-LOOKS:], strict=True)])
-        if now <= SMALL and soon <= VANISHED:
-            found.append((1 / soon, Danger(layer, "vanish", now)))
-    return max(found, default=(0.0, None))[1]
+        norms = [_clamp_norm(layer_norms[layer]) for layer_norms in recent]
+        current, predicted = _extrapolate([norm / typical for norm in norms])
+        if current >= GROWTH_RATIO and predicted >= EXPLODED_RATIO:
+            candidates.append((predicted, UnstableLayer(layer, "explode", current)))
+        current, predicted = _extrapolate(
+            [norm / max_norm for norm, max_norm in zip(norms, largest[-TREND_WINDOW:], strict=True)]
+        )
+        if current <= SMALL_RATIO and predicted <= VANISHED_RATIO:
+            candidates.append((1 / predicted, UnstableLayer(layer, "vanish", current)))
+    return max(candidates, default=(0.0, None))[1]
 
 
-def _bounded(norm: float | None) -> float:
-    return _HUGE if norm is None else min(max(norm, _TINY), _HUGE)
+def _clamp_norm(norm: float | None) -> float:
+    return _MAX_NORM if norm is None else min(max(norm, _MIN_NORM), _MAX_NORM)
 
 
-def _extended(values: Sequence[float]) -> tuple[float, float]:
+def _extrapolate(values: Sequence[float]) -> tuple[float, float]:
     """Fits an exponential curve to ``values``. Returns the fitted last value, and the prediction for ``len(values)``
     measurements later."""
     logs, middle = [math.log(value) for value in values], (len(values) - 1) / 2
-    slope = sum((place - middle) * log for place, log in enumerate(logs)) / sum(
-        (place - middle) ** 2 for place in range(len(logs))
+    slope = sum((index - middle) * log for index, log in enumerate(logs)) / sum(
+        (index - middle) ** 2 for index in range(len(logs))
     )
-    now = sum(logs) / len(logs) + slope * middle
-    return math.exp(now), math.exp(min(now + slope * len(values), 300.0))
+    current = sum(logs) / len(logs) + slope * middle
+    return math.exp(current), math.exp(min(current + slope * len(values), 300.0))

@@ -1,7 +1,7 @@
 """Defines the messages between the launcher and the run's other processes. A tag is never reused for another message.
 
-The other processes are workers, parameter servers and the *zygote*, which has torch imported and forks the others. Only
-messages that name an answer are answered. File descriptors are sent beside a message, not in it.
+The other processes are workers, parameter servers and the *forkserver*, which has torch imported and forks the others.
+Only messages that name an answer are answered. File descriptors are sent beside a message, not in it.
 """
 
 from __future__ import annotations
@@ -12,88 +12,91 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import msgspec
 
-from paceline.errors import HostError, PacelineError, kind_of
+from paceline.errors import HostError, PacelineError, error_class_by_name
 
-MAX_NUMBER = 2**62
-# Integer field of a message between machines, 0 to 2^62; the decoder rejects other values.
-Number = Annotated[int, msgspec.Meta(ge=0, lt=MAX_NUMBER)]
+MAX_WIRE_INT = 2**62
+# Integer field of a message between hosts, 0 to 2^62; the decoder rejects other values.
+NonNegativeInt = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WIRE_INT)]
 
 
 class Message(msgspec.Struct, frozen=True, tag_field="t", array_like=True):
     """Base of all messages: a msgpack array that begins with the tag."""
 
 
-class Wrap(Message, frozen=True, tag=1):
-    """A worker asks for the shared memory of a collective call, such as ``run.wrap``. Answer: Memory, or Stop."""
+class RequestMemory(Message, frozen=True, tag=1):
+    """A worker asks for the shared memory of a collective call, such as ``run.wrap``. Answer: MemoryGranted, or
+    StopProcess."""
 
-    number: int  # the number of the collective call; each worker counts its calls from 1
+    collective_id: int  # the number of the collective call; each worker counts its calls from 1
     kind: str  # "exchange" (memory for an optimizer's gradients), "copy" (for a broadcast from worker 0), ...
     spec: bytes  # describes the tensors and the optimizer; all workers send the same description
     size_bytes: int
-    what: str  # describes the memory in messages to the user
+    description: str  # describes the memory in messages to the user
     # Parts of the memory that hold one area per worker, each as (offset, bytes per area, number of areas).
-    by_place: tuple[tuple[int, int, int], ...] = ()
-    place: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
+    per_worker_regions: tuple[tuple[int, int, int], ...] = ()
+    call_site: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
 
 
-SUMS = 1 << 20  # reserved call number with which a worker can request the shared memory for run.sum at any time
+# Reserved call number with which a worker can request the shared memory for run.sum at any time.
+REDUCE_COLLECTIVE_ID = 1 << 20
 
 
-class Memory(Message, frozen=True, tag=2):
-    """The launcher sends the shared memory of collective call ``number``, as a file descriptor."""
+class MemoryGranted(Message, frozen=True, tag=2):
+    """The launcher sends the shared memory of collective call ``collective_id``, as a file descriptor."""
 
-    number: int
+    collective_id: int
     size_bytes: int
     kind: str = ""
     spec: bytes = b""
-    by_place: tuple[tuple[int, int, int], ...] = ()
+    per_worker_regions: tuple[tuple[int, int, int], ...] = ()
 
 
-class Steps(Message, frozen=True, tag=3):
-    """A worker reports finished steps. ``rows``: float64[n, 14], the metrics of each step (core/steps/metrics.py)."""
+class StepMetrics(Message, frozen=True, tag=3):
+    """A worker reports finished steps. ``packed_metrics``: float64[n, 14], the metrics of each step
+    (core/steps/metrics.py)."""
 
-    rows: bytes
+    packed_metrics: bytes
 
 
-class Logged(Message, frozen=True, tag=4):
+class ValuesLogged(Message, frozen=True, tag=4):
     """Worker 0's script has logged these values for step ``step``."""
 
     step: int
     values: dict[str, float]
 
 
-class LoggedBehind(Message, frozen=True, tag=17):
-    """A worker's script has logged these values between epoch ``epoch`` (from 1) and the next epoch. ``samples``: how
-    many samples the worker trained on in that epoch."""
+class EpochValuesLogged(Message, frozen=True, tag=17):
+    """A worker's script has logged these values between epoch ``epoch`` (from 1) and the next epoch. ``num_samples``:
+    how many samples the worker trained on in that epoch."""
 
     epoch: int
     loss: float | None
-    samples: int
+    num_samples: int
     values: dict[str, float]
 
 
-class Pass(Message, frozen=True, tag=5):
-    """Worker 0 begins epoch ``number`` (from 0) of training, with ``steps`` batches (None: unknown)."""
+class EpochStarted(Message, frozen=True, tag=5):
+    """Worker 0 begins epoch ``epoch`` (from 0) of training, with ``num_batches`` batches (None: unknown)."""
 
     loader: int
-    number: int
-    steps: int | None
+    epoch: int
+    num_batches: int | None
 
 
-INTERRUPTED = "interrupted"  # the ``Ended.reason`` after Ctrl-C
+INTERRUPTED = "interrupted"  # the ``TrainingEnded.reason`` after Ctrl-C
 
 
-class Ended(Message, frozen=True, tag=6):
+class TrainingEnded(Message, frozen=True, tag=6):
     """All workers have agreed to stop training, for this reason."""
 
     reason: str
 
 
-class Failed(Message, frozen=True, tag=7):
-    """The script has raised an exception, or the process cannot continue. ``kind``: the name of a class in errors.py.
-    ``exit_code``: the exit code that the script has chosen, or 0."""
+class ProcessFailed(Message, frozen=True, tag=7):
+    """The script has raised an exception, or the process cannot continue. ``error_class``: the name of a class in
+    errors.py. ``exit_code``: the exit code that the script has chosen, or 0."""
 
-    kind: str
+    error_class: str
     what: str
     why: str = ""
     fix: str = ""
@@ -101,34 +104,34 @@ class Failed(Message, frozen=True, tag=7):
     exit_code: int = 0
 
     @staticmethod
-    def of(error: PacelineError) -> Failed:
-        return Failed(type(error).__name__, str(error.what), error.why, error.fix)
+    def from_error(error: PacelineError) -> ProcessFailed:
+        return ProcessFailed(type(error).__name__, str(error.what), error.why, error.fix)
 
-    def as_error(self, otherwise: type[PacelineError] = HostError) -> PacelineError:
-        """Returns the error to raise in this process. ``otherwise``: its class if ``kind`` is unknown."""
-        return kind_of(self.kind, otherwise)(self.what, why=self.why, fix=self.fix)
+    def as_error(self, default_class: type[PacelineError] = HostError) -> PacelineError:
+        """Returns the error to raise in this process. ``default_class``: its class if ``error_class`` is unknown."""
+        return error_class_by_name(self.error_class, default_class)(self.what, why=self.why, fix=self.fix)
 
 
-class Finished(Message, frozen=True, tag=8):
+class ScriptFinished(Message, frozen=True, tag=8):
     """The worker's script has ended."""
 
 
-class Stop(Message, frozen=True, tag=9):
+class StopProcess(Message, frozen=True, tag=9):
     """The launcher tells a process to stop at once. ``reason`` is for that process's log."""
 
     reason: str
 
 
-class Fork(Message, frozen=True, tag=10):
-    """The launcher asks the zygote, a process that has torch imported, to fork a new process, and sends file
-    descriptors for the new process. Answers: Forked, and Exited when the new process has ended."""
+class ForkProcess(Message, frozen=True, tag=10):
+    """The launcher asks the forkserver, a process that has torch imported, to fork a new process, and sends file
+    descriptors for the new process. Answers: ProcessForked, and ProcessExited when the new process has ended."""
 
     role: str
     rank: int
     setup: bytes
 
 
-class Forked(Message, frozen=True, tag=11):
+class ProcessForked(Message, frozen=True, tag=11):
     """The new process has been forked. The file descriptor is the launcher's end of a socket to this process."""
 
     role: str
@@ -136,7 +139,7 @@ class Forked(Message, frozen=True, tag=11):
     pid: int
 
 
-class Exited(Message, frozen=True, tag=12):
+class ProcessExited(Message, frozen=True, tag=12):
     """A forked process has ended. ``status`` is its exit code, or the negative signal number."""
 
     role: str
@@ -152,62 +155,64 @@ class ForkserverReady(Message, frozen=True, tag=13):
 
 
 class CheckpointPart(Message, frozen=True, tag=14):
-    """A process sends its part of checkpoint ``number``, made at ``step``. The attached file descriptor refers to
-    shared memory with the tensors.
+    """A process sends its part of checkpoint ``checkpoint_id``, made at ``step``. The attached file descriptor refers
+    to shared memory with the tensors.
 
     ``layout`` is msgpack: {file name: {tensor name: (dtype, shape, offset)}} and {file name: JSON}, without suffixes.
     """
 
-    number: int
+    checkpoint_id: int
     step: int
     layout: bytes
 
 
-class RowServers(Message, frozen=True, tag=61):
-    """A worker reports the servers that hold its embedding tables. ``told``: an encoded ``ServedTables``."""
+class EmbeddingServersStarted(Message, frozen=True, tag=61):
+    """A worker reports the servers that hold its embedding tables. ``encoded_tables``: an encoded
+    ``EmbeddingClusterInfo``."""
 
-    told: bytes
+    encoded_tables: bytes
 
 
-class Joined(Message, frozen=True, tag=40):
+class ProcessJoined(Message, frozen=True, tag=40):
     """Sent by an added worker when it begins to train, in epoch ``epoch``, and by a parameter server when it is
     ready."""
 
     epoch: int
 
 
-class Scale(Message, frozen=True, tag=41):
-    """The command ``paceline scale`` asks for this many workers and servers (None: no change). Answer: Scaled."""
+class ScaleRequest(Message, frozen=True, tag=41):
+    """The command ``paceline scale`` asks for this many workers and servers (None: no change). Answer:
+    ScaleResponse."""
 
     workers: int | None = None
     servers: int | None = None
 
 
-class MachineChanged(Message, frozen=True, tag=60):
-    """Reports that the machine of worker ``rank`` is lost or is back (``--hosts``). The launcher answers with Scaled.
-    It refuses until the run has added the worker again, or has stopped waiting for it."""
+class HostStatusChanged(Message, frozen=True, tag=60):
+    """Reports that the host of worker ``rank`` is lost or is back (``--hosts``). The launcher answers with
+    ScaleResponse. It refuses until the run has added the worker again, or has stopped waiting for it."""
 
-    rank: Number
-    machine: str
-    is_back: bool
+    rank: NonNegativeInt
+    host: str
+    is_reconnected: bool
 
 
-class Scaled(Message, frozen=True, tag=42):
-    """The launcher's answer to ``paceline scale``. ``told``: lines to print. If the launcher refuses, the other fields
-    describe the error, as in Failed."""
+class ScaleResponse(Message, frozen=True, tag=42):
+    """The launcher's answer to ``paceline scale``. ``output_lines``: lines to print. If the launcher refuses, the other
+    fields describe the error, as in ProcessFailed."""
 
-    told: tuple[str, ...] = ()
-    kind: str = ""
+    output_lines: tuple[str, ...] = ()
+    error_class: str = ""
     what: str = ""
     why: str = ""
     fix: str = ""
 
     @staticmethod
-    def refused(failure: Failed) -> Scaled:
-        return Scaled((), failure.kind, failure.what, failure.why, failure.fix)
+    def from_failure(failure: ProcessFailed) -> ScaleResponse:
+        return ScaleResponse((), failure.error_class, failure.what, failure.why, failure.fix)
 
 
-ONCE = "once"  # the kind of an Alarm that several workers may send, and that the user gets once
+SHOW_ONCE = "once"  # the kind of a UserNotice that several workers may send, and that the user gets once
 
 
 class UserNotice(Message, frozen=True, tag=15):
@@ -220,21 +225,22 @@ class UserNotice(Message, frozen=True, tag=15):
 class DataFingerprint(Message, frozen=True, tag=43):
     """Reports which data a worker's loader reads, so that the launcher can compare workers.
 
-    ``fingerprint``: a hash of the whole dataset, of a stream's first batch (``is_batch``), or of the order of the
+    ``fingerprint``: a hash of the whole dataset, of a stream's first batch (``is_first_batch``), or of the order of the
     samples in this ``epoch``. With a ``column``, it is a hash of the order of that array's or list's rows, and
-    ``rows`` is a hash of the loop and of those rows in any order.
+    ``row_set_hash`` is a hash of the loop and of those rows in any order.
     """
 
     loader: int
     fingerprint: int
-    is_batch: bool = False
+    is_first_batch: bool = False
     epoch: int = 0
     column: str = ""
-    rows: int = 0
+    row_set_hash: int = 0
 
 
-class Writes(Message, frozen=True, tag=45):
-    """The script will now write the file ``path``, or create this folder. ``is_new``: ``path`` does not exist yet."""
+class FileWriteStarted(Message, frozen=True, tag=45):
+    """The script will now write the file ``path``, or create this directory. ``is_new``: ``path`` does not exist
+    yet."""
 
     path: str
     is_new: bool = False
@@ -242,13 +248,14 @@ class Writes(Message, frozen=True, tag=45):
 
 
 class WeightsLoaded(Message, frozen=True, tag=47):
-    """The script has loaded weights into the model at its source ``line``. ``place``: a hash of that line, the same on
-    all workers. ``time``: how many times this line has loaded weights. ``fingerprint``: a hash of the weights."""
+    """The script has loaded weights into the model at its source ``call_site``. ``call_site_id``: a hash of that line,
+    the same on all workers. ``num_loads``: how many times this line has loaded weights. ``fingerprint``: a hash of the
+    weights."""
 
-    place: int
-    time: int
+    call_site_id: int
+    num_loads: int
     fingerprint: int
-    line: str
+    call_site: str
 
 
 class GradientFingerprint(Message, frozen=True, tag=48):
@@ -258,39 +265,41 @@ class GradientFingerprint(Message, frozen=True, tag=48):
     from_loader: bool = False
 
 
-class SameSamples(Message, frozen=True, tag=49):
+class SharedSampleGradient(Message, frozen=True, tag=49):
     """Reports a worker's gradient on samples that other workers use too, so that the launcher can compare the workers.
 
-    ``epochs``: how many epochs came before. ``mark``: a hash of the samples. ``gradient``: sums of the gradient's
-    values. ``noise``: how much the gradient changes when the worker computes it again.
+    ``num_epochs``: how many epochs came before. ``sample_fingerprint``: a hash of the samples. ``gradient_sums``: sums
+    of the gradient's values. ``gradient_noise``: how much the gradient changes when the worker computes it again.
     """
 
-    epochs: int
-    mark: int
-    gradient: list[float]
-    noise: float = 0.0
+    num_epochs: int
+    sample_fingerprint: int
+    gradient_sums: list[float]
+    gradient_noise: float = 0.0
 
 
-class Plateau(Message, frozen=True, tag=50):
-    """``ReduceLROnPlateau`` has set the learning ``rate`` at this ``line`` of the script. ``place``: a hash of the
-    line and the scheduler, the same on all workers. ``time``: how many times the scheduler has been stepped."""
+class PlateauRateSet(Message, frozen=True, tag=50):
+    """``ReduceLROnPlateau`` has set the learning ``learning_rate`` at this ``call_site`` of the script.
+    ``call_site_id``: a hash of the line and the scheduler, the same on all workers. ``num_scheduler_steps``: how many
+    times the scheduler has been stepped."""
 
-    place: int
-    time: int
-    rate: float
-    line: str
+    call_site_id: int
+    num_scheduler_steps: int
+    learning_rate: float
+    call_site: str
 
 
-class BlockedAt(Message, frozen=True, tag=46):
-    """Reports where the worker's script waits for other workers. ``place``: such as ``run.sum at train.py:41``."""
+class WorkerBlocked(Message, frozen=True, tag=46):
+    """Reports where the worker's script waits for other workers. ``call_site``: such as ``run.sum at train.py:41``."""
 
-    place: str
+    call_site: str
 
 
 class Interrupt(Message, frozen=True, tag=33):
-    """A process started by torchrun or Ray got a SIGTERM. This has the effect of pressing Ctrl-C ``times`` times."""
+    """A process started by torchrun or Ray got a SIGTERM. This has the effect of pressing Ctrl-C ``num_presses``
+    times."""
 
-    times: int
+    num_presses: int
 
 
 class LongMessage(Message, frozen=True, tag=36):
@@ -299,18 +308,18 @@ class LongMessage(Message, frozen=True, tag=36):
     size_bytes: int
 
 
-class Kept(Message, frozen=True, tag=16):
+class ScriptStateSent(Message, frozen=True, tag=16):
     """A worker sends its script's state, such as schedulers, to the new worker ``rank``, in answer to request
-    ``number``. The attached file descriptor, if any, holds the state's tensors; ``layout`` describes them."""
+    ``request_id``. The attached file descriptor, if any, holds the state's tensors; ``layout`` describes them."""
 
     rank: int
-    number: int
+    request_id: int
     layout: bytes
 
 
 class AdoptWorker(Message, frozen=True, tag=44):
     """Lets a worker that torchrun or Ray has started on the launcher's host use the run's shared memory directly. Three
-    descriptors are attached: the socket to the launcher, the shared status board and the worker's log file."""
+    descriptors are attached: the socket to the launcher, the shared run state and the worker's log file."""
 
     setup: bytes
 

@@ -1,7 +1,7 @@
 """Decides whether a worker has sent too many gradients with NaN or infinity, and whether the whole run has diverged.
 
-Such a gradient is a *strike*, and is not applied. ``marks`` is a bit mask of a worker's last RECENT gradients, the
-newest in the lowest bit; 1 is a strike.
+Such a gradient is not applied. ``marks`` is a bit mask of a worker's last HISTORY_LENGTH gradients, the
+latest in the lowest bit; 1 means not finite.
 """
 
 from __future__ import annotations
@@ -9,38 +9,39 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 
-IN_A_ROW, RECENT = 3, 16
+MAX_CONSECUTIVE, HISTORY_LENGTH = 3, 16
 
 
-class Verdict(Enum):
-    GO_ON = "the worker continues"
-    OUT = "the worker is replaced: only its own gradients are bad"
+class NonfiniteAction(Enum):
+    CONTINUE = "the worker continues"
+    REPLACE_WORKER = "the worker is replaced: only its own gradients are bad"
     DIVERGED = "the run ends: most gradients of all workers are bad"
 
 
-def marked(marks: int, *, strike: bool) -> int:
-    """Returns the bit mask ``marks`` with the newest gradient added. ``strike``: True if it has NaN or infinity."""
-    return (marks << 1 | strike) & (1 << RECENT) - 1
+def append_to_history(history: int, *, is_nonfinite: bool) -> int:
+    """Returns the bit mask ``history`` with the latest gradient added. ``is_nonfinite``: True if it has NaN or
+    infinity."""
+    return (history << 1 | is_nonfinite) & (1 << HISTORY_LENGTH) - 1
 
 
-def in_a_row(marks: int) -> int:
+def num_consecutive(history: int) -> int:
     """Returns how many gradients with NaN or infinity the worker has sent since its last good one."""
-    return (~marks & marks + 1).bit_length() - 1
+    return (~history & history + 1).bit_length() - 1
 
 
-def judge(marks: int, of_others: Sequence[int]) -> Verdict:
-    """Decides what happens after a worker's gradient had NaN or infinity. ``marks``: a bit mask of the worker's last
-    gradients, 1 for a bad one. ``of_others``: such a mask for each other worker that trains.
+def choose_action(history: int, peer_histories: Sequence[int]) -> NonfiniteAction:
+    """Decides what happens after a worker's gradient had NaN or infinity. ``history``: a bit mask of the worker's last
+    gradients, 1 for a bad one. ``peer_histories``: such a mask for each other worker that trains.
 
-    The worker is replaced after IN_A_ROW bad gradients in a row, or if more than half of its last RECENT are bad. The
-    run has diverged instead if more than half of all workers' gradients in that period are bad.
+    The worker is replaced after MAX_CONSECUTIVE bad gradients in a row, or if more than half of its last HISTORY_LENGTH
+    are bad. The run has diverged instead if more than half of all workers' gradients in that period are bad.
     """
-    if in_a_row(marks) >= IN_A_ROW:
-        stretch = IN_A_ROW
-    elif 2 * marks.bit_count() > RECENT:
-        stretch = RECENT
+    if num_consecutive(history) >= MAX_CONSECUTIVE:
+        window = MAX_CONSECUTIVE
+    elif 2 * history.bit_count() > HISTORY_LENGTH:
+        window = HISTORY_LENGTH
     else:
-        return Verdict.GO_ON
-    everybody = (marks, *of_others)
-    strikes = sum((one & (1 << stretch) - 1).bit_count() for one in everybody)
-    return Verdict.DIVERGED if 2 * strikes > stretch * len(everybody) else Verdict.OUT
+        return NonfiniteAction.CONTINUE
+    histories = (history, *peer_histories)
+    num_nonfinite = sum((mask & (1 << window) - 1).bit_count() for mask in histories)
+    return NonfiniteAction.DIVERGED if 2 * num_nonfinite > window * len(histories) else NonfiniteAction.REPLACE_WORKER

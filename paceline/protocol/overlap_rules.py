@@ -17,35 +17,35 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-_FINAL, _STARTED = 1, 2
+_FINAL_FLAG, _STARTED_FLAG = 1, 2
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
-    """The workers expected in the next step. ``group``: the name of their process group. ``shares``: the factor of each
-    worker's gradient in the average; None for a worker without a gradient."""
+class ExpectedStep:
+    """The workers expected in the next step. ``group_name``: the name of their process group. ``gradient_weights``: the
+    factor of each worker's gradient in the average; None for a worker without a gradient."""
 
-    group: str
-    shares: tuple[float | None, ...]
+    group_name: str
+    gradient_weights: tuple[float | None, ...]
 
 
-def word(round_: int, *, is_final: bool, has_started: bool) -> int:
-    """Encodes a worker's all-reduce status for step ``round_`` as one integer. ``is_final``: its gradients come
+def encode_status(step: int, *, is_final: bool, has_started: bool) -> int:
+    """Encodes a worker's all-reduce status for step ``step`` as one integer. ``is_final``: its gradients come
     unchanged from one backward pass. ``has_started``: it has started the all-reduce of all buckets."""
-    return round_ * 4 + _FINAL * is_final + _STARTED * has_started
+    return step * 4 + _FINAL_FLAG * is_final + _STARTED_FLAG * has_started
 
 
-def is_told(told: int, round_: int) -> bool:
-    """True if ``told``, the all-reduce status that a worker has published, belongs to step ``round_``."""
-    return told // 4 == round_
+def is_status_current(status: int, step: int) -> bool:
+    """True if ``status``, the all-reduce status that a worker has published, belongs to step ``step``."""
+    return status // 4 == step
 
 
-def may_expect(round_: int, words: Sequence[int]) -> bool:
-    """True if the next step's all-reduce may begin during backward. ``words``: the status that each worker has
-    published for step ``round_``."""
-    return all(one in (round_ * 4 + _FINAL, round_ * 4 + _FINAL + _STARTED) for one in words)
+def can_overlap_next_step(step: int, statuses: Sequence[int]) -> bool:
+    """True if the next step's all-reduce may begin during backward. ``statuses``: the status that each worker has
+    published for step ``step``."""
+    return all(status in (step * 4 + _FINAL_FLAG, step * 4 + _FINAL_FLAG + _STARTED_FLAG) for status in statuses)
 
 
-def is_average(expected: Expected, came: Expected, round_: int, words: Sequence[int]) -> bool:
-    """True if the all-reduce that began during backward gives the average of step ``round_``."""
-    return expected == came and all(one == round_ * 4 + _FINAL + _STARTED for one in words)
+def is_overlap_valid(expected: ExpectedStep, actual: ExpectedStep, step: int, statuses: Sequence[int]) -> bool:
+    """True if the all-reduce that began during backward gives the average of step ``step``."""
+    return expected == actual and all(status == step * 4 + _FINAL_FLAG + _STARTED_FLAG for status in statuses)

@@ -4,8 +4,8 @@ The result depends only on the parameters' sizes, so every process computes the 
 multiples of ALIGN values, since torch's fused kernels round differently at other offsets (measured: SGD cut at odd
 offsets was not bitwise equal, at multiples of 16 it was). Embedding tables with sparse gradients are cut between rows.
 
-``grid`` divides the parameters into small fixed blocks, each with its own optimizer state. A process always updates
-whole blocks, so another process can take over any block.
+``split_into_blocks`` divides the parameters into small fixed blocks, each with its own optimizer state. A process
+always updates whole blocks, so another process can take over any block.
 """
 
 from __future__ import annotations
@@ -19,80 +19,90 @@ ALIGN = 64  # shards begin at multiples of this many elements, which aligns them
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
-    """Values ``[start, stop)`` of the flattened parameter number ``param``."""
+class ParamSlice:
+    """Values ``[start, stop)`` of the flattened parameter number ``param_index``."""
 
-    param: int
+    param_index: int
     start: int
     stop: int
 
 
-def padded(size: int) -> int:
+def padded_size(size: int) -> int:
     """Returns ``size`` rounded up to a multiple of ALIGN."""
     return -(-size // ALIGN) * ALIGN
 
 
-def partition(sizes: Sequence[int], parts: int, *, grains: Sequence[int] = ()) -> tuple[tuple[Piece, ...], ...]:
-    """Divides parameters into ``parts`` contiguous shards, in order. ``sizes``: the number of values of each parameter.
+def partition(
+    sizes: Sequence[int], num_shards: int, *, alignments: Sequence[int] = ()
+) -> tuple[tuple[ParamSlice, ...], ...]:
+    """Divides parameters into ``num_shards`` contiguous shards, in order. ``sizes``: the number of values of each
+    parameter.
 
-    Sizes are rounded up to multiples of ALIGN. Shards differ by at most ALIGN values, and may be empty. If ``grains``
-    is given, parameter i is cut only at multiples of ``grains[i]``, which moves a cut by at most half of that.
+    Sizes are rounded up to multiples of ALIGN. Shards differ by at most ALIGN values, and may be empty. If
+    ``alignments`` is given, parameter i is cut only at multiples of ``alignments[i]``, which moves a cut by at most
+    half of that.
     """
-    assert parts >= 1, "no parts to cut into"
-    assert not any(grain % ALIGN for grain in grains), "a grain that is no multiple of ALIGN"
-    shares: list[list[Piece]] = [[] for _ in range(parts)]
-    lines = sum(padded(size) for size in sizes) // ALIGN
-    ends = [lines * (part + 1) // parts * ALIGN for part in range(parts)]
-    part, before = 0, 0
+    assert num_shards >= 1, "no parts to cut into"
+    assert not any(alignment % ALIGN for alignment in alignments), "a grain that is no multiple of ALIGN"
+    shards: list[list[ParamSlice]] = [[] for _ in range(num_shards)]
+    num_units = sum(padded_size(size) for size in sizes) // ALIGN
+    ends = [num_units * (shard_index + 1) // num_shards * ALIGN for shard_index in range(num_shards)]
+    shard_index, offset = 0, 0
     for param, size in enumerate(sizes):
-        start, stop = 0, padded(size)
-        grain = grains[param] if grains else ALIGN
+        start, stop = 0, padded_size(size)
+        alignment = alignments[param] if alignments else ALIGN
         while start < stop:
-            while before + start >= ends[part]:
-                part += 1
-            cut = stop if part == parts - 1 else min(stop, (ends[part] - before + grain // 2) // grain * grain)
+            while offset + start >= ends[shard_index]:
+                shard_index += 1
+            cut = (
+                stop
+                if shard_index == num_shards - 1
+                else min(stop, (ends[shard_index] - offset + alignment // 2) // alignment * alignment)
+            )
             if cut > start:
-                shares[part].append(Piece(param, start, cut))
+                shards[shard_index].append(ParamSlice(param, start, cut))
                 start = cut
             if start < stop:
-                part += 1
-        before += stop
-    return tuple(tuple(share) for share in shares)
+                shard_index += 1
+        offset += stop
+    return tuple(tuple(shard) for shard in shards)
 
 
-def grid(
+def split_into_blocks(
     sizes: Sequence[int],
-    parts: int,
+    num_shards: int,
     *,
-    most: int,
-    whole: bool = False,
-    grains: Sequence[int] = (),
-    tables: Container[int] = (),
-) -> tuple[Piece, ...]:
-    """Divides the parameters into ``parts`` equal shards, and each shard into blocks of at most ``most`` values.
-    Returns the blocks. Parameters in ``tables`` (with sparse gradients) are cut only between shards. With ``whole``,
-    each parameter is one block."""
-    assert most >= ALIGN, "blocks of less than a line"
-    if whole:
-        return tuple(Piece(param, 0, padded(size)) for param, size in enumerate(sizes) if size)
+    max_block_size: int,
+    keep_whole: bool = False,
+    alignments: Sequence[int] = (),
+    sparse_params: Container[int] = (),
+) -> tuple[ParamSlice, ...]:
+    """Divides the parameters into ``num_shards`` equal shards, and each shard into blocks of at most ``max_block_size``
+    values. Returns the blocks. Parameters in ``sparse_params`` (with sparse gradients) are cut only between shards.
+    With ``keep_whole``, each parameter is one block."""
+    assert max_block_size >= ALIGN, "blocks of less than a line"
+    if keep_whole:
+        return tuple(ParamSlice(param, 0, padded_size(size)) for param, size in enumerate(sizes) if size)
     blocks = []
-    for piece in (piece for share in partition(sizes, parts, grains=grains) for piece in share):
-        lines = (piece.stop - piece.start) // ALIGN
-        count = 1 if piece.param in tables else -(-lines // (most // ALIGN))
-        cuts = [piece.start + lines * number // count * ALIGN for number in range(count)] + [piece.stop]
-        blocks += [Piece(piece.param, start, stop) for start, stop in pairwise(cuts)]
+    for param_slice in (
+        param_slice for shard in partition(sizes, num_shards, alignments=alignments) for param_slice in shard
+    ):
+        num_units = (param_slice.stop - param_slice.start) // ALIGN
+        count = 1 if param_slice.param_index in sparse_params else -(-num_units // (max_block_size // ALIGN))
+        bounds = [param_slice.start + num_units * index // count * ALIGN for index in range(count)] + [param_slice.stop]
+        blocks += [ParamSlice(param_slice.param_index, start, stop) for start, stop in pairwise(bounds)]
     return tuple(blocks)
 
 
-def deal(blocks: Sequence[Piece], parts: int) -> tuple[tuple[Piece, ...], ...]:
-    """Groups consecutive parameter slices (``blocks``) into ``parts`` shards of about equal size. A slice that crosses
-    a shard boundary goes to the shard that contains its midpoint."""
-    lines = sum(block.stop - block.start for block in blocks) // ALIGN
-    ends = [lines * (part + 1) // parts * ALIGN for part in range(parts)]
-    shares: list[list[Piece]] = [[] for _ in range(parts)]
-    before = 0
+def group_into_shards(blocks: Sequence[ParamSlice], num_shards: int) -> tuple[tuple[ParamSlice, ...], ...]:
+    """Groups consecutive parameter slices (``blocks``) into ``num_shards`` shards of about equal size. A slice that
+    crosses a shard boundary goes to the shard that contains its midpoint."""
+    num_units = sum(block.stop - block.start for block in blocks) // ALIGN
+    ends = [num_units * (shard_index + 1) // num_shards * ALIGN for shard_index in range(num_shards)]
+    shards: list[list[ParamSlice]] = [[] for _ in range(num_shards)]
+    offset = 0
     for block in blocks:
         size = block.stop - block.start
-        shares[bisect_left(ends, before + size / 2)].append(block)
-        before += size
-    return tuple(tuple(share) for share in shares)
+        shards[bisect_left(ends, offset + size / 2)].append(block)
+        offset += size
+    return tuple(tuple(shard) for shard in shards)

@@ -15,59 +15,64 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paceline.protocol.sync_steps import CLOSING, LEFT, RunStateView, Waiting, is_out
+from paceline.protocol.sync_steps import AWAITS_FINAL_AVERAGE, EXITED, RunStateView, Waiting, is_excluded
 
-_INTERRUPTED = 2  # the value of ``RunState.ended`` after Ctrl-C
+_INTERRUPTED = 2  # the value of ``RunState.end_status`` after Ctrl-C
 
 
 @dataclass(frozen=True, slots=True)
-class SumCall:
-    """A worker's call of ``run.sum``. ``place``: a hash of the script's line and the values' shapes. ``epoch``: how
-    many epochs the worker has finished. ``trains``: True if it made the call during a training epoch."""
+class ReduceCall:
+    """A worker's call of ``run.sum``. ``call_site_id``: a hash of the script's line and the values' shapes. ``epoch``:
+    how many epochs the worker has finished. ``is_training``: True if it made the call during a training epoch."""
 
-    place: int
+    call_site_id: int
     epoch: int
-    trains: bool
+    is_training: bool
 
 
 @dataclass(frozen=True, slots=True)
-class OtherSum:
+class ReduceMismatch:
     """The sum can never be complete: the script of ``worker`` has called another sum instead, or has ended."""
 
     worker: int
 
 
-def members(
-    mine: SumCall, calls: Sequence[SumCall | None], since: Callable[[int], int], run_state: RunStateView
-) -> tuple[int, ...] | Waiting | OtherSum:
-    """Returns the workers whose values the sum includes, once all of them have called it. ``mine``: this worker's call.
+def find_participants(
+    local_call: ReduceCall,
+    calls: Sequence[ReduceCall | None],
+    first_epoch: Callable[[int], int],
+    run_state: RunStateView,
+) -> tuple[int, ...] | Waiting | ReduceMismatch:
+    """Returns the workers whose values the sum includes, once all of them have called it. ``local_call``: this worker's
+    call.
 
-    ``calls[w]``: worker w's current call, or None. ``since(w)``: the first epoch in which worker w takes part in sums.
+    ``calls[w]``: worker w's current call, or None. ``first_epoch(w)``: the first epoch in which worker w takes part in
+    sums.
     """
-    found = []
-    for worker in range(run_state.width):
-        its = calls[worker]
-        if its is not None and its.place == mine.place:
-            found.append(worker)
-        elif run_state.gone[worker] == LEFT:
-            if not mine.trains and _has_finished(worker, run_state):
-                return OtherSum(worker)
-        elif mine.trains and (since(worker) > mine.epoch or _is_without_batches(worker, run_state)):
+    participants = []
+    for worker in range(run_state.rank_limit):
+        peer_call = calls[worker]
+        if peer_call is not None and peer_call.call_site_id == local_call.call_site_id:
+            participants.append(worker)
+        elif run_state.worker_state[worker] == EXITED:
+            if not local_call.is_training and _has_finished(worker, run_state):
+                return ReduceMismatch(worker)
+        elif local_call.is_training and (first_epoch(worker) > local_call.epoch or _has_no_batches(worker, run_state)):
             continue
-        elif its is None or (its.trains and its.epoch < mine.epoch):
+        elif peer_call is None or (peer_call.is_training and peer_call.epoch < local_call.epoch):
             return Waiting(worker, f"worker {worker} has not come to this sum")
-        elif not mine.trains or its.epoch <= mine.epoch:
-            return OtherSum(worker)
-    return tuple(found)
+        elif not local_call.is_training or peer_call.epoch <= local_call.epoch:
+            return ReduceMismatch(worker)
+    return tuple(participants)
 
 
-def _is_without_batches(worker: int, run_state: RunStateView) -> bool:
-    has_died = run_state.deaths[worker] > run_state.settled[worker]
-    return has_died or is_out(worker, run_state) or run_state.parked[worker] == CLOSING
+def _has_no_batches(worker: int, run_state: RunStateView) -> bool:
+    has_died = run_state.num_deaths[worker] > run_state.reconciled_deaths[worker]
+    return has_died or is_excluded(worker, run_state) or run_state.wait_state[worker] == AWAITS_FINAL_AVERAGE
 
 
 def _has_finished(worker: int, run_state: RunStateView) -> bool:
     """For a worker that has left the run: True if its script ran to the end, False if it was stopped, removed or
     lost."""
-    is_excused = run_state.leaving[worker] or run_state.given_up[worker] or run_state.coming[worker]
-    return not is_excused and max(run_state.ended) != _INTERRUPTED
+    is_exempt = run_state.leaving[worker] or run_state.permanently_lost[worker] or run_state.joining[worker]
+    return not is_exempt and max(run_state.end_status) != _INTERRUPTED

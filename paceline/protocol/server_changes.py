@@ -2,88 +2,91 @@
 
 from __future__ import annotations
 
-from paceline.protocol.effects import AddProcess, Effect, Replace, SetServers, ShowMessage
-from paceline.protocol.server_group import server_group_word
+from paceline.protocol.effects import AddProcess, Effect, ReplaceProcess, SetServerGroup, ShowMessage
+from paceline.protocol.server_group import encode_server_group
 
 
-class Servers:
+class ServerScaler:
     """Tracks a run's parameter servers, ``count`` at the start. Only servers that are ready and were not asked to leave
     update the parameters. A dead server is replaced, up to ``restarts`` times in a row."""
 
     def __init__(self, count: int, restarts: int) -> None:
-        self.wanted = self._server_group = self._kept = count
-        self._crews = 0  # how many times the set of active servers has changed
+        self.desired_count = self._num_active = self._announced_rank_limit = count
+        self._group_version = 0  # how many times the set of active servers has changed
         self.deaths: dict[int, int] = {}  # server -> how many times it has died since the workers last finished a step
-        self._restarts = restarts
-        self._here = set(range(count))  # ranks of the servers that are running or will be restarted
-        self._coming: dict[int, int] = {}  # added server that is not ready yet -> how many times it has died
+        self._max_restarts = restarts
+        self._running = set(range(count))  # ranks of the servers that are running or will be restarted
+        self._joining_deaths: dict[int, int] = {}  # added server that is not ready yet -> how many times it has died
         self._leaving: set[int] = set()  # servers that were asked to leave the run
 
     def scale(self, count: int) -> list[Effect]:
         """Starts and stops servers. The highest ranks leave first; server 0 stays."""
-        self.wanted = count
-        self._leaving |= {rank for rank in self._here if rank >= count}
-        return self._open_missing()
+        self.desired_count = count
+        self._leaving |= {rank for rank in self._running if rank >= count}
+        return self._start_missing()
 
-    def joined(self, rank: int) -> list[Effect]:
+    def on_server_ready(self, rank: int) -> list[Effect]:
         """Called when a server is ready. Lets an added server update parameters; does nothing for a restarted one."""
-        if self._coming.pop(rank, None) is None:
+        if self._joining_deaths.pop(rank, None) is None:
             return []
         text = f"server {rank} has joined and updates its part of the parameters"
-        told = [] if rank in self._leaving else [ShowMessage("join", text, "server", rank)]
-        return [*told, *self._change_server_group()]
+        notices = [] if rank in self._leaving else [ShowMessage("join", text, "server", rank)]
+        return [*notices, *self._update_server_group()]
 
-    def died(self, rank: int, status: int, what: str, *, may_replace: bool) -> list[Effect]:
+    def on_server_exit(self, rank: int, status: int, what: str, *, may_replace: bool) -> list[Effect]:
         """Called when a server's process has ended. Replaces the server, unless it was asked to leave. Returns an empty
         list if the run must fail."""
         if rank in self._leaving and status == 0:
-            return self._left(rank)
+            return self._remove_server(rank)
         if not may_replace:
             return []
-        if rank in self._coming:
-            self._coming[rank] += 1
-            if self._coming[rank] > self._restarts:
-                self.wanted = min(self.wanted, rank)
-                self._leaving |= {other for other in self._here if other >= rank}
-                return [ShowMessage("died", f"{what}; the others go on without it", "server", rank), *self._left(rank)]
+        if rank in self._joining_deaths:
+            self._joining_deaths[rank] += 1
+            if self._joining_deaths[rank] > self._max_restarts:
+                self.desired_count = min(self.desired_count, rank)
+                self._leaving |= {other for other in self._running if other >= rank}
+                return [
+                    ShowMessage("died", f"{what}; the others go on without it", "server", rank),
+                    *self._remove_server(rank),
+                ]
         else:
             self.deaths[rank] = self.deaths.get(rank, 0) + 1
-            if self.deaths[rank] > self._restarts:
+            if self.deaths[rank] > self._max_restarts:
                 return []
-        return replaced("server", rank, what)
+        return replacement_effects("server", rank, what)
 
-    def _left(self, rank: int) -> list[Effect]:
-        self._here.discard(rank)
+    def _remove_server(self, rank: int) -> list[Effect]:
+        self._running.discard(rank)
         self._leaving.discard(rank)
-        self._coming.pop(rank, None)
-        number = len(self._here)
-        text = f"server {rank} has left; {number} {'goes' if number == 1 else 'go'} on"
-        return [ShowMessage("leave", text, "server", rank), *self._open_missing()]
+        self._joining_deaths.pop(rank, None)
+        num_remaining = len(self._running)
+        text = f"server {rank} has left; {num_remaining} {'goes' if num_remaining == 1 else 'go'} on"
+        return [ShowMessage("leave", text, "server", rank), *self._start_missing()]
 
-    def _open_missing(self) -> list[Effect]:
+    def _start_missing(self) -> list[Effect]:
         """Starts the missing servers. While a server is leaving, starts none with a higher rank, since higher ranks
         must leave too. Announces the wanted number of servers first; otherwise a new server would leave at once."""
-        missing = [rank for rank in range(self._kept_now) if rank not in self._here]
-        self._here |= set(missing)
-        self._coming |= dict.fromkeys(missing, 0)
-        return [*self._change_server_group(), *(AddProcess(rank, "server") for rank in missing)]
+        missing = [rank for rank in range(self._rank_limit) if rank not in self._running]
+        self._running |= set(missing)
+        self._joining_deaths |= dict.fromkeys(missing, 0)
+        return [*self._update_server_group(), *(AddProcess(rank, "server") for rank in missing)]
 
     @property
-    def _kept_now(self) -> int:
-        return min([self.wanted, *self._leaving])
+    def _rank_limit(self) -> int:
+        return min([self.desired_count, *self._leaving])
 
-    def _change_server_group(self) -> list[Effect]:
+    def _update_server_group(self) -> list[Effect]:
         """Announces which servers update the parameters, if that has changed. Excludes servers that were asked to
         leave, even if the user has asked for more servers since then."""
-        away = self._coming.keys() | self._leaving
-        server_group = next((rank for rank in range(self.wanted) if rank in away), self.wanted)
-        kept = self._kept_now
-        if (server_group, kept) == (self._server_group, self._kept):
+        inactive = self._joining_deaths.keys() | self._leaving
+        num_active = next((rank for rank in range(self.desired_count) if rank in inactive), self.desired_count)
+        rank_limit = self._rank_limit
+        if (num_active, rank_limit) == (self._num_active, self._announced_rank_limit):
             return []
-        self._crews += server_group != self._server_group
-        self._server_group, self._kept = server_group, kept
-        return [SetServers(server_group_word(self._crews, server_group), kept)]
+        self._group_version += num_active != self._num_active
+        self._num_active, self._announced_rank_limit = num_active, rank_limit
+        return [SetServerGroup(encode_server_group(self._group_version, num_active), rank_limit)]
 
 
-def replaced(role: str, rank: int, what: str, then: str = "another takes its place") -> list[Effect]:
-    return [ShowMessage("died", f"{what}; {then}", role, rank), Replace(rank, role)]
+def replacement_effects(role: str, rank: int, what: str, outcome: str = "another takes its place") -> list[Effect]:
+    return [ShowMessage("died", f"{what}; {outcome}", role, rank), ReplaceProcess(rank, role)]

@@ -1,6 +1,6 @@
-"""Encodes a *crew*, the parameter servers that apply a step, in one integer: the crew's number and its size.
+"""Encodes a *server group*, the parameter servers that apply a step, in one integer: the group's version and its size.
 
-A crew is always servers 0 to ``size`` - 1. Its number rises with each change, so a leaving server can tell whether a
+A group is always servers 0 to ``size`` - 1. Its version rises with each change, so a leaving server can tell whether a
 gradient was sent before the change (docs/design/checkpoints-and-scaling.md).
 """
 
@@ -9,8 +9,8 @@ from __future__ import annotations
 _SIZE_BITS = 16
 
 
-def server_group_word(number: int, size: int) -> int:
-    return number << _SIZE_BITS | size
+def encode_server_group(version: int, size: int) -> int:
+    return version << _SIZE_BITS | size
 
 
 def server_group_size(server_group: int) -> int:

@@ -1,12 +1,13 @@
 """Divides the batches of an epoch among workers, and divides the rest again if a worker is lost (docs/design/data.md).
 
-A *deal* is one division of an epoch's batches into equal parts. Usually an epoch has one deal. If a worker has died and
-is not replaced, a second deal divides its unused batches when all other workers have read their parts.
+A *sharding* is one division of an epoch's batches into equal shards. Usually an epoch has one sharding. If a worker has
+died and is not replaced, a second sharding divides its unused batches when all other workers have read their shards.
 
-Law 8 (``sync_steps.py`` has laws 1 to 7): a worker that has read its part of a deal waits at the deal's *tail*. When
-every worker in the run is at this tail or has finished the epoch, a worker decides under the run's lock:
-  - If no worker was lost during the deal, the epoch is over.
-  - Otherwise there is another deal, as soon as the workers that have finished the epoch wait at its end. No synchronous
+Law 8 (``sync_steps.py`` has laws 1 to 7): a worker that has read its shard waits at the *end of the shard*. When
+every worker in the run waits there or has finished the epoch, a worker decides under the run's lock:
+  - If no worker was lost during the sharding, the epoch is over.
+  - Otherwise there is another sharding, as soon as the workers that have finished the epoch wait at its end. No
+    synchronous
     step is then in progress, so all workers take part in the next one.
 """
 
@@ -18,101 +19,115 @@ from typing import NamedTuple
 
 from paceline.protocol import sync_steps
 
-ALL = 1 << 40  # a batch count that means "all batches assigned to the worker"
+ALL_BATCHES = 1 << 40  # a batch count that means "all batches assigned to the worker"
 
 
 class ShardAssignment(NamedTuple):
-    """Says which batches of an epoch a worker reads: part ``rank`` (-1: none) of ``workers`` equal parts. The remaining
-    batches are divided again when a worker is lost; ``before`` lists, for each earlier division, how many batches of
-    each part were trained on."""
+    """Says which batches of an epoch a worker reads: shard ``shard_index`` (-1: none) of ``num_shards`` equal shards.
+    The remaining batches are divided again when a worker is lost; ``earlier_progress`` lists, for each earlier
+    division, how many batches of each shard were trained on."""
 
-    rank: int
-    workers: int
-    before: tuple[tuple[int, ...], ...] = ()
+    shard_index: int
+    num_shards: int
+    earlier_progress: tuple[tuple[int, ...], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ShardingHistory:
     """The history of how one epoch's batches were divided among workers; they are divided again when a worker is lost.
 
-    ``first``, ``newest``: the numbers of the first and the last division. ``shard_owners``: the workers in the first
-    division. ``outs``: lost worker -> (the last division that includes it, how many of its batches were trained on).
+    ``first_id``, ``latest_id``: the numbers of the first and the last division. ``shard_owners``: the workers in the
+    first division. ``removed_workers``: lost worker -> (the last division that includes it, how many of its batches
+    were trained on).
     """
 
-    first: int
-    newest: int
+    first_id: int
+    latest_id: int
     shard_owners: tuple[int, ...]
-    outs: Mapping[int, tuple[int, int]]
+    removed_workers: Mapping[int, tuple[int, int]]
 
-    def shard_owners_of(self, sharding: int) -> tuple[int, ...]:
-        return tuple(worker for worker in self.shard_owners if self.outs.get(worker, (sharding, 0))[0] >= sharding)
+    def owners_in_sharding(self, sharding: int) -> tuple[int, ...]:
+        return tuple(
+            worker for worker in self.shard_owners if self.removed_workers.get(worker, (sharding, 0))[0] >= sharding
+        )
 
-    def before(self, sharding: int) -> tuple[tuple[int, ...], ...]:
+    def earlier_progress(self, sharding: int) -> tuple[tuple[int, ...], ...]:
         return tuple(
             tuple(
-                self.outs[w][1] if self.outs.get(w, (sharding, 0))[0] == one else ALL for w in self.shard_owners_of(one)
+                self.removed_workers[w][1] if self.removed_workers.get(w, (sharding, 0))[0] == earlier else ALL_BATCHES
+                for w in self.owners_in_sharding(earlier)
             )
-            for one in range(self.first, sharding)
+            for earlier in range(self.first_id, sharding)
         )
 
-    def is_in(self, worker: int) -> bool:
-        return worker in self.shard_owners and worker not in self.outs
+    def has_shard(self, worker: int) -> bool:
+        return worker in self.shard_owners and worker not in self.removed_workers
 
-    def part(self, worker: int, sharding: int) -> ShardAssignment:
-        shard_owners = self.shard_owners_of(sharding)
+    def shard_assignment(self, worker: int, sharding: int) -> ShardAssignment:
+        shard_owners = self.owners_in_sharding(sharding)
         return ShardAssignment(
-            shard_owners.index(worker) if self.is_in(worker) else -1, len(shard_owners), self.before(sharding)
+            shard_owners.index(worker) if self.has_shard(worker) else -1,
+            len(shard_owners),
+            self.earlier_progress(sharding),
         )
 
 
-def may_settle(loader: int, number: int, run_state: sync_steps.RunStateView) -> bool:
-    """True if the batches of epoch ``number`` (from 0) may be divided now. The status board stores the divisions of two
-    epochs, so all workers must have finished epoch ``number - 2``."""
-    return sync_steps.barrier_open(loader, number - 1, run_state)
+def can_shard_epoch(loader: int, epoch: int, run_state: sync_steps.RunStateView) -> bool:
+    """True if the batches of epoch ``epoch`` (from 0) may be divided now. The run state stores the divisions of two
+    epochs, so all workers must have finished epoch ``epoch - 2``."""
+    return sync_steps.is_barrier_open(loader, epoch - 1, run_state)
 
 
-def place_at_tail(loader: int, sharding: int, *, is_empty: bool) -> int:
-    """Returns the value of ``RunState.parked`` for a worker that has read its batches and waits for the other
+def encode_end_of_shard(loader: int, sharding: int, *, is_empty: bool) -> int:
+    """Returns the value of ``RunState.wait_state`` for a worker that has read its batches and waits for the other
     workers."""
-    return loader + 1 + sync_steps.SHARDING + (sync_steps.EMPTY if is_empty else 0) + (sharding << 35)
+    return loader + 1 + sync_steps.AWAITS_RESHARD + (sync_steps.GOT_NO_BATCH if is_empty else 0) + (sharding << 35)
 
 
-def is_at_tail(worker: int, loader: int, number: int, run_state: sync_steps.RunStateView) -> bool:
-    """True if the worker has read all batches assigned to it in epoch ``number``, and waits for the other workers."""
-    place = place_at_tail(loader, run_state.shardings[sync_steps.place_of(loader, number - 1)], is_empty=False)
-    return run_state.parked[worker] & ~sync_steps.EMPTY == place and run_state.passes(loader)[worker] + 1 == number
+def is_at_end_of_shard(worker: int, loader: int, epoch: int, run_state: sync_steps.RunStateView) -> bool:
+    """True if the worker has read all batches assigned to it in epoch ``epoch``, and waits for the other workers."""
+    wait_state = encode_end_of_shard(
+        loader, run_state.sharding_ids[sync_steps.epoch_slot(loader, epoch - 1)], is_empty=False
+    )
+    return (
+        run_state.wait_state[worker] & ~sync_steps.GOT_NO_BATCH == wait_state
+        and run_state.finished_epochs(loader)[worker] + 1 == epoch
+    )
 
 
-def more_of_pass(worker: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
+def has_resharded_batches(worker: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
     """For a worker that has read all its batches of an epoch: returns True if a lost worker's batches are
     redistributed, and False if the epoch is over.
 
-    Confirm the result with ``sharding_over``, unless the status board already has this decision.
+    Confirm the result with ``needs_reshard``, unless the run state already has this decision.
     """
-    parked = run_state.parked[worker]
-    loader = sync_steps.parked_at(parked)
-    number = run_state.passes(loader)[worker] + 1
-    if run_state.drained[loader] >= number:
+    wait_state = run_state.wait_state[worker]
+    loader = sync_steps.barrier_loader(wait_state)
+    epoch = run_state.finished_epochs(loader)[worker] + 1
+    if run_state.drained_epochs[loader] >= epoch:
         return False
-    if run_state.shardings[sync_steps.place_of(loader, number - 1)] > sync_steps.sharding_parked_at(parked):
+    if run_state.sharding_ids[sync_steps.epoch_slot(loader, epoch - 1)] > sync_steps.barrier_sharding_id(wait_state):
         return True
-    over = sharding_over(loader, number, run_state)
-    if not isinstance(over, sync_steps.Waiting):
-        return over
-    if not sync_steps.is_out(worker, run_state):
+    decision = needs_reshard(loader, epoch, run_state)
+    if not isinstance(decision, sync_steps.Waiting):
+        return decision
+    if not sync_steps.is_excluded(worker, run_state):
         return False
-    return sync_steps.Waiting(run_state.common, over.reason)
+    return sync_steps.Waiting(run_state.any_rank, decision.reason)
 
 
-def sharding_over(loader: int, number: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
-    """True if the remaining batches of epoch ``number`` must be divided again, since a worker was lost. False if the
+def needs_reshard(loader: int, epoch: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
+    """True if the remaining batches of epoch ``epoch`` must be divided again, since a worker was lost. False if the
     epoch is over. Call it while holding the run's lock."""
-    passes, lost = run_state.passes(loader), run_state.lost[sync_steps.place_of(loader, number - 1)] != 0
-    for worker in range(run_state.width):
-        if run_state.gone[worker] == sync_steps.LEFT or is_at_tail(worker, loader, number, run_state):
+    finished_epochs, has_lost_worker = (
+        run_state.finished_epochs(loader),
+        run_state.needs_reshard[sync_steps.epoch_slot(loader, epoch - 1)] != 0,
+    )
+    for worker in range(run_state.rank_limit):
+        if run_state.worker_state[worker] == sync_steps.EXITED or is_at_end_of_shard(worker, loader, epoch, run_state):
             continue
-        if passes[worker] < number:
+        if finished_epochs[worker] < epoch:
             return sync_steps.Waiting(worker, f"worker {worker} has not finished its part of the data")
-        if lost and not sync_steps.is_parked(run_state.parked[worker]):
+        if has_lost_worker and not sync_steps.is_at_barrier(run_state.wait_state[worker]):
             return sync_steps.Waiting(worker, f"worker {worker} has left the pass, and may be about to step")
-    return lost
+    return has_lost_worker

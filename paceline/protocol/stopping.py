@@ -5,44 +5,44 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-CHECK_ROUNDS = 100  # the loss is checked after this many steps, and after each epoch
+LOSS_CHECK_INTERVAL = 100  # the loss is checked after this many steps, and after each epoch
 
 
 @dataclass
-class Stopping:
-    """Ends a run after ``steps`` steps, after ``epochs`` epochs, at a loss of ``until_loss``, or after ``patience``
-    loss checks without improvement. The methods return why training ends, or None if it continues."""
+class StopRules:
+    """Ends a run after ``max_steps`` steps, after ``max_epochs`` epochs, at a loss of ``target_loss``, or after
+    ``patience`` loss checks without improvement. The methods return why training ends, or None if it continues."""
 
-    steps: int | None = None
-    epochs: int | None = None
-    until_loss: float | None = None
+    max_steps: int | None = None
+    max_epochs: int | None = None
+    target_loss: float | None = None
     patience: int | None = None
-    best: float = field(default=math.inf)
-    looks_without_gain: int = 0
+    best_loss: float = field(default=math.inf)
+    num_bad_checks: int = 0
 
     @property
     def needs_loss(self) -> bool:
-        return self.until_loss is not None or self.patience is not None
+        return self.target_loss is not None or self.patience is not None
 
-    def after_round(self, number: int) -> str | None:
-        if self.steps is not None and number >= self.steps:
-            return f"{number} {'step' if number == 1 else 'steps'} done"
+    def check_step_limit(self, step: int) -> str | None:
+        if self.max_steps is not None and step >= self.max_steps:
+            return f"{step} {'step' if step == 1 else 'steps'} done"
         return None
 
-    def after_pass(self, number: int) -> str | None:
-        if self.epochs is not None and number >= self.epochs:
-            return f"{number} {'epoch' if number == 1 else 'epochs'} done"
+    def check_epoch_limit(self, epoch: int) -> str | None:
+        if self.max_epochs is not None and epoch >= self.max_epochs:
+            return f"{epoch} {'epoch' if epoch == 1 else 'epochs'} done"
         return None
 
-    def look(self, loss: float) -> str | None:
+    def check_loss(self, loss: float) -> str | None:
         """Checks ``loss``, the mean loss since the last check. Returns why training ends, or None."""
-        if self.until_loss is not None and loss <= self.until_loss:
-            return f"loss {loss:.6g} reached {self.until_loss:g}"
+        if self.target_loss is not None and loss <= self.target_loss:
+            return f"loss {loss:.6g} reached {self.target_loss:g}"
         if self.patience is not None:
-            if loss < self.best:
-                self.best, self.looks_without_gain = loss, 0
+            if loss < self.best_loss:
+                self.best_loss, self.num_bad_checks = loss, 0
             else:
-                self.looks_without_gain += 1
-                if self.looks_without_gain >= self.patience:
-                    return f"no better loss than {self.best:.6g} in {self.patience} checks"
+                self.num_bad_checks += 1
+                if self.num_bad_checks >= self.patience:
+                    return f"no better loss than {self.best_loss:.6g} in {self.patience} checks"
         return None

@@ -1,41 +1,41 @@
 """Decides when a synchronous step has all its gradients, and when a worker may continue after the end of an epoch.
 
-All functions are pure. They read the *board*, the shared memory in which workers publish their state.
+All functions are pure. They read the *run state*, the shared memory in which workers publish their state.
 
 Words
-  - A *round* is one synchronous step: gradients are averaged, and the optimizer updates the parameters once.
-  - A worker *pushes* a round when its gradient for this round is complete in shared memory.
-  - The *steppers* of a round update the parameters, a share each. They are the workers that have pushed the round, or
+  - In a *synchronous step*, gradients are averaged, and the optimizer updates the parameters once.
+  - A worker *pushes* a step when its gradient for this step is complete in shared memory.
+  - The *updaters* of a step update the parameters, a shard each. They are the workers that have pushed the step, or
     the parameter servers.
-  - A *pass* is one iteration over a loader: a training epoch or an evaluation.
-  - A worker is *gone* if it is LEFT (it has ended) or AWAY (it has died and will be replaced).
-  - A worker is *out* if it is gone, or if it is parked (law 2) and may not continue yet.
+  - An *epoch* is one iteration over a loader, for training or for evaluation.
+  - A worker is ALIVE, EXITED (it has ended) or RESTARTING (it has died and will be replaced).
+  - A worker is *excluded* if it is not ALIVE, or if it waits at a barrier (law 2) and may not continue yet.
 
 Laws
-  1. A round closes when every worker that is not out has pushed the round. The workers that have pushed the round are
-     its *contributors*.
-  2. A worker *parks* at the end of a pass: it waits until every worker that is not LEFT has finished the pass. A parked
-     worker cannot push, so rounds do not wait for it.
-  3. No worker pushes the next round before all steppers have updated their shares in this round.
-  4. A worker that got no batch in a pass parks as *empty* if no worker is known to train on the loader. An empty worker
-     may continue early once another worker has read the loader without a step: the pass was an evaluation, which each
-     worker does by itself. If all workers are parked and none may continue, one empty worker continues.
-  5. With ``--assign lease``, workers may return unused batches. So a worker that finds no batch left first parks at the
-     *tail* of the pass. The worker continues if a batch is returned, or if the pass is *drained*: no batch is left,
-     and all workers are at the tail or have finished the pass. Workers decide this under the run's lock. Law 4 also
-     holds at the tail.
+  1. A step is complete when every worker that is not excluded has pushed it. These workers are its *contributors*.
+  2. A worker waits at a *barrier* at the end of an epoch, until every worker that is not EXITED has finished the epoch.
+     A waiting worker cannot push, so steps do not wait for it.
+  3. No worker pushes the next step before all updaters have updated their shards in this step.
+  4. A worker that got no batch in an epoch waits as *empty* if no worker is known to train on the loader. Such a worker
+     may continue early once another worker has read the loader without a step: the epoch was an evaluation, which each
+     worker does by itself. If all workers wait and none may continue, one empty worker continues.
+  5. With ``--assign lease``, workers may return unused batches. So a worker that finds no batch left first waits at the
+  *end of its shard*. The worker continues if a batch is returned, or if the epoch is *drained*: no batch is left,
+     and all workers wait there or have finished the epoch. Workers decide this under the run's lock. Law 4 also
+     holds at the end of a shard.
   6. When a worker has died, its complete gradient is still used. The first living contributor updates the rest of the
-     dead worker's share. If only dead workers have pushed the round and no living worker can, a living worker completes
-     the round for them, under the lock. The end of a pass waits for a dead worker's replacement; rounds do not. The
-     replacement takes part from the first round that no worker has pushed yet.
-  7. A worker that is added to a running job is LEFT while it replays earlier epochs, so no worker waits for it. It then
-     joins, under the run's lock, in the pass of the slowest worker. So no worker that could already continue after
-     a pass must wait again.
+     dead worker's shard. If only dead workers have pushed the step and no living worker can, a living worker completes
+     the step for them, under the lock. The end of an epoch waits for a dead worker's replacement; steps do not. The
+     replacement takes part from the first step that no worker has pushed yet.
+  7. A worker that is added to a running job is EXITED while it replays earlier epochs, so no worker waits for it. It
+  then
+     joins, under the run's lock, in the epoch of the slowest worker. So no worker that could already continue after an
+     epoch must wait again.
 
-``exclusion.py`` decides by these laws which workers are out, and ``step_completion.py`` when a round is over.
+``exclusion.py`` decides by these laws which workers are excluded, and ``step_completion.py`` when a step is over.
 docs/design/rounds-and-log.md has the proof that all workers find the same contributors.
 
-A *column* of the board has a value for each worker.
+A *column* of the run state has a value for each worker.
 """
 
 from __future__ import annotations
@@ -44,58 +44,63 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-Column: TypeAlias = "Sequence[int] | memoryview[int]"
+IntColumn: TypeAlias = "Sequence[int] | memoryview[int]"
 
-PRESENT, LEFT, AWAY = 0, 1, 2  # the worker runs, has ended, or has died and will be replaced
-NEVER = 2**63 - 1  # stored as a dead worker's next step: a step number that is never reached
-NORMS = 1 << 10  # the i-th gradient norm (from 1) that is computed in step r has number r * NORMS + i
-APART = 2  # a value of ``RunState.evaluated``: each worker reads this loader without waiting for the others
+ALIVE, EXITED, RESTARTING = 0, 1, 2  # the worker runs, has ended, or has died and will be replaced
+NEVER_STEP = 2**63 - 1  # stored as a dead worker's next step: a step number that is never reached
+# The i-th gradient norm (from 1) that is computed in step r has number r * NORM_IDS_PER_STEP + i.
+NORM_IDS_PER_STEP = 1 << 10
+UNSYNCED = 2  # a value of ``RunState.loader_evaluated``: each worker reads this loader without waiting for the others
 
-# Values of ``RunState.parked``, which says where a worker waits. 0: it does not wait. At the end of an epoch the value
-# is the loader's index + 1, plus flags. EMPTY: the worker got no batch. TAIL: other workers may still give back unused
-# batches. DEAL: a lost worker's batches may still be redistributed.
-NOT_PARKED = 0
-EMPTY, TAIL, SHARDING = 1 << 32, 1 << 33, 1 << 34
-# Two more values of ``RunState.parked``. CLOSING: the worker has no batch left, and waits to average the last local
-# steps (``--pace local``). IN_QUORUM + i: waits until enough workers have a gradient for optimizer i (``--pace
-# quorum``).
-CLOSING, IN_QUORUM = 1 << 62, 1 << 63
+# Values of ``RunState.wait_state``, which says where a worker waits. 0: it does not wait. At the end of an epoch the
+# value is the loader's index + 1, plus flags. GOT_NO_BATCH: the worker got no batch. AWAITS_LEASES: other workers may
+# still give back unused batches. AWAITS_RESHARD: a lost worker's batches may still be redistributed.
+NOT_WAITING = 0
+GOT_NO_BATCH, AWAITS_LEASES, AWAITS_RESHARD = 1 << 32, 1 << 33, 1 << 34
+# Two more values of ``RunState.wait_state``. AWAITS_FINAL_AVERAGE: the worker has no batch left, and waits to average
+# the last local steps (``--pace local``). AWAITS_QUORUM + i: waits until enough workers have a gradient for optimizer i
+# (``--pace quorum``).
+AWAITS_FINAL_AVERAGE, AWAITS_QUORUM = 1 << 62, 1 << 63
 
 
 class RunStateView(Protocol):
     """The state that workers publish in shared memory."""
 
     # One value for each worker, by rank.
-    gone: Column  # PRESENT (the worker runs), LEFT (it has ended) or AWAY (it has died and will be replaced)
+    worker_state: IntColumn  # ALIVE, EXITED (it has ended) or RESTARTING (it has died and will be replaced)
     # 1 + the index of the loader if the worker waits at the end of an epoch for the others; 0 if it does not wait
-    parked: Column
-    out: Column  # 1: steps do not wait for the worker. ``exclusion.py`` computes this from the rest of the state
-    deaths: Column  # how many times the worker's process has died
-    settled: Column  # how many of the worker's deaths were cleaned up by other workers
-    leaving: Column  # 1: the launcher has asked the worker to leave the run
-    given_up: Column  # 1: the worker has died and will not be replaced
-    coming: Column  # 1: the worker was added to the running job and does not train yet
-    ended: Column  # 0 while the worker trains. 1: training has ended. 2: Ctrl-C has ended it.
-    asks: Column  # counts a joining worker's requests for the state of other workers' scripts
-    # set equal to ``asks`` when a joining worker's request for script state, such as schedulers, has been answered
-    answers: Column
+    wait_state: IntColumn
+    # 1: steps do not wait for the worker. ``exclusion.py`` computes this from the rest of the state.
+    excluded: IntColumn
+    num_deaths: IntColumn  # how many times the worker's process has died
+    reconciled_deaths: IntColumn  # how many of the worker's deaths were cleaned up by other workers
+    leaving: IntColumn  # 1: the launcher has asked the worker to leave the run
+    permanently_lost: IntColumn  # 1: the worker has died and will not be replaced
+    joining: IntColumn  # 1: the worker was added to the running job and does not train yet
+    end_status: IntColumn  # 0 while the worker trains. 1: training has ended. 2: Ctrl-C has ended it.
+    state_requests: IntColumn  # counts a joining worker's requests for the state of other workers' scripts
+    # set equal to ``state_requests`` when a joining worker's request for script state, such as schedulers, has been
+    # answered
+    state_responses: IntColumn
 
     # One value for each loader.
-    evaluated: Column  # 1: a worker has evaluated on the loader. 2: workers do not wait for each other at its end
-    trained: Column  # 1: a worker has trained on a batch of the loader
-    returned: Column  # number of unused batches that workers have returned for others to take
-    drained: Column  # the number of epochs whose batches are all used up
+    # 1: a worker has evaluated on the loader. 2: workers do not wait for each other at its end.
+    loader_evaluated: IntColumn
+    loader_trained: IntColumn  # 1: a worker has trained on a batch of the loader
+    returned_batches: IntColumn  # number of unused batches that workers have returned for others to take
+    drained_epochs: IntColumn  # the number of epochs whose batches are all used up
 
-    # Two values for each loader: one for even epochs, one for odd epochs (``place_of`` gives the index).
-    shardings: Column  # a counter that rises each time that the epoch's batches are divided among the workers
-    lost: Column  # 1: the epoch's batches must be divided again, since a worker has died and will not be replaced
+    # Two values for each loader: one for even epochs, one for odd epochs (``epoch_slot`` gives the index).
+    sharding_ids: IntColumn  # a counter that rises each time that the epoch's batches are divided among the workers
+    # 1: the epoch's batches must be divided again, since a worker has died and will not be replaced.
+    needs_reshard: IntColumn
 
-    exits: Column  # a counter that is incremented just before workers are excluded from synchronous steps
-    width: int  # the highest rank that any worker has had so far, plus 1
-    joins: int  # how many workers were added to the running job and have begun to train
-    common: int  # a pseudo-rank: a process waits on it if a change by any worker or server may end the wait
+    num_exclusions: IntColumn  # a counter that is incremented just before workers are excluded from synchronous steps
+    rank_limit: int  # the highest rank that any worker has had so far, plus 1
+    num_joins: int  # how many workers were added to the running job and have begun to train
+    any_rank: int  # a pseudo-rank: a process waits on it if a change by any worker or server may end the wait
 
-    def passes(self, loader: int) -> Column:
+    def finished_epochs(self, loader: int) -> IntColumn:
         """Returns how many epochs over the loader each worker has finished."""
 
 
@@ -108,175 +113,194 @@ class WaitDone:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """Result of a check that cannot be decided yet. The caller must check again when worker or server ``on`` has
-    changed its state. ``reason`` explains the wait."""
+    """Result of a check that cannot be decided yet. The caller must check again when worker or server ``awaited_rank``
+    has changed its state. ``reason`` explains the wait."""
 
-    on: int
+    awaited_rank: int
     reason: str
 
 
-def close_round(
-    number: int, pushed: Column, run_state: RunStateView, since: Column, asked: Column, of_round: int | None = None
+def find_contributors(
+    sync_id: int,
+    pushed_steps: IntColumn,
+    run_state: RunStateView,
+    first_step: IntColumn,
+    norm_requests: IntColumn,
+    step: int | None = None,
 ) -> WaitDone | Waiting:
-    """Returns the workers whose gradients are averaged in synchronous step ``number``, or Waiting if a gradient is
+    """Returns the workers whose gradients are averaged in synchronous step ``sync_id``, or Waiting if a gradient is
     missing.
 
-    ``pushed[w]``: the last step for which worker w has completed its gradient. ``since[w]``: the first step that
-    includes worker w. ``asked[w]``: the last gradient norm that worker w has requested. To get the workers that take
-    part in a norm, pass the norm's number, ``asked`` as ``pushed``, and the step as ``of_round``. Call it only when a
-    gradient or request for this number exists.
+    ``pushed_steps[w]``: the last step for which worker w has completed its gradient. ``first_step[w]``: the first step
+    that includes worker w. ``norm_requests[w]``: the last gradient norm that worker w has requested. To get the workers
+    that take part in a norm, pass the norm's number, ``norm_requests`` as ``pushed_steps``, and the step as ``step``.
+    Call it only when a gradient or request for this number exists.
     """
-    first = number if of_round is None else of_round
+    current_step = sync_id if step is None else step
     while True:
-        exits, seen = run_state.exits[0], list(pushed)
-        contributors = tuple(worker for worker in range(run_state.width) if seen[worker] >= number)
-        for worker in range(run_state.width):
-            is_missing = seen[worker] < number and (since[worker] <= first or _died_before(worker, first, since, asked))
-            if is_missing and not is_out(worker, run_state):
-                return Waiting(worker, f"worker {worker} has not pushed round {number}")
+        num_exclusions, snapshot = run_state.num_exclusions[0], list(pushed_steps)
+        contributors = tuple(worker for worker in range(run_state.rank_limit) if snapshot[worker] >= sync_id)
+        for worker in range(run_state.rank_limit):
+            is_missing = snapshot[worker] < sync_id and (
+                first_step[worker] <= current_step or _died_before_step(worker, current_step, first_step, norm_requests)
+            )
+            if is_missing and not is_excluded(worker, run_state):
+                return Waiting(worker, f"worker {worker} has not pushed round {sync_id}")
         # Repeat the check if a worker has completed its gradient or dropped out of the step meanwhile.
-        if (run_state.exits[0], list(pushed)) == (exits, seen):
+        if (run_state.num_exclusions[0], list(pushed_steps)) == (num_exclusions, snapshot):
             return WaitDone(contributors)
 
 
-def _died_before(worker: int, number: int, since: Column, asked: Column) -> bool:
-    """True if the worker died before step ``number``. The step must wait until the dead worker's unused batches are
+def _died_before_step(worker: int, step: int, first_step: IntColumn, norm_requests: IntColumn) -> bool:
+    """True if the worker died before step ``step``. The step must wait until the dead worker's unused batches are
     released, since another worker may take one of them and then join the step."""
-    return since[worker] == NEVER and asked[worker] // NORMS < number
+    return first_step[worker] == NEVER_STEP and norm_requests[worker] // NORM_IDS_PER_STEP < step
 
 
-def is_parked(parked: int) -> bool:
-    return NOT_PARKED < parked < CLOSING
+def is_at_barrier(wait_state: int) -> bool:
+    return NOT_WAITING < wait_state < AWAITS_FINAL_AVERAGE
 
 
-def parked_at(parked: int) -> int:
-    return (parked & EMPTY - 1) - 1
+def barrier_loader(wait_state: int) -> int:
+    return (wait_state & GOT_NO_BATCH - 1) - 1
 
 
-def sharding_parked_at(parked: int) -> int:
-    return parked >> 35
+def barrier_sharding_id(wait_state: int) -> int:
+    return wait_state >> 35
 
 
-def place_of(loader: int, number: int) -> int:
-    """Returns the index of the loader's epoch ``number`` (from 0) in ``RunState.shardings`` and ``RunState.lost``."""
-    return 2 * loader + number % 2
+def epoch_slot(loader: int, epoch: int) -> int:
+    """Returns the index of the loader's epoch ``epoch`` (from 0) in ``RunState.sharding_ids`` and
+    ``RunState.needs_reshard``."""
+    return 2 * loader + epoch % 2
 
 
-def may_continue(worker: int, run_state: RunStateView) -> bool | Waiting:
+def can_pass_barrier(worker: int, run_state: RunStateView) -> bool | Waiting:
     """True if a worker that waits at the barrier at the end of an epoch may continue."""
-    return not is_out(worker, run_state) or Waiting(
-        run_state.common, "other workers have not finished their parts of the data"
+    return not is_excluded(worker, run_state) or Waiting(
+        run_state.any_rank, "other workers have not finished their parts of the data"
     )
 
 
-def more_at_tail(worker: int, run_state: RunStateView) -> bool | Waiting:
+def has_returned_batches(worker: int, run_state: RunStateView) -> bool | Waiting:
     """True if a worker that has run out of batches may take unused batches that other workers have given back. False if
     the epoch is over."""
-    parked = run_state.parked[worker]
-    loader = parked_at(parked)
-    if run_state.drained[loader] > run_state.passes(loader)[worker]:
+    wait_state = run_state.wait_state[worker]
+    loader = barrier_loader(wait_state)
+    if run_state.drained_epochs[loader] > run_state.finished_epochs(loader)[worker]:
         return False
-    if run_state.returned[loader]:
+    if run_state.returned_batches[loader]:
         return True
-    if not is_out(worker, run_state):
+    if not is_excluded(worker, run_state):
         return False
-    return Waiting(run_state.common, "other workers may still return unused batches")
+    return Waiting(run_state.any_rank, "other workers may still return unused batches")
 
 
-def is_drained(loader: int, number: int, run_state: RunStateView) -> bool:
-    """True if no worker has a batch of epoch ``number`` left. Call it while holding the run's lock."""
-    present = [worker for worker in range(run_state.width) if not run_state.gone[worker]]
-    passes = run_state.passes(loader)
-    at_tail = [w for w in present if run_state.parked[w] & ~EMPTY == loader + 1 + TAIL]
+def is_epoch_drained(loader: int, epoch: int, run_state: RunStateView) -> bool:
+    """True if no worker has a batch of epoch ``epoch`` left. Call it while holding the run's lock."""
+    alive = [worker for worker in range(run_state.rank_limit) if not run_state.worker_state[worker]]
+    finished_epochs = run_state.finished_epochs(loader)
+    out_of_batches = [w for w in alive if run_state.wait_state[w] & ~GOT_NO_BATCH == loader + 1 + AWAITS_LEASES]
     return (
-        bool(present)
-        and not run_state.returned[loader]
-        and all(passes[worker] + (worker in at_tail) >= number for worker in present)
+        bool(alive)
+        and not run_state.returned_batches[loader]
+        and all(finished_epochs[worker] + (worker in out_of_batches) >= epoch for worker in alive)
     )
 
 
-def quorum_met(count: int, offered: Sequence[int], run_state: RunStateView) -> WaitDone | Waiting:
+def check_quorum(quorum: int, ready: Sequence[int], run_state: RunStateView) -> WaitDone | Waiting:
     """For ``--pace quorum``: returns the workers whose gradients the next step averages, or Waiting.
 
-    ``offered``: the workers whose gradients are ready. The step begins when ``count`` gradients are ready, or when no
+    ``ready``: the workers whose gradients are ready. The step begins when ``quorum`` gradients are ready, or when no
     other worker can still send one. Call it while holding the run's lock.
     """
-    if len(offered) >= count:
-        return WaitDone(tuple(offered))
-    here = [run_state.parked[worker] for worker in offered]
-    for worker in range(run_state.width):
-        waits_elsewhere = run_state.parked[worker] >= IN_QUORUM and run_state.parked[worker] not in here
-        if worker not in offered and not waits_elsewhere and not is_out(worker, run_state):
-            return Waiting(worker, f"{len(offered)} of {count} pushes are there, worker {worker}'s is not")
-    return WaitDone(tuple(offered))
+    if len(ready) >= quorum:
+        return WaitDone(tuple(ready))
+    ready_states = [run_state.wait_state[worker] for worker in ready]
+    for worker in range(run_state.rank_limit):
+        waits_elsewhere = (
+            run_state.wait_state[worker] >= AWAITS_QUORUM and run_state.wait_state[worker] not in ready_states
+        )
+        if worker not in ready and not waits_elsewhere and not is_excluded(worker, run_state):
+            return Waiting(worker, f"{len(ready)} of {quorum} pushes are there, worker {worker}'s is not")
+    return WaitDone(tuple(ready))
 
 
-def within_bound(worker: int, staleness: int, clocks: Column, run_state: RunStateView) -> Waiting | None:
+def check_staleness(worker: int, staleness: int, clocks: IntColumn, run_state: RunStateView) -> Waiting | None:
     """For ``--pace bounded`` (Ho et al. 2013): returns what ``worker`` waits for before its next step, or None.
 
     ``clocks``: the number of finished steps of each worker. A worker may be at most ``staleness`` steps ahead of the
     slowest worker that has batches left.
     """
-    for other in range(run_state.width):
-        if clocks[worker] - clocks[other] > staleness and not is_out(other, run_state):
+    for other in range(run_state.rank_limit):
+        if clocks[worker] - clocks[other] > staleness and not is_excluded(other, run_state):
             return Waiting(other, f"worker {other} is {clocks[worker] - clocks[other]} steps behind")
     return None
 
 
-def closes_first(worker: int, run_state: RunStateView) -> Waiting | None:
+def check_final_average_turn(worker: int, run_state: RunStateView) -> Waiting | None:
     """For ``--pace local``: returns None if ``worker``, which has no batches left, may start the final averaging of the
     workers' local updates; otherwise Waiting. Only one worker may start it: two workers that start with different
     optimizers would deadlock."""
-    for other in range(run_state.width):
-        waits_too = run_state.parked[other] == CLOSING and other > worker
-        if other != worker and not waits_too and not is_out(other, run_state):
+    for other in range(run_state.rank_limit):
+        waits_too = run_state.wait_state[other] == AWAITS_FINAL_AVERAGE and other > worker
+        if other != worker and not waits_too and not is_excluded(other, run_state):
             return Waiting(other, f"worker {other} is to begin the round")
     return None
 
 
-def is_out(worker: int, run_state: RunStateView) -> bool:
+def is_excluded(worker: int, run_state: RunStateView) -> bool:
     """True if steps do not wait for this worker: it has ended, has died, or waits at the end of an epoch."""
-    return run_state.out[worker] != 0
+    return run_state.excluded[worker] != 0
 
 
-def next_to_act(run_state: RunStateView) -> int | None:
-    """Returns the worker that an idle parameter server waits for, or ``RunState.common`` if this can be any worker.
+def next_awaited_worker(run_state: RunStateView) -> int | None:
+    """Returns the worker that an idle parameter server waits for, or ``RunState.any_rank`` if this can be any worker.
     Returns None if all workers have ended."""
-    present = [worker for worker in range(run_state.width) if run_state.gone[worker] != LEFT]
-    for worker in present:
-        if not is_out(worker, run_state):
+    alive = [worker for worker in range(run_state.rank_limit) if run_state.worker_state[worker] != EXITED]
+    for worker in alive:
+        if not is_excluded(worker, run_state):
             return worker
-    return run_state.common if present else None
+    return run_state.any_rank if alive else None
 
 
-def awaits(worker: int, me: int, number: int, pushed: Column, asked: Column, answered: Column, since: Column) -> bool:
-    """True if ``worker`` waits for worker ``me`` in step ``number``: ``worker`` has completed its gradient or requested
-    a gradient norm, and ``me`` has not. A complete gradient counts even if ``worker`` has died."""
-    if pushed[worker] >= number:
+def is_peer_waiting(
+    worker: int,
+    rank: int,
+    step: int,
+    pushed_steps: IntColumn,
+    norm_requests: IntColumn,
+    norm_responses: IntColumn,
+    first_step: IntColumn,
+) -> bool:
+    """True if ``worker`` waits for worker ``rank`` in step ``step``: ``worker`` has completed its gradient or requested
+    a gradient norm, and ``rank`` has not. A complete gradient counts even if ``worker`` has died."""
+    if pushed_steps[worker] >= step:
         return True
-    return since[worker] <= number and _norm_of(asked[worker], number) > max(
-        answered[worker], _norm_of(asked[me], number)
+    return first_step[worker] <= step and _norm_id_in_step(norm_requests[worker], step) > max(
+        norm_responses[worker], _norm_id_in_step(norm_requests[rank], step)
     )
 
 
-def _norm_of(asked: int, number: int) -> int:
-    """Returns ``asked``, the ID of a gradient norm request, if the request was made in step ``number``; otherwise 0."""
-    return asked if asked // NORMS == number and asked % NORMS else 0
+def _norm_id_in_step(norm_id: int, step: int) -> int:
+    """Returns ``norm_id``, the ID of a gradient norm request, if the request was made in step ``step``; otherwise 0."""
+    return norm_id if norm_id // NORM_IDS_PER_STEP == step and norm_id % NORM_IDS_PER_STEP else 0
 
 
-def barrier_open(loader: int, number: int, run_state: RunStateView) -> bool:
-    """True if all workers have finished ``number`` epochs over ``loader`` or have left the run."""
-    return holding(loader, number, run_state) is None
+def is_barrier_open(loader: int, epoch: int, run_state: RunStateView) -> bool:
+    """True if all workers have finished ``epoch`` epochs over ``loader`` or have left the run."""
+    return find_barrier_blocker(loader, epoch, run_state) is None
 
 
-def holding(loader: int, number: int, run_state: RunStateView) -> Waiting | None:
-    """Returns Waiting for the first worker that has not finished ``number`` epochs over ``loader``, else None."""
-    passes = run_state.passes(loader)
+def find_barrier_blocker(loader: int, epoch: int, run_state: RunStateView) -> Waiting | None:
+    """Returns Waiting for the first worker that has not finished ``epoch`` epochs over ``loader``, else None."""
+    finished_epochs = run_state.finished_epochs(loader)
     while True:
-        joins = run_state.joins
-        for worker in range(run_state.width):
-            # Read ``gone`` after ``passes``: a worker may finish its epoch and leave the run between the two reads.
-            if passes[worker] < number and run_state.gone[worker] != LEFT:
+        joins = run_state.num_joins
+        for worker in range(run_state.rank_limit):
+            # Read ``gone`` after ``finished_epochs``: a worker may finish its epoch and leave the run between the two
+            # reads.
+            if finished_epochs[worker] < epoch and run_state.worker_state[worker] != EXITED:
                 return Waiting(worker, f"worker {worker} has not finished its part of the data")
-        if run_state.joins == joins:
+        if run_state.num_joins == joins:
             return None

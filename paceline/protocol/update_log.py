@@ -6,7 +6,7 @@ Each change is a log entry in shared memory. The laws
      apply entry t to a part when ``applied[part]`` is t-1, and then sets it to t. So only one process at a time writes
      or copies a part, and all parts go through the same versions.
   3. A worker that has appended an entry waits until the entry is applied to all parts. So each worker has at most one
-     unapplied entry, and a ring buffer of RING entries is large enough.
+     unapplied entry, and a ring buffer of RING_SIZE entries is large enough.
 
 Kinds of entries (the *members* are the workers that an entry serves):
   - STEP averages the gradients of its members, updates the parameters and copies them to the members.
@@ -22,33 +22,34 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from paceline.paces import MAX_WORKERS
-from paceline.protocol.server_group import server_group_size, server_group_word
+from paceline.protocol.server_group import encode_server_group, server_group_size
 
-Words: TypeAlias = "MutableSequence[int] | memoryview[int]"  # 64-bit integers in shared memory, or a list in a test
+# 64-bit integers in shared memory, or a list in a test.
+SharedInts: TypeAlias = "MutableSequence[int] | memoryview[int]"
 
 STEP, COPY, LOAD, SAVE = 1, 2, 3, 4
-RING = 2 * MAX_WORKERS
-_SETS = MAX_WORKERS // 64  # a set of workers is a bit mask of this many 64-bit words
-_HEADER = 16
-_ENTRY = 8
-_FATE = 4  # a ``LastEntry`` is stored in this many 64-bit words
-_APPENDED, _VERSION, _LOADED, _SEEN, _OFFERED = 0, 1, 2, 3, 4
+RING_SIZE = 2 * MAX_WORKERS
+_MASK_WORDS = MAX_WORKERS // 64  # a set of workers is a bit mask of this many 64-bit words
+_HEADER_WORDS = 16
+_ENTRY_WORDS = 8
+_LAST_ENTRY_WORDS = 4  # a ``LastEntry`` is stored in this many 64-bit words
+_LAST_APPENDED, _VERSION, _LAST_LOAD, _LAST_PUBLISHED, _READY_MASK = 0, 1, 2, 3, 4
 _SERVER_GROUP = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """A log entry: one change to the parameters, appended by worker ``by``.
+class LogEntry:
+    """A log entry: one change to the parameters, appended by worker ``author_rank``.
 
-    ``version``: the number of optimizer steps up to this entry. ``staleness``: how many steps were applied since the
-    gradients' parameters were read. ``members``: the workers whose gradients are applied. ``server_group``: encodes the
-    parameter servers that apply the entry (protocol/server_group.py); 0 if workers apply it.
+    ``param_version``: the number of optimizer steps up to this entry. ``staleness``: how many steps were applied since
+    the gradients' parameters were read. ``members``: the workers whose gradients are applied. ``server_group``: encodes
+    the parameter servers that apply the entry (protocol/server_group.py); 0 if workers apply it.
     """
 
-    number: int
+    seq: int
     kind: int
-    by: int
-    version: int
+    author_rank: int
+    param_version: int
     staleness: int
     members: tuple[int, ...]
     server_group: int = 0
@@ -56,135 +57,140 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class LastEntry:
-    """The last log entry that includes a given worker. ``members``: how many workers the entry includes."""
+    """The last log entry that includes a given worker. ``num_members``: how many workers the entry includes."""
 
-    number: int
-    version: int
-    by: int
-    members: int
+    seq: int
+    param_version: int
+    author_rank: int
+    num_members: int
 
 
 def words_needed(workers: int) -> int:
-    return _HEADER + RING * _ENTRY + workers * _FATE
+    return _HEADER_WORDS + RING_SIZE * _ENTRY_WORDS + workers * _LAST_ENTRY_WORDS
 
 
-class Log:
+class UpdateLog:
     """The ordered log of asynchronous optimizer steps, in the shared memory ``words`` (zeros at first). Write only
     while holding the run's lock.
-    ``kept``: the same memory, but changes made through ``kept`` are undone if the writer dies
+    ``journaled``: the same memory, but changes made through ``journaled`` are undone if the writer dies
     (core/memory/journal.py)."""
 
-    def __init__(self, words: Words, workers: int, kept: Words | None = None) -> None:
-        self.words, self._workers = words, workers
-        self._kept = words if kept is None else kept
-        self._fates = _HEADER + RING * _ENTRY
+    def __init__(self, words: SharedInts, workers: int, journaled: SharedInts | None = None) -> None:
+        self.words, self._max_workers = words, workers
+        self._journaled_words = words if journaled is None else journaled
+        self._last_entries_offset = _HEADER_WORDS + RING_SIZE * _ENTRY_WORDS
 
     @property
-    def appended(self) -> int:
-        """The number of the last log entry. Without the run's lock, read ``seen`` instead."""
-        return self.words[_APPENDED]
+    def last_appended_seq(self) -> int:
+        """The number of the last log entry. Without the run's lock, read ``last_published_seq`` instead."""
+        return self.words[_LAST_APPENDED]
 
     @property
-    def seen(self) -> int:
+    def last_published_seq(self) -> int:
         """The number of the last log entry that may be read without the run's lock, and applied."""
-        return self.words[_SEEN]
+        return self.words[_LAST_PUBLISHED]
 
     @property
-    def version(self) -> int:
+    def param_version(self) -> int:
         """The number of optimizer steps in the log, applied or not."""
         return self.words[_VERSION]
 
     @property
-    def loaded(self) -> int:
+    def last_load_seq(self) -> int:
         """The number of the last log entry that replaced the parameters by loaded ones."""
-        return self.words[_LOADED]
+        return self.words[_LAST_LOAD]
 
     @property
     def server_group(self) -> tuple[int, int]:
         """Returns (first, size): ``size`` parameter servers apply the log entries from number ``first`` on. A caller
-        without the run's lock must read ``seen`` first; the result then holds for entries up to ``seen``."""
+        without the run's lock must read ``last_published_seq`` first; the result then holds for entries up to
+        ``last_published_seq``."""
         word = self.words[_SERVER_GROUP]
         return word >> 16, server_group_size(word)
 
-    def append(self, kind: int, by: int, members: Sequence[int], staleness: int = 0, server_group: int = 0) -> Entry:
-        words, kept = self.words, self._kept
-        number = words[_APPENDED] + 1
+    def append(
+        self, kind: int, author_rank: int, members: Sequence[int], staleness: int = 0, server_group: int = 0
+    ) -> LogEntry:
+        words, journaled = self.words, self._journaled_words
+        seq = words[_LAST_APPENDED] + 1
         version = words[_VERSION] + (kind == STEP)
-        start = _place(number)
+        start = _entry_offset(seq)
         words[start], words[start + 1], words[start + 2], words[start + 3] = (
             kind | server_group << 8,
-            by,
+            author_rank,
             version,
             staleness,
         )
-        for place, mask in enumerate(to_masks(members, _SETS), start + 4):
-            words[place] = mask
+        for index, mask in enumerate(ranks_to_masks(members, _MASK_WORDS), start + 4):
+            words[index] = mask
         for member in members:
-            fate = self._fates + member * _FATE
-            kept[fate + 1], kept[fate + 2], kept[fate + 3] = version, by, len(members)
-            kept[fate] = number
-        kept[_VERSION] = version
+            offset = self._last_entries_offset + member * _LAST_ENTRY_WORDS
+            journaled[offset + 1], journaled[offset + 2], journaled[offset + 3] = version, author_rank, len(members)
+            journaled[offset] = seq
+        journaled[_VERSION] = version
         if server_group_size(server_group) != server_group_size(words[_SERVER_GROUP]):
-            kept[_SERVER_GROUP] = server_group_word(number, server_group_size(server_group))
+            journaled[_SERVER_GROUP] = encode_server_group(seq, server_group_size(server_group))
         if kind == LOAD:
-            kept[_LOADED] = number
-        kept[_APPENDED] = number  # written last, since this adds the entry to the log
-        return Entry(number, kind, by, version, staleness, tuple(members), server_group)
+            journaled[_LAST_LOAD] = seq
+        journaled[_LAST_APPENDED] = seq  # written last, since this adds the entry to the log
+        return LogEntry(seq, kind, author_rank, version, staleness, tuple(members), server_group)
 
-    def go_on_from(self, version: int) -> None:
+    def restore_version(self, version: int) -> None:
         """Sets the number of optimizer steps that a loaded checkpoint includes. Call it before the first ``append``."""
-        self._kept[_VERSION] = version
+        self._journaled_words[_VERSION] = version
 
-    def entry(self, number: int) -> Entry:
-        """Returns log entry ``number``. Only the last RING entries are stored."""
-        words, start = self.words, _place(number)
-        kind, by, version, staleness = words[start], words[start + 1], words[start + 2], words[start + 3]
-        return Entry(number, kind & 0xFF, by, version, staleness, self._read_set(start + 4), kind >> 8)
+    def read_entry(self, seq: int) -> LogEntry:
+        """Returns log entry ``seq``. Only the last RING_SIZE entries are stored."""
+        words, start = self.words, _entry_offset(seq)
+        kind, author_rank, version, staleness = words[start], words[start + 1], words[start + 2], words[start + 3]
+        return LogEntry(seq, kind & 0xFF, author_rank, version, staleness, self._read_worker_set(start + 4), kind >> 8)
 
-    def fate(self, worker: int) -> LastEntry:
+    def last_entry(self, worker: int) -> LastEntry:
         """Returns the last log entry that includes this worker. The result is final once the entry is published."""
-        start = self._fates + worker * _FATE
+        start = self._last_entries_offset + worker * _LAST_ENTRY_WORDS
         words = self.words
         return LastEntry(words[start], words[start + 1], words[start + 2], words[start + 3])
 
     @property
-    def offered(self) -> tuple[int, ...]:
+    def ready_workers(self) -> tuple[int, ...]:
         """The workers whose gradients are ready for the next step (pace quorum), lowest rank first."""
-        return self._read_set(_OFFERED)
+        return self._read_worker_set(_READY_MASK)
 
-    def offer(self, worker: int) -> None:
-        self._kept[_OFFERED + worker // 64] |= 1 << worker % 64
+    def mark_ready(self, worker: int) -> None:
+        self._journaled_words[_READY_MASK + worker // 64] |= 1 << worker % 64
 
-    def withdraw(self, worker: int) -> None:
-        self._kept[_OFFERED + worker // 64] &= ~(1 << worker % 64)
+    def unmark_ready(self, worker: int) -> None:
+        self._journaled_words[_READY_MASK + worker // 64] &= ~(1 << worker % 64)
 
-    def clear_offers(self) -> None:
-        for place in range(_SETS):
-            self._kept[_OFFERED + place] = 0
+    def clear_ready(self) -> None:
+        for index in range(_MASK_WORDS):
+            self._journaled_words[_READY_MASK + index] = 0
 
     def publish(self) -> bool:
         """Shows new log entries to other processes. Returns True if there are any. Call it just before releasing the
         run's lock."""
-        fresh = self.words[_SEEN] != self.words[_APPENDED]
-        self.words[_SEEN] = self.words[_APPENDED]
-        return fresh
+        has_new = self.words[_LAST_PUBLISHED] != self.words[_LAST_APPENDED]
+        self.words[_LAST_PUBLISHED] = self.words[_LAST_APPENDED]
+        return has_new
 
-    def _read_set(self, start: int) -> tuple[int, ...]:
-        return from_masks([self.words[start + place] for place in range(min(_SETS, -(-self._workers // 64)))])
+    def _read_worker_set(self, start: int) -> tuple[int, ...]:
+        return masks_to_ranks(
+            [self.words[start + index] for index in range(min(_MASK_WORDS, -(-self._max_workers // 64)))]
+        )
 
 
-def to_masks(workers: Sequence[int], size: int) -> list[int]:
+def ranks_to_masks(workers: Sequence[int], size: int) -> list[int]:
     masks = [0] * size
     for worker in workers:
         masks[worker // 64] |= 1 << worker % 64
     return masks
 
 
-def from_masks(masks: Sequence[int]) -> tuple[int, ...]:
+def masks_to_ranks(masks: Sequence[int]) -> tuple[int, ...]:
     return tuple(
-        64 * place + bit for place, mask in enumerate(masks) for bit in range(mask.bit_length()) if mask >> bit & 1
+        64 * index + bit for index, mask in enumerate(masks) for bit in range(mask.bit_length()) if mask >> bit & 1
     )
 
 
-def _place(number: int) -> int:
-    return _HEADER + number % RING * _ENTRY
+def _entry_offset(seq: int) -> int:
+    return _HEADER_WORDS + seq % RING_SIZE * _ENTRY_WORDS

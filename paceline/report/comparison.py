@@ -17,170 +17,196 @@ import numpy as np
 from paceline import config_file
 from paceline.errors import UsageError
 from paceline.paces import parse_pace
+from paceline.report.metric_series import FloatColumn, MetricSeries, final_loss, read_metric_series
 from paceline.report.run_directories import RunFiles
-from paceline.report.series import FloatColumn, Series, final_loss, read_series
 
-CLEAR_GAIN = 1.1  # the winner must be this many times as fast on average, and each of its runs must beat all others
-_SMOOTH = 0.05  # width of the loss's moving average, as a fraction of the samples of the shortest run
-_OF_ONE_RUN = ("name", "seed", "run_dir")  # settings that may differ between runs of the same configuration
+# The winner must be this many times as fast on average, and each of its runs must beat all others.
+MIN_CLEAR_SPEEDUP = 1.1
+_SMOOTHING_FRACTION = 0.05  # width of the loss's moving average, as a fraction of the samples of the shortest run
+_PER_RUN_SETTINGS = ("name", "seed", "run_dir")  # settings that may differ between runs of the same configuration
 
 
 class RunCurve(NamedTuple):
     """The loss curve and speed of one run.
 
-    ``loss[i]`` is the moving average of the loss after ``time_s[i]`` seconds and ``trained[i]`` samples (or steps); NaN
-    if unknown. ``shares``: the fractions of the workers' time spent computing, exchanging gradients and waiting.
+    ``smoothed_loss[i]`` is the moving average of the loss after ``time_s[i]`` seconds and ``samples_or_steps[i]``
+    samples (or steps); NaN if unknown. ``time_fractions``: the fractions of the workers' time spent computing,
+    exchanging gradients and waiting.
     """
 
     run: RunFiles
     time_s: FloatColumn
-    trained: FloatColumn
-    loss: FloatColumn
+    samples_or_steps: FloatColumn
+    smoothed_loss: FloatColumn
     samples_per_s: float
     final_loss: float | None
-    shares: tuple[float, ...]
+    time_fractions: tuple[float, ...]
 
 
-class Comparison(NamedTuple):
+class RunComparison(NamedTuple):
     """The result of comparing runs.
 
-    ``ways`` maps the name of each configuration to its runs. ``common`` is the length of the shortest run, in ``unit``
-    (samples or steps). ``goal`` is the lowest loss that every run has reached; None if a run logged no loss.
+    ``curves_by_config`` maps the name of each configuration to its runs. ``shortest_run_length`` is the length of the
+    shortest run, in ``length_unit`` (samples or steps). ``best_common_loss`` is the lowest loss that every run has
+    reached; None if a run logged no loss.
     """
 
-    ways: dict[str, list[RunCurve]]
-    common: int
-    unit: str
-    goal: float | None
+    curves_by_config: dict[str, list[RunCurve]]
+    shortest_run_length: int
+    length_unit: str
+    best_common_loss: float | None
 
-    def table(self) -> dict[str, dict[str, list[float | None]]]:
+    def metrics_by_config(self) -> dict[str, dict[str, list[float | None]]]:
         """Returns configuration name -> metric name (speed, loss, ...) -> a list with one value for each run."""
         return {
             name: {
                 "samples_per_s": [curve.samples_per_s for curve in curves],
                 "loss": [curve.final_loss for curve in curves],
-                "loss_at_common": [_last(curve.loss[curve.trained <= self.common]) for curve in curves],
-                "seconds_to_common_loss": [self._seconds_to_goal(curve) for curve in curves],
-                "waiting": [curve.shares[-1] for curve in curves],
+                "loss_at_common": [
+                    _last_finite_loss(curve.smoothed_loss[curve.samples_or_steps <= self.shortest_run_length])
+                    for curve in curves
+                ],
+                "seconds_to_common_loss": [self._seconds_to_common_loss(curve) for curve in curves],
+                "waiting": [curve.time_fractions[-1] for curve in curves],
             }
-            for name, curves in self.ways.items()
+            for name, curves in self.curves_by_config.items()
         }
 
-    def _seconds_to_goal(self, curve: RunCurve) -> float | None:
-        return None if self.goal is None else float(curve.time_s[curve.loss <= self.goal][0])
+    def _seconds_to_common_loss(self, curve: RunCurve) -> float | None:
+        return (
+            None
+            if self.best_common_loss is None
+            else float(curve.time_s[curve.smoothed_loss <= self.best_common_loss][0])
+        )
 
 
-def compare(runs: Sequence[RunFiles]) -> Comparison:
+def compare_runs(runs: Sequence[RunFiles]) -> RunComparison:
     """Reads the runs' metrics and groups the runs by configuration. Raises UsageError if a run has no steps, or no
     readable config.toml."""
-    read = [read_series(run.directory / "metrics.jsonl") for run in runs]
-    if idle := next((run.name for run, series in zip(runs, read, strict=True) if not len(series.step)), ""):
+    all_series = [read_metric_series(run.directory / "metrics.jsonl") for run in runs]
+    if idle := next((run.name for run, series in zip(runs, all_series, strict=True) if not len(series.step)), ""):
         raise UsageError(f"run {idle!r} has finished no step, so it cannot be compared", fix="paceline runs list")
-    unit = "samples" if all(series.samples[-1] for series in read) else "steps"
-    common = min(float((series.samples if unit == "samples" else series.step)[-1]) for series in read)
-    curves = [_curve(run, series, unit, common) for run, series in zip(runs, read, strict=True)]
-    lowest = max(min(curve.loss[np.isfinite(curve.loss)], default=math.inf) for curve in curves)
-    ways = {name: [curves[place] for place in places] for name, places in _ways(runs).items()}
-    return Comparison(ways, int(common), unit, float(lowest) if lowest < math.inf else None)
+    unit = "samples" if all(series.samples[-1] for series in all_series) else "steps"
+    shortest_length = min(float((series.samples if unit == "samples" else series.step)[-1]) for series in all_series)
+    curves = [
+        _build_run_curve(run, series, unit, shortest_length) for run, series in zip(runs, all_series, strict=True)
+    ]
+    lowest = max(min(curve.smoothed_loss[np.isfinite(curve.smoothed_loss)], default=math.inf) for curve in curves)
+    curves_by_config = {
+        name: [curves[index] for index in indices] for name, indices in _group_runs_by_config(runs).items()
+    }
+    return RunComparison(curves_by_config, int(shortest_length), unit, float(lowest) if lowest < math.inf else None)
 
 
-def _curve(run: RunFiles, series: Series, unit: str, common: float) -> RunCurve:
-    trained = series.samples if unit == "samples" else series.step
+def _build_run_curve(run: RunFiles, series: MetricSeries, unit: str, shortest_length: float) -> RunCurve:
+    progress = series.samples if unit == "samples" else series.step
     ended_s = float(series.time_s[-1])
     # Training time in seconds, from the first batch on, without the start of the processes
     seconds = (run.summary.seconds if run.summary else 0.0) or ended_s - float(series.time_s[0])
     return RunCurve(
         run,
         series.time_s - ended_s + seconds,
-        trained,
-        running_loss(series, trained, _SMOOTH * common),
+        progress,
+        moving_average_loss(series, progress, _SMOOTHING_FRACTION * shortest_length),
         float(series.samples[-1]) / seconds if seconds else 0.0,
-        final_loss(series) if series.losses.any() else None,
-        tuple(series.shares().values()),
+        final_loss(series) if series.loss_count.any() else None,
+        tuple(series.time_fractions().values()),
     )
 
 
-def _last(losses: FloatColumn) -> float | None:
-    known = losses[np.isfinite(losses)]
-    return float(known[-1]) if len(known) else None
+def _last_finite_loss(losses: FloatColumn) -> float | None:
+    finite = losses[np.isfinite(losses)]
+    return float(finite[-1]) if len(finite) else None
 
 
-def running_loss(series: Series, trained: FloatColumn, window: float) -> FloatColumn:
+def moving_average_loss(series: MetricSeries, progress: FloatColumn, window: float) -> FloatColumn:
     """Returns the moving average of the loss over the last ``window`` samples. It is NaN before ``window`` samples have
     been trained on, and where no loss was logged within the window."""
-    first = np.searchsorted(trained, trained - window, side="right")
-    count, total = (np.append(0.0, np.cumsum(column)) for column in (series.losses, series.loss_sum))
+    first = np.searchsorted(progress, progress - window, side="right")
+    count, total = (np.append(0.0, np.cumsum(column)) for column in (series.loss_count, series.loss_sum))
     losses = count[1:] - count[first]
     mean = (total[1:] - total[first]) / np.maximum(losses, 1.0)
-    return np.where((losses > 0) & (trained >= window), mean, np.nan)
+    return np.where((losses > 0) & (progress >= window), mean, np.nan)
 
 
-def advice(found: Comparison) -> str:
+def format_recommendation(comparison: RunComparison) -> str:
     """Returns a sentence that names the configuration that first reaches the lowest loss common to all runs, or says
     why there is no clear winner. Recommends the winner only if each configuration has several runs. Returns "" if there
     is only one configuration."""
-    if len(found.ways) < 2:
+    if len(comparison.curves_by_config) < 2:
         return ""
-    if found.goal is None:
+    if comparison.best_common_loss is None:
         return "only the speeds can be compared; for losses and a plot of them, call run.log(loss=loss) in the script"
-    times = {name: [s for s in row["seconds_to_common_loss"] if s is not None] for name, row in found.table().items()}
-    best, *others = sorted(times, key=lambda name: fmean(times[name]))
-    loss = f"a loss of {found.goal:.3g}"
-    near = [best, *(name for name in others if not _is_clear(times[best], times[name]))]
-    if len(near) > 1:
-        plain = [name for name in near if name.startswith("sync")]
-        also = f"; use {plain[0]}, whose result does not depend on timing" if plain else ""
-        return f"no clear winner: {', '.join(near[:-1])} and {near[-1]} reach {loss} in about the same time{also}"
-    gain = fmean(times[others[0]]) / max(fmean(times[best]), 1e-9)
-    result = f"reached {loss} {gain:.1f} times as fast as {others[0]}, the second best"
+    times = {
+        name: [s for s in row["seconds_to_common_loss"] if s is not None]
+        for name, row in comparison.metrics_by_config().items()
+    }
+    best, *other_configs = sorted(times, key=lambda name: fmean(times[name]))
+    loss = f"a loss of {comparison.best_common_loss:.3g}"
+    tied = [best, *(name for name in other_configs if not _is_clearly_faster(times[best], times[name]))]
+    if len(tied) > 1:
+        sync_configs = [name for name in tied if name.startswith("sync")]
+        also = f"; use {sync_configs[0]}, whose result does not depend on timing" if sync_configs else ""
+        return f"no clear winner: {', '.join(tied[:-1])} and {tied[-1]} reach {loss} in about the same time{also}"
+    speedup = fmean(times[other_configs[0]]) / max(fmean(times[best]), 1e-9)
+    result = f"reached {loss} {speedup:.1f} times as fast as {other_configs[0]}, the second best"
     if min(map(len, times.values())) < 2:
         return f"no recommendation from one seed: {best} {result}; confirm that with paceline compare --seeds 3"
     return f"use {best}: it {result}"
 
 
-def _is_clear(faster: Sequence[float], slower: Sequence[float]) -> bool:
-    return max(faster) < min(slower) and CLEAR_GAIN * fmean(faster) < fmean(slower)
+def _is_clearly_faster(faster: Sequence[float], slower: Sequence[float]) -> bool:
+    return max(faster) < min(slower) and MIN_CLEAR_SPEEDUP * fmean(faster) < fmean(slower)
 
 
-def notes(found: Comparison) -> list[str]:
+def list_caveats(comparison: RunComparison) -> list[str]:
     """Returns caveats to print below the comparison table, such as that all seeds gave the same losses."""
-    runs = [curve.run for curves in found.ways.values() for curve in curves]
-    infos, fixed = [run.info for run in runs if run.info], {run.setting("batches_per_step") for run in runs}
-    told = []
-    if fixed != {None}:
-        if len(fixed) == 1 and len({info.workers for info in infos}) > 1:
-            told.append("with --batches-per-step, the number of workers changes only the speed, not the weights")
+    runs = [curve.run for curves in comparison.curves_by_config.values() for curve in curves]
+    infos, batches_per_step = (
+        [run.info for run in runs if run.info],
+        {run.read_setting("batches_per_step") for run in runs},
+    )
+    caveats = []
+    if batches_per_step != {None}:
+        if len(batches_per_step) == 1 and len({info.workers for info in infos}) > 1:
+            caveats.append("with --batches-per-step, the number of workers changes only the speed, not the weights")
     elif len({1 if parse_pace(info.pace).applies_on_arrival else info.workers for info in infos}) > 1:
-        told.append(
+        caveats.append(
             "async and bounded update the model after each batch, other paces after a batch of each worker; "
             "to get as many updates there, divide batch_size by the number of workers"
         )
-    for name, (first, *others) in found.ways.items():
-        if others and all(np.array_equal(first.loss, other.loss, equal_nan=True) for other in others):
-            told.append(f"all seeds gave the same losses at {name}: the script seems to set its own seed")
-    return told
+    for name, (first, *other_curves) in comparison.curves_by_config.items():
+        if other_curves and all(
+            np.array_equal(first.smoothed_loss, other.smoothed_loss, equal_nan=True) for other in other_curves
+        ):
+            caveats.append(f"all seeds gave the same losses at {name}: the script seems to set its own seed")
+    return caveats
 
 
-def _ways(runs: Sequence[RunFiles]) -> dict[str, list[int]]:
+def _group_runs_by_config(runs: Sequence[RunFiles]) -> dict[str, list[int]]:
     """Groups runs that differ only in their seed. Maps the name of each group to the indices of its runs.
 
     The name lists the synchronization mode and the settings that differ between groups. A run that repeats both the
-    settings and the seed of an earlier run gets a group of its own, with its folder's name added.
+    settings and the seed of an earlier run gets a group of its own, with its directory's name added.
     """
-    settings = [config_file.load(run.directory / "config.toml") for run in runs]
-    keys = dict.fromkeys(key for own in settings for key in own if key not in (*_OF_ONE_RUN, "pace", "assign"))
-    differing = [key for key in keys if any(own.get(key) != settings[0].get(key) for own in settings)]
-    found, seeds = dict[str, list[int]](), set[tuple[str, object]]()
-    for place, own in enumerate(settings):
-        name = ", ".join([str(own.get("pace")), *(_said(key, own.get(key)) for key in differing)])
-        if (name, own.get("seed")) in seeds:
-            name += f" ({runs[place].name})"
-        seeds.add((name, own.get("seed")))
-        found.setdefault(name, []).append(place)
-    return found
+    settings = [config_file.load_config(run.directory / "config.toml") for run in runs]
+    keys = dict.fromkeys(
+        key for run_settings in settings for key in run_settings if key not in (*_PER_RUN_SETTINGS, "pace", "assign")
+    )
+    differing = [key for key in keys if any(run_settings.get(key) != settings[0].get(key) for run_settings in settings)]
+    groups, seeds = dict[str, list[int]](), set[tuple[str, object]]()
+    for index, run_settings in enumerate(settings):
+        name = ", ".join(
+            [str(run_settings.get("pace")), *(_format_setting(key, run_settings.get(key)) for key in differing)]
+        )
+        if (name, run_settings.get("seed")) in seeds:
+            name += f" ({runs[index].name})"
+        seeds.add((name, run_settings.get("seed")))
+        groups.setdefault(name, []).append(index)
+    return groups
 
 
-def _said(key: str, value: object) -> str:
+def _format_setting(key: str, value: object) -> str:
     if key in ("workers", "servers"):
         return f"{value} {key}"[: None if value != 1 else -1]
     if isinstance(value, tuple):

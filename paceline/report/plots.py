@@ -9,130 +9,157 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from paceline.events import Notice, read_records
-from paceline.report.series import Series, final_loss, read_gradients, read_series, smoothed
+from paceline.report.metric_series import (
+    MetricSeries,
+    final_loss,
+    read_gradient_norms,
+    read_metric_series,
+    smooth_series,
+)
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from paceline.report.comparison import Comparison
+    from paceline.report.comparison import RunComparison
 
-INK, GREY, LINE = "#22272e", "#7a828c", "#1f5fa8"
-MARKS = {"died": ("#d1603d", "v", "a process died"), "resume": ("#3d8b5a", ">", "the run was resumed")}
-SHARES = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "waiting": "#d98880"}
+TEXT_COLOR, GREY, LINE_COLOR = "#22272e", "#7a828c", "#1f5fa8"
+EVENT_MARKERS = {"died": ("#d1603d", "v", "a process died"), "resume": ("#3d8b5a", ">", "the run was resumed")}
+ACTIVITY_COLORS = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "waiting": "#d98880"}
 # Line colours of a comparison plot, one for each configuration
-COLOURS = (LINE, "#d1603d", "#3d8b5a", "#8a5aa8", "#c49a1a", "#4bacc6", "#7a828c", "#b5476d")
-MAX_NAMES = 24  # the most layer names in the legend of the gradient plot
-LOG_RATIO = 30.0  # a loss that falls by more than this factor is drawn on a logarithmic axis
+CONFIG_COLORS = (LINE_COLOR, "#d1603d", "#3d8b5a", "#8a5aa8", "#c49a1a", "#4bacc6", "#7a828c", "#b5476d")
+MAX_LEGEND_ENTRIES = 24  # the most layer names in the legend of the gradient plot
+LOG_SCALE_MIN_RATIO = 30.0  # a loss that falls by more than this factor is drawn on a logarithmic axis
 
 
-def loss_plot(directory: Path) -> Path | None:
+def plot_loss(directory: Path) -> Path | None:
     """Plots the losses in metrics.jsonl to plots/loss.png, and returns the path of the plot.
 
     Returns None if fewer than 2 losses were logged, or if the file cannot be written. Marks where a process died and
     where the run was resumed. The lower plot shows how much time workers spent on computing, exchanging and waiting.
     """
-    series = read_series(directory / "metrics.jsonl")
-    if np.count_nonzero(series.losses) < 2:
+    series = read_metric_series(directory / "metrics.jsonl")
+    if np.count_nonzero(series.loss_count) < 2:
         return None
-    figure = _figure(8.0, 5.0)
+    figure = _create_figure(8.0, 5.0)
     top, bottom = figure.subplots(2, 1, sharex=True, height_ratios=[5, 1])
     _draw_loss(top, series)
-    _mark_events(top, series, directory / "events.jsonl")
-    _draw_shares(bottom, series)
+    _draw_event_markers(top, series, directory / "events.jsonl")
+    _draw_time_fractions(bottom, series)
     bottom.set_xlim(series.step[0], max(series.step[-1], series.step[0] + 1))
-    top.legend(frameon=False, fontsize=9, labelcolor=INK, loc="best")
-    _title(top, f"Loss of {directory.resolve().name}", final_loss_in_words(series))
-    bottom.set_xlabel("step", color=INK)
+    top.legend(frameon=False, fontsize=9, labelcolor=TEXT_COLOR, loc="best")
+    _set_title(top, f"Loss of {directory.resolve().name}", describe_final_loss(series))
+    bottom.set_xlabel("step", color=TEXT_COLOR)
     bottom.xaxis.set_major_formatter("{x:,.0f}")
     bottom.xaxis.get_major_locator().set_params(integer=True)
-    return _saved(figure, directory / "plots" / "loss.png")
+    return _style_and_save(figure, directory / "plots" / "loss.png")
 
 
-def gradient_plot(directory: Path) -> Path | None:
+def plot_gradient_norms(directory: Path) -> Path | None:
     """Plots the gradient norm of each layer to plots/gradients.png, from the first layer in violet to the last in
     yellow. Returns None if no norms were recorded, or if the file cannot be written."""
-    layers = {name: norms for name, norms in read_gradients(directory / "metrics.jsonl").items() if len(norms) > 1}
+    layers = {name: norms for name, norms in read_gradient_norms(directory / "metrics.jsonl").items() if len(norms) > 1}
     if not layers:
         return None
     from matplotlib import colormaps
 
-    figure = _figure(8.0, 5.0)
+    figure = _create_figure(8.0, 5.0)
     axes = figure.subplots()
-    apart = -(-len(layers) // MAX_NAMES)  # the legend names every n-th layer only, if there are too many
-    for place, (name, norms) in enumerate(layers.items()):
-        colour = colormaps["viridis"](0.95 * place / max(len(layers) - 1, 1))
+    # The legend names every n-th layer only, if there are too many.
+    legend_stride = -(-len(layers) // MAX_LEGEND_ENTRIES)
+    for index, (name, norms) in enumerate(layers.items()):
+        color = colormaps["viridis"](0.95 * index / max(len(layers) - 1, 1))
         axes.plot(
-            *zip(*norms, strict=True), color=colour, linewidth=1.2, label="_" * (place % apart > 0) + _plain(name)
+            *zip(*norms, strict=True),
+            color=color,
+            linewidth=1.2,
+            label="_" * (index % legend_stride > 0) + _escape_mathtext(name),
         )
     axes.set_yscale("log")
-    axes.set_ylabel("gradient norm", color=INK)
-    axes.set_xlabel("step", color=INK)
+    axes.set_ylabel("gradient norm", color=TEXT_COLOR)
+    axes.set_xlabel("step", color=TEXT_COLOR)
     axes.xaxis.set_major_formatter("{x:,.0f}")
-    _title(axes, f"Gradient norm of each layer in {directory.resolve().name}")
-    figure.legend(loc="outside right upper", frameon=False, fontsize=8, labelcolor=INK)
-    return _saved(figure, directory / "plots" / "gradients.png")
+    _set_title(axes, f"Gradient norm of each layer in {directory.resolve().name}")
+    figure.legend(loc="outside right upper", frameon=False, fontsize=8, labelcolor=TEXT_COLOR)
+    return _style_and_save(figure, directory / "plots" / "gradients.png")
 
 
-def rates_plot(rates: Sequence[float], losses: Sequence[float], chosen: float | None, path: Path) -> Path | None:
+def plot_lr_sweep(
+    rates: Sequence[float], losses: Sequence[float], suggested_lr: float | None, path: Path
+) -> Path | None:
     """Plots the loss over the learning rate, with a line at the chosen one. Returns None if it cannot be written."""
-    figure = _figure(8.0, 5.0)
+    figure = _create_figure(8.0, 5.0)
     axes = figure.subplots()
-    axes.plot(rates, losses, color=LINE, linewidth=1.8)
+    axes.plot(rates, losses, color=LINE_COLOR, linewidth=1.8)
     axes.set_ylim(0.9 * min(losses), 1.05 * min(max(losses), 2 * losses[0]))
     axes.set_xscale("log")
-    axes.set_xlabel("learning rate", color=INK)
-    axes.set_ylabel("loss", color=INK)
-    told = "it did not fall at any of them"
-    if chosen is not None:
-        told = "dotted: the suggested rate, a tenth of that with the lowest loss"
-        axes.axvline(chosen, color=GREY, linewidth=1.2, linestyle=":")
-        _write(axes, f"{chosen:g}", chosen, (5, -12))
-    _title(axes, "Loss while the learning rate rises", told)
-    return _saved(figure, path)
+    axes.set_xlabel("learning rate", color=TEXT_COLOR)
+    axes.set_ylabel("loss", color=TEXT_COLOR)
+    subtitle = "it did not fall at any of them"
+    if suggested_lr is not None:
+        subtitle = "dotted: the suggested rate, a tenth of that with the lowest loss"
+        axes.axvline(suggested_lr, color=GREY, linewidth=1.2, linestyle=":")
+        _annotate_top_edge(axes, f"{suggested_lr:g}", suggested_lr, (5, -12))
+    _set_title(axes, "Loss while the learning rate rises", subtitle)
+    return _style_and_save(figure, path)
 
 
-def comparison_plot(found: Comparison, path: Path) -> Path | None:
+def plot_comparison(comparison: RunComparison, path: Path) -> Path | None:
     """Plots the loss against time and against samples, with one colour for each configuration, and how the workers
     spent their time. Returns ``path``; None if no run has logged a loss, or if the file cannot be written."""
-    if not any(np.isfinite(curve.loss).any() for curves in found.ways.values() for curve in curves):
+    if not any(
+        np.isfinite(curve.smoothed_loss).any() for curves in comparison.curves_by_config.values() for curve in curves
+    ):
         return None
-    figure = _figure(10.0, 4.6 + 0.25 * len(found.ways))
-    places = figure.subplot_mosaic([["time", "samples"], ["shares", "shares"]], height_ratios=[14, 1 + len(found.ways)])
-    over_time, over_samples, shares = places.values()
-    over_samples.sharey(over_time)
-    for place, (name, curves) in enumerate(found.ways.items()):
-        colour = COLOURS[place % len(COLOURS)]
-        for number, curve in enumerate(curves):
-            for axes, along in ((over_time, curve.time_s), (over_samples, curve.trained)):
+    figure = _create_figure(10.0, 4.6 + 0.25 * len(comparison.curves_by_config))
+    panels = figure.subplot_mosaic(
+        [["time", "samples"], ["shares", "shares"]], height_ratios=[14, 1 + len(comparison.curves_by_config)]
+    )
+    time_axes, samples_axes, fraction_axes = panels.values()
+    samples_axes.sharey(time_axes)
+    for index, (name, curves) in enumerate(comparison.curves_by_config.items()):
+        color = CONFIG_COLORS[index % len(CONFIG_COLORS)]
+        for curve_index, curve in enumerate(curves):
+            for axes, x_values in ((time_axes, curve.time_s), (samples_axes, curve.samples_or_steps)):
                 axes.plot(
-                    along, curve.loss, color=colour, linewidth=1.6, alpha=0.85, label="" if number else _plain(name)
+                    x_values,
+                    curve.smoothed_loss,
+                    color=color,
+                    linewidth=1.6,
+                    alpha=0.85,
+                    label="" if curve_index else _escape_mathtext(name),
                 )
-        left, parts = 0.0, 100 * np.mean([curve.shares for curve in curves], axis=0)
-        for (label, fill), part in zip(SHARES.items(), parts, strict=True):
-            shares.barh(_plain(name), part, left=left, color=fill, label="" if place else label)
-            left += part
-    if found.goal is not None:
-        for axes in (over_time, over_samples):
-            axes.axhline(found.goal, color=GREY, linewidth=0.8, linestyle=":")
-        known = np.concatenate([curve.loss for curves in found.ways.values() for curve in curves])
-        if np.nanmin(known) > 0 and np.nanmax(known) / np.nanmin(known) > LOG_RATIO:
-            over_time.set_yscale("log")
-        over_time.legend(frameon=False, fontsize=9, labelcolor=INK)
-    _title(over_time, "Loss over time")
-    _title(over_samples, f"Loss over {found.unit}")
-    over_time.set_ylabel("loss", color=INK)
-    over_time.set_xlabel("seconds of training", color=INK)
-    over_samples.set_xlabel(found.unit, color=INK)
-    over_samples.xaxis.set_major_formatter("{x:,.0f}")
-    shares.invert_yaxis()
-    shares.set_xlim(0, 100)
-    shares.set_xlabel("% of the workers' time", color=INK)
-    shares.legend(frameon=False, fontsize=8, labelcolor=INK, ncols=3, loc="lower left", bbox_to_anchor=(0.0, 1.0))
-    return _saved(figure, path)
+        bar_start, percentages = 0.0, 100 * np.mean([curve.time_fractions for curve in curves], axis=0)
+        for (label, fill), percentage in zip(ACTIVITY_COLORS.items(), percentages, strict=True):
+            fraction_axes.barh(
+                _escape_mathtext(name), percentage, left=bar_start, color=fill, label="" if index else label
+            )
+            bar_start += percentage
+    if comparison.best_common_loss is not None:
+        for axes in (time_axes, samples_axes):
+            axes.axhline(comparison.best_common_loss, color=GREY, linewidth=0.8, linestyle=":")
+        all_losses = np.concatenate(
+            [curve.smoothed_loss for curves in comparison.curves_by_config.values() for curve in curves]
+        )
+        if np.nanmin(all_losses) > 0 and np.nanmax(all_losses) / np.nanmin(all_losses) > LOG_SCALE_MIN_RATIO:
+            time_axes.set_yscale("log")
+        time_axes.legend(frameon=False, fontsize=9, labelcolor=TEXT_COLOR)
+    _set_title(time_axes, "Loss over time")
+    _set_title(samples_axes, f"Loss over {comparison.length_unit}")
+    time_axes.set_ylabel("loss", color=TEXT_COLOR)
+    time_axes.set_xlabel("seconds of training", color=TEXT_COLOR)
+    samples_axes.set_xlabel(comparison.length_unit, color=TEXT_COLOR)
+    samples_axes.xaxis.set_major_formatter("{x:,.0f}")
+    fraction_axes.invert_yaxis()
+    fraction_axes.set_xlim(0, 100)
+    fraction_axes.set_xlabel("% of the workers' time", color=TEXT_COLOR)
+    fraction_axes.legend(
+        frameon=False, fontsize=8, labelcolor=TEXT_COLOR, ncols=3, loc="lower left", bbox_to_anchor=(0.0, 1.0)
+    )
+    return _style_and_save(figure, path)
 
 
-def _figure(width: float, height: float) -> Figure:
+def _create_figure(width: float, height: float) -> Figure:
     # Import matplotlib only here: that takes most of a second. Use no pyplot, which could change the script's own
     # figures.
     from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -143,29 +170,29 @@ def _figure(width: float, height: float) -> Figure:
     return figure
 
 
-def _title(axes: Axes, title: str, told: str = "") -> None:
-    """Sets the title of a plot. ``told`` is an optional subtitle."""
-    axes.set_title(_plain(title) + "\n" * bool(told), loc="left", fontsize=11, color=INK)
-    if told:
-        _write(axes, told, axes.get_xlim()[0], (0, 6))
+def _set_title(axes: Axes, title: str, subtitle: str = "") -> None:
+    """Sets the title of a plot. ``subtitle`` is an optional subtitle."""
+    axes.set_title(_escape_mathtext(title) + "\n" * bool(subtitle), loc="left", fontsize=11, color=TEXT_COLOR)
+    if subtitle:
+        _annotate_top_edge(axes, subtitle, axes.get_xlim()[0], (0, 6))
 
 
-def _write(axes: Axes, text: str, x: float, offset: tuple[float, float]) -> None:
+def _annotate_top_edge(axes: Axes, text: str, x: float, offset: tuple[float, float]) -> None:
     """Writes ``text`` at the top edge of the plot, at the data coordinate ``x``, shifted by ``offset`` points."""
-    at = axes.get_xaxis_transform()  # x is in data coordinates; y runs from 0 (bottom) to 1 (top)
-    axes.annotate(text, (x, 1.0), offset, at, "offset points", fontsize=10, color=LINE)
+    transform = axes.get_xaxis_transform()  # x is in data coordinates; y runs from 0 (bottom) to 1 (top)
+    axes.annotate(text, (x, 1.0), offset, transform, "offset points", fontsize=10, color=LINE_COLOR)
 
 
-def _plain(text: str) -> str:
+def _escape_mathtext(text: str) -> str:
     """Escapes dollar signs, so that matplotlib does not render a user's text as a formula."""
     return text.replace("$", r"\$")
 
 
-def _saved(figure: Figure, path: Path) -> Path | None:
+def _style_and_save(figure: Figure, path: Path) -> Path | None:
     for axes in figure.get_axes():
         axes.spines[["top", "right"]].set_visible(False)
         axes.spines[["left", "bottom"]].set_color(GREY)
-        axes.tick_params(colors=GREY, labelcolor=INK, labelsize=9)
+        axes.tick_params(colors=GREY, labelcolor=TEXT_COLOR, labelsize=9)
     try:
         path.parent.mkdir(exist_ok=True)
         figure.savefig(path)
@@ -174,53 +201,58 @@ def _saved(figure: Figure, path: Path) -> Path | None:
     return path
 
 
-def _draw_loss(axes: Axes, series: Series) -> None:
-    drawn = Series(*(column[series.losses > 0] for column in series))
-    losses = drawn.loss_sum / drawn.losses
-    logarithmic = drawn.low.min() > 0 and losses.max() / losses.min() > LOG_RATIO
-    if drawn.losses.max() > 1:
-        axes.fill_between(drawn.step, drawn.low, drawn.high, color=LINE, alpha=0.12, linewidth=0)
-    axes.plot(drawn.step, losses, color=LINE, alpha=0.3, linewidth=0.8, label="each step")
-    mean = np.exp(smoothed(np.log(losses))) if logarithmic else smoothed(losses)
-    axes.plot(drawn.step, mean, color=LINE, linewidth=1.8, label="moving average")
+def _draw_loss(axes: Axes, series: MetricSeries) -> None:
+    drawn = MetricSeries(*(column[series.loss_count > 0] for column in series))
+    losses = drawn.loss_sum / drawn.loss_count
+    logarithmic = drawn.loss_min.min() > 0 and losses.max() / losses.min() > LOG_SCALE_MIN_RATIO
+    if drawn.loss_count.max() > 1:
+        axes.fill_between(drawn.step, drawn.loss_min, drawn.loss_max, color=LINE_COLOR, alpha=0.12, linewidth=0)
+    axes.plot(drawn.step, losses, color=LINE_COLOR, alpha=0.3, linewidth=0.8, label="each step")
+    mean = np.exp(smooth_series(np.log(losses))) if logarithmic else smooth_series(losses)
+    axes.plot(drawn.step, mean, color=LINE_COLOR, linewidth=1.8, label="moving average")
     if logarithmic:
         axes.set_yscale("log")
-    axes.set_ylabel("loss", color=INK)
+    axes.set_ylabel("loss", color=TEXT_COLOR)
     axes.grid(axis="y", color="#e6e8eb", linewidth=0.8)
     axes.set_axisbelow(True)
 
 
-def final_loss_in_words(series: Series) -> str:
+def describe_final_loss(series: MetricSeries) -> str:
     """Returns the final loss as text, and says how it was computed: as the mean of the last 5 % of the steps, or from
     the last step that logged a loss."""
-    last, known, loss = series.step[-1], series.step[series.losses > 0][-1], final_loss(series)
+    last_step, last_loss_step, loss = series.step[-1], series.step[series.loss_count > 0][-1], final_loss(series)
     if np.isnan(loss):
-        return f"no finite loss after step {known:,.0f} of {last:,.0f}"
-    if known > last - 0.05 * (last - series.step[0]):
-        return f"{loss:#.3g}: mean of the last 5 % of {last:,.0f} steps"
-    return f"{loss:#.3g}: the last loss, at step {known:,.0f} of {last:,.0f}"
+        return f"no finite loss after step {last_loss_step:,.0f} of {last_step:,.0f}"
+    if last_loss_step > last_step - 0.05 * (last_step - series.step[0]):
+        return f"{loss:#.3g}: mean of the last 5 % of {last_step:,.0f} steps"
+    return f"{loss:#.3g}: the last loss, at step {last_loss_step:,.0f} of {last_step:,.0f}"
 
 
-def _mark_events(axes: Axes, series: Series, events: Path) -> None:
+def _draw_event_markers(axes: Axes, series: MetricSeries, events: Path) -> None:
     """Draws a vertical line at each step where a process died or the run was resumed."""
-    notices = [notice for notice in read_records(events, Notice) if notice.kind in MARKS]
-    for kind, (colour, marker, label) in MARKS.items():
-        steps = [np.interp(one.time_s, series.time_s, series.step) for one in notices if one.kind == kind]
+    notices = [notice for notice in read_records(events, Notice) if notice.kind in EVENT_MARKERS]
+    for kind, (color, marker, label) in EVENT_MARKERS.items():
+        steps = [np.interp(notice.time_s, series.time_s, series.step) for notice in notices if notice.kind == kind]
         if steps:
-            at = axes.get_xaxis_transform()
-            axes.vlines(steps, 0, 1, transform=at, color=colour, linewidth=0.8, alpha=0.6)
-            axes.plot(steps, [0.98] * len(steps), marker, transform=at, color=colour, markersize=7, label=label)
+            transform = axes.get_xaxis_transform()
+            axes.vlines(steps, 0, 1, transform=transform, color=color, linewidth=0.8, alpha=0.6)
+            axes.plot(steps, [0.98] * len(steps), marker, transform=transform, color=color, markersize=7, label=label)
 
 
-def _draw_shares(axes: Axes, series: Series) -> None:
-    times = np.array([getattr(series, f"{name}_s") for name in SHARES])
+def _draw_time_fractions(axes: Axes, series: MetricSeries) -> None:
+    times = np.array([getattr(series, f"{name}_s") for name in ACTIVITY_COLORS])
     total = np.where(times.sum(0), times.sum(0), 1.0)
-    axes.stackplot(series.step, *map(smoothed, 100 * times / total), colors=list(SHARES.values()), linewidth=0)
+    axes.stackplot(
+        series.step, *map(smooth_series, 100 * times / total), colors=list(ACTIVITY_COLORS.values()), linewidth=0
+    )
     axes.set_ylim(0, 100)
     axes.set_yticks([0, 100])
-    axes.set_ylabel("% of time", color=INK, fontsize=9)
-    labels = [f"{name} {100 * part:.0f} %" for name, part in zip(SHARES, times.sum(1) / total.sum(), strict=True)]
+    axes.set_ylabel("% of time", color=TEXT_COLOR, fontsize=9)
+    labels = [
+        f"{name} {100 * fraction:.0f} %"
+        for name, fraction in zip(ACTIVITY_COLORS, times.sum(1) / total.sum(), strict=True)
+    ]
     axes.legend(
-        axes.collections, labels, ncols=3, frameon=False, fontsize=8, labelcolor=INK,
+        axes.collections, labels, ncols=3, frameon=False, fontsize=8, labelcolor=TEXT_COLOR,
         loc="lower left", bbox_to_anchor=(0.0, 1.0), borderaxespad=0.1, handlelength=1.0,
     )  # fmt: skip

@@ -1,6 +1,6 @@
 """Finds and reads run directories. Damaged files raise no error.
 
-A run that has not ended, or whose machine has crashed, has no summary.json. Its step count and loss are then read from
+A run that has not ended, or whose host has crashed, has no summary.json. Its step count and loss are then read from
 the last complete line of metrics.jsonl.
 """
 
@@ -20,12 +20,12 @@ import msgspec
 from paceline import config_file
 from paceline.errors import PacelineError, UsageError
 from paceline.events import Metric, Notice, RunInfo, Summary, Wrapped, read_records
-from paceline.run_lock import COORDINATOR, ORDER, agent_directories, is_locked
+from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directories, is_locked
 
-TAIL_BYTES = 64 * 1024
+MAX_TAIL_BYTES = 64 * 1024
 T = TypeVar("T")
 
-UNFINISHED = ("starting", "running")
+UNFINISHED_STATUSES = ("starting", "running")
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class RunFiles:
     directory: Path
     info: RunInfo | None
     summary: Summary | None
-    last: Metric | None
+    last_metric: Metric | None
 
     @property
     def name(self) -> str:
@@ -48,54 +48,56 @@ class RunFiles:
             return self.summary.status
         if self.info is None:
             return "unreadable"
-        return "lost" if _is_lost(self.directory, self.info) else self.info.status
+        return "lost" if _is_run_lost(self.directory, self.info) else self.info.status
 
     @property
-    def coordinator(self) -> str:
-        """The name of the machine that coordinates a ``--hosts`` run, as last recorded in this directory; else ""."""
+    def coordinator_host(self) -> str:
+        """The name of the host that coordinates a ``--hosts`` run, as last recorded in this directory; else ""."""
         with suppress(OSError, ValueError):
-            files = [directory / COORDINATOR for directory in agent_directories(self.directory)]
+            files = [directory / COORDINATOR_FILE for directory in agent_directories(self.directory)]
             return max(files, key=lambda path: path.stat().st_mtime_ns).read_text()
         return ""
 
     @property
-    def open_orders(self) -> list[Path]:
-        """The folders of this machine's agent processes (``--hosts``) for which the run is still unfinished, newest
+    def unfinished_agent_dirs(self) -> list[Path]:
+        """The directories of this host's agent processes (``--hosts``) for which the run is still unfinished, latest
         first.
 
-        An agent starts a machine's workers. Its folder holds the arguments needed to restart it and rejoin the run.
+        An agent starts a host's workers. Its directory holds the arguments needed to restart it and rejoin the run.
         """
         with suppress(OSError):
-            found = [directory for directory in agent_directories(self.directory) if (directory / ORDER).exists()]
-            return sorted(found, key=lambda directory: -(directory / ORDER).stat().st_mtime_ns)
+            directories = [
+                directory for directory in agent_directories(self.directory) if (directory / AGENT_CONFIG_FILE).exists()
+            ]
+            return sorted(directories, key=lambda directory: -(directory / AGENT_CONFIG_FILE).stat().st_mtime_ns)
         return []
 
-    def setting(self, name: str) -> object:
+    def read_setting(self, name: str) -> object:
         """Returns a setting from the run's config.toml; None if it is not set or the file cannot be read. ``script`` is
         not set if ``paceline.launch`` started the run."""
         with suppress(PacelineError):
-            return config_file.load(self.directory / "config.toml").get(name)
+            return config_file.load_config(self.directory / "config.toml").get(name)
         return None
 
     @property
-    def steps(self) -> int | None:
-        return self.summary.steps if self.summary else self.last.step if self.last else None
+    def num_steps(self) -> int | None:
+        return self.summary.steps if self.summary else self.last_metric.step if self.last_metric else None
 
     @property
-    def loss(self) -> float | None:
-        newest = self.summary or self.last
-        return newest.loss if newest else None
+    def latest_loss(self) -> float | None:
+        latest = self.summary or self.last_metric
+        return latest.loss if latest else None
 
 
 def read_run(directory: Path) -> RunFiles:
-    info = _decoded(directory / "run.json", RunInfo)
+    info = _read_json_or_none(directory / "run.json", RunInfo)
     # While a resumed run trains, its summary.json is out of date: it was written when the run last stopped.
-    is_resumed = info is not None and info.status in UNFINISHED and is_locked(directory)
+    is_resumed = info is not None and info.status in UNFINISHED_STATUSES and is_locked(directory)
     return RunFiles(
         directory,
         info,
-        summary=None if is_resumed else _decoded(directory / "summary.json", Summary),
-        last=next(iter(_tail(directory / "metrics.jsonl", Metric, 1)), None),
+        summary=None if is_resumed else _read_json_or_none(directory / "summary.json", Summary),
+        last_metric=next(iter(_read_last_records(directory / "metrics.jsonl", Metric, 1)), None),
     )
 
 
@@ -105,47 +107,47 @@ def is_running(directory: Path) -> bool:
     return any(map(is_locked, (directory, *agent_directories(directory))))
 
 
-def _is_lost(directory: Path, info: RunInfo) -> bool:
+def _is_run_lost(directory: Path, info: RunInfo) -> bool:
     """True if the run is recorded as unfinished, but none of its processes holds a lock in its directory.
 
-    False for a run that was started on another machine, whose lock may be invisible here. With ``--hosts``, the lock of
-    this machine's agent process counts too.
+    False for a run that was started on another host, whose lock may be invisible here. With ``--hosts``, the lock of
+    this host's agent process counts too.
     """
     if agent_directories(directory) and info.engine == "ssh":
-        return info.status in UNFINISHED and not is_running(directory)
-    front = next((process for process in info.processes if process.role == "front"), None)
-    is_from_here = front is not None and front.host == platform.node()
-    return is_from_here and info.status in UNFINISHED and not is_locked(directory)
+        return info.status in UNFINISHED_STATUSES and not is_running(directory)
+    launcher = next((process for process in info.processes if process.role == "front"), None)
+    is_local = launcher is not None and launcher.host == platform.node()
+    return is_local and info.status in UNFINISHED_STATUSES and not is_locked(directory)
 
 
 def list_runs(directory: Path) -> list[RunFiles]:
-    """Returns the runs in a folder, the oldest first. The folder need not exist."""
-    return [read_run(path) for path in _in_order(directory)]
+    """Returns the runs in a directory, the oldest first. The directory need not exist."""
+    return [read_run(path) for path in _sorted_run_directories(directory)]
 
 
-def find_run(directory: Path, wanted: str | None) -> RunFiles:
-    """Returns the run whose path, name or part of a name (if unique) is ``wanted``. Raises UsageError.
+def find_run(directory: Path, query: str | None) -> RunFiles:
+    """Returns the run whose path, name or part of a name (if unique) is ``query``. Raises UsageError.
 
-    None selects the newest run. So does "last", unless a run has "last" in its name.
+    None selects the latest run. So does "last", unless a run has "last" in its name.
     """
-    if wanted is not None and (Path(wanted) / "run.json").is_file():
-        return read_run(Path(wanted))
-    paths = _in_order(directory)
+    if query is not None and (Path(query) / "run.json").is_file():
+        return read_run(Path(query))
+    paths = _sorted_run_directories(directory)
     if not paths:
         raise UsageError(f"no runs in {directory.absolute()}", options={"run_dir": "DIR"})
     names = [path.name for path in paths]
-    if wanted is None or (wanted == "last" and not any(wanted in name for name in names)):
+    if query is None or (query == "last" and not any(query in name for name in names)):
         return read_run(paths[-1])
-    matches = [wanted] if wanted in names else [name for name in names if wanted in name]
+    matches = [query] if query in names else [name for name in names if query in name]
     if len(matches) == 1:
         return read_run(directory / matches[0])
     if matches:
-        what = f"{len(matches)} runs have {wanted!r} in their name"
-        raise UsageError(what, why=f"the newest are {', '.join(matches[-5:])}", meant=(wanted, matches[-1]))
-    close = difflib.get_close_matches(wanted, names, n=1, cutoff=0.4)
-    what = f"no run in {directory.absolute()} has {wanted!r} in its name"
+        what = f"{len(matches)} runs have {query!r} in their name"
+        raise UsageError(what, why=f"the newest are {', '.join(matches[-5:])}", meant=(query, matches[-1]))
+    close = difflib.get_close_matches(query, names, n=1, cutoff=0.4)
+    what = f"no run in {directory.absolute()} has {query!r} in its name"
     if close:
-        raise UsageError(what, meant=(wanted, close[0]))
+        raise UsageError(what, meant=(query, close[0]))
     raise UsageError(what, fix=shlex.join(["paceline", "runs", "list", "--run-dir", str(directory)]))
 
 
@@ -154,43 +156,43 @@ def count_parameters(directory: Path) -> int:
     return sum(wrapped.parameters for wrapped in read_records(directory / "events.jsonl", Wrapped))
 
 
-def last_notices(directory: Path, count: int) -> list[Notice]:
-    return _tail(directory / "events.jsonl", Notice, count)
+def last_notices(directory: Path, max_records: int) -> list[Notice]:
+    return _read_last_records(directory / "events.jsonl", Notice, max_records)
 
 
-def _in_order(directory: Path) -> list[Path]:
-    def natural(name: str) -> list[Any]:  # sort key that compares numbers by value: -2 before -10
+def _sorted_run_directories(directory: Path) -> list[Path]:
+    def natural_key(name: str) -> list[Any]:  # sort key that compares numbers by value: -2 before -10
         return [int(part) if part.isdigit() else part for part in re.split(r"(\d+)", name, flags=re.ASCII)]
 
-    def begun(path: Path) -> tuple[Any, ...]:  # sort key: the time when the run began
+    def start_time_key(path: Path) -> tuple[Any, ...]:  # sort key: the time when the run began
         settings = path / "config.toml"
         written_ns = settings.stat().st_mtime_ns if settings.is_file() else 0
-        return natural(path.name[: len("20260131-0900")]), written_ns, natural(path.name)
+        return natural_key(path.name[: len("20260131-0900")]), written_ns, natural_key(path.name)
 
-    return sorted((path.parent for path in directory.glob("*/run.json")), key=begun)
+    return sorted((path.parent for path in directory.glob("*/run.json")), key=start_time_key)
 
 
-def _decoded(path: Path, kind: type[T]) -> T | None:
+def _read_json_or_none(path: Path, record_type: type[T]) -> T | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
+        return msgspec.json.decode(path.read_bytes(), type=record_type)
     except (OSError, UnicodeDecodeError, msgspec.DecodeError):
         return None
 
 
-def _tail(path: Path, kind: type[T], count: int) -> list[T]:
-    """Returns the last ``count`` complete JSON lines among the file's last 64 KB."""
+def _read_last_records(path: Path, record_type: type[T], max_records: int) -> list[T]:
+    """Returns the last ``max_records`` complete JSON lines among the file's last 64 KB."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, 2)
-            start = file.seek(max(0, size - TAIL_BYTES))
+            start = file.seek(max(0, size - MAX_TAIL_BYTES))
             lines = file.read().split(b"\n")
     except OSError:
         return []
     if start > 0:
         del lines[0]  # the first line is cut off
-    found: list[T] = []
+    records: list[T] = []
     for line in reversed(lines):
-        if len(found) < count:
+        if len(records) < max_records:
             with suppress(UnicodeDecodeError, msgspec.DecodeError):
-                found.append(msgspec.json.decode(line, type=kind))
-    return found[::-1]
+                records.append(msgspec.json.decode(line, type=record_type))
+    return records[::-1]

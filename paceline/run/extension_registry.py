@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 from torch import nn, optim
 
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.params.flat_layout import is_window
-from paceline.core.params.optimizers import parameters_in
-from paceline.core.process.context import Context
+from paceline.core.params.flat_layout import is_active_rows_weight
+from paceline.core.params.optimizers import parameter_set
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.federated.privacy import OpacusSeeds
-from paceline.extensions.first_step.comparisons import GradientChecks
-from paceline.extensions.layouts.hosts.stage_runner import Stages
+from paceline.extensions.first_step.gradient_checks import GradientChecks
+from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
 
 if TYPE_CHECKING:
     from paceline.extensions.columns.party_clients import WorkerParties
@@ -29,8 +29,8 @@ class ExtensionRegistry:
     def __init__(
         self,
         worker: Worker,
-        context: Context | None,
-        remote_stages: Stages | None,
+        context: ProcessContext | None,
+        remote_stages: MultiHostPipeline | None,
         models: Sequence[nn.Module],
         notify_user: Callable[..., None],
     ) -> None:
@@ -55,17 +55,17 @@ class ExtensionRegistry:
 
     def add_for_optimizer(self, optimizer: optim.Optimizer) -> None:
         """Raises ConfigError if the optimizer trains an ``Embedding``, and the run's options do not allow that."""
-        if self._has_embedding_servers or not any(map(is_window, parameters_in(optimizer))):
+        if self._has_embedding_servers or not any(map(is_active_rows_weight, parameter_set(optimizer))):
             return
-        from paceline.extensions.embeddings.active_rows import trainable_windows
-        from paceline.extensions.embeddings.servers.worker_tables import WorkerTables
+        from paceline.extensions.embeddings.active_rows import trainable_active_rows
+        from paceline.extensions.embeddings.servers.worker_tables import WorkerEmbeddingTables
 
-        if trainable_windows(optimizer):
-            self._add(WorkerTables(self._worker, self._host_address()))
+        if trainable_active_rows(optimizer):
+            self._add(WorkerEmbeddingTables(self._worker, self._host_address()))
             self._has_embedding_servers = True
 
     def add_for_model(self, model: nn.Module) -> None:
-        if not self._has_local_table_check and any(map(is_window, model.parameters())):
+        if not self._has_local_table_check and any(map(is_active_rows_weight, model.parameters())):
             from paceline.extensions.embeddings.local_table_check import LocalTableCheck
 
             self._add(LocalTableCheck(self._worker))
@@ -89,4 +89,4 @@ class ExtensionRegistry:
         if isinstance(runtime, LocalRuntime):
             return coordinator_address(runtime.context)
         assert isinstance(runtime, RemoteRuntime)
-        return runtime.line.link.own_address
+        return runtime.channel.link.local_address

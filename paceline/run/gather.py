@@ -15,55 +15,55 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from paceline.core.memory.reduce_buffer import Numbers
-from paceline.core.params.packing import Tensors, pack
+from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.params.packing import TensorsByKey, pack
 from paceline.core.params.serialization import deserialize, serialize
-from paceline.errors import ConfigError, UsageError, warning
+from paceline.errors import ConfigError, UsageError, format_warning
 from paceline.paces import MAX_WORKERS
-from paceline.run.sums import AddUp
+from paceline.run.sum_and_mean import AllReduceFn
 
-MAX_BYTES = 256_000_000  # of all workers in one call; the run's directory keeps every result
+MAX_TOTAL_BYTES = 256_000_000  # of all workers in one call; the run's directory keeps every result
 _WORD_BYTES = 8
 
 
 class ObjectCollectives:
     """``all_reduce`` is None if the script runs alone. Values are serialized even then, to get the same types."""
 
-    def __init__(self, rank: int, all_reduce: AddUp | None, warn: Callable[[str], None]) -> None:
+    def __init__(self, rank: int, all_reduce: AllReduceFn | None, warn: Callable[[str], None]) -> None:
         self._rank, self._all_reduce, self._warn = rank, all_reduce, warn
 
     def gather(self, values: Sequence[Any]) -> Any:
-        by_worker = self._exchange("run.gather", values, max_senders=MAX_WORKERS)
+        by_worker = self._all_gather_values("run.gather", values, max_senders=MAX_WORKERS)
         if len(set(map(len, by_worker))) > 1:
             raise UsageError("the workers have called run.gather with different numbers of values")
         gathered = tuple(_concatenate(parts) for parts in zip(*by_worker, strict=True))
         return gathered[0] if len(gathered) == 1 else gathered
 
     def broadcast(self, values: Sequence[Any]) -> Any:
-        (received,) = self._exchange("run.broadcast", values, max_senders=1)
+        (received,) = self._all_gather_values("run.broadcast", values, max_senders=1)
         return received[0] if len(received) == 1 else tuple(received)
 
-    def _exchange(self, call: str, values: Sequence[Any], *, max_senders: int) -> list[list[Any]]:
+    def _all_gather_values(self, call_name: str, values: Sequence[Any], *, max_senders: int) -> list[list[Any]]:
         """Returns the ``values`` of the first ``max_senders`` workers that take part, in the order of ranks."""
-        payload, device = _serialize_arguments(call, values)
-        payloads = self._all_gather(call, payload, max_senders) if self._all_reduce is not None else []
+        payload, device = _serialize_arguments(call_name, values)
+        payloads = self._all_gather_bytes(call_name, payload, max_senders) if self._all_reduce is not None else []
         return [deserialize(data, device) for data in payloads or [payload]]
 
-    def _all_gather(self, call: str, payload: bytes, max_senders: int) -> list[bytes]:
+    def _all_gather_bytes(self, call_name: str, payload: bytes, max_senders: int) -> list[bytes]:
         """Returns no payloads if the script replays a loop whose calls have no stored results of their own."""
         local_headers = np.zeros(MAX_WORKERS + 1, np.int64)
-        local_header = min(len(payload), MAX_BYTES + 1) << 32 | crc32(payload)
+        local_header = min(len(payload), MAX_TOTAL_BYTES + 1) << 32 | crc32(payload)
         local_headers[[self._rank, -1]] = local_header, 1
-        *headers, num_calls = self._sum(local_headers, call).tolist()
+        *headers, num_calls = self._all_reduce_words(local_headers, call_name).tolist()
         ranks = [rank for rank, header in enumerate(headers) if header]
         if not ranks or num_calls != len(ranks):
             return []
         senders = ranks[:max_senders]
         sizes = [headers[rank] >> 32 for rank in senders]
         *offsets, total_bytes = accumulate(sizes, initial=0)
-        if total_bytes > MAX_BYTES:
+        if total_bytes > MAX_TOTAL_BYTES:
             raise UsageError(
-                f"{call} got more than {MAX_BYTES / 1e6:.0f} MB from all workers together",
+                f"{call_name} got more than {MAX_TOTAL_BYTES / 1e6:.0f} MB from all workers together",
                 why="every worker receives all of it, and the run's directory keeps it for restarted workers",
                 fix="pass only what the metric needs, such as logits.argmax(1); or write files, and call run.barrier()",
             )
@@ -71,35 +71,37 @@ class ObjectCollectives:
         if self._rank in senders and headers[self._rank] == local_header:
             offset = offsets[senders.index(self._rank)]
             buffer[offset : offset + len(payload)] = payload
-        data = self._sum(np.frombuffer(buffer, np.int64), f"{call} of {total_bytes} bytes").tobytes()
+        data = self._all_reduce_words(np.frombuffer(buffer, np.int64), f"{call_name} of {total_bytes} bytes").tobytes()
         payloads = []
         for rank, offset, size in zip(senders, offsets, sizes, strict=True):
             received = data[offset : offset + size]
             if crc32(received) == headers[rank] & 0xFFFFFFFF:
                 payloads.append(received)
             else:
-                self._warn(warning(f"{call} lacks the values of worker {rank}, which was lost during the call"))
+                self._warn(
+                    format_warning(f"{call_name} lacks the values of worker {rank}, which was lost during the call")
+                )
         return payloads
 
-    def _sum(self, words: npt.NDArray[np.int64], call: str) -> npt.NDArray[np.int64]:
+    def _all_reduce_words(self, words: npt.NDArray[np.int64], call_name: str) -> npt.NDArray[np.int64]:
         assert self._all_reduce is not None
-        return self._all_reduce(Numbers(words, np.zeros(0)), call).integers
+        return self._all_reduce(ReduceValues(words, np.zeros(0)), call_name).integers
 
 
-def _serialize_arguments(call: str, values: Sequence[Any]) -> tuple[bytes, torch.device | None]:
+def _serialize_arguments(call_name: str, values: Sequence[Any]) -> tuple[bytes, torch.device | None]:
     """Also returns the first device other than the CPU that holds one of the tensors."""
     if not values:
-        raise UsageError(f"{call} needs a value", fix=f"predictions = {call}(predictions)")
-    tensors: Tensors = {}
+        raise UsageError(f"{call_name} needs a value", fix=f"predictions = {call_name}(predictions)")
+    tensors: TensorsByKey = {}
     try:
         document = pack(list(values), tensors, "argument")
     except ConfigError as error:
         raise UsageError(
-            f"{call} cannot send its values: {error.what.partition(', which')[0]}",
+            f"{call_name} cannot send its values: {error.what.partition(', which')[0]}",
             why="it takes numbers, text, dense tensors, arrays of numbers, and lists, tuples and dicts of these",
         ) from None
     if any(tensor.layout != torch.strided for tensor in tensors.values()):
-        raise UsageError(f"{call} got a sparse tensor", fix=f"{call}(tensor.to_dense())")
+        raise UsageError(f"{call_name} got a sparse tensor", fix=f"{call_name}(tensor.to_dense())")
     devices = (tensor.device for tensor in tensors.values() if tensor.device.type != "cpu")
     return serialize(document, tensors), next(devices, None)
 

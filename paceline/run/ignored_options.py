@@ -8,15 +8,24 @@ from collections.abc import Mapping
 from typing import Any
 
 from paceline.config import FIELD_ALIASES, Job, option_name
-from paceline.core.process.context import Context
-from paceline.errors import warning
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import format_warning
 from paceline.protocol import messages
 
 # Options that change the result even with a single process. All other options only control how workers cooperate.
-_FOR_ONE_PROCESS = ("steps", "epochs", "until_loss", "patience", "clip", "begin_with", "leave", "batches_per_step")
+_SINGLE_PROCESS_OPTIONS = (
+    "steps",
+    "epochs",
+    "until_loss",
+    "patience",
+    "clip",
+    "begin_with",
+    "leave",
+    "batches_per_step",
+)
 
 
-def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
+def warn_if_ignored_by_launcher(options: Mapping[str, Any], context: ProcessContext) -> None:
     """Warns that options passed to ``paceline.init`` are ignored, if they differ from the running job's settings. Does
     not warn about settings that the user has changed on the command line."""
     job, default = context.job, Job(name="")
@@ -28,28 +37,30 @@ def warn_in_run(options: Mapping[str, Any], context: Context) -> None:
     if ignored and context.rank == 0:
         what = f"the run ignores {' and '.join(map(option_name, ignored))} in paceline.init"
         why = "the script's options count only under torchrun"
-        context.channel.send(messages.UserNotice(warning(what, why=why, fix=f"paceline run {_flags(ignored)}")))
+        context.channel.send(
+            messages.UserNotice(format_warning(what, why=why, fix=f"paceline run {_format_flags(ignored)}"))
+        )
 
 
-def warn_alone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
+def warn_if_ignored_standalone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
     """Warns that options are ignored because the script was started with plain ``python``. Checks ``paceline.init``'s
     arguments and the PACELINE_* environment variables, but only options that would change the result."""
     variables = {
         FIELD_ALIASES.get(name, name): environment[variable]
-        for name in (*_FOR_ONE_PROCESS, *map(option_name, _FOR_ONE_PROCESS))
+        for name in (*_SINGLE_PROCESS_OPTIONS, *map(option_name, _SINGLE_PROCESS_OPTIONS))
         if (variable := f"PACELINE_{name.upper()}") in environment
     }
-    given = {name: options.get(name, variables.get(name)) for name in _FOR_ONE_PROCESS}
-    if ignored := {name: value for name, value in given.items() if value is not None}:
+    requested = {name: options.get(name, variables.get(name)) for name in _SINGLE_PROCESS_OPTIONS}
+    if ignored := {name: value for name, value in requested.items() if value is not None}:
         what, why = (
             f"the script trains without {' and '.join(map(option_name, ignored))}",
             "started with plain python, it has no options",
         )
-        text = warning(what, why=why, fix=f"paceline run --workers 1 {_flags(ignored)}")
+        text = format_warning(what, why=why, fix=f"paceline run --workers 1 {_format_flags(ignored)}")
         sys.stderr.write(f"paceline: {text}\n")
 
 
-def _flags(options: Mapping[str, Any]) -> str:
+def _format_flags(options: Mapping[str, Any]) -> str:
     """Returns the arguments for a suggested ``paceline run`` command: the options as flags, then the script's path."""
     flags = []
     for name, value in options.items():

@@ -9,29 +9,29 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, cast
 
-from paceline.config import Job, check_names, renamed
+from paceline.config import Job, check_option_names, translate_old_options
 from paceline.core.checkpoint import schedulers
 from paceline.core.epochs.script_variables import ScriptVariables
-from paceline.core.process import context as contexts
-from paceline.core.process.context import Context
+from paceline.core.process import process_context as contexts
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables import script_files
 from paceline.core.variables.restore_report import RestoreReport
 from paceline.core.variables.write_protection import WriteProtection
-from paceline.core.worker.file_write_tracker import save_whole_files, share_files
+from paceline.core.worker.file_write_tracker import guard_file_writes, make_torch_save_atomic
 from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError
-from paceline.extensions.columns.run_columns import PartyRuntime, check_is_function
-from paceline.extensions.layouts.hosts.stage_runner import Stages, StageScript
+from paceline.extensions.columns.run_columns import PartyRuntime, check_builder_is_function
+from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageScriptRunner
 from paceline.paces import parse_pace
-from paceline.run.ignored_options import warn_alone, warn_in_run
+from paceline.run.ignored_options import warn_if_ignored_by_launcher, warn_if_ignored_standalone
 from paceline.run.session import Run
 
 if TYPE_CHECKING:
     from paceline.extensions.columns.columns_module import Columns
 
-current: Run | None = None  # the run object that ``init`` returns in this process; None before the first call
+current_run: Run | None = None  # the run object that ``init`` returns in this process; None before the first call
 
-_ON_THE_COMMAND_LINE = {
+_COMMAND_LINE_ONLY_OPTIONS = {
     "workers": "paceline run --workers 4 SCRIPT",
     "adapt": "paceline run --adapt workers SCRIPT",
     "engine": "paceline run --engine ray SCRIPT",
@@ -42,7 +42,7 @@ _ON_THE_COMMAND_LINE = {
 }
 # Program that starts processes -> environment variables with the number of processes and with this process's rank.
 # SLURM sets SLURM_STEP_NUM_TASKS only for srun, not in a batch script.
-_STARTERS = {
+_SIZE_AND_RANK_VARIABLES = {
     "srun": ("SLURM_STEP_NUM_TASKS", "SLURM_PROCID"),
     "mpirun": ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"),
     "mpiexec": ("PMI_SIZE", "PMI_RANK"),
@@ -56,93 +56,95 @@ def init(**options: Any) -> Run:
     ``options`` are settings of the run (fields of ``paceline.Job``), such as ``pace="bounded:4"``. They take effect
     only under torchrun, which has no command line flags for them. The values of rank 0 apply to all ranks.
     """
-    options = renamed(options)
-    known = {field.name for field in fields(Job)} - {"name", *_ON_THE_COMMAND_LINE}
-    check_names("paceline.init", options, known, _ON_THE_COMMAND_LINE)
+    options = translate_old_options(options)
+    valid_names = {field.name for field in fields(Job)} - {"name", *_COMMAND_LINE_ONLY_OPTIONS}
+    check_option_names("paceline.init", options, valid_names, _COMMAND_LINE_ONLY_OPTIONS)
     if isinstance(pace := options.get("pace"), str):
         parse_pace(pace)
-    if contexts.importing_main:
+    if contexts.is_importing_main:
         raise UsageError(
             "a worker has called paceline.init() while it imported the main module",
             why="each worker imports the main module, and so runs its top-level code",
             fix="move the program's code under: if __name__ == '__main__':",
         )
-    if current is None:
-        if contexts.place is not None:
-            take_role(*contexts.place)
-        elif contexts.current is None and is_rank(os.environ):
-            from paceline.starters.torchrun.torchrun import join
+    if current_run is None:
+        if contexts.assigned_role is not None:
+            create_run_for_role(*contexts.assigned_role)
+        elif contexts.current_context is None and is_distributed_rank(os.environ):
+            from paceline.starters.torchrun.torchrun import join_torchrun_job
 
-            schedulers.find_earlier()
-            take_role(*join(options))
+            schedulers.register_existing_schedulers()
+            create_run_for_role(*join_torchrun_job(options))
         else:
-            if contexts.current is None:
-                warn_of_copies(os.environ)
-                warn_alone(options, os.environ)
+            if contexts.current_context is None:
+                warn_of_independent_copies(os.environ)
+                warn_if_ignored_standalone(options, os.environ)
             else:
-                warn_in_run(options, contexts.current)
-            take_role(contexts.current)
-    assert current is not None
-    return current
+                warn_if_ignored_by_launcher(options, contexts.current_context)
+            create_run_for_role(contexts.current_context)
+    assert current_run is not None
+    return current_run
 
 
-def take_role(role: Worker | StageScript | PartyRuntime | Context | None, stages: Stages | None = None) -> None:
-    """Creates this process's run object, of the class that fits ``role``, and stores it in ``current``. If ``role`` is
-    None, the script trains alone."""
-    global current
-    if isinstance(role, Context) and role.role == "party":
-        role = PartyRuntime.of(role)
-    if isinstance(role, StageScript):
-        current = StageRun(role)
+def create_run_for_role(
+    role: Worker | StageScriptRunner | PartyRuntime | ProcessContext | None, stages: MultiHostPipeline | None = None
+) -> None:
+    """Creates this process's run object, of the class that fits ``role``, and stores it in ``current_run``. If ``role``
+    is None, the script trains alone."""
+    global current_run
+    if isinstance(role, ProcessContext) and role.role == "party":
+        role = PartyRuntime.from_context(role)
+    if isinstance(role, StageScriptRunner):
+        current_run = StageRun(role)
     elif isinstance(role, PartyRuntime):
-        current = PartyRun(role)
-    elif role is None or isinstance(role, Context):
-        current = Run(role, stages=stages)
-        if role is not None and role is not contexts.current:
-            share_files(role)
+        current_run = PartyRun(role)
+    elif role is None or isinstance(role, ProcessContext):
+        current_run = Run(role, stages=stages)
+        if role is not None and role is not contexts.current_context:
+            guard_file_writes(role)
     else:
-        current = Run(None, role, stages)
-        save_whole_files()
-    contexts.worker = current.worker
-    if current.worker is not None:
-        _survive_restarts(current.worker)
+        current_run = Run(None, role, stages)
+        make_torch_save_atomic()
+    contexts.current_worker = current_run.worker
+    if current_run.worker is not None:
+        _set_up_restart_support(current_run.worker)
 
 
-def _survive_restarts(worker: Worker) -> None:
+def _set_up_restart_support(worker: Worker) -> None:
     """Saves the variables of this process's script, and protects the run's files if the script was restarted."""
-    runtime, loops = worker.runtime, worker.loops
-    files = script_files.current or script_files.ScriptFiles(runtime.directory)
+    runtime, loops = worker.runtime, worker.script_loops
+    files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     if runtime.job.save_variables:
-        loops.variables = ScriptVariables(
-            runtime, files.logs, loops.forget_gradients, lambda: loops.after_catching_up()
+        loops.script_variables = ScriptVariables(
+            runtime, files.logs, loops.discard_gradients, lambda: loops.after_fast_forward()
         )
-    loops.before_loop = runtime.keeper.before_checkpoint = files.logs.flush
-    if runtime.variable_calls.restart or files.writes is not None:
-        saved = None if loops.variables is None else loops.variables.pending
-        _protect_until_caught_up(files.protect(saved), worker)
+    loops.before_loop = runtime.script_state.before_checkpoint = files.logs.flush
+    if runtime.variable_calls.restart_reason or files.write_protection is not None:
+        saved = None if loops.script_variables is None else loops.script_variables.pending_snapshot
+        _protect_files_during_replay(files.start_write_protection(saved), worker)
 
 
-def _protect_until_caught_up(writes: WriteProtection, worker: Worker) -> None:
-    runtime, loops, variables = worker.runtime, worker.loops, worker.loops.variables
+def _protect_files_during_replay(writes: WriteProtection, worker: Worker) -> None:
+    runtime, loops, variables = worker.runtime, worker.script_loops, worker.script_loops.script_variables
 
-    def is_catching_up() -> bool:
-        if variables is not None and variables.pending is not None:
+    def is_replaying() -> bool:
+        if variables is not None and variables.pending_snapshot is not None:
             return True  # the replaced process has run all the code before the loop of its snapshot
         is_restored = variables is not None and variables.is_restored
-        return runtime.is_replaying or not (is_restored or (loops.has_trained and not loops.has_dummy))
+        return runtime.is_replaying or not (is_restored or (loops.has_trained and not loops.is_on_dummy_batch))
 
     def follow_and_warn() -> None:
-        if not writes.follow():
-            loops.after_catching_up, report = writes.follow, RestoreReport()
-            writes.name_new_files(report)
-            if text := report.take_warning(f"the script of worker {runtime.rank}"):
+        if not writes.poll_active():
+            loops.after_fast_forward, report = writes.poll_active, RestoreReport()
+            writes.report_new_files(report)
+            if text := report.pop_warning(f"the script of worker {runtime.rank}"):
                 runtime.show_notice(text)
 
-    writes.is_active = lambda: bool(runtime.variable_calls.restart) and is_catching_up()
-    writes.is_repeating = lambda: loops.has_trained or loops.has_dummy
-    loops.after_catching_up = follow_and_warn if variables is None else writes.follow
+    writes.is_active = lambda: bool(runtime.variable_calls.restart_reason) and is_replaying()
+    writes.is_replaying = lambda: loops.has_trained or loops.is_on_dummy_batch
+    loops.after_fast_forward = follow_and_warn if variables is None else writes.poll_active
     if variables is not None:
-        variables.before_warning = writes.name_new_files
+        variables.before_warning = writes.report_new_files
 
 
 class StageRun(Run):
@@ -151,20 +153,20 @@ class StageRun(Run):
 
     is_main = False
 
-    def __init__(self, script: StageScript) -> None:
-        self._script = script  # set first, because ``Run.__init__`` reads the rank from it
+    def __init__(self, script: StageScriptRunner) -> None:
+        self._stage_script = script  # set first, because ``Run.__init__`` reads the rank from it
         super().__init__(None)
 
     @property
     def num_workers(self) -> int:
-        return self._script.place.workers
+        return self._stage_script.stage_config.num_workers
 
     @property
     def _rank(self) -> int:
-        return self._script.place.worker
+        return self._stage_script.stage_config.worker_rank
 
     def wrap(self, *objects: Any, share_parameters: bool = True, count: Callable[[Any], int] | None = None) -> Any:
-        self._script.wrap(objects)
+        self._stage_script.wrap(objects)
         return super().wrap(*objects)
 
 
@@ -180,32 +182,34 @@ class PartyRun(Run):
         self._runtime = runtime
 
     def columns(self, name: str, build: Callable[[], Columns]) -> Columns:
-        check_is_function(name, build)
-        return cast("Columns", self._runtime.columns(name, build))
+        check_builder_is_function(name, build)
+        return cast("Columns", self._runtime.serve_columns(name, build))
 
     def wrap(self, *objects: Any, share_parameters: bool = True, count: Callable[[Any], int] | None = None) -> Any:
         """Always raises UsageError: the script should have called ``run.columns`` for this process's table first."""
-        name, passed = self._runtime.name, self._runtime.passed
-        which = f"run.columns({name!r}, ...)" if name else "run.columns"
-        if passed:
+        name, seen_tables = self._runtime.name, self._runtime.seen_table_names
+        expected_call = f"run.columns({name!r}, ...)" if name else "run.columns"
+        if seen_tables:
             raise UsageError(
-                f"the script has no {which} before run.wrap",
-                why=f"its tables are {', '.join(passed)}",
-                fix=f"paceline run --local-parties {','.join(passed)} SCRIPT",
+                f"the script has no {expected_call} before run.wrap",
+                why=f"its tables are {', '.join(seen_tables)}",
+                fix=f"paceline run --local-parties {','.join(seen_tables)} SCRIPT",
             )
-        raise UsageError(f"a party's script called run.wrap before {which}", fix=f"move {which} above run.wrap")
+        raise UsageError(
+            f"a party's script called run.wrap before {expected_call}", fix=f"move {expected_call} above run.wrap"
+        )
 
 
-def is_rank(environment: Mapping[str, str]) -> bool:
+def is_distributed_rank(environment: Mapping[str, str]) -> bool:
     """True if this process is one rank of a job: torchrun has started it, or WORLD_SIZE is above 1. WORLD_SIZE=1 alone
     does not count, since some notebook services set it for every script."""
     return "TORCHELASTIC_RUN_ID" in environment or int(environment.get("WORLD_SIZE") or "1") > 1
 
 
-def warn_of_copies(environment: Mapping[str, str]) -> None:
+def warn_of_independent_copies(environment: Mapping[str, str]) -> None:
     """Warns if srun or mpirun has started several copies of a script that each train their own model. Only the first
     copy warns. The copies may be intended, as in a parameter sweep."""
-    for starter, (size, rank) in _STARTERS.items():
+    for starter, (size, rank) in _SIZE_AND_RANK_VARIABLES.items():
         count = environment.get(size, "")
         if count.isdigit() and int(count) > 1 and environment.get(rank) == "0":
             sys.stderr.write(

@@ -16,14 +16,14 @@ from types import FunctionType
 from typing import Any
 
 from paceline.config import Job
-from paceline.core.process import context
+from paceline.core.process import process_context
 from paceline.core.process.entrypoint import LaunchedFunction
 from paceline.errors import ConfigError, ScriptError, UsageError
 from paceline.events import Output, Record, Started, Summary
 from paceline.paces import Pace, parse_pace
-from paceline.report.plots import gradient_plot, loss_plot
-from paceline.report.trackers import tracked
-from paceline.run.local_launch import run_here
+from paceline.report.plots import plot_gradient_norms, plot_loss
+from paceline.report.trackers import add_trackers
+from paceline.run.local_launch import launch_locally
 
 
 def launch(
@@ -44,7 +44,11 @@ def launch(
     event of the run; by default, worker 0's output is printed. Afterwards, plots/loss.png in the run's directory shows
     the loss. Raises PacelineError if the run fails.
     """
-    if context.importing_main or context.planning or context.current is not None:
+    if (
+        process_context.is_importing_main
+        or process_context.is_memory_dry_run
+        or process_context.current_context is not None
+    ):
         raise UsageError(
             f"a worker has called paceline.launch({getattr(fn, '__name__', fn)!s})",
             why="each worker imports the main module, and so runs its top-level code",
@@ -65,31 +69,31 @@ def launch(
             why="the first parameter is the worker's rank, as in torch.multiprocessing.spawn",
             fix=f"def {job.name}(rank, ...):",
         ) from None
-    show, directories = tracked(job, watch or print_output, sys.argv), set[str]()
+    show, directories = add_trackers(job, watch or print_worker_output, sys.argv), set[str]()
 
-    def seen(record: Record) -> None:
+    def on_record(record: Record) -> None:
         if isinstance(record, Started):
             directories.add(record.directory)
         show(record)
 
     try:
-        return run_here(job, encode(fn, tuple(args)), watch=seen, argv=sys.argv)
+        return launch_locally(job, pickle_function(fn, tuple(args)), watch=on_record, argv=sys.argv)
     except ScriptError as error:
         if error.traceback:
             error.add_note(f"in the worker:\n{error.traceback}")
         raise
     finally:
         for directory in directories:
-            loss_plot(Path(directory))
+            plot_loss(Path(directory))
             if job.watch_gradients:
-                gradient_plot(Path(directory))
+                plot_gradient_norms(Path(directory))
 
 
-def encode(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:
+def pickle_function(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:
     """Pickles ``fn`` and ``args`` for the workers. Raises ConfigError if that fails."""
     name = getattr(fn, "__qualname__", repr(fn))
     buffer = io.BytesIO()
-    pickler: Any = _Pickler(buffer)
+    pickler: Any = _LaunchPickler(buffer)
     if not _has_main_file():
         with suppress(ImportError):
             pickler = import_module("cloudpickle").Pickler(buffer)  # sends functions of notebook cells by value
@@ -103,10 +107,10 @@ def encode(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:
             why="they are sent with pickle",
             fix="define functions and classes at the top level of a module, and pass plain data",
         ) from None
-    return LaunchedFunction(_main_module(), buffer.getvalue(), name)
+    return LaunchedFunction(_main_module_spawn_data(), buffer.getvalue(), name)
 
 
-class _Pickler(ForkingPickler):
+class _LaunchPickler(ForkingPickler):
     def __init__(self, buffer: io.BytesIO) -> None:
         super().__init__(buffer)
         # Pickles tensors by value. The reducers that torch registers would send handles to shared memory instead.
@@ -118,7 +122,7 @@ class _Pickler(ForkingPickler):
                 f"{item.__qualname__} is defined in a notebook or interactive session, where workers cannot import it",
                 fix=f"pip install cloudpickle; or move {item.__qualname__} to a file and import it from there",
             )
-        if any(kind.__module__ == "paceline.extensions.embeddings.embedding_modules" for kind in type(item).__mro__):
+        if any(base.__module__ == "paceline.extensions.embeddings.embedding_modules" for base in type(item).__mro__):
             raise ConfigError(
                 "a paceline.Embedding cannot be sent to workers: its rows are in a file",
                 fix="create the model in the function that paceline.launch calls",
@@ -126,21 +130,21 @@ class _Pickler(ForkingPickler):
         return NotImplemented
 
 
-def print_output(record: Record) -> None:
+def print_worker_output(record: Record) -> None:
     if isinstance(record, Output):
         sys.stdout.write(record.text)
         sys.stdout.flush()
 
 
-def _main_module() -> dict[str, object]:
+def _main_module_spawn_data() -> dict[str, object]:
     """Returns the data with which ``multiprocessing`` imports this program's main module in a worker."""
-    known = spawn.get_preparation_data("paceline-worker")
+    spawn_data = spawn.get_preparation_data("paceline-worker")
     keys = ["sys_path", "sys_argv", "orig_dir", "dir"]
     if _has_main_file():
         keys += ["init_main_from_name", "init_main_from_path"]
-    plain = {key: known[key] for key in keys if key in known}
-    plain["sys_path"] = [str(Path(entry)) if entry else "" for entry in known["sys_path"]]
-    return plain
+    selected = {key: spawn_data[key] for key in keys if key in spawn_data}
+    selected["sys_path"] = [str(Path(entry)) if entry else "" for entry in spawn_data["sys_path"]]
+    return selected
 
 
 def _has_main_file() -> bool:

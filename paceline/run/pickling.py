@@ -12,50 +12,58 @@ from typing import Any
 from torch import Tensor, optim
 from torch.utils._pytree import tree_map_only
 
-from paceline.core.params.flat_layout import is_window
+from paceline.core.params.flat_layout import is_active_rows_weight
 
 # Methods that wrapping replaces by attributes of the object.
-_PATCHED = ("step", "zero_grad", "train", "eval", "state_dict", "__getstate__")
+_PATCHED_METHODS = ("step", "zero_grad", "train", "eval", "state_dict", "__getstate__")
 
 
-def without_patches(attributes: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in attributes.items() if not (name in _PATCHED and callable(value))}
+def drop_patched_methods(attributes: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in attributes.items() if not (name in _PATCHED_METHODS and callable(value))}
 
 
-def pickle_with_state(optimizer: optim.Optimizer) -> None:
+def patch_optimizer_getstate(optimizer: optim.Optimizer) -> None:
     """Patches ``optimizer.__getstate__`` to return the state that ``optimizer.state_dict()`` has."""
-    own_getstate = optimizer.__getstate__
+    original_getstate = optimizer.__getstate__
 
     def getstate() -> Any:
         saved = optim.Optimizer.state_dict(optimizer)  # a subclass's method may return another format
-        attributes = own_getstate()
+        attributes = original_getstate()
         if not isinstance(attributes, dict):
             return attributes
         parameters: dict[Any, Tensor] = {}
         for group, saved_group in zip(optimizer.param_groups, saved["param_groups"], strict=True):
             parameters.update(zip(saved_group["params"], group["params"], strict=True))
         state: defaultdict[Any, Any] = defaultdict(dict)
-        for number, values in saved["state"].items():
-            key = parameters.get(number, number)
+        for param_index, values in saved["state"].items():
+            key = parameters.get(param_index, param_index)
             # A view would be saved with all of the shared memory behind it. An Embedding's state may exceed the RAM.
-            state[key] = values if is_window(key) else tree_map_only(Tensor, Tensor.clone, values)
-        attributes = without_patches(attributes) | {"state": state}
+            state[key] = values if is_active_rows_weight(key) else tree_map_only(Tensor, Tensor.clone, values)
+        attributes = drop_patched_methods(attributes) | {"state": state}
         # Steps change the hyper-parameters of some optimizers, such as Prodigy's ``d``. Other groups are kept as they
         # are, since an outer optimizer may refer to them.
         pairs = list(zip(optimizer.param_groups, saved["param_groups"], strict=True))
-        if any(value is not group.get(name) for group, new in pairs for name, value in new.items() if name != "params"):
-            attributes["param_groups"] = [new | {"params": group["params"]} for group, new in pairs]
+        if any(
+            value is not group.get(name)
+            for group, saved_settings in pairs
+            for name, value in saved_settings.items()
+            if name != "params"
+        ):
+            attributes["param_groups"] = [
+                saved_settings | {"params": group["params"]} for group, saved_settings in pairs
+            ]
         return attributes
 
     vars(optimizer)["__getstate__"] = getstate
 
 
-def pickle_without_patches(item: object) -> None:
+def hide_patches_from_pickle(item: object) -> None:
     """Patches ``item.__getstate__`` to leave out the methods that wrapping has replaced."""
-    own_getstate = getattr(item, "__getstate__", lambda: vars(item))  # ``object`` has the method from Python 3.11 on
+    # ``object`` has the method from Python 3.11 on.
+    original_getstate = getattr(item, "__getstate__", lambda: vars(item))
 
     def getstate() -> Any:
-        attributes = own_getstate()
-        return without_patches(attributes) if isinstance(attributes, dict) else attributes
+        attributes = original_getstate()
+        return drop_patched_methods(attributes) if isinstance(attributes, dict) else attributes
 
     vars(item)["__getstate__"] = getstate

@@ -12,26 +12,28 @@ from typing import Any, TextIO, cast
 
 from paceline.core.process.source_loops import RunningLoop, running_loops
 
-_AFTER_END = "what the script prints in its remaining epochs is left out"
-LEFT_OUT = "the script repeats finished epochs; what it prints there is left out"
+_AFTER_END_NOTICE = "what the script prints in its remaining epochs is left out"
+REPLAY_NOTICE = "the script repeats finished epochs; what it prints there is left out"
 
 
-class RepeatedOutput:
+class StdoutSilencer:
     """Replaces ``sys.stdout``, and drops the output while the script replays finished epochs. Is never uninstalled,
     because Python 3.11 crashes if ``sys.stdout`` changes during a ``print``. ``is_silenced``: also True while it
     replays single batches."""
 
-    def __init__(self, is_silenced: Callable[[], bool], tell: Callable[[str], None], notice: str = LEFT_OUT) -> None:
-        self._stream, self._is_silenced, self._tell, self._notice = sys.stdout, is_silenced, tell, notice
-        self._has_told = False
+    def __init__(
+        self, is_silenced: Callable[[], bool], notify_user: Callable[[str], None], notice: str = REPLAY_NOTICE
+    ) -> None:
+        self._stream, self._is_silenced, self._notify_user, self._notice = sys.stdout, is_silenced, notify_user, notice
+        self._has_notified_user = False
         sys.stdout = cast("TextIO", self)
 
     def write(self, text: str) -> int:
         if not self._is_silenced():
             return self._stream.write(text)
-        if not self._has_told:
-            self._has_told = True
-            self._tell(self._notice)
+        if not self._has_notified_user:
+            self._has_notified_user = True
+            self._notify_user(self._notice)
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
@@ -42,14 +44,14 @@ class RepeatedOutput:
         return getattr(self._stream, name)
 
 
-class OutputAfterEnd:
+class PostTrainingSilencer:
     """Drops the output of the loop over epochs, from the first step of an epoch that starts after training has ended.
 
     What the script prints after that loop is shown, and so are loops that only evaluate.
     """
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self._tell = tell
+    def __init__(self, notify_user: Callable[[str], None]) -> None:
+        self._notify_user = notify_user
         self._enclosing_loop: RunningLoop | None = None  # around the latest loop over a loader, after the end
         self._silenced_loop: RunningLoop | None = None
 
@@ -60,7 +62,7 @@ class OutputAfterEnd:
     def on_step(self) -> None:
         if self._enclosing_loop is not None:
             if self._silenced_loop is None:
-                RepeatedOutput(self._is_silenced, self._tell, _AFTER_END)
+                StdoutSilencer(self._is_silenced, self._notify_user, _AFTER_END_NOTICE)
             self._silenced_loop = self._enclosing_loop
 
     def _is_silenced(self) -> bool:

@@ -14,65 +14,65 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
 from paceline.core.worker.worker import Worker
-from paceline.run.pickling import pickle_without_patches, without_patches
+from paceline.run.pickling import drop_patched_methods, hide_patches_from_pickle
 
-_wrapped: WeakSet[optim.Optimizer] = WeakSet()
-_held: WeakSet[LRScheduler] = WeakSet()
-_averaging: WeakKeyDictionary[nn.Module, ref[Worker]] = WeakKeyDictionary()  # wrapped model -> its worker
-_usual_update = AveragedModel.update_parameters
+_wrapped_optimizers: WeakSet[optim.Optimizer] = WeakSet()
+_patched_schedulers: WeakSet[LRScheduler] = WeakSet()
+_worker_by_model: WeakKeyDictionary[nn.Module, ref[Worker]] = WeakKeyDictionary()  # wrapped model -> its worker
+_original_update_parameters = AveragedModel.update_parameters
 
 
-def keep_last_rate(scheduler: LRScheduler, worker: Worker) -> None:
+def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
     """Patches ``scheduler.step()`` to do nothing after the schedule's last step, after the end of training, and after
     an ``optimizer.step()`` that only accumulated a gradient, without updating the parameters."""
-    if scheduler in _held:
+    if scheduler in _patched_schedulers:
         return
-    _held.add(scheduler)
-    before = scheduler.step
+    _patched_schedulers.add(scheduler)
+    original_step = scheduler.step
 
-    @wraps(before)
+    @wraps(original_step)
     def step(*args: Any, **kwargs: Any) -> None:
-        if not worker.holds and not _is_at_end(scheduler):
-            before(*args, **kwargs)
+        if not worker.schedulers_frozen and not _is_schedule_exhausted(scheduler):
+            original_step(*args, **kwargs)
 
     def state_dict() -> dict[str, Any]:
-        return without_patches(own_state())
+        return drop_patched_methods(original_state_dict())
 
-    own_state = scheduler.state_dict
+    original_state_dict = scheduler.state_dict
     scheduler.step = step  # type: ignore[method-assign]
     scheduler.state_dict = state_dict  # type: ignore[method-assign]  # torch's would save the patched ``step``
-    pickle_without_patches(scheduler)
+    hide_patches_from_pickle(scheduler)
 
 
-def hold_within_steps(worker: Worker) -> None:
+def skip_updates_while_accumulating(worker: Worker) -> None:
     """Makes all LR schedulers, even unwrapped ones, and ``AveragedModel`` skip their update when ``optimizer.step()``
     only accumulated a gradient (``--batches-per-step``)."""
-    for scheduler in worker.runtime.keeper.find_schedulers(worker.dist_optimizers):
-        keep_last_rate(scheduler, worker)
-    _averaging.update(dict.fromkeys(worker.loops.models, ref(worker)))
-    AveragedModel.update_parameters = _update_parameters  # type: ignore[method-assign]
+    for scheduler in worker.runtime.script_state.find_schedulers(worker.dist_optimizers):
+        patch_scheduler_step(scheduler, worker)
+    _worker_by_model.update(dict.fromkeys(worker.script_loops.models, ref(worker)))
+    AveragedModel.update_parameters = _update_averaged_model  # type: ignore[method-assign]
 
 
-def _update_parameters(self: AveragedModel, model: nn.Module) -> None:
-    worker = _averaging[model]() if model in _averaging else None
+def _update_averaged_model(self: AveragedModel, model: nn.Module) -> None:
+    worker = _worker_by_model[model]() if model in _worker_by_model else None
     if worker is None or worker.stepped:
-        _usual_update(self, model)
+        _original_update_parameters(self, model)
 
 
-def keep_last_rate_of_one_cycle(optimizer: optim.Optimizer) -> None:
+def patch_one_cycle_lr(optimizer: optim.Optimizer) -> None:
     """Makes OneCycleLR schedulers of this optimizer keep their last learning rate after the schedule ends, even if the
     script has not passed them to ``run.wrap``."""
-    _wrapped.add(optimizer)
+    _wrapped_optimizers.add(optimizer)
     if OneCycleLR.step is not LRScheduler.step:
         return
 
     def step(self: OneCycleLR, *args: Any, **kwargs: Any) -> None:
-        if self.optimizer not in _wrapped or not _is_at_end(self):
+        if self.optimizer not in _wrapped_optimizers or not _is_schedule_exhausted(self):
             LRScheduler.step(self, *args, **kwargs)
 
     OneCycleLR.step = step  # type: ignore[assignment, method-assign]
 
 
-def _is_at_end(scheduler: LRScheduler) -> bool:
+def _is_schedule_exhausted(scheduler: LRScheduler) -> bool:
     total = getattr(scheduler, "total_steps", None)
     return total is not None and scheduler.last_epoch + 1 >= total

@@ -18,36 +18,36 @@ import torch
 from torch import nn, optim
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from paceline.core.advice.deterministic_patches import give_same_results
-from paceline.core.advice.model_checks import OrderCheck, check_states
-from paceline.core.advice.partial_sums import PartialSumCheck
-from paceline.core.advice.plateau_scheduler_check import report_rates
+from paceline.core.advice.deterministic_patches import patch_pruning_and_update_bn
+from paceline.core.advice.order_and_rnn_checks import RandomOrderCheck, warn_on_carried_rnn_state
+from paceline.core.advice.partial_sum_check import PartialSumCheck
+from paceline.core.advice.plateau_scheduler_check import report_plateau_lrs
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.kept_values import Values
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.data.loader import WrappedLoader
-from paceline.core.data.seeds import OwnSeeds
-from paceline.core.exchange.average_buffers import AlikeBuffers, ModelBuffers
-from paceline.core.memory.reduce_buffer import Numbers
-from paceline.core.params.flat_layout import is_remote, is_window
-from paceline.core.params.optimizers import stepping
-from paceline.core.process.context import Context
-from paceline.core.process.sandboxed_run import is_trial
-from paceline.core.steps.call_site import script_place, tell_where_asked
-from paceline.core.steps.model_hooks import watch
+from paceline.core.data.loader_wrapper import WrappedLoader
+from paceline.core.data.seeds import PerRankSeeder
+from paceline.core.exchange.average_buffers import BuffersWithCopyMask, ModelBuffers
+from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
+from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.sandboxed_run import is_sandboxed
+from paceline.core.steps.call_site import report_call_site_on_wakeup, script_call_site
+from paceline.core.steps.model_hooks import observe_model
 from paceline.core.worker.local_runtime import LocalRuntime
-from paceline.core.worker.scalar_allreduce import ReduceRequest, add_up
+from paceline.core.worker.scalar_allreduce import ReduceRequest, reduce_in_chunks
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, UsageError
-from paceline.extensions.columns.run_columns import build_columns, check_is_function
-from paceline.extensions.layouts.hosts.stage_runner import Stages
+from paceline.extensions.columns.run_columns import build_columns, check_builder_is_function
+from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
 from paceline.paces import Pace, Sync
 from paceline.run import scheduler_patch, weight_files
 from paceline.run.extension_registry import ExtensionRegistry
 from paceline.run.gather import ObjectCollectives
-from paceline.run.replay_output import OutputAfterEnd, RepeatedOutput
+from paceline.run.replay_output import PostTrainingSilencer, StdoutSilencer
 from paceline.run.store import Store
-from paceline.run.sums import mean_of, sum_of
+from paceline.run.sum_and_mean import all_reduce_mean, all_reduce_sum
 from paceline.run.wrapping import WrappedOptimizer
 
 if TYPE_CHECKING:
@@ -57,46 +57,48 @@ if TYPE_CHECKING:
 class Run:
     """Connects a script with the other workers of its run. Each process has one ``Run``, which ``init`` returns."""
 
-    def __init__(self, context: Context | None, elsewhere: Worker | None = None, stages: Stages | None = None) -> None:
+    def __init__(
+        self, context: ProcessContext | None, elsewhere: Worker | None = None, stages: MultiHostPipeline | None = None
+    ) -> None:
         """Pass ``context`` for a worker on the coordinator's host, ``elsewhere`` for a worker on another host, or
         neither if the script trains alone. ``stages``: this worker's pipeline stages, if torchrun or Ray started
         them."""
         self._context = context
         runtime = None if context is None else LocalRuntime(context)
         self.worker = elsewhere if runtime is None else Worker(runtime)  # None if the script trains alone
-        self._left_out = UnwrappedCheck(context)
+        self._unwrapped_check = UnwrappedCheck(context)
         if self.worker is not None:
-            self.worker.runtime.left_out = self._left_out
+            self.worker.runtime.unwrapped_check = self._unwrapped_check
         if context is not None:
-            tell_where_asked(context)
+            report_call_site_on_wakeup(context)
         self._models: list[nn.Module] = []
-        self._wrapped: set[int] = set()  # ``id`` of each wrapped optimizer
-        self._copied: dict[int, torch.Tensor] = {}  # tensors already broadcast to all workers, by ``id``
-        self._buffers: list[AlikeBuffers] = []
-        self._has_wrapped = False
+        self._wrapped_optimizer_ids: set[int] = set()
+        self._broadcast_tensors: dict[int, torch.Tensor] = {}  # tensors already broadcast to all workers, by ``id``
+        self._synced_buffers: list[BuffersWithCopyMask] = []
+        self._has_called_wrap = False
         self._directory: Path | None = None
         if self.worker is not None:
-            self._registry = ExtensionRegistry(self.worker, context, stages, self._models, self._tell)
+            self._registry = ExtensionRegistry(self.worker, context, stages, self._models, self._notify_user)
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
-        self._seeds = OwnSeeds(0 if self.worker and self.worker.job.batches_per_step else self._rank)
-        if self.worker is not None and self.worker.runtime.variable_calls.restart:
-            RepeatedOutput(self._is_silenced, self._tell)
-        self._output_after_end = OutputAfterEnd(self._tell)
+        self._worker_seeds = PerRankSeeder(0 if self.worker and self.worker.job.batches_per_step else self._rank)
+        if self.worker is not None and self.worker.runtime.variable_calls.restart_reason:
+            StdoutSilencer(self._is_output_silenced, self._notify_user)
+        self._post_training_silencer = PostTrainingSilencer(self._notify_user)
         if self.worker is not None:
-            self.worker.on_step_after_end = self._output_after_end.on_step
-        self._partial_sums = PartialSumCheck(self, self._tell)
+            self.worker.on_step_after_end = self._post_training_silencer.on_step
+        self._partial_sum_check = PartialSumCheck(self, self._notify_user)
 
     @property
     def rank(self) -> int:
         """This worker's number, from 0 to ``num_workers - 1``."""
-        self._left_out.asked_rank = True
+        self._unwrapped_check.script_read_rank = True
         return self._rank
 
     @property
     def num_workers(self) -> int:
         """The run's target number of workers, which includes workers that are currently lost. ``paceline scale``
         changes it."""
-        self._left_out.asked_number = True
+        self._unwrapped_check.script_read_num_workers = True
         return self.worker.runtime.num_workers if self.worker else 1
 
     @property
@@ -111,8 +113,8 @@ class Run:
         is_first = self.worker is None or self.worker.runtime.is_main
         return (
             is_first
-            and not (self.worker and self.worker.loops.has_trained and self.worker.runtime.is_replaying)
-            and not is_trial()
+            and not (self.worker and self.worker.script_loops.has_trained and self.worker.runtime.is_replaying)
+            and not is_sandboxed()
         )
 
     @property
@@ -120,7 +122,7 @@ class Run:
         """The number of optimizer steps that the run has done; 0 if the script runs alone (``python train.py``)."""
         if self.worker is None:
             return 0
-        self.worker.setup.has_read_step = True
+        self.worker.script_setup.has_read_run_step = True
         return self.worker.runtime.step_number
 
     @property
@@ -165,7 +167,7 @@ class Run:
             )
         if self.worker is None:
             return objects[0] if len(objects) == 1 else objects
-        self._take_models([item for item in objects if isinstance(item, nn.Module)])
+        self._register_models([item for item in objects if isinstance(item, nn.Module)])
         self.worker.register_models(self._models)
         for extension in self.worker.extensions:
             extension.before_wrap(objects)
@@ -175,18 +177,18 @@ class Run:
         for item in objects:
             if isinstance(item, nn.Module):
                 self._wrap_or_defer(item, partial(self._wrap_model, item))
-        self._seeds.draw()  # workers have built equal models; now each needs its own dropout masks
-        if not self._has_wrapped:
-            self._has_wrapped = True
-            give_same_results(self.worker.job.seed)
+        self._worker_seeds.reseed()  # workers have built equal models; now each needs its own dropout masks
+        if not self._has_called_wrap:
+            self._has_called_wrap = True
+            patch_pruning_and_update_bn(self.worker.job.seed)
             if self._context is not None:
-                report_rates(self._context, self.worker.runtime)
-            self._order_check = OrderCheck(self._tell)
+                report_plateau_lrs(self._context, self.worker.runtime)
+            self._order_check = RandomOrderCheck(self._notify_user)
         for item in objects:
             if isinstance(item, LRScheduler):
-                scheduler_patch.keep_last_rate(item, self.worker)
+                scheduler_patch.patch_scheduler_step(item, self.worker)
             if isinstance(item, LRScheduler | ReduceLROnPlateau):
-                self.worker.keep_if_possible(item)
+                self.worker.try_add_to_checkpoint(item)
         wrapped = tuple(self._wrap_loader(item, count) for item in objects)
         return wrapped[0] if len(wrapped) == 1 else wrapped
 
@@ -198,13 +200,13 @@ class Run:
         process calls ``build`` and has the table. Call this on every worker, before ``wrap``. Raises ConfigError,
         UsageError.
         """
-        check_is_function(name, build)
+        check_builder_is_function(name, build)
         parties = None if self.worker is None else self._registry.parties
-        if parties is not None and parties.has(name):
-            return cast("Columns", parties.columns(name))
+        if parties is not None and parties.has_party(name):
+            return cast("Columns", parties.get_proxy_module(name))
         columns = build_columns(name, build)
         if self.worker is not None:
-            columns.tell = self._tell
+            columns.tell = self._notify_user
         return columns
 
     def store(self, *, optimizer: Callable[[Any], optim.Optimizer] | None = None, **tensors: torch.Tensor) -> Store:
@@ -215,7 +217,7 @@ class Run:
         ``optimizer``, pushed values are added to the tensors. Every worker must make this call, in the same order as
         its ``wrap`` calls. The call blocks until all workers have made it. Raises ConfigError.
         """
-        self._left_out.has_store = True
+        self._unwrapped_check.has_store = True
         return Store(self.worker, tensors, optimizer)
 
     def keep(self, *objects: Any, **values: Any) -> Values:
@@ -223,12 +225,12 @@ class Run:
 
         After ``kept = run.keep(best=0.0)``, read and set ``kept.best``. Objects need ``state_dict`` and
         ``load_state_dict``. Wrapped objects are always saved. Raises ConfigError."""
-        return Values(**values) if self.worker is None else self.worker.runtime.keeper.keep(objects, values)
+        return Values(**values) if self.worker is None else self.worker.runtime.script_state.keep(objects, values)
 
     def barrier(self) -> None:
         """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order."""
         if self.worker is not None:
-            self.worker.collectives.barrier()
+            self.worker.runtime_for_collective.barrier()
 
     def sum(self, *values: Any) -> Any:
         """Adds each value over all workers: ``correct, seen = run.sum(correct, seen)``.
@@ -238,12 +240,12 @@ class Run:
         equal results on all. Inside the training loop, only workers that still have batches take part, so use sums for
         decisions only after the loop. If the script runs alone, returns the values. Raises UsageError, ConfigError.
         """
-        return sum_of(values, self._add_up)
+        return all_reduce_sum(values, self._all_reduce)
 
     def mean(self, *values: Any, weight: float = 1.0) -> Any:
         """Averages each value over all workers. ``weight`` is how much this worker's values count, such as its number
         of samples: ``loss = run.mean(loss, weight=seen)``. Blocks like ``run.sum``. Returns floating-point values."""
-        return mean_of(values, weight, self._add_up)
+        return all_reduce_mean(values, weight, self._all_reduce)
 
     def gather(self, *values: Any) -> Any:
         """Concatenates each value over all workers, in the order of their ranks: ``scores, targets = run.gather(scores,
@@ -269,40 +271,42 @@ class Run:
         The loss is averaged over workers, weighted by samples. Other values are those of worker 0.
         """
         if self.worker is not None:
-            numbers = {name: _number(name, value) for name, value in values.items()}
-            self.worker.runtime.log(None if loss is None else _number("loss", loss), numbers)
+            scalars = {name: _to_float(name, value) for name, value in values.items()}
+            self.worker.runtime.log(None if loss is None else _to_float("loss", loss), scalars)
 
-    def _is_repeating(self) -> bool:
+    def _is_replaying_epochs(self) -> bool:
         """True while a restarted or resumed script re-runs its loop over already finished epochs, to catch up. False
         until the script first iterates over a wrapped loader."""
-        return self.worker is not None and self.worker.loops.has_begun and self.worker.runtime.is_replaying
+        return self.worker is not None and self.worker.script_loops.has_started and self.worker.runtime.is_replaying
 
-    def _is_silenced(self) -> bool:
-        return self._is_repeating() or (self.worker is not None and self.worker.loops.is_muted)
+    def _is_output_silenced(self) -> bool:
+        return self._is_replaying_epochs() or (
+            self.worker is not None and self.worker.script_loops.is_replaying_batches
+        )
 
     def _is_training(self) -> bool:
         return torch.is_grad_enabled() and (not self._models or any(model.training for model in self._models))
 
-    def _add_up(self, own: Numbers, call: str) -> Numbers:
+    def _all_reduce(self, local_values: ReduceValues, call_name: str) -> ReduceValues:
         if self.worker is None:
-            return own
-        line, where = script_place()
+            return local_values
+        call_site, location = script_call_site()
         reduce_request = ReduceRequest(
-            line << 30 ^ crc32(call.encode()), f"{call} at {where}", own, self._is_training()
+            call_site << 30 ^ crc32(call_name.encode()), f"{call_name} at {location}", local_values, self._is_training()
         )
-        return add_up(reduce_request, self.worker.meet)
+        return reduce_in_chunks(reduce_request, self.worker.all_reduce_sum)
 
     def _object_collectives(self) -> ObjectCollectives:
-        return ObjectCollectives(self._rank, None if self.worker is None else self._add_up, self._tell)
+        return ObjectCollectives(self._rank, None if self.worker is None else self._all_reduce, self._notify_user)
 
-    def _take_models(self, models: Sequence[nn.Module]) -> None:
+    def _register_models(self, models: Sequence[nn.Module]) -> None:
         """Loads the initial weights (``--init-weights``), and registers the models for the final save
         (``--save-weights``)."""
         assert self.worker is not None
         job = self.worker.job
         for model in models:
             if job.begin_with is not None and self._rank == 0:
-                weight_files.begin(Path(job.begin_with), model, len(self._models))
+                weight_files.load_initial_weights(Path(job.begin_with), model, len(self._models))
             self._models.append(model)
         if job.leave is not None:
             self.worker.runtime.set_output_file(weight_files.FinalWeightsFile(Path(job.leave), self._models))
@@ -314,23 +318,23 @@ class Run:
 
     def _wrap_optimizer(self, optimizer: optim.Optimizer) -> None:
         assert self.worker is not None
-        if id(optimizer) in self._wrapped:
+        if id(optimizer) in self._wrapped_optimizer_ids:
             return
-        self._wrapped.add(id(optimizer))
+        self._wrapped_optimizer_ids.add(id(optimizer))
         callbacks = []
-        for index, inner in enumerate(stepping(optimizer), len(self.worker.dist_optimizers)):
+        for index, inner in enumerate(inner_optimizers(optimizer), len(self.worker.dist_optimizers)):
             self._registry.add_for_optimizer(inner)
             callbacks += [
                 extension.prepare_optimizer(inner, index, self._models) for extension in self.worker.extensions
             ]
-        wrapped = WrappedOptimizer(optimizer, self.worker, self._models, self._stepped)
-        self._copied |= {id(parameter): parameter for parameter in wrapped.dist_optimizer.parameters}
+        wrapped = WrappedOptimizer(optimizer, self.worker, self._models, self._after_optimizer_step)
+        self._broadcast_tensors |= {id(parameter): parameter for parameter in wrapped.dist_optimizer.parameters}
         for callback in filter(None, callbacks):
             callback()
 
-    def _stepped(self, optimizer: optim.Optimizer) -> None:
-        for buffers in self._buffers:
-            buffers.look()
+    def _after_optimizer_step(self, optimizer: optim.Optimizer) -> None:
+        for buffers in self._synced_buffers:
+            buffers.detect_partial_updates()
         assert self.worker is not None
         for extension in self.worker.extensions:
             extension.after_applied_step(optimizer)
@@ -340,62 +344,62 @@ class Run:
         pipelining for ``model``. Later in-place changes to frozen parameters stay on one worker, but values that the
         script loads into the model are sent to all workers."""
         assert self.worker is not None
-        tensors = [one for one in (*model.named_parameters(), *model.named_buffers()) if not is_remote(one[1])]
-        tensors = [one for one in tensors if not is_window(one[1])]
-        fresh = {id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._copied}
-        if fresh:
-            self.worker.collectives.broadcast(list(fresh.values()))
-            self._copied |= {key: tensor for key, (_, tensor) in fresh.items()}
-        named = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in fresh]
-        self.worker.runtime.keeper.add_buffers(ModelBuffers(model, named))
-        if named and (self.worker.job.places > 1 or self.worker.job.batches_per_step):
-            buffers = AlikeBuffers(model, named)
-            self.worker.collectives.average_buffers(buffers)
-            self._buffers.append(buffers)
-        watch(model, self.worker)
-        self._left_out.wrapped(model)
+        tensors = [pair for pair in (*model.named_parameters(), *model.named_buffers()) if not is_remote(pair[1])]
+        tensors = [pair for pair in tensors if not is_active_rows_weight(pair[1])]
+        unsent = {id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._broadcast_tensors}
+        if unsent:
+            self.worker.runtime_for_collective.broadcast(list(unsent.values()))
+            self._broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
+        new_buffers = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in unsent]
+        self.worker.runtime.script_state.add_buffers(ModelBuffers(model, new_buffers))
+        if new_buffers and (self.worker.job.worker_limit > 1 or self.worker.job.batches_per_step):
+            buffers = BuffersWithCopyMask(model, new_buffers)
+            self.worker.runtime_for_collective.average_buffers(buffers)
+            self._synced_buffers.append(buffers)
+        observe_model(model, self.worker)
+        self._unwrapped_check.on_model_wrapped(model)
         worker, job = self.worker, self.worker.job
-        has_all_in_turn = job.assign == "block" or job.data == "own" or job.split_batches
-        if worker.runtime.num_workers > 1 and not has_all_in_turn:
-            check_states(model, lambda: worker.loops.batches, self._tell)
+        has_consecutive_batches = job.assign == "block" or job.data == "own" or job.split_batches
+        if worker.runtime.num_workers > 1 and not has_consecutive_batches:
+            warn_on_carried_rnn_state(model, lambda: worker.script_loops.num_batches, self._notify_user)
         self._registry.add_for_model(model)
         for extension in worker.extensions:
             extension.after_wrap_model(model)
 
-    def _tell(self, text: str, kind: str = "alarm") -> None:
+    def _notify_user(self, text: str, kind: str = "alarm") -> None:
         """Shows a message to the user if this is worker 0. ``kind``: the message's category, as in
         ``events.Notice``."""
         if self.worker is not None and self._rank == 0:
             self.worker.runtime.show_notice(text, kind)
 
-    def _before_pass(self, sharder: BatchSharder) -> Iterator[Any] | None:
+    def _before_epoch(self, sharder: BatchSharder) -> Iterator[Any] | None:
         """Runs before each iteration over a wrapped loader. May fork a copy of this process to check that distributed
         training is correct. Returns the batches to train on in that copy, and None in the worker itself."""
         assert self.worker is not None
-        self.worker.setup.before_loop()
-        self._seeds.draw()
-        self._output_after_end.before_epoch(has_training_ended=self.finished)
+        self.worker.script_setup.before_loop()
+        self._worker_seeds.reseed()
+        self._post_training_silencer.before_epoch(has_training_ended=self.finished)
         is_divided = self.worker.runtime.num_workers > 1 and self.worker.job.data != "own"
-        if self._rank == 0 and is_divided and self._is_training() and not self._left_out.asked_number:
-            self._partial_sums.before_epoch(sharder)
-        given = (extension.before_epoch(sharder) for extension in self.worker.extensions)
-        return next((batches for batches in given if batches is not None), None)
+        if self._rank == 0 and is_divided and self._is_training() and not self._unwrapped_check.script_read_num_workers:
+            self._partial_sum_check.before_epoch(sharder)
+        results = (extension.before_epoch(sharder) for extension in self.worker.extensions)
+        return next((batches for batches in results if batches is not None), None)
 
     def _wrap_loader(self, item: Any, count: Callable[[Any], int] | None) -> Any:
         assert self.worker is not None
         if isinstance(item, nn.Module | optim.Optimizer | LRScheduler | ReduceLROnPlateau | WrappedLoader):
             return item
-        self._left_out.wraps_loader(self.worker.dist_optimizers)
-        loader = self.worker.share_loader(item, count)
-        getattr(loader, "_paceline", loader).before_pass = self._before_pass
+        self._unwrapped_check.on_loader_wrapped(self.worker.dist_optimizers)
+        loader = self.worker.wrap_loader(item, count)
+        getattr(loader, "_paceline", loader).loop_override_hook = self._before_epoch
         if self._rank == 0 and self.worker.runtime.num_workers > 1 and isinstance(item, range):
-            loader._paceline.seen = self._order_check
+            loader._paceline.batch_hook = self._order_check
         if hasattr(loader, "_paceline"):
             self._registry.register_loader(loader._paceline)
         return loader
 
 
-def _number(name: str, value: Any) -> float:
+def _to_float(name: str, value: Any) -> float:
     try:
         return float(value.detach() if isinstance(value, torch.Tensor) else value)
     except (TypeError, ValueError, RuntimeError):

@@ -13,15 +13,15 @@ from safetensors.torch import load_file, save_file
 from torch import nn, optim
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
-from paceline.core.params.flat_layout import is_window
+from paceline.core.params.flat_layout import is_active_rows_weight
 from paceline.errors import ConfigError
 from paceline.events import Record, Summary
 from paceline.paces import Pace
 from paceline.run.initialization import init
 from paceline.run.launch import launch
 
-Loss = Callable[[Any, Any], torch.Tensor]
-_MODEL = "model.safetensors"
+LossFn = Callable[[Any, Any], torch.Tensor]
+_MODEL_FILE_NAME = "model.safetensors"
 
 
 @dataclass(frozen=True)
@@ -58,32 +58,34 @@ class Trainer:
         pace: str | Pace = "sync",
         epochs: int = 1,
         batch_size: int = 32,
-        loss: Loss | None = None,
+        loss: LossFn | None = None,
         optimizer: optim.Optimizer | None = None,
         watch: Callable[[Record], None] | None = None,
         **options: Any,
     ) -> None:
         if epochs < 1:
             raise ConfigError(f"epochs is {epochs}; it must be 1 or more")
-        if any(map(is_window, model.parameters())):
+        if any(map(is_active_rows_weight, model.parameters())):
             raise ConfigError(
                 "Trainer and fit cannot send a model with a paceline.Embedding to the workers",
                 fix="create the model in a script with run.wrap, or in the function of paceline.launch",
             )
         self.model = model
-        self._loader = _loader(data, batch_size)
-        self._loss = loss or _usual_loss
+        self._loader = _make_data_loader(data, batch_size)
+        self._loss_fn = loss or _default_loss
         self._optimizer = optimizer or optim.AdamW(model.parameters())
-        self._workers, self._pace, self._epochs = workers, pace, epochs
-        self._watch, self._options = watch, {"name": type(model).__name__.lower(), **options}
+        self._num_workers, self._pace, self._num_epochs = workers, pace, epochs
+        self._on_event, self._job_options = watch, {"name": type(model).__name__.lower(), **options}
 
     def train(self) -> Trained:
         """Trains in worker processes, blocks until they end, and updates ``model``. Raises PacelineError."""
-        parts = (self.model, self._optimizer, self._loader, self._loss, self._epochs)
-        summary = launch(_train, parts, workers=self._workers, pace=self._pace, watch=self._watch, **self._options)
+        args = (self.model, self._optimizer, self._loader, self._loss_fn, self._num_epochs)
+        summary = launch(
+            _train_worker, args, workers=self._num_workers, pace=self._pace, watch=self._on_event, **self._job_options
+        )
         directory = Path(summary.run)
         with torch.no_grad():
-            self.model.load_state_dict(load_file(directory / _MODEL))
+            self.model.load_state_dict(load_file(directory / _MODEL_FILE_NAME))
         lines = (directory / "metrics.jsonl").read_text().splitlines()
         return Trained(self.model, [json.loads(line) for line in lines], directory, summary)
 
@@ -93,15 +95,15 @@ def fit(model: nn.Module, data: Any, **options: Any) -> Trained:
     return Trainer(model, data, **options).train()
 
 
-def _train(
-    rank: int, model: nn.Module, optimizer: optim.Optimizer, loader: DataLoader[Any], loss_of: Loss, epochs: int
+def _train_worker(
+    rank: int, model: nn.Module, optimizer: optim.Optimizer, loader: DataLoader[Any], loss_fn: LossFn, epochs: int
 ) -> None:
     run = init()
     model, optimizer, loader = run.wrap(model, optimizer, loader)
     model.train()
     for _ in range(epochs):
         for x, y in loader:
-            loss = loss_of(model(x), y)
+            loss = loss_fn(model(x), y)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
@@ -109,16 +111,16 @@ def _train(
     if run.is_main:
         # Clone each tensor: safetensors refuses tensors that share memory, as tied weights do.
         values = {name: value.detach().clone().contiguous() for name, value in model.state_dict().items()}
-        save_file(values, run.directory / _MODEL)
+        save_file(values, run.directory / _MODEL_FILE_NAME)
 
 
-def _usual_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+def _default_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     if target.dtype in (torch.int64, torch.uint8):
         return nn.functional.cross_entropy(output, target.long())
     return nn.functional.mse_loss(output, target)
 
 
-def _loader(data: Any, batch_size: int) -> DataLoader[Any]:
+def _make_data_loader(data: Any, batch_size: int) -> DataLoader[Any]:
     if isinstance(data, DataLoader):
         return data
     if isinstance(data, tuple | list) and data and all(isinstance(part, torch.Tensor) for part in data):

@@ -18,78 +18,86 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from paceline.core.checkpoint.final_weights import write_weights
-from paceline.core.checkpoint.saved_scalings import as_notes
-from paceline.core.params.flat_layout import is_remote, is_window
+from paceline.core.checkpoint.saved_scalings import scalings_to_metadata
+from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
-from paceline.network.tensor_bytes import for_file
+from paceline.network.tensor_bytes import to_safetensors_entry
 
 T = TypeVar("T")
 
 
-def begin(path: Path, model: nn.Module, place: int) -> None:
-    """Loads the initial weights of ``model`` from ``path``. ``place``: the model's index among the wrapped models.
-    Raises ConfigError."""
-    own = re.compile(f"model{place}/" if place else r"(?!model\d+/)")
-    found = {name: tensor for name, tensor in _read(path).items() if own.match(name)}
-    tables = _load_tables(path, model, place, found)
-    wanted = dict(_tensors(model, place))
-    for name in [name for name, value in wanted.items() if _is_private(value)]:
-        tensor: Any = wanted.pop(name)
-        tensor.home.load_file(found.pop(name, None))
-    missing, strange = wanted.keys() - found.keys(), found.keys() - wanted.keys()
-    if missing or strange:
-        what = f"{path} does not have {min(missing)}" if missing else f"the model does not have {min(strange)}"
-        more = len(missing or strange) - 1
+def load_initial_weights(path: Path, model: nn.Module, model_index: int) -> None:
+    """Loads the initial weights of ``model`` from ``path``. ``model_index``: the model's index among the wrapped
+    models. Raises ConfigError."""
+    prefix_pattern = re.compile(f"model{model_index}/" if model_index else r"(?!model\d+/)")
+    file_tensors = {name: tensor for name, tensor in _read_weights_file(path).items() if prefix_pattern.match(name)}
+    table_prefixes = _load_embedding_tables(path, model, model_index, file_tensors)
+    model_tensors = dict(_prefixed_state_tensors(model, model_index))
+    for name in [name for name, value in model_tensors.items() if _is_private_to_party(value)]:
+        tensor: Any = model_tensors.pop(name)
+        tensor.home.load_file(file_tensors.pop(name, None))
+    missing, unexpected = model_tensors.keys() - file_tensors.keys(), file_tensors.keys() - model_tensors.keys()
+    if missing or unexpected:
+        what = f"{path} does not have {min(missing)}" if missing else f"the model does not have {min(unexpected)}"
+        num_more = len(missing or unexpected) - 1
         raise ConfigError(
-            f"{what}{f' and {more} others' if more else ''}, so the run cannot begin with this file",
+            f"{what}{f' and {num_more} others' if num_more else ''}, so the run cannot begin with this file",
             why="names and shapes must be those of model.state_dict()",
         )
     with torch.no_grad():
-        for name, value in wanted.items():
-            if name.startswith(tables):
+        for name, value in model_tensors.items():
+            if name.startswith(table_prefixes):
                 continue
-            if found[name].shape != value.shape:
-                shapes = f"{list(found[name].shape)} in {path} and {list(value.shape)} in the model"
+            if file_tensors[name].shape != value.shape:
+                shapes = f"{list(file_tensors[name].shape)} in {path} and {list(value.shape)} in the model"
                 raise ConfigError(f"{name} is {shapes}, so the run cannot begin with this file")
-            value.copy_(found[name])
+            value.copy_(file_tensors[name])
 
 
 class FinalWeightsFile:
     def __init__(self, path: Path, models: Sequence[nn.Module]) -> None:
         self._path, self._models = path, models
-        self._buffers: dict[int, Tensor] = {}
+        self._buffer_snapshot: dict[int, Tensor] = {}
 
-    def keep_buffers(self) -> None:
+    def snapshot_buffers(self) -> None:
         """Snapshots the models' buffers when training ends, so that later forward passes do not change the BatchNorm
         statistics that are saved."""
         buffers = [buffer for model in self._models for buffer in model.buffers()]
-        self._buffers = {id(one): one.clone() for one in buffers if not _is_private(one)}
+        self._buffer_snapshot = {id(buffer): buffer.clone() for buffer in buffers if not _is_private_to_party(buffer)}
 
-    def named(self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
+    def named_entries(self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
         """Returns the entries of the weights file, by name. ``shared`` maps ``id(parameter)`` to a value that is used
         in place of that parameter. Buffers come from the end-of-training snapshot, if there is one."""
-        known: dict[int, Tensor | T] = {**self._buffers, **shared}
-        named = [named for place, model in enumerate(self._models) for named in _tensors(model, place)]
-        return {name: known.get(id(tensor), tensor) for name, tensor in named}
+        overrides: dict[int, Tensor | T] = {**self._buffer_snapshot, **shared}
+        named = [
+            named
+            for model_index, model in enumerate(self._models)
+            for named in _prefixed_state_tensors(model, model_index)
+        ]
+        return {name: overrides.get(id(tensor), tensor) for name, tensor in named}
 
-    def save_weights(self, newest: Mapping[int, Tensor]) -> None:
-        """Saves the final weights. ``newest`` maps ``id(parameter)`` to the latest value of each parameter that the
-        workers share. Raises ConfigError, HostError."""
-        group = {name: for_file(tensor) for name, tensor in self.named(newest).items()}
-        write_weights(self._path, group, as_notes(table_scalings.made))
+    def save_weights(self, latest_values: Mapping[int, Tensor]) -> None:
+        """Saves the final weights. ``latest_values`` maps ``id(parameter)`` to the latest value of each parameter that
+        the workers share. Raises ConfigError, HostError."""
+        group = {name: to_safetensors_entry(tensor) for name, tensor in self.named_entries(latest_values).items()}
+        write_weights(self._path, group, scalings_to_metadata(table_scalings.fitted_scalings))
 
 
-def _load_tables(path: Path, model: nn.Module, place: int, found: Mapping[str, Tensor]) -> tuple[str, ...]:
-    """Loads each ``paceline.Embedding`` of the model from ``found``, the file's tensors; the file decides the number of
-    rows. Returns the prefixes of these modules' tensor names. Raises ConfigError."""
+def _load_embedding_tables(
+    path: Path, model: nn.Module, model_index: int, file_tensors: Mapping[str, Tensor]
+) -> tuple[str, ...]:
+    """Loads each ``paceline.Embedding`` of the model from ``file_tensors``, the file's tensors; the file decides the
+    number of rows. Returns the prefixes of these modules' tensor names. Raises ConfigError."""
     prefixes = []
     for name, module in model.named_modules(remove_duplicate=False):
-        if any(map(is_window, module.parameters(recurse=False))):
-            prefixes.append(prefix := (f"model{place}/" if place else "") + (f"{name}." if name else ""))
-            own = {key.removeprefix(prefix): value for key, value in found.items() if key.startswith(prefix)}
+        if any(map(is_active_rows_weight, module.parameters(recurse=False))):
+            prefixes.append(prefix := (f"model{model_index}/" if model_index else "") + (f"{name}." if name else ""))
+            table_state = {
+                key.removeprefix(prefix): value for key, value in file_tensors.items() if key.startswith(prefix)
+            }
             try:
-                module.load_state_dict(own)
+                module.load_state_dict(table_state)
             except RuntimeError as error:
                 what = f"{path} does not fit the Embedding {name}".rstrip()
                 why = str(error).splitlines()[-1].strip()
@@ -97,7 +105,7 @@ def _load_tables(path: Path, model: nn.Module, place: int, found: Mapping[str, T
     return tuple(prefixes)
 
 
-def _read(path: Path) -> dict[str, Tensor]:
+def _read_weights_file(path: Path) -> dict[str, Tensor]:
     try:
         return load_file(path)
     except OSError as error:
@@ -106,13 +114,13 @@ def _read(path: Path) -> dict[str, Tensor]:
         raise ConfigError(f"{path} is no safetensors file: {error}") from None
 
 
-def _tensors(model: nn.Module, place: int) -> Iterator[tuple[str, Tensor]]:
-    prefix = f"model{place}/" if place else ""
+def _prefixed_state_tensors(model: nn.Module, model_index: int) -> Iterator[tuple[str, Tensor]]:
+    prefix = f"model{model_index}/" if model_index else ""
     for name, value in model.state_dict(keep_vars=True).items():
         if isinstance(value, Tensor):
             yield prefix + name, value
 
 
-def _is_private(tensor: Any) -> bool:
+def _is_private_to_party(tensor: Any) -> bool:
     """True if the parameter belongs to another data owner's process, which keeps the values secret."""
     return is_remote(tensor) and tensor.home.is_private

@@ -10,18 +10,18 @@ from typing import Any
 import torch
 from torch import nn, optim
 
-from paceline.core.advice.gradient_norms import GradientNorms
-from paceline.core.advice.lr_range_test import RisingRate
+from paceline.core.advice.gradient_norms import GradientNormMeter
+from paceline.core.advice.lr_range_test import LrRangeTest
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params import unsharded_step
-from paceline.core.params.flat_layout import is_frozen, names_of
-from paceline.core.params.optimizers import stepping
-from paceline.core.params.sparse_gradients import parameters_with_rows
+from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
+from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
 from paceline.run import scheduler_patch
-from paceline.run.pickling import pickle_with_state, pickle_without_patches
+from paceline.run.pickling import hide_patches_from_pickle, patch_optimizer_getstate
 
 
 class _State(defaultdict[Any, Any]):
@@ -51,108 +51,112 @@ class WrappedOptimizer:
         optimizer: optim.Optimizer,
         worker: Worker,
         models: Sequence[nn.Module],
-        stepped: Callable[[optim.Optimizer], None] = lambda _: None,
+        after_step: Callable[[optim.Optimizer], None] = lambda _: None,
     ) -> None:
-        """Blocks until every worker has wrapped its optimizer. Calls ``stepped`` after each applied gradient."""
-        outer, (optimizer, *others) = optimizer, stepping(optimizer)
-        self._optimizer, self._worker, self._models, self._stepped = optimizer, worker, models, stepped
-        self._own_step, self._index = optimizer.step, len(worker.dist_optimizers)
-        self.dist_optimizer = self._share()
-        self._norms = GradientNorms(worker.job.watch_gradients)
-        self._rising = RisingRate()
-        self._replace_step()
-        self._replace_zero_grad(optimizer)
-        grad_scaler.register(optimizer, worker, self._index)
-        scheduler_patch.keep_last_rate_of_one_cycle(optimizer)
-        if self.dist_optimizer.spec.together and self.dist_optimizer.steps_by is None:
-            self._show_state()
-        optimizer.register_load_state_dict_post_hook(lambda _: self._share_state())
-        pickle_with_state(optimizer)
+        """Blocks until every worker has wrapped its optimizer. Calls ``after_step`` after each applied gradient."""
+        outer, (optimizer, *sibling_optimizers) = optimizer, inner_optimizers(optimizer)
+        self._optimizer, self._worker, self._models, self._after_step = optimizer, worker, models, after_step
+        self._original_step, self._optimizer_index = optimizer.step, len(worker.dist_optimizers)
+        self.dist_optimizer = self._register_with_worker()
+        self._gradient_norm_meter = GradientNormMeter(worker.job.watch_gradients)
+        self._lr_range_test = LrRangeTest()
+        self._patch_step()
+        self._patch_zero_grad(optimizer)
+        grad_scaler.patch_grad_scaler(optimizer, worker, self._optimizer_index)
+        scheduler_patch.patch_one_cycle_lr(optimizer)
+        if self.dist_optimizer.spec.needs_unsharded_step and self.dist_optimizer.local_stepper is None:
+            self._expose_shared_state()
+        optimizer.register_load_state_dict_post_hook(lambda _: self._broadcast_state())
+        patch_optimizer_getstate(optimizer)
         if outer is not optimizer:
-            pickle_without_patches(outer)
-            self._replace_zero_grad(outer)
-            grad_scaler.register(outer, worker, self._index)
+            hide_patches_from_pickle(outer)
+            self._patch_zero_grad(outer)
+            grad_scaler.patch_grad_scaler(outer, worker, self._optimizer_index)
             if hasattr(outer, "_optimizer_original_step_method"):  # accelerate has stored the old ``step``: update it
                 outer.__setstate__({})
-        for other in others:
-            WrappedOptimizer(other, worker, models, stepped)
+        for sibling in sibling_optimizers:
+            WrappedOptimizer(sibling, worker, models, after_step)
 
-    def _share(self, replaces: int | None = None) -> DistOptimizerBase:
+    def _register_with_worker(self, replaces: int | None = None) -> DistOptimizerBase:
         """Shares the optimizer's parameters with the other workers. All workers must make this call at the same line of
         the script. ``replaces``: the optimizer's index among the wrapped optimizers, if its parameters were shared
         before."""
         optimizer, worker, models = self._optimizer, self._worker, self._models
-        everything = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        names, with_rows = names_of(everything, models), parameters_with_rows(models)
-        dist_optimizer = worker.register_optimizer(optimizer, names, with_rows, replaces=replaces)
+        all_parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        names, sparse_param_ids = unique_parameter_names(all_parameters, models), sparse_parameter_ids(models)
+        dist_optimizer = worker.register_optimizer(optimizer, names, sparse_param_ids, replaces=replaces)
         trained = {id(parameter) for parameter in dist_optimizer.parameters}
-        self._frozen = [parameter for parameter in everything if id(parameter) not in trained]
-        self._given = [id(parameter) for parameter in everything]
-        if dist_optimizer.steps_by is not None:
-            dist_optimizer.steps_by.own_step = self._own_step
-        self._notices_clearing = dist_optimizer.steps_by is None and not dist_optimizer.spec.together
-        self._watch_state()
+        self._frozen_parameters = [parameter for parameter in all_parameters if id(parameter) not in trained]
+        self._registered_param_ids = [id(parameter) for parameter in all_parameters]
+        if dist_optimizer.local_stepper is not None:
+            dist_optimizer.local_stepper.original_step = self._original_step
+        self._detects_state_clear = (
+            dist_optimizer.local_stepper is None and not dist_optimizer.spec.needs_unsharded_step
+        )
+        self._install_state_placeholder()
         return dist_optimizer
 
-    def _watch_state(self) -> None:
-        if self._notices_clearing:
+    def _install_state_placeholder(self) -> None:
+        if self._detects_state_clear:
             self._optimizer.state = _State(dict, self._optimizer.state)
 
-    def _share_state(self) -> None:
+    def _broadcast_state(self) -> None:
         """Sends the state that the script has loaded into its optimizer, or has cleared, to all workers."""
         for extension in self._worker.extensions:
-            extension.loaded_state(self._index)
-        self._worker.runtime.loaded_state(self._index)
-        self._watch_state()
+            extension.after_state_load(self._optimizer_index)
+        self._worker.runtime.after_state_load(self._optimizer_index)
+        self._install_state_placeholder()
 
-    def _share_cleared_state(self) -> None:
+    def _broadcast_state_if_cleared(self) -> None:
         state = self._optimizer.state
-        is_cleared = self._notices_clearing and (not isinstance(state, _State) or state.is_cleared)
+        is_cleared = self._detects_state_clear and (not isinstance(state, _State) or state.is_cleared)
         if is_cleared and not self._worker.runtime.finished:
-            self._share_state()
+            self._broadcast_state()
 
-    def _share_new(self) -> None:
-        given = [id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]]
-        if (given != self._given or not all(map(is_frozen, self._frozen))) and not self._worker.runtime.finished:
+    def _reregister_if_params_changed(self) -> None:
+        param_ids = [id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]]
+        if (
+            param_ids != self._registered_param_ids or not all(map(is_excluded_from_layout, self._frozen_parameters))
+        ) and not self._worker.runtime.finished:
             # Called for its side effect: copies the optimizer state out of the old shared memory.
             self._optimizer.state_dict()
-            self.dist_optimizer.retire()
-            if (left_out := self._worker.runtime.left_out) is not None:
-                left_out.were_wrapped += self.dist_optimizer.parameters
-            self.dist_optimizer = self._share(replaces=self._index)
+            self.dist_optimizer.remove_hooks()
+            if (unwrapped_check := self._worker.runtime.unwrapped_check) is not None:
+                unwrapped_check.formerly_wrapped_params += self.dist_optimizer.parameters
+            self.dist_optimizer = self._register_with_worker(replaces=self._optimizer_index)
 
-    def _exchange(self) -> None:
-        self._rising.set(self._optimizer, self._worker.runtime.step_number)
-        norms = self._norms.measured(self._worker.runtime.step_number, self.dist_optimizer)
-        if self._worker.dist_optimizer(self._index):
-            self._stepped(self._optimizer)
+    def _run_distributed_step(self) -> None:
+        self._lr_range_test.set_lr(self._optimizer, self._worker.runtime.step_number)
+        norms = self._gradient_norm_meter.measure_if_due(self._worker.runtime.step_number, self.dist_optimizer)
+        if self._worker.step_optimizer(self._optimizer_index):
+            self._after_step(self._optimizer)
             if norms:
                 self._worker.runtime.log(None, norms)
 
-    def _replace_step(self) -> None:
+    def _patch_step(self) -> None:
         optimizer = self._optimizer
 
-        @wraps(self._own_step)
+        @wraps(self._original_step)
         def step(closure: Callable[[], Any] | None = None) -> Any:
             loss = None
             if closure is not None:
                 with torch.enable_grad():
                     loss = closure()
-            self._worker.setup.before_step(self._index)
-            self._share_new()
-            self._share_cleared_state()
+            self._worker.script_setup.before_step(self._optimizer_index)
+            self._reregister_if_params_changed()
+            self._broadcast_state_if_cleared()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
-            # Here ``_exchange`` calls the original ``step``, which runs the step hooks itself.
-            if self.dist_optimizer.steps_by is not None:
-                self._exchange()
+            # Here ``_run_distributed_step`` calls the original ``step``, which runs the step hooks itself.
+            if self.dist_optimizer.local_stepper is not None:
+                self._run_distributed_step()
                 return loss
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):
                 hook(optimizer, (), {})
-            self._exchange()
+            self._run_distributed_step()
             if not self._worker.stepped:
-                scheduler_patch.hold_within_steps(self._worker)
+                scheduler_patch.skip_updates_while_accumulating(self._worker)
                 return loss
-            self._copy_to_param_groups()
+            self._refresh_param_groups()
             for hook in list(optimizer._optimizer_step_post_hooks.values()):
                 hook(optimizer, (), {})
             return loss
@@ -160,57 +164,59 @@ class WrappedOptimizer:
         step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # keeps LR schedulers from patching it again
         optimizer.step = step  # type: ignore[method-assign]
 
-    def _show_state(self) -> None:
+    def _expose_shared_state(self) -> None:
         """Patches ``state_dict()``, ``train()`` and ``eval()`` of a third-party optimizer, so that they see the
         optimizer state that is kept in shared memory."""
         optimizer = self._optimizer
 
         def save(_: Any, saved: dict[str, Any]) -> None:
-            unsharded_step.sort_out(saved["param_groups"], saved["state"], into_groups=True)
+            unsharded_step.strip_group_values(saved["param_groups"], saved["state"], into_groups=True)
 
         def load(_: Any) -> None:
             states = [optimizer.state.get(parameter, {}) for parameter in self.dist_optimizer.parameters]
-            unsharded_step.forget_numbers(states, self.dist_optimizer.spec.state)
+            unsharded_step.invalidate_group_values(states, self.dist_optimizer.spec.state_items)
 
         optimizer.register_state_dict_post_hook(save)
         optimizer.register_load_state_dict_post_hook(load)
         for name in ("train", "eval"):  # schedule-free optimizers read ``optimizer.state`` in these methods
             if callable(getattr(optimizer, name, None)):
-                setattr(optimizer, name, _with_state(optimizer, getattr(optimizer, name)))
+                setattr(optimizer, name, _with_shared_state(optimizer, getattr(optimizer, name)))
 
-    def _copy_to_param_groups(self) -> None:
+    def _refresh_param_groups(self) -> None:
         """Copies hyperparameters that the optimizer step itself has changed, such as Prodigy's ``d``, from shared
         memory to the ``param_groups`` of the script's optimizer."""
         dist_optimizer = self.dist_optimizer
         if (
-            dist_optimizer.spec.together
+            dist_optimizer.spec.needs_unsharded_step
             and isinstance(dist_optimizer, DistOptimizer)
             and dist_optimizer.step_synchronizer is not None
         ):
-            places = unsharded_step.kept_with(dist_optimizer.spec.state)
-            states = {dist_optimizer.parameters[place]: dist_optimizer.memory.state.view(place) for place in places}
-            unsharded_step.show_numbers(self._optimizer.param_groups, states)
+            indices = unsharded_step.group_value_holders(dist_optimizer.spec.state_items)
+            states = {
+                dist_optimizer.parameters[index]: dist_optimizer.memory.state.param_state(index) for index in indices
+            }
+            unsharded_step.copy_values_to_groups(self._optimizer.param_groups, states)
 
-    def _replace_zero_grad(self, optimizer: optim.Optimizer) -> None:
+    def _patch_zero_grad(self, optimizer: optim.Optimizer) -> None:
         """Patches ``optimizer.zero_grad()`` to also reset the worker's count of the samples in the accumulated
         gradient."""
-        before = optimizer.zero_grad
+        original_zero_grad = optimizer.zero_grad
 
-        @wraps(before)
+        @wraps(original_zero_grad)
         def zero_grad(*args: Any, **kwargs: Any) -> None:
-            before(*args, **kwargs)
-            self._worker.zeroing.zeroed(self._index)
+            original_zero_grad(*args, **kwargs)
+            self._worker.zero_grad_tracker.on_zero_grad(self._optimizer_index)
 
         optimizer.zero_grad = zero_grad  # type: ignore[method-assign]
 
 
-def _with_state(optimizer: optim.Optimizer, method: Callable[[], Any]) -> Callable[[], Any]:
+def _with_shared_state(optimizer: optim.Optimizer, method: Callable[[], Any]) -> Callable[[], Any]:
     """Wraps ``method`` so that, while it runs, ``optimizer.state`` is filled with the state from shared memory."""
 
     @wraps(method)
     def call() -> Any:
         optimizer.state_dict()  # fills ``optimizer.state`` from shared memory
-        unsharded_step.sort_out(optimizer.param_groups, optimizer.state)
+        unsharded_step.strip_group_values(optimizer.param_groups, optimizer.state)
         try:
             return method()
         finally:

@@ -9,25 +9,25 @@ from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 
 
 class ActorTask(msgspec.Struct, frozen=True):
-    """Tells a new process what to run: server ``number``, or a stage of worker ``number``."""
+    """Tells a new process what to run: server ``rank``, or a stage of worker ``rank``."""
 
     is_server: bool
-    number: int
+    rank: int
     stage: int  # pipeline stage; 0 without ``--layout``
-    port: int  # where the process's proxy listens
+    proxy_port: int  # where the process's proxy listens
     endpoint: ProxyEndpoints
     script: str
     args: tuple[str, ...]
     threads: int  # for ``torch.set_num_threads``
     hash_seed: str  # the value of PYTHONHASHSEED
-    key: str  # the job key in hex; empty if the node's environment has the key
-    workers: int
-    stages: int
-    parts: int
-    store: int  # the port of torch's TCPStore, through which stages find each other
+    job_key_hex: str  # the job key in hex; empty if the node's environment has the key
+    num_workers: int
+    num_stages: int
+    num_micro_batches: int
+    tcp_store_port: int  # the port of torch's TCPStore, through which stages find each other
     seed: int
-    hosts: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
-    gpu: int = 0  # the worker's local rank, which selects its GPU
+    host_by_rank: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
+    local_rank: int = 0  # the worker's local rank, which selects its GPU
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
-    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
-    directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own
+    file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
+    run_directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own

@@ -19,40 +19,44 @@ import msgspec
 
 from paceline.config import Job
 from paceline.errors import ConfigError
-from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
-from paceline.network.listener import hold
+from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
+from paceline.network.listener import reserve_port
 from paceline.starters.shell_quoting import in_any_shell
 from paceline.system.spawn import python_command
 
 
-def hold_ports(host: str, job: Job) -> list[socket.socket]:
+def reserve_proxy_ports(host: str, job: Job) -> list[socket.socket]:
     """Reserves a port for each worker that the run may have, then one for each remote server, until the sockets are
     closed. The ports count up from the job's port; if that is 0, any free ports are used. Raises HostError."""
-    count = job.places + len(job.servers_elsewhere)
-    return [hold(host, job.port + place if job.port else 0) for place in range(count)]
+    count = job.worker_limit + len(job.servers_elsewhere)
+    return [reserve_port(host, job.port + candidate if job.port else 0) for candidate in range(count)]
 
 
-def ports_of(job: Job, held: Sequence[socket.socket]) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def worker_and_server_ports(
+    job: Job, reserved_sockets: Sequence[socket.socket]
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Returns the ports of workers by rank, and of servers by number; 0 for a server on the coordinator's host."""
-    ports = [sock.getsockname()[1] for sock in held]
-    elsewhere = dict(zip(job.servers_elsewhere, ports[job.places :], strict=True))
-    return tuple(ports[: job.places]), tuple(elsewhere.get(server, 0) for server in range(job.servers))
+    ports = [sock.getsockname()[1] for sock in reserved_sockets]
+    port_by_server = dict(zip(job.servers_elsewhere, ports[job.worker_limit :], strict=True))
+    return tuple(ports[: job.worker_limit]), tuple(port_by_server.get(server, 0) for server in range(job.servers))
 
 
-def told(host: str, why: str, held: list[socket.socket], *, insecure: bool) -> str:
+def describe_coordinator_address(
+    host: str, reason: str, reserved_sockets: list[socket.socket], *, insecure: bool
+) -> str:
     """Returns a line that tells the user at which address and ports workers connect."""
-    ports = [sock.getsockname()[1] for sock in held]
-    in_row = ports == list(range(ports[0], ports[0] + len(ports)))
-    which = f"ports {ports[0]} to {ports[-1]}" if in_row else "free ports"
-    which = f"port {ports[0]}" if len(ports) == 1 else which
-    return f"coordinator at {host} ({why}), {which}, {'not encrypted' if insecure else 'TLS 1.3'}"
+    ports = [sock.getsockname()[1] for sock in reserved_sockets]
+    is_consecutive = ports == list(range(ports[0], ports[0] + len(ports)))
+    ports_text = f"ports {ports[0]} to {ports[-1]}" if is_consecutive else "free ports"
+    ports_text = f"port {ports[0]}" if len(ports) == 1 else ports_text
+    return f"coordinator at {host} ({reason}), {ports_text}, {'not encrypted' if insecure else 'TLS 1.3'}"
 
 
-def address_towards(host: str) -> str:
+def local_address_for_peer(host: str) -> str:
     """Returns the address that this machine uses to reach ``host``. Sends nothing."""
-    family, kind, _, _, there = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+    family, kind, _, _, candidates = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as sock:
-        sock.connect(there)
+        sock.connect(candidates)
         return str(sock.getsockname()[0])
 
 
@@ -64,17 +68,17 @@ def warn_insecure() -> None:
 
 
 @contextmanager
-def own_key(environment: MutableMapping[str, str]) -> Iterator[str]:
+def temporary_job_key(environment: MutableMapping[str, str]) -> Iterator[str]:
     """Creates a job key if the user has given none, and yields it in hex; else yields "". The coordinator's processes
     read the key from their environment, which only this user can read."""
-    if environment.get(FILE_VARIABLE) or environment.get(VARIABLE):
+    if environment.get(KEY_FILE_ENV_VAR) or environment.get(KEY_ENV_VAR):
         yield ""
         return
-    environment[VARIABLE] = secrets.token_hex(KEY_BYTES)
+    environment[KEY_ENV_VAR] = secrets.token_hex(KEY_BYTES)
     try:
-        yield environment[VARIABLE]
+        yield environment[KEY_ENV_VAR]
     finally:
-        environment.pop(VARIABLE, None)
+        environment.pop(KEY_ENV_VAR, None)
 
 
 def is_insecure(environment: Mapping[str, str]) -> bool:
@@ -84,7 +88,7 @@ def is_insecure(environment: Mapping[str, str]) -> bool:
     if text not in ("", "0", "1", "true", "false", "yes", "no", "on", "off"):
         raise ConfigError(f"{name} is {text!r}; it must be 1 or 0", fix=f"unset {name}")
     insecure = text in ("1", "true", "yes", "on")
-    if insecure and (environment.get(FILE_VARIABLE) or environment.get(VARIABLE)):
+    if insecure and (environment.get(KEY_FILE_ENV_VAR) or environment.get(KEY_ENV_VAR)):
         raise ConfigError(f"{name} is set, and a job key too", fix=f"unset {name}, to encrypt connections with the key")
     return insecure
 
@@ -94,31 +98,33 @@ def serve_store(host: str) -> Any:
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-    sock = hold(host)
+    sock = reserve_port(host)
     return TCPStore(host, sock.getsockname()[1], is_master=True, wait_for_workers=False, master_listen_fd=sock.detach())
 
 
-def start_process(
+def start_module_process(
     module: str,
-    order: Any,
+    config: Any,
     *arguments: int,
-    over: Sequence[str] = (),
+    ssh_prefix: Sequence[str] = (),
     python: Sequence[str] = (sys.executable,),
     **options: Any,
 ) -> subprocess.Popen[bytes]:
-    """Starts a process that calls ``main(*arguments)`` of ``module``, and writes ``order`` as JSON to its stdin.
+    """Starts a process that calls ``main(*arguments)`` of ``module``, and writes ``config`` as JSON to its stdin.
 
-    ``over``: an ssh command prefix, to start the process on another host. ``python``: the command that starts Python.
-    ``options``: arguments for Popen.
+    ``ssh_prefix``: an ssh command prefix, to start the process on another host. ``python``: the command that starts
+    Python. ``options``: arguments for Popen.
     """
     command = python_command(module, "main", *arguments, python=python)
-    process = subprocess.Popen([*over, in_any_shell(*command)] if over else command, stdin=subprocess.PIPE, **options)
+    process = subprocess.Popen(
+        [*ssh_prefix, in_any_shell(*command)] if ssh_prefix else command, stdin=subprocess.PIPE, **options
+    )
     assert process.stdin is not None
-    # An order with the user's files does not fit into the pipe, and the process may read it only a minute later.
-    threading.Thread(target=_write_all, args=(process.stdin, msgspec.json.encode(order)), daemon=True).start()
+    # A config with the user's files does not fit into the pipe, and the process may read it only a minute later.
+    threading.Thread(target=_write_and_close, args=(process.stdin, msgspec.json.encode(config)), daemon=True).start()
     return process
 
 
-def _write_all(pipe: IO[bytes], data: bytes) -> None:
+def _write_and_close(pipe: IO[bytes], data: bytes) -> None:
     with suppress(BrokenPipeError), pipe:
         pipe.write(data)

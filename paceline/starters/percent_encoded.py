@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from urllib.parse import quote, unquote_to_bytes
 
 
-def entrypoint(command: Sequence[str]) -> str:
+def encode_shell_safe_command(command: Sequence[str]) -> str:
     """Returns a shell command that runs ``command`` and has no special characters."""
     encoded = [quote(os.fsencode(word), safe="/=:,@+") for word in command]
     is_plain = all(shlex.quote(word) == word for word in command)

@@ -18,123 +18,137 @@ from typing import Any, NoReturn
 import msgspec
 import torch
 
-from paceline.core.advice.unwrapped_optimizers import watch_for_no_wrap
+from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
 from paceline.core.data.seeds import seed_all
-from paceline.core.process import context as contexts
 from paceline.core.process import main_module
-from paceline.core.process.devices import take_own
-from paceline.core.process.snapshot_reads import read_from
+from paceline.core.process import process_context as contexts
+from paceline.core.process.gpu_assignment import assign_gpu
+from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.errors import ConfigError, HostError, PacelineError, ScriptError
-from paceline.extensions.layouts.hosts.stage_runner import StagePlace, Stages, StageScript
+from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageConfig, StageScriptRunner
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
-from paceline.hosts.servers.remote_server import be_server
-from paceline.network.job_key import JobKey, job_key
+from paceline.hosts.servers.remote_server import run_remote_server
+from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.starters.actor_task import ActorTask
-from paceline.starters.coordinator_address import address_towards
-from paceline.starters.remote_process import ExitHandler, meet
-from paceline.system.prctl import die_with, name_process
+from paceline.starters.coordinator_address import local_address_for_peer
+from paceline.starters.remote_process import ExitHandler, connect_worker
+from paceline.system.prctl import die_with_parent, set_process_name
 
-_CHUNK = 1 << 15
-_CONNECT = timedelta(seconds=30)
-_LAST_S = 2.0  # time limit for sending the last output
-_OWN_DATA = "with --data own, each machine reads its own files, except for modules"
+_READ_CHUNK_BYTES = 1 << 15
+_STORE_CONNECT_TIMEOUT = timedelta(seconds=30)
+_FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
+_LOCAL_DATA_REASON = "with --data own, each machine reads its own files, except for modules"
 
 
-def main(parent: int, agent: int = -1) -> NoReturn:
-    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent``.
+def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
+    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent_pid``.
 
-    ``agent``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
+    ``agent_fd``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
     """
-    die_with(parent)
+    die_with_parent(parent_pid)
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=ActorTask)
     endpoint = task.endpoint
     try:
-        key = _key(task)
+        key = _resolve_job_key(task)
         if task.is_server:
             torch.set_num_threads(task.threads)
-            # The script's folder may define the optimizer.
-            sys.path.insert(0, main_module.import_directory(task.script))
-            read_from(task.files, None, f"server {task.number}")
-            be_server(task.number, endpoint.job, (endpoint.host, task.port), key, ends_all=False)
-        place = _stage_place(task, key) if task.stages > 1 else None
-        if place is not None and place.stage:
-            contexts.place = StageScript(place), None
-            read_from(task.files, None, f"stage {task.stage} of worker {task.number}")
-            _prepare(task, task.seed)
-            main_module.run(task.script, task.args)
+            # The script's directory may define the optimizer.
+            sys.path.insert(0, main_module.script_import_directory(task.script))
+            install_snapshot_reads(task.file_snapshot, None, f"server {task.rank}")
+            run_remote_server(
+                task.rank, endpoint.job_name, (endpoint.host, task.proxy_port), key, stop_run_on_signal=False
+            )
+        stage_config = _pipeline_stage_config(task, key) if task.num_stages > 1 else None
+        if stage_config is not None and stage_config.stage_index:
+            contexts.assigned_role = StageScriptRunner(stage_config), None
+            install_snapshot_reads(task.file_snapshot, None, f"stage {task.stage} of worker {task.rank}")
+            _init_threads_seed_device(task, task.seed)
+            main_module.run_as_main(task.script, task.args)
             sys.exit(0)
-        around = Topology(task.hosts, _store(task) if task.store else None)
-        worker = meet(task.number, 0, endpoint.job, (endpoint.host, task.port), key, around)
+        topology = Topology(task.host_by_rank, _connect_tcp_store(task) if task.tcp_store_port else None)
+        worker = connect_worker(task.rank, 0, endpoint.job_name, (endpoint.host, task.proxy_port), key, topology)
     except PacelineError as error:
         sys.stderr.write(f"error: {error}\n")
         sys.exit(error.exit_code)
-    if agent >= 0 and isinstance(worker, RemoteWorker):
-        worker.stand_by(socket.socket(fileno=agent), task.files)
-    life = ExitHandler(worker, None)
+    if agent_fd >= 0 and isinstance(worker, RemoteWorker):
+        worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
+    exit_handler = ExitHandler(worker, None)
     try:
-        stages = None if place is None else Stages(place)
+        stages = None if stage_config is None else MultiHostPipeline(stage_config)
     except PacelineError as error:
-        life.report(error)
+        exit_handler.report_error(error)
         sys.exit(error.exit_code)
     # Exit handlers run in reverse order: send the last output, report the worker's end, then end its stages.
-    life.begin()
-    output = _Output(worker)
-    output.begin()
-    contexts.place = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
-    name_process(f"paceline:w{task.number}", [str(task.script), *task.args])
-    why_not = _OWN_DATA if worker.job.data == "own" else ""
-    read_from(
-        task.files, Path(task.directory or worker.directory), f"worker {task.number}", worker.tell, why_not=why_not
+    exit_handler.install()
+    output = _OutputForwarder(worker)
+    output.start()
+    contexts.assigned_role = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
+    set_process_name(f"paceline:w{task.rank}", [str(task.script), *task.args])
+    skip_reason = _LOCAL_DATA_REASON if worker.job.data == "own" else ""
+    install_snapshot_reads(
+        task.file_snapshot,
+        Path(task.run_directory or worker.directory),
+        f"worker {task.rank}",
+        worker.notify_user,
+        no_content_reason=skip_reason,
     )
-    _prepare(task, worker.job.seed)
+    _init_threads_seed_device(task, worker.job.seed)
     if isinstance(worker, AdoptedWorker):  # a remote worker would send the warning only with its next call
-        watch_for_no_wrap(task.files, worker.tell)
+        warn_if_script_never_wraps(task.file_snapshot, worker.notify_user)
     try:
-        main_module.run(task.script, task.args)
-    except SystemExit as end:
-        if end.code not in (None, 0) and not worker.is_over:
-            output.end()  # sends the output first: the error makes the coordinator end the run
-            life.report(ScriptError(f"worker {task.number}: the script exited with {end.code!r}"))
+        main_module.run_as_main(task.script, task.args)
+    except SystemExit as script_exit:
+        if script_exit.code not in (None, 0) and not worker.finished:
+            output.stop()  # sends the output first: the error makes the coordinator end the run
+            exit_handler.report_error(ScriptError(f"worker {task.rank}: the script exited with {script_exit.code!r}"))
         raise
     except BaseException:
-        output.end()
+        output.stop()
         raise
     sys.exit(0)
 
 
-def _prepare(task: ActorTask, seed: int) -> None:
+def _init_threads_seed_device(task: ActorTask, seed: int) -> None:
     torch.set_num_threads(task.threads)
     seed_all(seed)  # so that all workers start with the same parameters, even if the script sets no seed
-    take_own(task.gpu, task.script, task.args)
+    assign_gpu(task.local_rank, task.script, task.args)
 
 
-def _stage_place(task: ActorTask, key: JobKey | None) -> StagePlace:
-    own, store = address_towards(task.endpoint.host), _store(task)
-    return StagePlace(
-        task.number, task.workers, task.stage, task.stages, task.parts, task.endpoint.job, key, own, store
+def _pipeline_stage_config(task: ActorTask, key: JobKey | None) -> StageConfig:
+    local_address, store = local_address_for_peer(task.endpoint.host), _connect_tcp_store(task)
+    return StageConfig(
+        task.rank,
+        task.num_workers,
+        task.stage,
+        task.num_stages,
+        task.num_micro_batches,
+        task.endpoint.job_name,
+        key,
+        local_address,
+        store,
     )
 
 
-def _store(task: ActorTask) -> Any:
+def _connect_tcp_store(task: ActorTask) -> Any:
     """Connects to torch's TCPStore at the coordinator, through which the run's processes find each other."""
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     host = task.endpoint.host
     try:
-        return TCPStore(host, task.store, wait_for_workers=False, timeout=_CONNECT)
+        return TCPStore(host, task.tcp_store_port, wait_for_workers=False, timeout=_STORE_CONNECT_TIMEOUT)
     except RuntimeError:
         raise HostError(
-            f"this node cannot connect to {host} port {task.store}, where `paceline run` is",
+            f"this node cannot connect to {host} port {task.tcp_store_port}, where `paceline run` is",
             fix="check the firewall; --interface chooses another address",
         ) from None
 
 
-def _key(task: ActorTask) -> JobKey | None:
+def _resolve_job_key(task: ActorTask) -> JobKey | None:
     if task.endpoint.insecure:
         return None
-    key = JobKey(bytes.fromhex(task.key)) if task.key else job_key(os.environ)
+    key = JobKey(bytes.fromhex(task.job_key_hex)) if task.job_key_hex else job_key_from_env(os.environ)
     if key is None:
         raise ConfigError(
             "the run uses your job key, and this node does not have it",
@@ -143,32 +157,32 @@ def _key(task: ActorTask) -> JobKey | None:
     return key
 
 
-class _Output:
+class _OutputForwarder:
     def __init__(self, worker: RemoteWorker | AdoptedWorker) -> None:
         self._worker = worker
-        self._own = (os.dup(1), os.dup(2))
-        self._readable, writable = os.pipe()
-        for number in (1, 2):
-            os.dup2(writable, number)
+        self._original_fds = (os.dup(1), os.dup(2))
+        self._pipe_read_fd, writable = os.pipe()
+        for fd in (1, 2):
+            os.dup2(writable, fd)
         os.close(writable)
         for stream in (sys.stdout, sys.stderr):
             stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-        self._thread = threading.Thread(target=self._forward, name="paceline-output", daemon=True)
+        self._thread = threading.Thread(target=self._forward_output, name="paceline-output", daemon=True)
 
-    def begin(self) -> None:
+    def start(self) -> None:
         self._thread.start()
-        atexit.register(self.end)
+        atexit.register(self.stop)
 
-    def _forward(self) -> None:
-        while data := os.read(self._readable, _CHUNK):
+    def _forward_output(self) -> None:
+        while data := os.read(self._pipe_read_fd, _READ_CHUNK_BYTES):
             # also writes to the original stdout, whose tail is shown if the worker never connects
-            os.write(self._own[0], data)
-            self._worker.printed(data)
+            os.write(self._original_fds[0], data)
+            self._worker.log_output(data)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Sends the remaining output to the coordinator. Later output goes only to the Ray actor."""
         sys.stdout.flush()
         sys.stderr.flush()
-        for number, own in zip((1, 2), self._own, strict=True):
-            os.dup2(own, number)
-        self._thread.join(_LAST_S)  # the thread runs longer only if a child process keeps the pipe open
+        for fd, original_fd in zip((1, 2), self._original_fds, strict=True):
+            os.dup2(original_fd, fd)
+        self._thread.join(_FINAL_FLUSH_TIMEOUT_S)  # the thread runs longer only if a child process keeps the pipe open

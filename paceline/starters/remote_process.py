@@ -17,90 +17,93 @@ import traceback
 from types import FrameType, TracebackType
 from typing import NoReturn, Protocol
 
-from paceline.core.launcher.interrupts import Interrupts
-from paceline.core.memory.channel import Closed
-from paceline.core.memory.run_state import Aborted
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.process import lazy_dynamo
-from paceline.core.process.loader_processes import keep_loaders
-from paceline.core.process.user_traceback import user_traceback
+from paceline.core.process.loader_processes import shield_loaders_from_sigterm
+from paceline.core.process.user_traceback import format_user_traceback
 from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.topology import Topology
-from paceline.hosts.links.idle_reports import tell_idle_time
-from paceline.hosts.links.worker_link import STOPPED, ProxyChannel, RankInUseError
-from paceline.hosts.remote.adopted_worker import AdoptedWorker, settle
+from paceline.hosts.links.idle_reports import start_idle_reporter
+from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel, RankInUseError
+from paceline.hosts.remote.adopted_worker import AdoptedWorker, request_adoption
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.tensor_inbox import PATIENCE, tensor_link_settings
+from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS, tensor_link_settings
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import Peer
 from paceline.system import allocator
 from paceline.system.signals import handle_signals
 
-_CONNECT_S = 30.0
-_AGAIN_S = 0.1
-SEEN_S = 1.0  # seconds until the coordinator notices that a process on its own host has died
-SEEN_FROM_AFAR_S = PATIENCE.give_up_s + 1.5  # seconds until the coordinator notices a dead process on another host
+_CONNECT_TIMEOUT_S = 30.0
+_RETRY_INTERVAL_S = 0.1
+LOCAL_DEATH_DETECTION_S = 1.0  # seconds until the coordinator notices that a process on its own host has died
+# Seconds until the coordinator notices a dead process on another host.
+REMOTE_DEATH_DETECTION_S = TENSOR_LINK_LIMITS.reconnect_timeout_s + 1.5
 
 
 class CoordinatorHandle(Protocol):
     """The coordinator's process, as seen by a rank that torchrun has started."""
 
-    def interrupt(self) -> None:
+    def is_interrupted(self) -> None:
         """Forwards a Ctrl-C to the coordinator, if it runs on this host."""
 
-    def wait(self) -> int:
+    def wait_until(self) -> int:
         """Waits until the run has ended, and returns its exit code. Returns 0 at once on other hosts."""
 
 
-def meet(
+def connect_worker(
     rank: int,
     incarnation: int,
     job: str,
     address: tuple[str, int],
     key: JobKey | None,
-    around: Topology | None = None,
+    topology: Topology | None = None,
 ) -> RemoteWorker | AdoptedWorker:
     """Makes this process worker ``rank`` of ``job``, and connects it to its proxy at ``address``. ``key``: None for no
     encryption. Waits until the coordinator has noticed the end of the worker's earlier process. Raises HostError."""
-    deadline_s = time.monotonic() + _CONNECT_S
+    deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
     while True:
-        line = ProxyChannel(rank)
-        me = Peer(rank, "worker", incarnation)
-        end = tensor_link_settings(me, job, remote_messages.Any_, line.sink, line.inbox.get_buffer, key)
-        line.link = connect(end, address, _CONNECT_S)
+        channel = ProxyChannel(rank)
+        local_peer = Peer(rank, "worker", incarnation)
+        settings = tensor_link_settings(
+            local_peer, job, remote_messages.AnyRemoteMessage, channel.on_event, channel.inbox.get_buffer, key
+        )
+        channel.link = connect(settings, address, _CONNECT_TIMEOUT_S)
         try:
-            if (adopted := settle(line, rank, around or Topology())) is not None:
+            if (adopted := request_adoption(channel, rank, topology or Topology())) is not None:
                 return adopted
-            worker = RemoteWorker(RemoteRuntime(line, rank, around or Topology()))
+            worker = RemoteWorker(RemoteRuntime(channel, rank, topology or Topology()))
         except RankInUseError as reason:
             if time.monotonic() > deadline_s:
                 raise HostError(f"the coordinator did not accept worker {rank}: {reason}") from None
-            time.sleep(_AGAIN_S)
+            time.sleep(_RETRY_INTERVAL_S)
         else:
-            tell_idle_time(line.link, line)
+            start_idle_reporter(channel.link, channel)
             return worker
 
 
-def attend(coordinator: CoordinatorHandle, *, forwards: bool, may_come_again: bool) -> NoReturn:
+def run_idle_rank(coordinator: CoordinatorHandle, *, forward_signals: bool, may_be_restarted: bool) -> NoReturn:
     """Runs a rank that is neither worker nor server: waits for the end of the run, and exits with the run's exit code.
-    ``forwards``: this rank forwards signals to the coordinator. Only one rank may, since all get the signals."""
+    ``forward_signals``: this rank forwards signals to the coordinator. Only one rank may, since all get the signals."""
 
-    def terminated(number: int, frame: FrameType | None) -> None:
-        signal.signal(number, signal.SIG_IGN)  # ignores a second SIGTERM: SLURM and torchrun may both send one
-        threading.Timer(SEEN_S, interrupted, (number, frame)).start()
+    def on_sigterm(signum: int, frame: FrameType | None) -> None:
+        signal.signal(signum, signal.SIG_IGN)  # ignores a second SIGTERM: SLURM and torchrun may both send one
+        threading.Timer(LOCAL_DEATH_DETECTION_S, on_sigint, (signum, frame)).start()
 
-    def interrupted(number: int, frame: FrameType | None) -> None:
-        if forwards:
-            coordinator.interrupt()
+    def on_sigint(signum: int, frame: FrameType | None) -> None:
+        if forward_signals:
+            coordinator.is_interrupted()
 
     with (
-        handle_signals([signal.SIGINT], interrupted),
-        handle_signals([] if may_come_again else [signal.SIGTERM], terminated),
+        handle_signals([signal.SIGINT], on_sigint),
+        handle_signals([] if may_be_restarted else [signal.SIGTERM], on_sigterm),
     ):
-        sys.exit(coordinator.wait())
+        sys.exit(coordinator.wait_until())
 
 
 class ExitHandler:
@@ -111,93 +114,97 @@ class ExitHandler:
         worker: RemoteWorker | AdoptedWorker,
         coordinator: CoordinatorHandle | None,
         *,
-        terminated_s: float | None = None,
-        may_come_again: bool = False,
+        sigterm_delay_s: float | None = None,
+        may_be_restarted: bool = False,
     ) -> None:
-        """``terminated_s``: seconds from a SIGTERM until the coordinator is asked to stop the run; None: SIGTERM ends
-        only this process. ``may_come_again``: a SIGTERM may mean that the launcher restarts the process."""
-        self._worker, self._coordinator, self._may_come_again = worker, coordinator, may_come_again
-        self._terminated_s = terminated_s
-        self._interrupts, self._is_terminated, self._pid = Interrupts(), False, os.getpid()
-        self._code = 0
+        """``sigterm_delay_s``: seconds from a SIGTERM until the coordinator is asked to stop the run; None: SIGTERM
+        ends only this process. ``may_be_restarted``: a SIGTERM may mean that the launcher restarts the process."""
+        self._worker, self._coordinator, self._may_be_restarted = worker, coordinator, may_be_restarted
+        self._sigterm_delay_s = sigterm_delay_s
+        self._interrupts, self._has_received_sigterm, self._pid = InterruptCounter(), False, os.getpid()
+        self._exit_code = 0
 
-    def begin(self) -> None:
-        allocator.keep(os.environ)
-        lazy_dynamo.put_off()
-        keep_loaders()
-        self._hook, sys.excepthook = sys.excepthook, self._raised
-        atexit.register(self._end)
+    def install(self) -> None:
+        allocator.retain_freed_memory(os.environ)
+        lazy_dynamo.defer_dynamo_import()
+        shield_loaders_from_sigterm()
+        self._original_excepthook, sys.excepthook = sys.excepthook, self._on_uncaught_exception
+        atexit.register(self._on_exit)
         if threading.current_thread() is not threading.main_thread():
             return
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, self._interrupted)
-        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and self._terminated_s is not None:
-            signal.signal(signal.SIGTERM, self._terminate)
+            signal.signal(signal.SIGINT, self._on_sigint)
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and self._sigterm_delay_s is not None:
+            signal.signal(signal.SIGTERM, self._on_sigterm)
 
-    def _interrupted(self, number: int, frame: FrameType | None) -> None:
+    def _on_sigint(self, signum: int, frame: FrameType | None) -> None:
         """First Ctrl-C: all workers stop after the same step. Second: this process exits at once. Also runs in child
         processes that the script has forked, such as a DataLoader's, since torchrun sends signals to all."""
-        if not self._interrupts.count(number):
+        if not self._interrupts.record_signal(signum):
             return
         is_worker = os.getpid() == self._pid
         if is_worker and self._coordinator is not None:
-            self._coordinator.interrupt()
-        if self._interrupts.times > 1:
+            self._coordinator.is_interrupted()
+        if self._interrupts.num_stop_requests > 1:
             if is_worker:
                 self._worker.abandon()  # ends the worker without waiting for the coordinator's answer
             raise KeyboardInterrupt
 
-    def _terminate(self, number: int, frame: FrameType | None) -> None:
+    def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         """Handles SIGTERM: asks all workers to stop after the same step. SLURM and Kubernetes send SIGTERM about 30 s
         before they stop a host. Launchers also send SIGTERM to all processes after one has died. So this request is
         delayed, to let the coordinator notice the death first."""
-        if not self._is_terminated and self._terminated_s is not None:
-            self._is_terminated = True
-            comes_again = {"comes_again": self._may_come_again}
-            told = threading.Timer(self._terminated_s, self._worker.terminated, kwargs=comes_again)
-            told.daemon = True
-            told.start()
+        if not self._has_received_sigterm and self._sigterm_delay_s is not None:
+            self._has_received_sigterm = True
+            keywords = {"may_restart": self._may_be_restarted}
+            timer = threading.Timer(self._sigterm_delay_s, self._worker.on_sigterm, kwargs=keywords)
+            timer.daemon = True
+            timer.start()
 
-    def _raised(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    def _on_uncaught_exception(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
         if os.getpid() != self._pid:
-            self._hook(kind, error, trace)  # in a child process that the script has forked
-        elif isinstance(error, Aborted | Closed) and isinstance(self._worker, AdoptedWorker):
-            self._worker.stopped(str(error))
-            self._code = STOPPED
+            self._original_excepthook(kind, error, trace)  # in a child process that the script has forked
+        elif isinstance(error, RunAbortedError | ChannelClosedError) and isinstance(self._worker, AdoptedWorker):
+            self._worker.on_run_stopped(str(error))
+            self._exit_code = STOPPED_EXIT_CODE
         elif not isinstance(error, KeyboardInterrupt):
-            self._hook(kind, error, trace)
-            self.report(error)
+            self._original_excepthook(kind, error, trace)
+            self.report_error(error)
 
-    def report(self, error: BaseException) -> None:
+    def report_error(self, error: BaseException) -> None:
         if isinstance(error, PacelineError):
-            failure = messages.Failed.of(error)
+            failure = messages.ProcessFailed.from_error(error)
         else:
-            last = traceback.format_exception_only(error)[-1].strip()
-            text = user_traceback(error)
-            failure = messages.Failed("ScriptError", f"worker {self._worker.rank} raised {last}", traceback=text)
+            last_line = traceback.format_exception_only(error)[-1].strip()
+            text = format_user_traceback(error)
+            failure = messages.ProcessFailed(
+                "ScriptError", f"worker {self._worker.rank} raised {last_line}", traceback=text
+            )
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
-            self._worker.broke(failure)
+            self._worker.report_exception(failure)
 
-    def _end(self) -> None:
+    def _on_exit(self) -> None:
         if os.getpid() != self._pid:
             return  # this is a child process that the script has forked
-        code = self.finish()
+        code = self.finish_worker()
         if self._coordinator is not None:
-            code = self._coordinator.wait() or code
+            code = self._coordinator.wait_until() or code
         if code:
             with contextlib.suppress(OSError, ValueError):
                 sys.stdout.flush()
                 sys.stderr.flush()
             os._exit(code)
 
-    def finish(self) -> int:
+    def finish_worker(self) -> int:
         try:
             self._worker.finish()
         except SystemExit:
-            return STOPPED
+            return STOPPED_EXIT_CODE
         except KeyboardInterrupt:
             return 1
         except PacelineError as error:  # for example, the disk for the trained weights is full
-            self.report(error)
+            self.report_error(error)
             return 1
-        return self._code
+        return self._exit_code

@@ -2,7 +2,8 @@
 
 By default glibc returns large blocks to the kernel at once, so each step has page faults for all its activations and
 gradients. That took 20 % of a step's time for an MLP of 0.7 million parameters, and 40 % for gradients of 64 MB.
-Workers inherit the settings. Workers started by torchrun or Ray call ``keep``, which cannot turn on huge pages.
+Workers inherit the settings. Workers started by torchrun or Ray call ``retain_freed_memory``, which cannot turn on huge
+pages.
 """
 
 from __future__ import annotations
@@ -10,33 +11,34 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Mapping, MutableMapping
 
-_VARIABLE = "GLIBC_TUNABLES"
+_TUNABLES_VARIABLE = "GLIBC_TUNABLES"
 # Blocks up to 32 MB (glibc's limit) come from a heap, which keeps up to 256 MB of freed memory. Larger blocks are
-# mapped anew each time, in huge pages.
-_LARGE_BYTES, _KEPT_BYTES = 2**25, 2**28
-_SETTINGS = (
-    f"glibc.malloc.mmap_threshold={_LARGE_BYTES}:glibc.malloc.trim_threshold={_KEPT_BYTES}:glibc.malloc.hugetlb=1"
+# mapped again each time, in huge pages.
+_MMAP_THRESHOLD_BYTES, _TRIM_THRESHOLD_BYTES = 2**25, 2**28
+_TUNABLES = (
+    f"glibc.malloc.mmap_threshold={_MMAP_THRESHOLD_BYTES}:glibc.malloc.trim_threshold={_TRIM_THRESHOLD_BYTES}"
+    ":glibc.malloc.hugetlb=1"
 )
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # options of the C function mallopt
 
 
-def settings(environment: Mapping[str, str]) -> dict[str, str]:
+def malloc_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Returns environment variables that make glibc keep freed memory; none if the user has configured an allocator."""
-    chosen = ("LD_PRELOAD", _VARIABLE)
-    if any(environment.get(name) for name in chosen) or any(name.startswith("MALLOC_") for name in environment):
+    user_variables = ("LD_PRELOAD", _TUNABLES_VARIABLE)
+    if any(environment.get(name) for name in user_variables) or any(name.startswith("MALLOC_") for name in environment):
         return {}
-    return {_VARIABLE: _SETTINGS}
+    return {_TUNABLES_VARIABLE: _TUNABLES}
 
 
-def keep(environment: Mapping[str, str]) -> None:
+def retain_freed_memory(environment: Mapping[str, str]) -> None:
     """Makes glibc keep the memory that this process frees, unless the user has configured an allocator."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and settings(environment):
-        mallopt(_MMAP_THRESHOLD, _LARGE_BYTES)
-        mallopt(_TRIM_THRESHOLD, _KEPT_BYTES)
+    if mallopt is not None and malloc_environment(environment):
+        mallopt(_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES)
+        mallopt(_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
 
 
-def forget(environment: MutableMapping[str, str]) -> None:
-    """Removes the variables of ``settings``, so that programs that the script starts do not inherit them."""
-    if environment.get(_VARIABLE) == _SETTINGS:
-        del environment[_VARIABLE]
+def remove_malloc_tunables(environment: MutableMapping[str, str]) -> None:
+    """Removes the variables of ``malloc_environment``, so that programs that the script starts do not inherit them."""
+    if environment.get(_TUNABLES_VARIABLE) == _TUNABLES:
+        del environment[_TUNABLES_VARIABLE]

@@ -1,8 +1,8 @@
 """Protects the user's files from a script that runs for ``paceline plan`` or ``--dry-run`` (``sandboxed_run.py``).
 
-``cover_all`` mounts overlay file systems, so that the process's writes, renames and deletions only change a temporary
-folder. Where no overlay can be mounted, as in most containers, ``copy`` gives the process a copy of its folder, and
-``write_only_in`` forbids writing elsewhere.
+``mount_overlays`` mounts overlay file systems, so that the process's writes, renames and deletions only change a
+temporary directory. Where no overlay can be mounted, as in most containers, ``copy_directory`` gives the process a copy
+of its directory, and ``restrict_writes`` forbids writing elsewhere.
 """
 
 from __future__ import annotations
@@ -20,48 +20,52 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from paceline.system.system_calls import check, libc
+from paceline.system.system_calls import check_result, libc
 
-_SYSTEM = ("/dev", "/proc", "/run", "/sys")  # folders with devices, sockets and shared memory; never overlaid or copied
+# Directories with devices, sockets and shared memory; never overlaid or copied.
+_SYSTEM_DIRECTORIES = ("/dev", "/proc", "/run", "/sys")
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_PRIVATE, _MS_RELATIME = 0x20, 0x1000, 0x4000, 0x40000, 0x200000
-MAX_FILES, MAX_BYTES = 2000, 200_000_000  # most files and bytes to copy; the rest become symbolic links
+MAX_COPIED_FILES, MAX_COPIED_BYTES = 2000, 200_000_000  # most files and bytes to copy; the rest become symbolic links
 _LANDLOCK_CREATE, _LANDLOCK_ADD, _LANDLOCK_RESTRICT = 444, 445, 446  # system call numbers, equal on all processors
 _LANDLOCK_CONNECT_TCP = 2
 _PR_SET_NO_NEW_PRIVS = 38
 
 
-def cover_all(directory: Path, own: set[str]) -> None:
-    """Mounts overlays over all folders where the kernel allows this, and makes all other files read-only.
+def mount_overlays(directory: Path, user_directories: set[str]) -> None:
+    """Mounts overlays over all directories where the kernel allows this, and makes all other files read-only.
 
-    ``own``: the user's folders. Each gets a separate overlay, because it would be read-only inside an overlay over
-    another user's folder.
+    ``user_directories``: the user's directories. Each gets a separate overlay, because it would be read-only inside an
+    overlay over another user's directory.
     """
-    option = _own_mounts()
+    option = _unshare_mount_namespace()
     (directory / "written").mkdir()
-    opened = {path: os.open(path, os.O_PATH) for path in (str(directory / "run"), str(directory / "written"), *own)}
-    reports, written = (f"/proc/self/fd/{opened.pop(str(directory / name))}" for name in ("run", "written"))
+    fds = {
+        path: os.open(path, os.O_PATH)
+        for path in (str(directory / "run"), str(directory / "written"), *user_directories)
+    }
+    reports, changes_directory = (f"/proc/self/fd/{fds.pop(str(directory / name))}" for name in ("run", "written"))
     lines = Path("/proc/self/mountinfo").read_text(errors="surrogateescape").splitlines()
     mounts = {re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), line.split()[4]) for line in lines}
-    overlay = partial(_overlay, written=written, option=option)
-    covered = _cover("/", mounts, overlay)
-    for path in sorted(own - covered):
-        if not _has_mounts(path, mounts):
-            overlay(path, opened[path])
+    overlay = partial(_mount_overlay, changes_directory=changes_directory, option=option)
+    overlaid = _overlay_tree("/", mounts, overlay)
+    for path in sorted(user_directories - overlaid):
+        if not _contains_mounts(path, mounts):
+            overlay(path, fds[path])
     _mount(reports, str(directory / "run"), flags=_MS_BIND)
-    for path in mounts - covered:
-        if not is_system(path):
+    for path in mounts - overlaid:
+        if not is_system_path(path):
             _make_read_only(path)
-    for fd in (*opened.values(), *(int(Path(link).name) for link in (reports, written))):
+    for fd in (*fds.values(), *(int(Path(link).name) for link in (reports, changes_directory))):
         os.close(fd)
 
 
-def _own_mounts() -> str:
+def _unshare_mount_namespace() -> str:
     """Gives this process a mount namespace of its own. Returns the mount option that overlays need without root."""
     option = ""
     user, group, current = os.geteuid(), os.getegid(), os.stat(".")
     if libc().unshare(_CLONE_NEWNS) != 0:
-        check(libc().unshare(_CLONE_NEWNS | _CLONE_NEWUSER))
+        check_result(libc().unshare(_CLONE_NEWNS | _CLONE_NEWUSER))
         option = ",userxattr"
         if (current.st_uid, current.st_gid) != (user, group):
             raise OSError(errno.EOVERFLOW, "the current folder belongs to another user or group")
@@ -71,41 +75,43 @@ def _own_mounts() -> str:
     return option
 
 
-def _cover(path: str, mounts: set[str], overlay: Callable[[str, int], None]) -> set[str]:
-    """Mounts an overlay over a folder, or over its subfolders if it contains mounts. Returns the covered folders."""
-    if is_system(path):
+def _overlay_tree(path: str, mounts: set[str], overlay: Callable[[str, int], None]) -> set[str]:
+    """Mounts an overlay over a directory, or over its subdirectories if it contains mounts. Returns the covered
+    directories."""
+    if is_system_path(path):
         return set()
-    if _has_mounts(path, mounts):
+    if _contains_mounts(path, mounts):
         try:
-            below = [entry.path for entry in os.scandir(path) if entry.is_dir(follow_symlinks=False)]
+            subdirectories = [entry.path for entry in os.scandir(path) if entry.is_dir(follow_symlinks=False)]
         except PermissionError:
             return set()
-        return set[str]().union(*(_cover(one, mounts, overlay) for one in below))
+        return set[str]().union(*(_overlay_tree(subdirectory, mounts, overlay) for subdirectory in subdirectories))
     try:
         lower = os.open(path, os.O_PATH)
         try:
             overlay(path, lower)
         finally:
             os.close(lower)
-    except OSError:  # no overlay is possible, as for another user's folder: it becomes read-only
+    except OSError:  # no overlay is possible, as for another user's directory: it becomes read-only
         return set()
     return {path}
 
 
-def _overlay(path: str, lower: int, *, written: str, option: str) -> None:
-    """Mounts an overlay over ``path``, whose descriptor is ``lower``. Changes go to a new folder in ``written``."""
-    found, own = os.stat(lower), tempfile.mkdtemp(dir=written)
-    upper, work = f"{own}/upper", f"{own}/work"
+def _mount_overlay(path: str, lower: int, *, changes_directory: str, option: str) -> None:
+    """Mounts an overlay over ``path``, whose descriptor is ``lower``. Changes go to a new directory in
+    ``changes_directory``."""
+    status, layer_directory = os.stat(lower), tempfile.mkdtemp(dir=changes_directory)
+    upper, work = f"{layer_directory}/upper", f"{layer_directory}/work"
     os.mkdir(upper)
     os.mkdir(work)
     with suppress(PermissionError):
-        os.chown(upper, found.st_uid, found.st_gid)
-    os.chmod(upper, stat.S_IMODE(found.st_mode))
+        os.chown(upper, status.st_uid, status.st_gid)
+    os.chmod(upper, stat.S_IMODE(status.st_mode))
     options = f"lowerdir=/proc/self/fd/{lower},upperdir={upper},workdir={work}{option}"
     _mount("overlay", path, kind="overlay", options=options)
 
 
-def _has_mounts(path: str, mounts: set[str]) -> bool:
+def _contains_mounts(path: str, mounts: set[str]) -> bool:
     return any(mount != path and mount.startswith(path.rstrip("/") + "/") for mount in mounts)
 
 
@@ -114,73 +120,73 @@ def _make_read_only(path: str) -> None:
         options = os.statvfs(path).f_flag
     except (PermissionError, FileNotFoundError):  # the script cannot open this path either
         return
-    kept = options & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_NOATIME | os.ST_NODIRATIME)
+    preserved_flags = options & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_NOATIME | os.ST_NODIRATIME)
     relatime = _MS_RELATIME if options & os.ST_RELATIME else 0
-    _mount(None, path, flags=_MS_REMOUNT | _MS_BIND | os.ST_RDONLY | kept | relatime)
+    _mount(None, path, flags=_MS_REMOUNT | _MS_BIND | os.ST_RDONLY | preserved_flags | relatime)
 
 
 def _mount(source: str | None, target: str, *, kind: str | None = None, flags: int = 0, options: str = "") -> None:
     texts = [None if text is None else os.fsencode(text) for text in (source, target, kind)]
-    check(libc().mount(*texts, ctypes.c_ulong(flags), os.fsencode(options)))
+    check_result(libc().mount(*texts, ctypes.c_ulong(flags), os.fsencode(options)))
 
 
-def is_system(path: str) -> bool:
-    return any(path == one or path.startswith(f"{one}/") for one in _SYSTEM)
+def is_system_path(path: str) -> bool:
+    return any(path == directory or path.startswith(f"{directory}/") for directory in _SYSTEM_DIRECTORIES)
 
 
-def copy(source: Path, root: Path) -> Path:
-    """Copies the folder ``source`` to the same path below ``root``, and returns the copy's path. The other entries of
-    its parent folders become symbolic links to the originals.
+def copy_directory(source: Path, root: Path) -> Path:
+    """Copies the directory ``source`` to the same path below ``root``, and returns the copy's path. The other entries
+    of its parent directories become symbolic links to the originals.
     """
     for parent in reversed(source.parents):
-        own = root / parent.relative_to("/")
-        own.mkdir(parents=True)
-        following = (source / "x").relative_to(parent).parts[0]
+        destination = root / parent.relative_to("/")
+        destination.mkdir(parents=True)
+        next_component = (source / "x").relative_to(parent).parts[0]
         with suppress(PermissionError):
             for entry in os.scandir(parent):
-                if entry.name != following:
-                    (own / entry.name).symlink_to(entry.path)
+                if entry.name != next_component:
+                    (destination / entry.name).symlink_to(entry.path)
     target = root / source.relative_to("/")
-    files, size, waiting = 0, 0, [(source, target)]
-    while waiting:  # breadth first: if there are too many files, the deepest are not copied
-        directory, own = waiting.pop(0)
+    files, size, queue = 0, 0, [(source, target)]
+    while queue:  # breadth first: if there are too many files, the deepest are not copied
+        directory, destination = queue.pop(0)
         entries = list(os.scandir(directory)) if directory.exists() else []
         files += len(entries)
-        if directory != source and files > MAX_FILES:
-            own.symlink_to(directory)
+        if directory != source and files > MAX_COPIED_FILES:
+            destination.symlink_to(directory)
             continue
-        own.mkdir()
+        destination.mkdir()
         for entry in entries:
-            copied = own / entry.name
-            is_apart = entry.name.startswith(".") or is_system(entry.path) or root.is_relative_to(entry.path)
+            copied = destination / entry.name
+            should_link = entry.name.startswith(".") or is_system_path(entry.path) or root.is_relative_to(entry.path)
             with suppress(FileNotFoundError):  # another program has just removed the file
-                found = entry.stat(follow_symlinks=False)
-                if is_apart or not os.access(entry.path, os.R_OK):
+                status = entry.stat(follow_symlinks=False)
+                if should_link or not os.access(entry.path, os.R_OK):
                     copied.symlink_to(entry.path)
-                elif stat.S_ISDIR(found.st_mode):
-                    waiting.append((Path(entry.path), copied))
-                elif stat.S_ISREG(found.st_mode) and size + found.st_size <= MAX_BYTES:
+                elif stat.S_ISDIR(status.st_mode):
+                    queue.append((Path(entry.path), copied))
+                elif stat.S_ISREG(status.st_mode) and size + status.st_size <= MAX_COPIED_BYTES:
                     shutil.copy2(entry.path, copied)
-                    size += found.st_size
+                    size += status.st_size
                 else:
                     copied.symlink_to(entry.path)
     return target
 
 
-def write_only_in(directories: list[str]) -> None:
+def restrict_writes(directories: list[str]) -> None:
     """Forbids this process and its child processes to change files outside of ``directories`` (Landlock)."""
-    version = check(libc().syscall(_LANDLOCK_CREATE, None, 0, 1))
+    version = check_result(libc().syscall(_LANDLOCK_CREATE, None, 0, 1))
     # Forbids writing, deleting and creating files; also moving (from Landlock ABI 2) and truncating (from ABI 3).
     rights = 0b1_1111_1111_0010 | (version >= 2) << 13 | (version >= 3) << 14
-    rules = check(libc().syscall(_LANDLOCK_CREATE, ctypes.byref(ctypes.c_uint64(rights)), 8, 0))
+    rules = check_result(libc().syscall(_LANDLOCK_CREATE, ctypes.byref(ctypes.c_uint64(rights)), 8, 0))
     for directory in directories:
         with suppress(FileNotFoundError):
             opened = os.open(directory, os.O_PATH)
             rule = rights.to_bytes(8, sys.byteorder) + opened.to_bytes(4, sys.byteorder)
-            check(libc().syscall(_LANDLOCK_ADD, rules, 1, rule, 0))
+            check_result(libc().syscall(_LANDLOCK_ADD, rules, 1, rule, 0))
             os.close(opened)
-    check(libc().prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
-    check(libc().syscall(_LANDLOCK_RESTRICT, rules, 0))
+    check_result(libc().prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    check_result(libc().syscall(_LANDLOCK_RESTRICT, rules, 0))
     os.close(rules)
 
 

@@ -15,9 +15,9 @@ from functools import cache
 from paceline.errors import HostError
 from paceline.system.system_calls import libc
 
-_CALL_NUMBER = {"x86_64": 202, "aarch64": 98, "arm64": 98, "riscv64": 98, "ppc64le": 221}
+_SYSCALL_NUMBERS = {"x86_64": 202, "aarch64": 98, "arm64": 98, "riscv64": 98, "ppc64le": 221}
 _WAIT, _WAKE = 0, 1  # futex operations; their PRIVATE variants would work only within one process
-_EVERYONE = 2**31 - 1
+_ALL_WAITERS = 2**31 - 1
 
 
 class _Timespec(ctypes.Structure):
@@ -25,25 +25,25 @@ class _Timespec(ctypes.Structure):
 
 
 @cache
-def _number() -> int:
-    number = _CALL_NUMBER.get(platform.machine())
-    if not sys.platform.startswith("linux") or number is None or sys.byteorder != "little":
+def _syscall_number() -> int:
+    syscall_number = _SYSCALL_NUMBERS.get(platform.machine())
+    if not sys.platform.startswith("linux") or syscall_number is None or sys.byteorder != "little":
         raise HostError(
             f"several workers need Linux on x86-64, ARM64, RISC-V or little-endian POWER; this is "
             f"{platform.system()} on {platform.machine()}",
             fix="train in one process: python SCRIPT",
         )
-    return number
+    return syscall_number
 
 
-def wait(address: int, seen: int, timeout_s: float) -> None:
-    """Sleeps while the 32-bit word at ``address`` equals ``seen``, at most ``timeout_s`` seconds. May return early
+def wait(address: int, expected: int, timeout_s: float) -> None:
+    """Sleeps while the 32-bit word at ``address`` equals ``expected``, at most ``timeout_s`` seconds. May return early
     without a reason, so the caller checks its condition in a loop."""
-    span = ctypes.byref(_Timespec(int(timeout_s), int(timeout_s % 1 * 1e9)))
-    if libc().syscall(_number(), ctypes.c_void_p(address), _WAIT, ctypes.c_uint32(seen), span, None, 0):
+    timeout = ctypes.byref(_Timespec(int(timeout_s), int(timeout_s % 1 * 1e9)))
+    if libc().syscall(_syscall_number(), ctypes.c_void_p(address), _WAIT, ctypes.c_uint32(expected), timeout, None, 0):
         code = ctypes.get_errno()
         assert code in (errno.EAGAIN, errno.ETIMEDOUT, errno.EINTR), f"futex wait failed: errno {code}"
 
 
 def wake(address: int) -> None:
-    libc().syscall(_number(), ctypes.c_void_p(address), _WAKE, _EVERYONE, None, None, 0)
+    libc().syscall(_syscall_number(), ctypes.c_void_p(address), _WAKE, _ALL_WAITERS, None, None, 0)

@@ -8,15 +8,15 @@ from pathlib import Path
 from paceline.system import segment
 
 
-def this_host() -> str:
+def host_id() -> str:
     """Returns an ID that is equal for all processes that can share memory: the processes of one container, until the
     machine reboots. Two network namespaces count as two hosts."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    inside = [os.stat(f"/proc/self/ns/{kind}").st_ino for kind in ("pid", "net")]
-    return f"{boot}/{inside[0]}/{inside[1]}"
+    namespaces = [os.stat(f"/proc/self/ns/{kind}").st_ino for kind in ("pid", "net")]
+    return f"{boot}/{namespaces[0]}/{namespaces[1]}"
 
 
-def can_borrow(pid: int, fd: int) -> bool:
+def can_map_process_fd(pid: int, fd: int) -> bool:
     try:
         os.close(os.open(f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_CLOEXEC))
     except OSError:
@@ -24,10 +24,10 @@ def can_borrow(pid: int, fd: int) -> bool:
     return True
 
 
-def borrow(pid: int, fd: int) -> memoryview:
+def map_process_fd(pid: int, fd: int) -> memoryview:
     """Maps a whole memfd of another process, readable and writable. Raises OSError, HostError."""
-    own = os.open(f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
+    local_fd = os.open(f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
     try:
-        return segment.attach(own)
+        return segment.attach(local_fd)
     finally:
-        os.close(own)
+        os.close(local_fd)

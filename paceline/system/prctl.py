@@ -11,10 +11,10 @@ from pathlib import Path
 from paceline.system.system_calls import libc
 
 _PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
-_ARGUMENTS = 45  # index of ``arg_start`` among the fields after the name in /proc/self/stat; ``arg_end`` follows
+_ARG_START_FIELD = 45  # index of ``arg_start`` among the fields after the name in /proc/self/stat; ``arg_end`` follows
 
 
-def die_with(parent: int) -> None:
+def die_with_parent(parent: int) -> None:
     """Has the kernel kill this process when the thread of process ``parent`` that started it ends. Exits now if the
     parent has ended already."""
     libc().prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
@@ -22,15 +22,15 @@ def die_with(parent: int) -> None:
         os._exit(75)
 
 
-def name_process(name: str, program: Sequence[str] = ()) -> None:
+def set_process_name(name: str, program: Sequence[str] = ()) -> None:
     """Sets the name that ``top`` shows (its first 15 bytes), and the command line that ``ps`` shows: ``name`` and
     ``program``. Forked processes would otherwise show the name of their parent."""
     libc().prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
     with contextlib.suppress(OSError, ValueError, IndexError):
-        told = Path("/proc/self/cmdline").read_bytes()
+        cmdline = Path("/proc/self/cmdline").read_bytes()
         fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-        start, end = int(fields[_ARGUMENTS]), int(fields[_ARGUMENTS + 1])
+        start, end = int(fields[_ARG_START_FIELD]), int(fields[_ARG_START_FIELD + 1])
         with open("/proc/self/mem", "r+b", buffering=0) as memory:  # a wrong address gives an error, not a crash
-            if told and os.pread(memory.fileno(), end - start, start) == told:
+            if cmdline and os.pread(memory.fileno(), end - start, start) == cmdline:
                 words = b"\0".join(os.fsencode(word) for word in (name, *program))
-                os.pwrite(memory.fileno(), words[: len(told) - 1].ljust(len(told), b"\0"), start)
+                os.pwrite(memory.fileno(), words[: len(cmdline) - 1].ljust(len(cmdline), b"\0"), start)

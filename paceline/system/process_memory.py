@@ -7,10 +7,10 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.system.process_stats import descendants
+from paceline.system.process_stats import descendant_pids
 
 
-def resident(process: int | str = "self", file: str = "status") -> dict[str, int]:
+def read_memory_stats(process: int | str = "self", file: str = "status") -> dict[str, int]:
     """Returns a process's memory in bytes, by the names in /proc/PID/status: RssAnon, RssFile, RssShmem, and the peak
     VmHWM. Empty if the process has ended."""
     try:
@@ -20,25 +20,26 @@ def resident(process: int | str = "self", file: str = "status") -> dict[str, int
     return {words[0][:-1]: int(words[1]) * 1024 for line in lines if (words := line.split())[2:] == ["kB"]}
 
 
-def peaks(stages: Sequence[int]) -> list[int]:
+def peak_bytes_per_process(stages: Sequence[int]) -> list[int]:
     """Returns the peak memory in bytes of this worker and of each stage, without mapped files such as libraries. Shared
     memory counts in each process that has used the memory."""
-    measured = [resident(), *(resident(stage) for stage in stages)]
-    return [its["VmHWM"] - its["RssFile"] for its in measured if its]
+    measured = [read_memory_stats(), *(read_memory_stats(stage) for stage in stages)]
+    return [stats["VmHWM"] - stats["RssFile"] for stats in measured if stats]
 
 
-def peak_below() -> int:
+def descendants_peak_bytes() -> int:
     """Returns the peak memory in bytes of all processes that this process has started, without mapped files. Memory
     that several processes share counts once."""
     total = 0
-    for process in descendants(os.getpid()):
-        its, shared = resident(process), resident(process, "smaps_rollup")  # Pss_* splits shared pages among processes
-        if its and shared:
-            total += shared["Pss_Anon"] + shared["Pss_Shmem"] + max(its["VmHWM"] - its["VmRSS"], 0)
+    for process in descendant_pids(os.getpid()):
+        # Pss_* splits shared pages among processes.
+        stats, shared = read_memory_stats(process), read_memory_stats(process, "smaps_rollup")
+        if stats and shared:
+            total += shared["Pss_Anon"] + shared["Pss_Shmem"] + max(stats["VmHWM"] - stats["VmRSS"], 0)
     return total
 
 
-def give_back() -> None:
+def release_freed_memory() -> None:
     """Returns freed memory to the kernel. Does nothing without glibc."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:

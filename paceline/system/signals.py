@@ -12,15 +12,15 @@ from typing import Any
 
 @contextmanager
 def handle_signals(
-    numbers: Iterable[int], handler: Callable[[int, FrameType | None], Any] | signal.Handlers
+    signums: Iterable[int], handler: Callable[[int, FrameType | None], Any] | signal.Handlers
 ) -> Iterator[None]:
     """Sets ``handler`` for these signals within the ``with`` block. Does nothing outside of the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {number: signal.signal(number, handler) for number in numbers}
+    previous_handlers = {signum: signal.signal(signum, handler) for signum in signums}
     try:
         yield
     finally:
-        for number, other in before.items():
-            signal.signal(number, signal.SIG_DFL if other is None else other)  # None: the old handler is C code
+        for signum, previous in previous_handlers.items():
+            signal.signal(signum, signal.SIG_DFL if previous is None else previous)  # None: the old handler is C code

@@ -28,16 +28,16 @@ def libc() -> ctypes.CDLL:
     return library
 
 
-def check(result: int) -> int:
+def check_result(result: int) -> int:
     """Returns the result of a C function. Raises OSError if the result is negative."""
     if result < 0:
-        raise last_error()
+        raise errno_error()
     return result
 
 
-def last_error() -> OSError:
-    number = ctypes.get_errno()
-    return OSError(number, os.strerror(number))
+def errno_error() -> OSError:
+    code = ctypes.get_errno()
+    return OSError(code, os.strerror(code))
 
 
 def memfd_create(name: str) -> int:
@@ -46,7 +46,7 @@ def memfd_create(name: str) -> int:
     flags = _MFD_CLOEXEC | _MFD_ALLOW_SEALING
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
-    return check(libc().memfd_create(os.fsencode(name), flags))
+    return check_result(libc().memfd_create(os.fsencode(name), flags))
 
 
 def seal_size(memfd: int) -> None:
@@ -56,31 +56,31 @@ def seal_size(memfd: int) -> None:
     fcntl.fcntl(memfd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
 
 
-def reserve(file: int, start: int, size_bytes: int) -> None:
+def reserve_disk_space(fd: int, start: int, size_bytes: int) -> None:
     """Allocates disk space for a range of a file, even beyond its end, without changing the file's size. Raises
     OSError, for example on file systems that do not support this."""
-    check(libc().fallocate(file, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
+    check_result(libc().fallocate(fd, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
 
 
-def allocate(file: int, start: int, size_bytes: int) -> None:
+def allocate_file_range(fd: int, start: int, size_bytes: int) -> None:
     """Allocates disk space for a range of a file without holes, and extends the file if needed. Raises OSError."""
     if hasattr(os, "posix_fallocate"):
-        os.posix_fallocate(file, start, size_bytes)
+        os.posix_fallocate(fd, start, size_bytes)
         return
-    position = os.lseek(file, 0, os.SEEK_CUR)  # macOS and Windows: appends zeros
+    position = os.lseek(fd, 0, os.SEEK_CUR)  # macOS and Windows: appends zeros
     try:
-        left_bytes = start + size_bytes - os.lseek(file, 0, os.SEEK_END)
-        while left_bytes > 0:
-            left_bytes -= os.write(file, bytes(min(left_bytes, 1 << 20)))
+        remaining_bytes = start + size_bytes - os.lseek(fd, 0, os.SEEK_END)
+        while remaining_bytes > 0:
+            remaining_bytes -= os.write(fd, bytes(min(remaining_bytes, 1 << 20)))
     finally:
-        os.lseek(file, position, os.SEEK_SET)
+        os.lseek(fd, position, os.SEEK_SET)
 
 
 def pidfd_open(pid: int) -> int:
     """Returns a descriptor of the process, which becomes readable when the process ends."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return check(libc().syscall(_PIDFD_OPEN, ctypes.c_int(pid), 0))
+    return check_result(libc().syscall(_PIDFD_OPEN, ctypes.c_int(pid), 0))
 
 
 def pidfd_kill(pidfd: int) -> None:
@@ -88,4 +88,4 @@ def pidfd_kill(pidfd: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
     else:
-        check(libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signal.SIGKILL), None, 0))
+        check_result(libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signal.SIGKILL), None, 0))

@@ -24,11 +24,11 @@ import numpy as np
 import torch
 
 from paceline.core.checkpoint import checkpoints, safetensors
-from paceline.core.memory import batch_bytes
+from paceline.core.memory import batch_serialization
 from paceline.network import handshake, wire
 from paceline.protocol import frame, messages
 from paceline.protocol.hosts.link_session import Hello, Peer, Refused, Welcome
-from tests.fuzz import row_messages, server_messages, worker_messages
+from tests.fuzz import embedding_conversations, server_messages, worker_messages
 from tests.support.example_messages import EXAMPLES
 
 STUCK_S = 20.0
@@ -38,12 +38,12 @@ _EXTREMES = [0, 1, 2**7, 2**15, 2**16 - 1, 2**31, 2**32 - 1, 2**63, 2**64 - 1]
 
 @dataclass(frozen=True)
 class Target:
-    """``feed`` may raise ``refuses``, nothing else. ``mend`` makes checksums right again: malice can."""
+    """``feed`` may raise ``refuses``, nothing else. ``fix_checksums`` makes checksums right again: malice can."""
 
     samples: list[bytes]
     feed: Callable[[bytes], object]
     refuses: tuple[type[Exception], ...]
-    mend: Callable[[bytearray], None] = lambda data: None
+    fix_checksums: Callable[[bytearray], None] = lambda data: None
     twist: Callable[[bytes, random.Random, Callable[[bytes], bytearray]], bytes] | None = (
         None  # in place of ``damaged``
     )
@@ -53,55 +53,68 @@ def targets() -> dict[str, Target]:
     frames = [frame.encode(message) for message in EXAMPLES]
     return {
         "frame": Target([*frames, b"".join(frames)], _feed_frames, (frame.FrameError,)),
-        "wire": Target(_wire_samples(), _feed_wire, (frame.FrameError, EOFError), _mend_wire),
+        "wire": Target(_wire_samples(), _feed_wire, (frame.FrameError, EOFError), _fix_wire_checksums),
         "greeting": Target(
-            _handshake_samples(), _feed_handshake, (frame.FrameError, handshake.OtherVersion, EOFError), _mend_handshake
+            _handshake_samples(),
+            _feed_handshake,
+            (frame.FrameError, handshake.ProtocolVersionError, EOFError),
+            _fix_handshake_checksum,
         ),
-        "batch": Target(_batch_samples(), lambda data: batch_bytes.decode(bytearray(data)), (ValueError,)),
+        "batch": Target(
+            _batch_samples(), lambda data: batch_serialization.decode_batch(bytearray(data)), (ValueError,)
+        ),
         "safetensors": Target(_safetensors_samples(), _feed_safetensors, (safetensors.InvalidFileError,)),
         "reducers": Target(
-            worker_messages.by_reducers(worker_messages.REDUCERS),
-            worker_messages.HeardByReducers(),
+            worker_messages.reducer_conversations(worker_messages.REDUCERS),
+            worker_messages.ReducerTarget(),
             worker_messages.REFUSES,
-            twist=worker_messages.twisted,
+            twist=worker_messages.mutate_conversation,
         ),
         "reducers of all": Target(
-            worker_messages.by_reducers(worker_messages.REDUCERS_OF_ALL),
-            worker_messages.HeardByReducers(is_for_all=True),
+            worker_messages.reducer_conversations(worker_messages.REDUCERS_OF_ALL),
+            worker_messages.ReducerTarget(is_for_all=True),
             worker_messages.REFUSES,
-            twist=worker_messages.twisted,
+            twist=worker_messages.mutate_conversation,
         ),
         "reducers coded": Target(
-            worker_messages.by_reducers(worker_messages.REDUCERS_CODED),
-            worker_messages.HeardByReducers(codec=worker_messages.CODEC),
+            worker_messages.reducer_conversations(worker_messages.REDUCERS_CODED),
+            worker_messages.ReducerTarget(codec=worker_messages.CODEC),
             worker_messages.REFUSES,
-            twist=worker_messages.twisted,
+            twist=worker_messages.mutate_conversation,
         ),
         "remote": Target(
-            worker_messages.by_proxies(),
-            worker_messages.HeardByProxy(),
+            worker_messages.proxy_conversations(),
+            worker_messages.ProxyTarget(),
             worker_messages.REFUSES,
-            twist=worker_messages.twisted,
+            twist=worker_messages.mutate_conversation,
         ),
         "ranges": Target(
-            server_messages.by_ranges(),
-            server_messages.HeardByRanges(),
+            server_messages.server_conversations(),
+            server_messages.ServerProtocolTarget(),
             server_messages.REFUSES,
-            twist=worker_messages.twisted,
+            twist=worker_messages.mutate_conversation,
         ),
         "spec": Target(
             list(server_messages.SPECS),
             server_messages.feed_spec,
             server_messages.REFUSES,
-            twist=server_messages.twisted_spec,
+            twist=server_messages.mutate_spec,
         ),
         "row requests": Target(
-            row_messages.requests(), row_messages.feed_server, row_messages.REFUSES, twist=worker_messages.twisted
+            embedding_conversations.requests(),
+            embedding_conversations.feed_server,
+            embedding_conversations.REFUSES,
+            twist=worker_messages.mutate_conversation,
         ),
         "row answers": Target(
-            row_messages.answers(), row_messages.feed_client, row_messages.REFUSES, twist=worker_messages.twisted
+            embedding_conversations.responses(),
+            embedding_conversations.feed_client,
+            embedding_conversations.REFUSES,
+            twist=worker_messages.mutate_conversation,
         ),
-        "manifest": Target(_manifest_samples(), checkpoints._unseal, (safetensors.InvalidFileError,), _mend_manifest),
+        "manifest": Target(
+            _manifest_samples(), checkpoints._decode_manifest, (safetensors.InvalidFileError,), _fix_manifest_checksum
+        ),
     }
 
 
@@ -138,7 +151,7 @@ def case(target: Target, seed: int, number: int) -> bytes:
         return target.twist(random_.choice(target.samples), random_, lambda data: damaged(data, [data], random_))
     data = damaged(random_.choice(target.samples), target.samples, random_)
     if random_.random() < 0.7:
-        target.mend(data)
+        target.fix_checksums(data)
     return bytes(data)
 
 
@@ -184,17 +197,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _feed_frames(data: bytes) -> None:
-    decoder = frame.Decoder()
+    decoder = frame.FrameDecoder()
     for start in range(0, len(data), 50):
         decoder.feed(data[start : start + 50])
-    assert len(decoder._pending) <= len(data)
+    assert len(decoder._buffer) <= len(data)
 
 
-_PLACE = memoryview(bytearray(4096))
+_BUFFER = memoryview(bytearray(4096))
 _DECODER: msgspec.msgpack.Decoder[messages.AnyMessage] = msgspec.msgpack.Decoder(messages.AnyMessage)
 
 
-def _stream(data: bytes) -> wire.Stream:
+def _stream(data: bytes) -> wire.BufferedStream:
     rest = memoryview(data)
 
     def receive_into(view: memoryview) -> int:
@@ -204,7 +217,7 @@ def _stream(data: bytes) -> wire.Stream:
         rest = rest[count:]
         return count
 
-    return wire.Stream(receive_into)
+    return wire.BufferedStream(receive_into)
 
 
 def _feed_wire(data: bytes) -> None:
@@ -216,24 +229,26 @@ def _feed_wire(data: bytes) -> None:
         wire.check_body(header, body)
         if header.kind == wire.MESSAGE:
             wire.decode_body(_DECODER, body)
-        if header.payload_bytes > len(_PLACE):
+        if header.payload_bytes > len(_BUFFER):
             raise frame.FrameError("nobody expects so much")
-        stream.take_into(_PLACE[: header.payload_bytes])
-        wire.check_payload(header, wire.summed(_PLACE[: header.payload_bytes]))
+        stream.read_into(_BUFFER[: header.payload_bytes])
+        wire.check_payload(header, wire.compute_checksum(_BUFFER[: header.payload_bytes]))
 
 
 def _wire_samples() -> list[bytes]:
     random_, encoder = random.Random(0), msgspec.msgpack.Encoder()
-    frames = [wire.encode(wire.PULSE, wire.ANSWER, 0, 7), wire.encode(wire.BYE, 0, 0, 7)]
+    frames = [wire.encode_frame(wire.HEARTBEAT, wire.FLAG_ACK_REQUESTED, 0, 7), wire.encode_frame(wire.BYE, 0, 0, 7)]
     for number, message in enumerate(EXAMPLES, 1):
         payload = random_.randbytes(random_.choice((0, 1, 9, 3000)))
-        total = wire.summed(memoryview(payload))
+        total = wire.compute_checksum(memoryview(payload))
         body = encoder.encode(message)
-        frames.append(wire.encode(wire.MESSAGE, wire.SUMMED, number, 5, body, len(payload), total) + payload)
+        frames.append(
+            wire.encode_frame(wire.MESSAGE, wire.FLAG_HAS_CHECKSUM, number, 5, body, len(payload), total) + payload
+        )
     return [*frames, b"".join(frames)]
 
 
-def _mend_wire(data: bytearray) -> None:
+def _fix_wire_checksums(data: bytearray) -> None:
     if len(data) >= wire.HEADER_BYTES:
         body_bytes = int.from_bytes(data[8:12], "little")
         body = data[wire.HEADER_BYTES : wire.HEADER_BYTES + body_bytes]
@@ -244,22 +259,22 @@ def _mend_wire(data: bytearray) -> None:
 
 def _feed_handshake(data: bytes) -> None:
     head, body = data[: handshake.PREAMBLE_BYTES], data[handshake.PREAMBLE_BYTES :]
-    if len(head) == handshake.PREAMBLE_BYTES and len(body) >= (size := handshake.body_bytes(head)):
+    if len(head) == handshake.PREAMBLE_BYTES and len(body) >= (size := handshake.parse_body_size(head)):
         assert size <= handshake.MAX_BYTES
         handshake.decode(head, body[:size])
 
 
 def _handshake_samples() -> list[bytes]:
     peer = Peer(3, "exchange", 1)
-    said = [
+    handshakes = [
         Hello("20261121-train", peer, b"s" * 16, 4, 1, 812, True),
         Welcome(peer, 77),
         Refused("it belongs to another job"),
     ]
-    return [handshake.encode(handshake_) for handshake_ in said]
+    return [handshake.encode(handshake_) for handshake_ in handshakes]
 
 
-def _mend_handshake(data: bytearray) -> None:
+def _fix_handshake_checksum(data: bytearray) -> None:
     if len(data) >= handshake.PREAMBLE_BYTES:
         length = int.from_bytes(data[8:12], "little")
         body = data[handshake.PREAMBLE_BYTES : handshake.PREAMBLE_BYTES + length]
@@ -268,7 +283,7 @@ def _mend_handshake(data: bytearray) -> None:
 
 def _batch_samples() -> list[bytes]:
     return [
-        batch_bytes.encode(batch)
+        batch_serialization.encode_batch(batch)
         for batch in (
             (torch.arange(6.0).view(2, 3), torch.tensor([1, 2])),
             {"x": [np.ones((2, 2)), 1, "text", None], "y": (b"bytes", 2.5, True)},
@@ -278,12 +293,12 @@ def _batch_samples() -> list[bytes]:
 
 
 def _feed_safetensors(data: bytes) -> None:
-    for tensor in safetensors.parse("state.safetensors", memoryview(data)).values():
+    for tensor in safetensors.parse_tensors("state.safetensors", memoryview(data)).values():
         assert len(tensor.data) <= len(data)
 
 
 def _safetensors_samples() -> list[bytes]:
-    tensor = checkpoints.Tensor
+    tensor = checkpoints.RawTensor
     groups: list[dict[str, Any]] = [
         {
             "weight": tensor("float32", (2, 3), memoryview(bytes(24))),
@@ -291,17 +306,23 @@ def _safetensors_samples() -> list[bytes]:
         },
         {"empty": tensor("int64", (0, 5), memoryview(b"")), "flag": tensor("bool", (3,), memoryview(bytes(3)))},
     ]
-    return [b"".join(safetensors.to_pieces("state.safetensors", group)) for group in groups]
+    return [b"".join(safetensors.encode_to_buffers("state.safetensors", group)) for group in groups]
 
 
 def _manifest_samples() -> list[bytes]:
     files = {
-        "state.safetensors": checkpoints._CheckpointFile(12, "0" * 64),
-        "run.json": checkpoints._CheckpointFile(3, "1" * 64),
+        "state.safetensors": checkpoints._ManifestEntry(12, "0" * 64),
+        "run.json": checkpoints._ManifestEntry(3, "1" * 64),
     }
-    return [bytes(checkpoints._seal(checkpoints._Manifest(checkpoints._FORMAT, 812, "2026-11-21T09:00:00", files)))]
+    return [
+        bytes(
+            checkpoints._encode_manifest(
+                checkpoints._Manifest(checkpoints._FORMAT_VERSION, 812, "2026-11-21T09:00:00", files)
+            )
+        )
+    ]
 
 
-def _mend_manifest(data: bytearray) -> None:
+def _fix_manifest_checksum(data: bytearray) -> None:
     body, _, _ = bytes(data).rpartition(b",")
-    data[:] = body + checkpoints._last_field(body)
+    data[:] = body + checkpoints._checksum_field(body)

@@ -6,8 +6,8 @@ from typing import get_args
 
 import pytest
 
-from paceline.protocol.hosts import reduce_scatter, remote_messages, server_ranges
-from paceline.protocol.hosts.rpc_methods import CALLS, NOTES
+from paceline.protocol.hosts import reduce_scatter, remote_messages, server_protocol
+from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES
 from tests.fuzz import decoders, server_messages, worker_messages
 
 # Fuzz cases per decoder, where a case has several frames; ``make fuzz`` tries more.
@@ -21,7 +21,7 @@ def test_damaged_bytes_do_no_harm(name: str) -> None:
     assert not found, "\n".join(found[:5])
 
 
-def test_a_decoder_that_fails_is_found_with_the_number_of_its_case() -> None:
+def test_decoder_failure_is_reproducible_by_case_number() -> None:
     careless = decoders.Target([b"abc"], lambda data: data.index(b"b"), ())
     found = decoders.run("careless", careless, 100)
     assert found
@@ -29,17 +29,21 @@ def test_a_decoder_that_fails_is_found_with_the_number_of_its_case() -> None:
     assert decoders.run("careless", careless, 1, first=number) == found[:1]
 
 
-def test_no_message_between_hosts_is_missing() -> None:
-    said = [message for message, _ in worker_messages.REDUCERS]
-    assert {type(message) for message in said} == set(get_args(reduce_scatter.AnyReducerMessage))
-    asked = [message for message in worker_messages.SAID if isinstance(message, remote_messages.RpcRequest)]
-    assert {type(ask.call) for ask in asked} == set(CALLS.values())
-    assert {type(note) for ask in asked for note in ask.notes} == set(NOTES.values())
-    assert {type(message) for message in worker_messages.SAID} == set(get_args(remote_messages.Any_))
-    assert {type(message) for _, message, _ in server_messages.SAID} == set(get_args(server_ranges.AnyServerMessage))
+def test_samples_cover_all_host_messages() -> None:
+    sent = [message for message, _ in worker_messages.REDUCERS]
+    assert {type(message) for message in sent} == set(get_args(reduce_scatter.AnyReducerMessage))
+    asked = [message for message in worker_messages.ALL_MESSAGES if isinstance(message, remote_messages.RpcRequest)]
+    assert {type(ask.call) for ask in asked} == set(CALL_TYPES.values())
+    assert {type(note) for ask in asked for note in ask.notifications} == set(NOTIFICATION_TYPES.values())
+    assert {type(message) for message in worker_messages.ALL_MESSAGES} == set(
+        get_args(remote_messages.AnyRemoteMessage)
+    )
+    assert {type(message) for _, message, _ in server_messages.ALL_MESSAGES} == set(
+        get_args(server_protocol.AnyServerMessage)
+    )
 
 
 @pytest.mark.parametrize("name", ["reducers", "reducers of all", "reducers coded", "remote", "ranges", "spec"])
-def test_what_is_not_damaged_is_taken(name: str) -> None:
+def test_undamaged_samples_are_accepted(name: str) -> None:
     for sample in decoders.targets()[name].samples[:1]:
         decoders.targets()[name].feed(sample)

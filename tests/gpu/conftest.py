@@ -7,6 +7,6 @@ import torch
 
 
 @pytest.fixture(autouse=True)
-def _there_is_a_gpu() -> None:
+def _require_gpu() -> None:
     if not torch.cuda.is_available():
         pytest.skip("there is no GPU here")

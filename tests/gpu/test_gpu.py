@@ -1,4 +1,4 @@
-"""Training on a real GPU: what tests/jobs/test_imitated_device.py and test_devices.py imitate."""
+"""Training on a real GPU: what tests/jobs/test_fake_device.py and test_gpu_assignment.py imitate."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GPU = "cuda"
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize(("pace", "workers"), PACES, ids=str)
-def test_a_gpu_comes_to_what_the_cpu_comes_to(pace: Pace, workers: int, servers: int) -> None:
+def test_gpu_matches_cpu(pace: Pace, workers: int, servers: int) -> None:
     options: dict[str, Any] = {"workers": workers, "servers": servers, "pace": pace, "assign": "round_robin"}
     expected = run_job(train(["cpu"], adam), **options)
     for there, here in zip(run_job(train([GPU], adam), **options), expected, strict=True):
@@ -41,7 +41,7 @@ MADE_FOR_GPUS: list[Callable[[list[nn.Parameter]], optim.Optimizer]] = [
 
 
 @pytest.mark.parametrize("make", MADE_FOR_GPUS, ids=["fused SGD", "fused AdamW", "capturable", "lr on the GPU"])
-def test_optimizers_that_are_made_for_gpus_train(make: Callable[[list[nn.Parameter]], optim.Optimizer]) -> None:
+def test_gpu_only_optimizers_train(make: Callable[[list[nn.Parameter]], optim.Optimizer]) -> None:
     """Two workers come to what torch alone comes to on the batches of both."""
     weights = [nn.Parameter(torch.ones(3, 2, dtype=torch.float64, device=GPU))]
     weights.append(nn.Parameter(torch.zeros(2, dtype=torch.float64, device=GPU)))
@@ -56,22 +56,22 @@ def test_optimizers_that_are_made_for_gpus_train(make: Callable[[list[nn.Paramet
         torch.testing.assert_close(found, [weight.detach().cpu() for weight in weights], rtol=1e-9, atol=1e-12)
 
 
-def test_memory_is_pinned_or_else_training_goes_on() -> None:
+def test_training_continues_if_pinning_fails() -> None:
     """It cannot be pinned twice: that stands for any reason that CUDA has to refuse."""
     spec = make_spec(make_table([((1000, 100), "float32")]), [], 1, 0, 0)
     fd = segment.create("test", size_bytes(spec))
     first = OptimizerMemory(segment.attach(fd), spec)
     os.close(fd)
-    first.pin(0, torch.device(GPU, 0))
+    first.pin_memory(0, torch.device(GPU, 0))
     assert first.params["float32"].is_pinned()
-    assert first.slots[0].gradient["float32"].is_pinned()
-    OptimizerMemory(first._memory, spec).pin(0, torch.device(GPU, 0))
+    assert first.worker_slots[0].gradient["float32"].is_pinned()
+    OptimizerMemory(first._memory, spec).pin_memory(0, torch.device(GPU, 0))
     assert torch.ones(3, device=GPU).sum() == 3.0
 
 
-def test_random_numbers_of_more_gpus_than_there_are_can_be_loaded() -> None:
+def test_rng_state_of_more_gpus_than_present_loads() -> None:
     torch.cuda.manual_seed_all(1)
-    states = script_state.random_states()
+    states = script_state.get_random_states()
     wanted = torch.rand(3, device=GPU)
     script_state.load_random_states(states | {"cuda": [*states["cuda"], *states["cuda"]]})
     assert torch.equal(torch.rand(3, device=GPU), wanted)
@@ -120,11 +120,11 @@ with open(f"worker-{run.rank}.json", "w") as file:
 """
 
 
-def test_each_worker_trains_on_a_gpu_of_its_own(runner: Runner) -> None:
+def test_each_worker_trains_on_separate_gpu(runner: Runner) -> None:
     """Or on one of fewer, in turn."""
     ended = runner.run(SCRIPT, "--workers", "2")
     assert ended.code == 0, ended.err
-    workers = [json.loads((runner.folder / f"worker-{rank}.json").read_text()) for rank in range(2)]
+    workers = [json.loads((runner.cwd / f"worker-{rank}.json").read_text()) for rank in range(2)]
     gpus = [rank % torch.cuda.device_count() for rank in range(2)]
     assert [worker["local_rank"] for worker in workers] == [0, 1]
     assert [worker["device"] for worker in workers] == gpus

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import torch
 
-from tests.support.jobs.device_layouts import differs, train_text
+from tests.support.jobs.device_layouts import compare_with_one_device, train_text
 from tests.support.layouts.models import Text
 
 
-def test_a_transformer_trains_as_on_the_cpu() -> None:
+def test_transformer_on_gpus_matches_cpu() -> None:
     torch.manual_seed(0)
     devices = "cuda:0", f"cuda:{torch.cuda.device_count() - 1}"
-    difference, (told,) = differs(Text(), train_text, devices)
+    difference, (notice,) = compare_with_one_device(Text(), train_text, devices)
     assert difference < 1e-10
-    assert told.endswith("3 micro-batches")
+    assert notice.endswith("3 micro-batches")

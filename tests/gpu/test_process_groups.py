@@ -13,16 +13,16 @@ from paceline.core.exchange.process_groups import ProcessGroups
 from tests.support.jobs.driver import run_job
 
 
-def test_a_group_is_formed_again_after_it_was_aborted(tmp_path: Path) -> None:
+def test_group_is_recreated_after_abort(tmp_path: Path) -> None:
     groups = ProcessGroups("nccl", tmp_path / "group", 0)
     for name in ("first", "second", "third"):
         bucket = torch.full((1000,), 2.0, device="cuda")
-        groups.sum(groups.get((0,), name, lambda: True), [bucket], lambda: False)
+        groups.all_reduce(groups.get_or_create((0,), name, lambda: True), [bucket], lambda: False)
         assert torch.equal(bucket.cpu(), torch.full((1000,), 2.0))
-        groups.drop()
+        groups.close_groups()
 
 
-def test_one_worker_steps_as_a_plain_script(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_worker_matches_plain_script(monkeypatch: pytest.MonkeyPatch) -> None:
     """The parameters stay on the GPU, and the script's own optimizer steps them."""
 
     def train(run: Any) -> list[float]:

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.hosts.namespaces import Host, missing, two_hosts
+from tests.support.hosts.namespaces import Host, two_hosts, unavailable_reason
 
 
 @pytest.fixture
 def hosts() -> Iterator[tuple[Host, Host]]:
     """Two hosts that reach each other."""
-    why = missing()
+    why = unavailable_reason()
     if why:
         pytest.skip(why)
     with two_hosts() as both:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from paceline.hosts.codecs.codec_registry import make
+from paceline.hosts.codecs.codec_registry import make_codec
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.two_ranks import start
 from tests.support.processes.runner import Runner
@@ -40,19 +40,17 @@ with open(f"{{run.rank}}.json", "w") as file:
 
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "bounded:1"])
-def test_what_two_hosts_send_each_other_is_encoded_and_they_learn(
-    pace: str, runner: Runner, hosts: tuple[Host, Host]
-) -> None:
+def test_codec_compresses_traffic_and_training_converges(pace: str, runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", TRAIN)
     first, second = start(runner, hosts, "train.py", PACELINE_CODEC="int4", PACELINE_PACE=pace)
-    theirs, ended = second.end(), first.end()
-    assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
-    (loss, weights), (_, others) = (json.loads((runner.folder / f"{rank}.json").read_text()) for rank in (0, 1))
+    peer_result, ended = second.end(), first.end()
+    assert (ended.code, peer_result.code) == (0, 0), ended.err + peer_result.err
+    (loss, weights), (_, others) = (json.loads((runner.cwd / f"{rank}.json").read_text()) for rank in (0, 1))
     assert weights == others  # to the bit
     assert loss < 0.1  # it begins at 1.3
-    codec = make("int4")
+    codec = make_codec("int4")
     assert codec is not None
     # Each step either the halves of two gradients and of their average, or one gradient and what comes back; and the
     # parameters as they are once to begin with, and once at a pass's end.
-    encoded, plain = 2 * codec.size_bytes(SIZE * SIZE), 4 * SIZE * SIZE
+    encoded, plain = 2 * codec.encoded_size_bytes(SIZE * SIZE), 4 * SIZE * SIZE
     assert ended.summary["bytes_sent"] < STEPS * encoded + 4 * plain

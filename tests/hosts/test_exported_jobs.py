@@ -17,30 +17,30 @@ import pytest
 import yaml
 
 from tests.support.hosts import namespaces, slurm
-from tests.support.hosts.slurm import Nodes, some_nodes, start_slurm
+from tests.support.hosts.slurm import SlurmNodes, make_slurm_nodes, start_slurm
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 FRONT = 3  # the node on which the user types, and which runs SLURM's controller
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    if why := namespaces.missing():
+def nodes(tmp_path: Path) -> Iterator[SlurmNodes]:
+    if why := namespaces.unavailable_reason():
         pytest.skip(why)
-    with some_nodes(4, tmp_path) as four:
+    with make_slurm_nodes(4, tmp_path) as four:
         yield four
 
 
-def exported(nodes: Nodes, *target: str) -> str:
+def export_job(nodes: SlurmNodes, *target: str) -> str:
     options = ("--nodes", "2", "--workers", "2", "--checkpoint-every", "3s")
-    return nodes.command(FRONT, "paceline", "export", *target, *options, "train.py", f"at:{nodes.run_state}")
+    return nodes.command(FRONT, "paceline", "export", *target, *options, "train.py", f"at:{nodes.shared_directory}")
 
 
-def newest_step(nodes: Nodes, node: int) -> int:
+def latest_step(nodes: SlurmNodes, node: int) -> int:
     return max(int(path.name.split("-")[1]) for path in nodes.disks[node].glob("runs/*/checkpoints/step-*"))
 
 
-def assert_continued(nodes: Nodes, first: int, step: int) -> None:
+def assert_continued(nodes: SlurmNodes, first: int, step: int) -> None:
     """Checks that the run has continued on node ``first``, after ``step`` or later, and counted each sample once."""
     continued = re.findall(r"continues after step (\d+)", nodes.logs(first))
     assert continued, nodes.report()
@@ -48,48 +48,48 @@ def assert_continued(nodes: Nodes, first: int, step: int) -> None:
     assert_counted_once(nodes, first)
 
 
-def assert_counted_once(nodes: Nodes, first: int) -> None:
-    result = json.loads((nodes.run_state / f"result-{first}").read_text())
+def assert_counted_once(nodes: SlurmNodes, first: int) -> None:
+    result = json.loads((nodes.shared_directory / f"result-{first}").read_text())
     assert result["counts"] == [result["epochs"]]
 
 
 # --- SLURM ---
 
 
-def submit(nodes: Nodes) -> None:
+def submit(nodes: SlurmNodes) -> None:
     """Returns when the job trains on node0 and node1, and node1 has a copy of a checkpoint."""
-    if why := slurm.missing():
+    if why := slurm.slurm_unavailable_reason():
         pytest.skip(why)
     start_slurm(nodes)
-    (nodes.disks[FRONT] / "train.sbatch").write_text(exported(nodes, "slurm"))
+    (nodes.disks[FRONT] / "train.sbatch").write_text(export_job(nodes, "slurm"))
     nodes.command(FRONT, "sbatch", "train.sbatch")
-    nodes.await_copy(1)
+    nodes.await_checkpoint_copy(1)
 
 
-def complete(nodes: Nodes) -> None:
+def finish_job(nodes: SlurmNodes) -> None:
     """Lets the script end once the requeued job trains on node2."""
     nodes.await_steps(2)
-    (nodes.run_state / "end").touch()
+    (nodes.shared_directory / "end").touch()
     nodes.wait(lambda: not nodes.command(FRONT, "squeue", "-h", "-t", "RUNNING"), "the end of the job")
     assert "ExitCode=0:0" in nodes.command(FRONT, "scontrol", "show", "job", "1"), nodes.report()
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_slurm_requeues_the_job_when_a_node_is_lost(nodes: Nodes, lost: int) -> None:
+def test_slurm_requeues_job_after_node_loss(nodes: SlurmNodes, lost: int) -> None:
     submit(nodes)
     nodes.lose(lost)
     left = 1 - lost
-    step = newest_step(nodes, left)
-    complete(nodes)
+    step = latest_step(nodes, left)
+    finish_job(nodes)
     assert_continued(nodes, left, step)
 
 
-def test_a_preempted_job_continues_on_other_nodes_without_losing_a_step(nodes: Nodes) -> None:
+def test_preempted_job_resumes_on_other_nodes_without_lost_steps(nodes: SlurmNodes) -> None:
     submit(nodes)
     nodes.command(FRONT, "scontrol", "update", "NodeName=node0", "State=DRAIN", "Reason=test")
     nodes.command(FRONT, "scontrol", "requeue", "1")
-    complete(nodes)
-    assert_continued(nodes, 1, newest_step(nodes, 0))
+    finish_job(nodes)
+    assert_continued(nodes, 1, latest_step(nodes, 0))
     assert nodes.steps(2)[0][1] > nodes.steps(0)[-1][1]
 
 
@@ -99,9 +99,9 @@ def test_a_preempted_job_continues_on_other_nodes_without_losing_a_step(nodes: N
 class Pods:
     """Runs the containers of a TrainJob, and restarts those that fail. A node's disk stands for the pod's emptyDir."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: SlurmNodes) -> None:
         self._nodes, self._names = nodes, nodes.names.read_text()
-        self._trainer = yaml.safe_load(exported(nodes, "k8s", "--image", "train:1"))["spec"]["trainer"]
+        self._trainer = yaml.safe_load(export_job(nodes, "k8s", "--image", "train:1"))["spec"]["trainer"]
         self.containers: dict[int, subprocess.Popen[bytes]] = {}  # by index of the pod
         self._places: dict[int, int] = {}
         self.restarts = 0
@@ -133,21 +133,21 @@ class Pods:
 
 @pytest.mark.parametrize("fault", ["lost", "evicted"])
 @pytest.mark.parametrize("index", [0, 1])
-def test_a_train_job_continues_when_a_pod_is_replaced(nodes: Nodes, index: int, fault: str) -> None:
+def test_trainjob_resumes_after_pod_replacement(nodes: SlurmNodes, index: int, fault: str) -> None:
     pods = Pods(nodes)
     pods.create(0, node=0)
     pods.create(1, node=1)
-    nodes.await_copy(1)
+    nodes.await_checkpoint_copy(1)
     if fault == "evicted":
         pods.containers[index].send_signal(signal.SIGTERM)
         with suppress(subprocess.TimeoutExpired):
             pods.containers[index].wait(30)
         nodes.kill(index)
     nodes.lose(index)
-    step = newest_step(nodes, 1 - index)
+    step = latest_step(nodes, 1 - index)
     pods.create(index, node=2)
     nodes.wait(lambda: pods.have_completed() or len(nodes.steps(2)) > 10, "steps in the new pod")
-    (nodes.run_state / "end").touch()
+    (nodes.shared_directory / "end").touch()
     nodes.wait(pods.have_completed, "the end of the job")
     assert pods.restarts < 6
     if (index, fault) == (1, "lost"):  # the new pod joins the run, which has waited for it

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.report.run_directories import list_runs
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import counts
-from tests.support.processes.kills import COUNTING
-from tests.support.processes.runner import Ended, Runner, Running
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.runner import CommandResult, Runner, RunningCommand
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 TIMEOUT_S = 200.0
@@ -62,41 +62,41 @@ if run.is_main:
 def nodes(tmp_path: Path, hosts: tuple[Host, Host]) -> Iterator[list[Node]]:
     both = [(host, Runner(tmp_path / name, TIMEOUT_S)) for host, name in zip(hosts, "ab", strict=True)]
     for _, runner in both:
-        runner.folder.mkdir()
-        runner.write("counting.py", COUNTING)
+        runner.cwd.mkdir()
+        runner.write("counting.py", COUNTING_MODULE)
         runner.write("count.py", SCRIPT)
     yield both
     for _, runner in both:
         runner.close()
 
 
-def start(nodes: Sequence[Node], port: int, *options: str, **variables: str) -> list[Running]:
+def start(nodes: Sequence[Node], port: int, *options: str, **variables: str) -> list[RunningCommand]:
     """Starts the job; the first of ``nodes`` has rank 0."""
     variables |= {"PACELINE_JOB_KEY": "0123456789abcdef" * 4, "PACELINE_RESUME": "last"}
     common = ["-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1"]
     common += ["--master-addr", nodes[0][0].address, "--master-port", str(port), *options]
     return [
-        runner.start_in(host.inside, *common, "--node-rank", str(rank), "count.py", **variables)
+        runner.start_in(host.exec_prefix, *common, "--node-rank", str(rank), "count.py", **variables)
         for rank, (host, runner) in enumerate(nodes)
     ]
 
 
-def finished(running: Sequence[Running]) -> Ended:
-    first, second = (one.end() for one in running)
+def await_finish(running: Sequence[RunningCommand]) -> CommandResult:
+    first, second = (process.end() for process in running)
     assert (first.code, second.code) == (0, 0), first.err + second.err
     assert "only on this node" not in first.err
     return first
 
 
 @pytest.mark.slow
-def test_the_second_node_continues_as_rank_0_when_the_first_is_killed(nodes: list[Node]) -> None:
+def test_second_node_resumes_as_rank_0_after_first_is_killed(nodes: list[Node]) -> None:
     running = start(nodes, 29521, EPOCHS="3", STANDS="12", PACELINE_CHECKPOINT_EVERY="10")
-    running[0].until("the node of rank 1 has a copy of step 10")
-    for one in running:
-        one.close()
-    (lost,) = list_runs(nodes[0][1].folder / "runs")
+    running[0].wait_for_output("the node of rank 1 has a copy of step 10")
+    for process in running:
+        process.close()
+    (lost,) = list_runs(nodes[0][1].cwd / "runs")
     shutil.rmtree(lost.directory.parent)
-    ended = finished(start(nodes[::-1], 29522, EPOCHS="3"))
+    ended = await_finish(start(nodes[::-1], 29522, EPOCHS="3"))
     assert "continues after step 10" in ended.out
     assert "history: [64.0, 128.0, 192.0]" in ended.out
     assert counts(ended) == [3.0] * 64
@@ -106,27 +106,30 @@ def test_the_second_node_continues_as_rank_0_when_the_first_is_killed(nodes: lis
     assert [(run.name, run.status) for run in list_runs(lost.directory.parent)] == [(lost.name, "done")]
 
 
-def test_a_new_first_node_fetches_the_checkpoint_that_sigterm_has_saved(nodes: list[Node]) -> None:
+def test_new_first_node_fetches_sigterm_checkpoint(nodes: list[Node]) -> None:
     running = start(nodes, 29523, EPOCHS=str(10**9))
-    running[0].until("it trains")
-    for one in running:
-        one.signal(signal.SIGTERM)
-    stopped, _ = (one.end() for one in running)
-    step = Checkpoints(stopped.directory).load().step
-    shutil.rmtree(nodes[0][1].folder / "runs")
+    running[0].wait_for_output("it trains")
+    for process in running:
+        process.signal(signal.SIGTERM)
+    stopped, _ = (process.end() for process in running)
+    step = CheckpointStore(stopped.directory).load().step
+    shutil.rmtree(nodes[0][1].cwd / "runs")
     epochs = step // STEPS + 2
-    ended = finished(start(nodes, 29524, EPOCHS=str(epochs)))
+    ended = await_finish(start(nodes, 29524, EPOCHS=str(epochs)))
     assert f"fetching step {step} of run" in ended.err, stopped.out + stopped.err
     assert counts(ended) == [float(epochs)] * 64
     assert ended.summary["samples"] == epochs * 64
-    (copy,) = list_runs(nodes[1][1].folder / "runs")
-    assert (copy.status, Checkpoints(copy.directory).paths()) == ("done", [])
+    (copy,) = list_runs(nodes[1][1].cwd / "runs")
+    assert (copy.status, CheckpointStore(copy.directory).list_paths()) == ("done", [])
 
 
-def test_a_rank_that_torchrun_has_restarted_gets_copies_too(nodes: list[Node]) -> None:
+def test_restarted_rank_receives_checkpoint_copies(nodes: list[Node]) -> None:
     variables = {"EPOCHS": "3", "DIES": "2", "PACELINE_CHECKPOINT_EVERY": "20"}
-    ended = finished(start(nodes, 29525, "--max-restarts", "1", **variables))
+    ended = await_finish(start(nodes, 29525, "--max-restarts", "1", **variables))
     assert "worker 1 is lost" in ended.out
     assert counts(ended) == [3.0] * 64
-    (copy,) = list_runs(nodes[1][1].folder / "runs")
-    assert (copy.status, Checkpoints(copy.directory).load().step) == ("done", Checkpoints(ended.directory).load().step)
+    (copy,) = list_runs(nodes[1][1].cwd / "runs")
+    assert (copy.status, CheckpointStore(copy.directory).load().step) == (
+        "done",
+        CheckpointStore(ended.directory).load().step,
+    )

@@ -13,8 +13,16 @@ import pytest
 
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.torchrun_command import torchrun
-from tests.support.processes.habit_scripts import DATA, HABITS, SHARDS, WEIGHTS, Case, named_in, result_in
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.generated_scripts import (
+    DATA,
+    PATTERNS,
+    SHARDS,
+    WEIGHTS,
+    Case,
+    names_in_warnings,
+    parse_result,
+)
+from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = pytest.mark.timeout(400)
 SEEDS = range(int(os.environ.get("HABIT_SCRIPTS", 2)))
@@ -31,7 +39,7 @@ def cases(slow: str = "") -> Iterator[Any]:
             yield pytest.param(pace, 100 * index + seed, marks=pytest.mark.slow if is_slow else pytest.mark.long)
 
 
-def script_of(case: Case) -> str:
+def make_script(case: Case) -> str:
     """Returns the script with a wider model. Its Ctrl-C reaches a worker, since torchrun's jobs have no launcher."""
     stop = r'os\.kill\(int\(open\("launcher"\).*\n.*\n.*sched_yield\(\)'
     script, count = re.subn(stop, "signal.raise_signal(signal.SIGINT)", case.script)
@@ -39,19 +47,19 @@ def script_of(case: Case) -> str:
     return script.replace("nn.Linear(4, 1)", _WIDE)
 
 
-def job(runner: Runner, hosts: tuple[Host, Host], pace: str, arguments: list[str], restarts: int) -> Ended:
+def job(runner: Runner, hosts: tuple[Host, Host], pace: str, arguments: list[str], restarts: int) -> CommandResult:
     settings = {"PACELINE_JOB_KEY": "0123456789abcdef" * 4, "PACELINE_RESUME": "last", "PACELINE_PACE": pace}
     settings["PACELINE_CHECK_FIRST_STEP"] = "off"
     words = ("--max-restarts", str(restarts), "train.py", *arguments)
     first, second = (
-        runner.start_in(host.inside, *torchrun("static", node, hosts), *words, **settings)
+        runner.start_in(host.exec_prefix, *torchrun("static", node, hosts), *words, **settings)
         for node, host in enumerate(hosts)
     )
     second.end()
     return first.end()
 
 
-def interrupted_and_not(
+def run_with_and_without_fault(
     directory: Path, hosts: tuple[Host, Host], case: Case, pace: str, fault: str
 ) -> tuple[dict[str, Any], dict[str, Any], set[str]]:
     """Returns the result with the fault, the result without, and the names in the warnings."""
@@ -59,34 +67,34 @@ def interrupted_and_not(
     for kind in ("", fault):
         (here := directory / (kind or "undisturbed")).mkdir()
         with closing(Runner(here, 100.0)) as runner:
-            runner.write("train.py", script_of(case))
+            runner.write("train.py", make_script(case))
             ended = job(runner, hosts, pace, case.arguments(kind), restarts=int(kind == "kill"))
             if kind == "stop" and "RESULT" not in ended.out:
                 ended = job(runner, hosts, pace, case.arguments(kind), restarts=0)
                 assert "continues after step" in ended.out
         assert ended.code == 0, ended.err
-        results.append(result_in(ended.out))
+        results.append(parse_result(ended.out))
     if not (here / "struck").exists():
         pytest.skip("the other worker has trained on all batches before the fault")
     warnings = "\n".join(event["text"] for event in ended.events if event.get("kind") == "alarm")
-    return results[1], results[0], named_in(warnings)
+    return results[1], results[0], names_in_warnings(warnings)
 
 
 @pytest.mark.parametrize(("pace", "seed"), list(cases(slow="sync")))
-def test_a_resumed_script_has_the_results_of_an_uninterrupted_one(
+def test_resumed_script_matches_uninterrupted_run(
     pace: str, seed: int, hosts: tuple[Host, Host], tmp_path: Path
 ) -> None:
-    case = Case.drawn(seed, 2)
-    result, oracle, named = interrupted_and_not(tmp_path, hosts, case, pace, "stop")
+    case = Case.from_seed(seed, 2)
+    result, oracle, named = run_with_and_without_fault(tmp_path, hosts, case, pace, "stop")
     if PACES[pace] == WEIGHTS:
         assert (result, named) == (oracle, set()), case
-    assert not [name for name in case.differing(result, oracle, DATA) if not HABITS[name].names & named], case
+    assert not [name for name in case.differing(result, oracle, DATA) if not PATTERNS[name].names & named], case
 
 
 @pytest.mark.parametrize(("pace", "seed"), list(cases()))
-def test_what_differs_after_a_kill_is_named(pace: str, seed: int, hosts: tuple[Host, Host], tmp_path: Path) -> None:
-    case = Case.drawn(seed + 50, 2)
-    result, oracle, named = interrupted_and_not(tmp_path, hosts, case, pace, "kill")
+def test_differences_after_kill_are_reported(pace: str, seed: int, hosts: tuple[Host, Host], tmp_path: Path) -> None:
+    case = Case.from_seed(seed + 50, 2)
+    result, oracle, named = run_with_and_without_fault(tmp_path, hosts, case, pace, "kill")
     most = min(PACES[pace], SHARDS)
-    silent = [name for name in case.differing(result, oracle, most) if not HABITS[name].names & named]
+    silent = [name for name in case.differing(result, oracle, most) if not PATTERNS[name].names & named]
     assert not {name: (result[name], oracle[name]) for name in silent}, case

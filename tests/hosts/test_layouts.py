@@ -8,16 +8,16 @@ import signal
 import pytest
 
 from tests.support.hosts.namespaces import Host
-from tests.support.hosts.stage_scripts import KILLING, SCRIPT, parameters
+from tests.support.hosts.stage_scripts import SCRIPT, STAGE_KILLING_SCRIPT, parameters
 from tests.support.hosts.two_ranks import start
 from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 
 
-def test_a_model_on_two_hosts_trains_as_in_one_process(runner: Runner, hosts: tuple[Host, Host]) -> None:
+def test_pipeline_on_two_hosts_matches_single_process(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", SCRIPT)
-    first, second = (one.end() for one in start(runner, hosts, "train.py", PACELINE_LAYOUT="pipeline:2:4"))
+    first, second = (process.end() for process in start(runner, hosts, "train.py", PACELINE_LAYOUT="pipeline:2:4"))
     assert (first.code, second.code) == (0, 0), first.err + second.err
     spread = parameters(runner)
     runner.python("train.py")
@@ -25,17 +25,17 @@ def test_a_model_on_two_hosts_trains_as_in_one_process(runner: Runner, hosts: tu
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
 
 
-def test_a_run_that_has_lost_a_stage_continues_from_its_checkpoint(runner: Runner, hosts: tuple[Host, Host]) -> None:
-    runner.write("train.py", KILLING)
+def test_lost_stage_resumes_from_checkpoint(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("train.py", STAGE_KILLING_SCRIPT)
     variables = {"PACELINE_LAYOUT": "pipeline:2", "PACELINE_CHECKPOINT_EVERY": "5"}
-    first, second = (one.end() for one in start(runner, hosts, "train.py", **variables))
+    first, second = (process.end() for process in start(runner, hosts, "train.py", **variables))
     assert second.code == -signal.SIGKILL
     assert first.code != 0
     assert "a process that computes layers of this worker has ended" in first.err
     assert re.search("next .*PACELINE_RESUME=", first.out)
-    (runner.folder / "job.key").unlink()
-    again = [one.end() for one in start(runner, hosts, "train.py", PACELINE_RESUME="last", **variables)]
-    assert [one.code for one in again] == [0, 0], again[0].err + again[1].err
+    (runner.cwd / "job.key").unlink()
+    again = [process.end() for process in start(runner, hosts, "train.py", PACELINE_RESUME="last", **variables)]
+    assert [process.code for process in again] == [0, 0], again[0].err + again[1].err
     resumed = parameters(runner)
     runner.write("train.py", SCRIPT)
     runner.python("train.py")

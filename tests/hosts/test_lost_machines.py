@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.hosts.machines import Machines, some_machines
-from tests.support.hosts.namespaces import missing
+from tests.support.hosts.machines import Machines, start_machines
+from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
 
 pytestmark = [
@@ -24,19 +24,19 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def namespaces() -> None:
-    if why := missing():
+    if why := unavailable_reason():
         pytest.skip(why)
 
 
 @pytest.fixture
-def two(tmp_path: Path) -> Iterator[Machines]:
-    with some_machines(2, tmp_path) as machines:
+def store_with_two_steps(tmp_path: Path) -> Iterator[Machines]:
+    with start_machines(2, tmp_path) as machines:
         yield machines
 
 
 @pytest.fixture
-def three(tmp_path: Path) -> Iterator[Machines]:
-    with some_machines(3, tmp_path) as machines:
+def three_hosts(tmp_path: Path) -> Iterator[Machines]:
+    with start_machines(3, tmp_path) as machines:
         yield machines
 
 
@@ -46,49 +46,49 @@ def status(machines: Machines, machine: int) -> str:
 
 
 @pytest.mark.slow
-def test_the_first_machine_is_lost_and_joins_again(three: Machines) -> None:
-    three.run()
-    watching = three.paceline(2, "attach")
-    watching.until("Ctrl-C leaves it alone")
-    three.lose(0)
-    three.await_coordinator(1, 2)
-    watching.until("10.77.0.1 is lost; 10.77.0.2 continues after step")
-    assert [status(three, machine) for machine in range(3)] == ["lost", "running", "running"]
-    three.hosts[0].plug()
-    again = three.paceline(0, "attach")
-    three.await_coordinator(1, 0, 2)
-    three.finish()
+def test_first_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
+    three_hosts.run()
+    watching = three_hosts.paceline(2, "attach")
+    watching.wait_for_output("Ctrl-C leaves it alone")
+    three_hosts.lose(0)
+    three_hosts.await_coordinator(1, 2)
+    watching.wait_for_output("10.77.0.1 is lost; 10.77.0.2 continues after step")
+    assert [status(three_hosts, machine) for machine in range(3)] == ["lost", "running", "running"]
+    three_hosts.hosts[0].plug()
+    again = three_hosts.paceline(0, "attach")
+    three_hosts.await_coordinator(1, 0, 2)
+    three_hosts.finish()
     assert [(one.code, "done in" in one.out) for one in (watching.end(), again.end())] == [(0, True)] * 2
-    assert [status(three, machine) for machine in range(3)] == ["done"] * 3
-    assert not [path for disk in three.disks for path in disk.glob("runs/*/hands/*/order.json")]  # it has the key
+    assert [status(three_hosts, machine) for machine in range(3)] == ["done"] * 3
+    assert not [path for disk in three_hosts.disks for path in disk.glob("runs/*/hands/*/order.json")]  # it has the key
 
 
-def test_the_second_machine_is_lost_and_joins_again(three: Machines) -> None:
-    running = three.run()
-    three.lose(1)
-    running.until("worker 1 on 10.77.0.2 is lost")
-    three.await_coordinator(0, 2)
-    three.await_copy(2)
-    three.hosts[1].plug()
-    three.await_steps(0, 1, 2)
-    three.finish()
+def test_second_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
+    running = three_hosts.run()
+    three_hosts.lose(1)
+    running.wait_for_output("worker 1 on 10.77.0.2 is lost")
+    three_hosts.await_coordinator(0, 2)
+    three_hosts.await_checkpoint_copy(2)
+    three_hosts.hosts[1].plug()
+    three_hosts.await_steps(0, 1, 2)
+    three_hosts.finish()
     assert running.end().code == 0
 
 
 @pytest.mark.parametrize("pace", ["sync", "bounded:4"])
-def test_the_last_machine_finishes_the_run(three: Machines, pace: str) -> None:
-    three.run("--pace", pace)
-    three.lose(0)
-    three.await_coordinator(1, 2)
-    three.await_copy(2)
-    three.lose(1)
-    three.await_coordinator(2)
-    three.finish()
+def test_last_surviving_host_finishes_run(three_hosts: Machines, pace: str) -> None:
+    three_hosts.run("--pace", pace)
+    three_hosts.lose(0)
+    three_hosts.await_coordinator(1, 2)
+    three_hosts.await_checkpoint_copy(2)
+    three_hosts.lose(1)
+    three_hosts.await_coordinator(2)
+    three_hosts.finish()
 
 
 @pytest.mark.parametrize(("count", "each"), [(2, 1), (2, 2), (3, 1)])
-def test_at_sync_no_step_is_lost(tmp_path: Path, count: int, each: int) -> None:
-    with some_machines(count, tmp_path) as machines:
+def test_failover_loses_no_step_at_sync(tmp_path: Path, count: int, each: int) -> None:
+    with start_machines(count, tmp_path) as machines:
         machines.run(every="1h", each=each)
         machines.wait(lambda: machines.steps(1)[-1][1] > 1300, "two epochs")
         for lost in range(count - 1):
@@ -98,145 +98,158 @@ def test_at_sync_no_step_is_lost(tmp_path: Path, count: int, each: int) -> None:
                 machines.wait(lambda: "10.77.0.3 continues the run" in machines.events(2), "the next standby")
         result = machines.finish()
         assert machines.events(count - 1).count("continues after step") == count - 1, machines.report()
-        assert machines.repeated(count - 1) <= 0
+        assert machines.max_rollback(count - 1) <= 0
         assert len(set(result["steps"])) == 1  # of the run, Adam, its schedule, and run.keep
         assert result["sums"] == [600 * epoch for epoch in range(1, result["epochs"] + 1)]
 
 
-def test_after_a_worker_was_lost_the_checkpoint_counts(three: Machines) -> None:
-    running = three.run()
-    three.lose(2)
-    running.until("worker 2 on 10.77.0.3 is lost")
-    three.await_steps(0, 1)
-    three.lose(0)
-    three.await_coordinator(1)
-    three.finish()
-    assert re.search("continues from the checkpoint of step .* gradients went through the coordinator", three.events(1))
+def test_failover_uses_checkpoint_after_worker_loss(three_hosts: Machines) -> None:
+    running = three_hosts.run()
+    three_hosts.lose(2)
+    running.wait_for_output("worker 2 on 10.77.0.3 is lost")
+    three_hosts.await_steps(0, 1)
+    three_hosts.lose(0)
+    three_hosts.await_coordinator(1)
+    three_hosts.finish()
+    assert re.search(
+        "continues from the checkpoint of step .* gradients went through the coordinator", three_hosts.events(1)
+    )
 
 
 @pytest.mark.parametrize("pace", ["sync", "bounded:4"])
-def test_a_machine_that_shuts_down_hands_the_run_over(two: Machines, pace: str) -> None:
-    running = two.run("--pace", pace, every="1h")
-    running.until("10.77.0.2 continues the run")
-    two.await_steps(0, 1, count=40)
-    two.shut_down(0)
+def test_coordinator_host_shutdown_triggers_failover(store_with_two_steps: Machines, pace: str) -> None:
+    running = store_with_two_steps.run("--pace", pace, every="1h")
+    running.wait_for_output("10.77.0.2 continues the run")
+    store_with_two_steps.await_steps(0, 1, count=40)
+    store_with_two_steps.shut_down(0)
     assert "10.77.0.2 continues the run" in running.end().err
-    two.await_coordinator(1)
-    assert two.repeated(1) <= 0
-    two.hosts[0].plug()
-    two.paceline(0, "attach")
-    two.await_coordinator(1, 0)
-    two.finish()
+    store_with_two_steps.await_coordinator(1)
+    assert store_with_two_steps.max_rollback(1) <= 0
+    store_with_two_steps.hosts[0].plug()
+    store_with_two_steps.paceline(0, "attach")
+    store_with_two_steps.await_coordinator(1, 0)
+    store_with_two_steps.finish()
 
 
-def test_another_machine_that_shuts_down_does_not_stop_the_run(two: Machines) -> None:
-    running = two.run()
-    two.shut_down(1)
-    two.await_steps(0, count=100)
-    two.finish()
+def test_other_host_shutdown_does_not_stop_run(store_with_two_steps: Machines) -> None:
+    running = store_with_two_steps.run()
+    store_with_two_steps.shut_down(1)
+    store_with_two_steps.await_steps(0, count=100)
+    store_with_two_steps.finish()
     assert running.end().code == 0
 
 
-def test_one_cut_cable_changes_no_coordinator(three: Machines) -> None:
-    running = three.run()
-    three.hosts[0].cut_from(three.hosts[1])
-    running.until("worker 1 on 10.77.0.2 is lost")
-    three.await_copy(2)
-    three.await_steps(0, 2, count=100)
-    assert [three.coordinator(machine) for machine in range(3)] == [0, 0, 0]
-    three.hosts[0].mend(three.hosts[1])
-    three.await_steps(0, 1, 2)
-    three.finish()
+def test_single_cut_link_keeps_coordinator(three_hosts: Machines) -> None:
+    running = three_hosts.run()
+    three_hosts.hosts[0].cut_from(three_hosts.hosts[1])
+    running.wait_for_output("worker 1 on 10.77.0.2 is lost")
+    three_hosts.await_checkpoint_copy(2)
+    three_hosts.await_steps(0, 2, count=100)
+    assert [three_hosts.coordinator(machine) for machine in range(3)] == [0, 0, 0]
+    three_hosts.hosts[0].reconnect_to(three_hosts.hosts[1])
+    three_hosts.await_steps(0, 1, 2)
+    three_hosts.finish()
     assert running.end().code == 0
 
 
-def test_a_first_machine_that_was_cut_off_yields_to_the_larger_part(three: Machines) -> None:
-    running = three.run()
-    three.hosts[0].unplug()
-    three.await_coordinator(1, 2)
-    three.await_steps(0)
-    three.wait(lambda: three.steps(1)[-1][1] > three.steps(0)[-1][1] + 300, "a lead of the larger part")
-    three.hosts[0].plug()
-    running.until("10.77.0.2 has trained on more samples, and continues the run")
-    three.await_coordinator(1, 0, 2)
-    three.finish()
+def test_partitioned_first_host_yields_to_majority(three_hosts: Machines) -> None:
+    running = three_hosts.run()
+    three_hosts.hosts[0].unplug()
+    three_hosts.await_coordinator(1, 2)
+    three_hosts.await_steps(0)
+    three_hosts.wait(
+        lambda: three_hosts.steps(1)[-1][1] > three_hosts.steps(0)[-1][1] + 300, "a lead of the larger part"
+    )
+    three_hosts.hosts[0].plug()
+    running.wait_for_output("10.77.0.2 has trained on more samples, and continues the run")
+    three_hosts.await_coordinator(1, 0, 2)
+    three_hosts.finish()
     ended = running.end()
     assert (ended.code, "done in" in ended.out) == (0, True)
 
 
-def test_a_standby_that_was_cut_off_does_not_disturb_the_run(three: Machines) -> None:
-    running = three.run()
-    three.hosts[1].unplug()
-    three.await_coordinator(1)
+def test_partitioned_standby_does_not_disturb_run(three_hosts: Machines) -> None:
+    running = three_hosts.run()
+    three_hosts.hosts[1].unplug()
+    three_hosts.await_coordinator(1)
     # After the network split, the side with more trained samples wins. The lone standby may have had a head start.
-    three.wait(lambda: len(three.steps(0)) > len(three.steps(1)) / 2 + 150, "a lead of the two machines")
-    three.hosts[1].plug()
-    three.await_coordinator(0, 1, 2)
-    three.finish()
+    three_hosts.wait(
+        lambda: len(three_hosts.steps(0)) > len(three_hosts.steps(1)) / 2 + 150, "a lead of the two machines"
+    )
+    three_hosts.hosts[1].plug()
+    three_hosts.await_coordinator(0, 1, 2)
+    three_hosts.finish()
     ended = running.end()
     assert (ended.code, "continues the run;" in ended.out) == (0, False)
 
 
-def test_machines_that_cannot_reach_each_other_are_named(three: Machines) -> None:
-    three.hosts[2].cut_from(three.hosts[1])
-    running = three.run("--pace", "bounded:4")
-    running.until("warning: 10.77.0.3 and 10.77.0.2 cannot reach each other")
-    three.finish()
+def test_mutually_unreachable_hosts_are_reported(three_hosts: Machines) -> None:
+    three_hosts.hosts[2].cut_from(three_hosts.hosts[1])
+    running = three_hosts.run("--pace", "bounded:4")
+    running.wait_for_output("warning: 10.77.0.3 and 10.77.0.2 cannot reach each other")
+    three_hosts.finish()
 
 
-def test_a_run_without_a_checkpoint_begins_again(two: Machines) -> None:
-    words = ("--hosts", "localhost,10.77.0.2", "--pace", "bounded:4", "train.py", f"at:{two.run_state}")
-    two.paceline(0, "run", *words).until("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
-    two.await_steps(0, 1)
-    two.lose(0)
-    two.await_coordinator(1)
-    two.finish()
-    assert "from the start" in two.events(1)
+def test_run_without_checkpoint_restarts_from_scratch(store_with_two_steps: Machines) -> None:
+    words = (
+        "--hosts",
+        "localhost,10.77.0.2",
+        "--pace",
+        "bounded:4",
+        "train.py",
+        f"at:{store_with_two_steps.shared_directory}",
+    )
+    store_with_two_steps.paceline(0, "run", *words).wait_for_output("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
+    store_with_two_steps.await_steps(0, 1)
+    store_with_two_steps.lose(0)
+    store_with_two_steps.await_coordinator(1)
+    store_with_two_steps.finish()
+    assert "from the start" in store_with_two_steps.events(1)
 
 
-def test_machines_may_share_the_folder_of_runs(tmp_path: Path) -> None:
-    with some_machines(2, tmp_path, shares=True) as two:
+def test_hosts_can_share_runs_directory(tmp_path: Path) -> None:
+    with start_machines(2, tmp_path, shares=True) as two:
         two.run()
         two.lose(0)
         two.await_coordinator(1)
         two.finish()
 
 
-def test_a_killed_command_ends_the_run_everywhere(two: Machines) -> None:
-    two.run().signal(signal.SIGKILL)
-    two.await_quiet()
-    assert two.coordinator(1) == 0
-    assert [status(two, machine) for machine in range(2)] == ["lost"] * 2
+def test_killed_command_ends_run_on_all_hosts(store_with_two_steps: Machines) -> None:
+    store_with_two_steps.run().signal(signal.SIGKILL)
+    store_with_two_steps.await_all_exited()
+    assert store_with_two_steps.coordinator(1) == 0
+    assert [status(store_with_two_steps, machine) for machine in range(2)] == ["lost"] * 2
 
 
-def test_without_a_standby_the_run_ends_with_the_first_machine(two: Machines) -> None:
-    two.run("--standby", "none")
-    two.lose(0)
-    two.await_quiet()
-    assert two.coordinator(1) == 0
-    assert not list(two.disks[1].glob("runs/*/checkpoints/*"))
+def test_first_host_loss_ends_run_without_standby(store_with_two_steps: Machines) -> None:
+    store_with_two_steps.run("--standby", "none")
+    store_with_two_steps.lose(0)
+    store_with_two_steps.await_all_exited()
+    assert store_with_two_steps.coordinator(1) == 0
+    assert not list(store_with_two_steps.disks[1].glob("runs/*/checkpoints/*"))
 
 
-def test_another_machine_stops_the_run(two: Machines) -> None:
-    running = two.run()
-    stopped = two.paceline(1, "stop").end()
+def test_stop_works_from_other_host(store_with_two_steps: Machines) -> None:
+    running = store_with_two_steps.run()
+    stopped = store_with_two_steps.paceline(1, "stop").end()
     assert (stopped.code, running.end().code) == (0, 130)
     assert "Continue on 10.77.0.1 with: paceline resume" in stopped.out
-    two.await_quiet()
-    resumed = two.paceline(0, "resume")
-    two.await_steps(0, 1)
-    two.finish()
+    store_with_two_steps.await_all_exited()
+    resumed = store_with_two_steps.paceline(0, "resume")
+    store_with_two_steps.await_steps(0, 1)
+    store_with_two_steps.finish()
     assert resumed.end().code == 0
 
 
-def test_after_a_takeover_workers_have_the_files_of_the_start(two: Machines) -> None:
-    script = two.disks[0] / "train.py"
-    for disk in two.disks:
+def test_failover_workers_use_original_source_files(store_with_two_steps: Machines) -> None:
+    script = store_with_two_steps.disks[0] / "train.py"
+    for disk in store_with_two_steps.disks:
         (disk / "train.py").write_text(script.read_text().replace("lr=1.0", "lr=json.load(open('rate.json'))"))
         (disk / "rate.json").write_text("5.0")
-    (two.disks[0] / "rate.json").write_text("1.0" + " " * 900_000)  # more than a pipe holds
-    two.run()
-    (two.disks[1] / "train.py").write_text("raise SystemExit('edited')")
-    two.lose(0)
-    two.await_coordinator(1)
-    two.finish()
+    (store_with_two_steps.disks[0] / "rate.json").write_text("1.0" + " " * 900_000)  # more than a pipe holds
+    store_with_two_steps.run()
+    (store_with_two_steps.disks[1] / "train.py").write_text("raise SystemExit('edited')")
+    store_with_two_steps.lose(0)
+    store_with_two_steps.await_coordinator(1)
+    store_with_two_steps.finish()

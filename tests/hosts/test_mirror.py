@@ -11,10 +11,10 @@ import pytest
 
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.two_ranks import start
-from tests.support.processes import standing
-from tests.support.processes.kills import COUNTING
+from tests.support.processes import pause_points
+from tests.support.processes.kills import COUNTING_MODULE
 from tests.support.processes.runner import Runner
-from tests.support.processes.training import TRAINING, numbers
+from tests.support.processes.training import TRAINING, final_values
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -54,29 +54,27 @@ if run.is_main:
 
 
 @pytest.mark.long
-def test_a_gradient_that_was_on_the_way_when_its_worker_died_does_not_count(
-    runner: Runner, hosts: tuple[Host, Host]
-) -> None:
-    runner.write("counting.py", COUNTING)
+def test_in_flight_gradient_of_dead_worker_is_dropped(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
     runner.write("dies.py", DIES)
     first, second = start(runner, hosts, "dies.py")
     assert second.end().code == -signal.SIGKILL
     ended = first.end()
     assert ended.code == 0, ended.err
     assert "worker 1 is lost" in ended.err + ended.out
-    assert json.loads((runner.folder / "counts.json").read_text()) == [3.0] * 64
+    assert json.loads((runner.cwd / "counts.json").read_text()) == [3.0] * 64
 
 
 @pytest.mark.long
-def test_two_hosts_that_are_resumed_go_on_to_the_bit(runner: Runner, hosts: tuple[Host, Host]) -> None:
+def test_two_hosts_resume_bit_exact(runner: Runner, hosts: tuple[Host, Host]) -> None:
     """From the middle of a pass; the coordinator's worker maps its memory and the other has a mirror of it, as
     before."""
-    standing.prepare(runner, [])
+    pause_points.prepare(runner, [])
     runner.write("train.py", TRAINING.replace("int(sys.argv[1]), int(sys.argv[2])", "3, 0"))
     first, second = start(runner, hosts, "train.py", PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9")
     assert second.end().code == 0
     whole = first.end()
-    expected = numbers(whole)
+    expected = final_values(whole)
     (whole.directory / "numbers.json").unlink()
     for late in sorted((whole.directory / "checkpoints").iterdir())[3:]:
         shutil.rmtree(late)
@@ -86,4 +84,4 @@ def test_two_hosts_that_are_resumed_go_on_to_the_bit(runner: Runner, hosts: tupl
     assert second.end().code == 0
     resumed = first.end()
     assert "continues after step 15" in resumed.err
-    assert numbers(resumed) == expected
+    assert final_values(resumed) == expected

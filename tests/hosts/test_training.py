@@ -9,18 +9,18 @@ import struct
 
 import pytest
 
-from paceline.network.job_key import new_job_key
+from paceline.network.job_key import create_job_key_file
 from tests.support.hosts.namespaces import CAPTURE, Host
-from tests.support.hosts.scripts import COUNT, TRAIN, counts
+from tests.support.hosts.scripts import COUNT_SCRIPT, TRAIN_SCRIPT, counts
 from tests.support.hosts.two_ranks import MASTER_PORT, start
-from tests.support.processes.kills import COUNTING
-from tests.support.processes.runner import Runner, Running
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.runner import Runner, RunningCommand
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 SECRET = 1234.56789
 
 # Every gradient and every parameter is one known number, over and over.
-KNOWN = f"""
+KNOWN_VALUES = f"""
 import torch
 import paceline
 
@@ -57,29 +57,29 @@ if run.is_main:
 """
 
 
-def start_again(runner: Runner, hosts: tuple[Host, Host], script: str) -> Running:
+def restart_worker(runner: Runner, hosts: tuple[Host, Host], script: str) -> RunningCommand:
     """A new process of worker 1."""
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": hosts[0].address, "MASTER_PORT": MASTER_PORT}
-    return runner.start_in(hosts[1].inside, script, RANK="1", PACELINE_JOB_KEY_FILE="job.key", **place)
+    return runner.start_in(hosts[1].exec_prefix, script, RANK="1", PACELINE_JOB_KEY_FILE="job.key", **place)
 
 
-def start_patient(runner: Runner, hosts: tuple[Host, Host]) -> list[Running]:
+def start_patient(runner: Runner, hosts: tuple[Host, Host]) -> list[RunningCommand]:
     """Until worker 1 waits for what is written to ``cut``."""
-    runner.write("counting.py", COUNTING)
+    runner.write("counting.py", COUNTING_MODULE)
     runner.write("patient.py", PATIENT)
-    os.mkfifo(runner.folder / "cut")
+    os.mkfifo(runner.cwd / "cut")
     both = start(runner, hosts, "patient.py")
-    both[1].until("stepped")
+    both[1].wait_for_output("stepped")
     return both
 
 
 @pytest.mark.slow
-def test_torchrun_on_two_hosts_is_one_process_on_the_whole_batch(runner: Runner, hosts: tuple[Host, Host]) -> None:
-    runner.write("train.py", TRAIN)
-    new_job_key(runner.folder / "job.key")
+def test_torchrun_on_two_hosts_matches_single_process(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
+    create_job_key_file(runner.cwd / "job.key")
     both = [
         runner.start_in(
-            host.inside,
+            host.exec_prefix,
             "-m",
             "torch.distributed.run",
             *("--nnodes", "2", "--node-rank", str(rank), "--nproc-per-node", "2"),
@@ -92,71 +92,69 @@ def test_torchrun_on_two_hosts_is_one_process_on_the_whole_batch(runner: Runner,
     second, first = both[1].end(), both[0].end()
     assert (first.code, second.code) == (0, 0), first.err + second.err
     runner.python("train.py", "one.json")
-    four, one = (json.loads((runner.folder / name).read_text()) for name in ("four.json", "one.json"))
+    four, one = (json.loads((runner.cwd / name).read_text()) for name in ("four.json", "one.json"))
     for a, b in zip(four, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
     assert (first.summary["status"], first.summary["workers"]) == ("done", 4)
 
 
 @pytest.mark.parametrize("secure", [True, False], ids=["tls", "insecure"])
-def test_what_travels_can_be_read_on_the_wire_only_where_that_was_asked_for(
-    runner: Runner, hosts: tuple[Host, Host], secure: bool
-) -> None:
-    runner.write("known.py", KNOWN)
-    wire = runner.start_in(hosts[1].inside, "-c", CAPTURE, hosts[1].interface, "wire.bin")
-    wire.until("listens")
+def test_traffic_is_plaintext_only_on_request(runner: Runner, hosts: tuple[Host, Host], secure: bool) -> None:
+    runner.write("known.py", KNOWN_VALUES)
+    wire = runner.start_in(hosts[1].exec_prefix, "-c", CAPTURE, hosts[1].interface, "wire.bin")
+    wire.wait_for_output("listens")
     first, second = start(runner, hosts, "known.py", secure=secure)
-    theirs, ended = second.end(), first.end()
+    peer_result, ended = second.end(), first.end()
     wire.close()
-    assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
-    seen = (runner.folder / "wire.bin").read_bytes()
+    assert (ended.code, peer_result.code) == (0, 0), ended.err + peer_result.err
+    seen = (runner.cwd / "wire.bin").read_bytes()
     assert len(seen) > 4 * 512 * 8  # three gradients went over it, and as many parameters
     assert (struct.pack("<d", SECRET) * 4 in seen) is not secure
     assert ("neither encrypted nor authenticated" in ended.err) is not secure
 
 
-def test_a_host_that_is_cut_off_is_left_behind_in_words(runner: Runner, hosts: tuple[Host, Host]) -> None:
+def test_partitioned_host_is_dropped_with_message(runner: Runner, hosts: tuple[Host, Host]) -> None:
     first, second = start_patient(runner, hosts)
     hosts[1].cut()
     runner.write("cut", "")
-    ended, theirs = first.end(), second.end()
+    ended, peer_result = first.end(), second.end()
     assert ended.code == 0, ended.err
     assert "all counted" in ended.out
     why = r"(no connection to worker 1|it sent nothing for [\d.]+ s, then no connection to it) for 5 s"
     assert re.search(f"worker 1 is lost: {why}; the other goes on without it", ended.out), ended.out
-    assert theirs.code == 75
-    assert "paceline: worker 1 stopped, as it lost the connection to the run" in theirs.err
+    assert peer_result.code == 75
+    assert "paceline: worker 1 stopped, as it lost the connection to the run" in peer_result.err
 
 
-def test_a_cut_that_heals_soon_costs_nothing_but_time(runner: Runner, hosts: tuple[Host, Host]) -> None:
+def test_short_partition_only_delays_training(runner: Runner, hosts: tuple[Host, Host]) -> None:
     first, second = start_patient(runner, hosts)
     hosts[1].unplug()
-    before = hosts[1].timeouts()
+    before = hosts[1].count_tcp_timeouts()
     runner.write("cut", "")
-    while hosts[1].timeouts() == before:  # what it has pushed is lost on its way
+    while hosts[1].count_tcp_timeouts() == before:  # what it has pushed is lost on its way
         pass
     hosts[1].plug()
-    ended, theirs = first.end(), second.end()
-    assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
+    ended, peer_result = first.end(), second.end()
+    assert (ended.code, peer_result.code) == (0, 0), ended.err + peer_result.err
     assert "all counted" in ended.out
     assert "worker 1 is lost" not in ended.out
 
 
 @pytest.mark.parametrize("pace", ["quorum:1", "async", "local:4"])
-def test_at_every_pace_each_sample_counts_once_an_epoch(pace: str, runner: Runner, hosts: tuple[Host, Host]) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_each_sample_counts_once_at_every_pace(pace: str, runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     first, second = start(runner, hosts, "count.py", PACELINE_PACE=pace)
-    ended, theirs = first.end(), second.end()
-    assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
+    ended, peer_result = first.end(), second.end()
+    assert (ended.code, peer_result.code) == (0, 0), ended.err + peer_result.err
     assert (ended.summary["pace"], ended.summary["samples"]) == (pace, 3 * 64)
     if pace != "local:4":  # whose workers count together in one step
         assert counts(ended) == [3.0] * 64
 
 
-def test_without_a_key_several_hosts_do_not_meet(runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_multi_host_run_requires_key(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": MASTER_PORT}
     ended = runner.python("count.py", RANK="0", **place)
     assert ended.code == 1
@@ -192,11 +190,11 @@ for epoch in range(4):
 """
 
 
-def test_samples_of_an_evaluation_do_not_count_after_a_restart(runner: Runner, hosts: tuple[Host, Host]) -> None:
+def test_evaluation_samples_do_not_count_after_restart(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("evaluates.py", EVALUATES)
     first, second = start(runner, hosts, "evaluates.py")
     second.end()
-    again = start_again(runner, hosts, "evaluates.py")
+    again = restart_worker(runner, hosts, "evaluates.py")
     ended = first.end()
     assert (ended.code, again.end().code) == (0, 0), ended.err
     samples = [metric["samples"] for metric in ended.metrics]
@@ -242,7 +240,7 @@ assert model.weight.item() == run.step, (model.weight.item(), run.step)
 
 
 @pytest.mark.parametrize("place", ["WRAPS", "LOADED"])
-def test_a_worker_that_continues_from_its_own_checkpoint_keeps_the_newer_parameters(
+def test_worker_loading_user_checkpoint_keeps_newer_parameters(
     place: str, runner: Runner, hosts: tuple[Host, Host]
 ) -> None:
     """Each step adds 1 to the weight. The script loads its checkpoint after ``run.wrap``, or before."""
@@ -250,7 +248,7 @@ def test_a_worker_that_continues_from_its_own_checkpoint_keeps_the_newer_paramet
     runner.write("continues.py", CONTINUES.replace(place, wrap).replace("WRAPS", "").replace("LOADED", ""))
     first, second = start(runner, hosts, "continues.py")
     second.end()
-    again = start_again(runner, hosts, "continues.py")
-    ended, theirs = first.end(), again.end()
-    assert (ended.code, theirs.code) == (0, 0), ended.err + theirs.err
+    again = restart_worker(runner, hosts, "continues.py")
+    ended, peer_result = first.end(), again.end()
+    assert (ended.code, peer_result.code) == (0, 0), ended.err + peer_result.err
     assert sum(metric["samples"] for metric in ended.metrics) == 3 * 48

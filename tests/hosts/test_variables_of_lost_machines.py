@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from paceline.core.variables import variable_files
-from tests.support.hosts.machines import COUNTS, Machines, some_machines
-from tests.support.hosts.namespaces import missing
+from tests.support.hosts.machines import COUNTING_SCRIPT, Machines, start_machines
+from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
-from tests.support.processes.habit_scripts import named_in
+from tests.support.processes.generated_scripts import names_in_warnings
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -23,7 +23,7 @@ pytestmark = [
 SAMPLES = 600
 # Only worker 0 has a history and the weights of the first epoch. ``wide`` is so large that gradients are sent during
 # backward; it counts samples, too.
-_HABITS = {
+_SCRIPT_EDITS = {
     '"end": torch.zeros(1)': '"end": torch.zeros(1), "wide": torch.zeros(SAMPLES, 64)',
     "sums = []": "sums, history, best, batches = [], [], None, 0",
     "        loss.backward()": '        (loss - model["wide"][numbers].sum()).backward()',
@@ -40,13 +40,13 @@ _HABITS = {
 
 @pytest.fixture
 def machines(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machines]:
-    if why := missing():
+    if why := unavailable_reason():
         pytest.skip(why)
-    script = COUNTS
-    for old, new in _HABITS.items():
+    script = COUNTING_SCRIPT
+    for old, new in _SCRIPT_EDITS.items():
         assert script.count(old) == 1, old
         script = script.replace(old, new)
-    with some_machines(getattr(request, "param", 2), tmp_path) as some:
+    with start_machines(getattr(request, "param", 2), tmp_path) as some:
         for disk in some.disks:
             (disk / "train.py").write_text(script)
         yield some
@@ -56,7 +56,7 @@ def await_second_epoch(machines: Machines) -> None:
     """Waits until the standby has a snapshot that worker 0 took after its first epoch."""
 
     def is_copied() -> bool:
-        copies = map(variable_files.read, machines.disks[1].glob("runs/*/variables/worker-0"))
+        copies = map(variable_files.read_snapshot, machines.disks[1].glob("runs/*/variables/worker-0"))
         return any(copy and copy[0].step > SAMPLES // 4 // len(machines.hosts) for copy in copies)
 
     machines.wait(is_copied, "a copy of worker 0's variables")
@@ -66,7 +66,7 @@ def finish(machines: Machines, coordinator: int) -> tuple[dict, set[str]]:
     """Checks the first epoch's values, and that later ones are right or named. Returns the result and these names."""
     result = machines.finish()
     events = map(json.loads, machines.events(coordinator).splitlines())
-    named = named_in("\n".join(event["text"] for event in events if event.get("kind") == "alarm"))
+    named = names_in_warnings("\n".join(event["text"] for event in events if event.get("kind") == "alarm"))
     assert (result["history"][0], result["best"], result["wide"]) == (SAMPLES, [1], [result["epochs"]])
     expected = [SAMPLES * epoch for epoch in range(1, result["epochs"] + 1)]
     assert result["history"] == expected or "history" in named, machines.report()
@@ -75,7 +75,7 @@ def finish(machines: Machines, coordinator: int) -> tuple[dict, set[str]]:
 
 
 @pytest.mark.parametrize("machines", [2, 3], indirect=True)
-def test_variables_of_worker_0_survive_a_takeover_at_the_last_step(machines: Machines) -> None:
+def test_worker_0_variables_survive_failover_at_last_step(machines: Machines) -> None:
     machines.run(every="1h")
     await_second_epoch(machines)
     machines.lose(0)
@@ -85,16 +85,16 @@ def test_variables_of_worker_0_survive_a_takeover_at_the_last_step(machines: Mac
     assert result["batches"] == result["steps"][-1] or "batches" in named, machines.report()
 
 
-def test_variables_of_worker_0_survive_a_takeover_from_a_checkpoint(machines: Machines) -> None:
+def test_worker_0_variables_survive_failover_from_checkpoint(machines: Machines) -> None:
     machines.run("--pace", "bounded:4")
     await_second_epoch(machines)
-    machines.await_copy(1)
+    machines.await_checkpoint_copy(1)
     machines.lose(0)
     machines.await_coordinator(1)
     finish(machines, 1)
 
 
-def test_variables_of_worker_0_survive_a_handover(machines: Machines) -> None:
+def test_worker_0_variables_survive_graceful_failover(machines: Machines) -> None:
     machines.run(every="1h")
     await_second_epoch(machines)
     machines.shut_down(0)
@@ -102,11 +102,11 @@ def test_variables_of_worker_0_survive_a_handover(machines: Machines) -> None:
     finish(machines, 1)
 
 
-def test_another_machine_that_is_lost_and_comes_back_spoils_no_variable(machines: Machines) -> None:
+def test_variables_survive_loss_and_return_of_other_host(machines: Machines) -> None:
     running = machines.run()
     await_second_epoch(machines)
     machines.lose(1)
-    running.until("worker 1 on 10.77.0.2 is lost")
+    running.wait_for_output("worker 1 on 10.77.0.2 is lost")
     machines.await_steps(0)
     machines.hosts[1].plug()
     machines.await_steps(0, 1)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.average_buffers import ModelBuffers
-from paceline.core.params.packing import Tensors
+from paceline.core.params.packing import TensorsByKey
 from tests.support.jobs.driver import run_job
 
 
@@ -31,37 +31,37 @@ class Center(nn.Module):
         return inputs - self.mean
 
 
-def kept(model: nn.Module) -> ScriptState:
-    keeper = ScriptState()
-    keeper.add_buffers(ModelBuffers(model, list(model.named_buffers())))
-    return keeper
+def make_script_state(model: nn.Module) -> ScriptState:
+    script_state = ScriptState()
+    script_state.add_buffers(ModelBuffers(model, list(model.named_buffers())))
+    return script_state
 
 
-def test_a_buffer_that_is_assigned_anew_is_saved_and_restored() -> None:
+def test_reassigned_buffer_is_saved_and_restored() -> None:
     model = nn.Sequential(Center())
-    keeper = kept(model)
+    script_state = make_script_state(model)
     model(torch.ones(2))
-    tensors: Tensors = {}
-    document = keeper.state([], tensors)
+    tensors: TensorsByKey = {}
+    document = script_state.pack_state([], tensors)
     again = nn.Sequential(Center())
-    other = kept(again)
+    other = make_script_state(again)
     again(torch.zeros(2))
-    other.load(document, tensors, [])
+    other.load_state(document, tensors, [])
     assert again[0].mean.tolist() == [0.5]
 
 
-def test_a_buffer_that_has_grown_is_restored_with_its_new_shape() -> None:
+def test_grown_buffer_is_restored_with_new_shape() -> None:
     model, again = Center(), Center()
-    keeper, other = kept(model), kept(again)
+    script_state, other = make_script_state(model), make_script_state(again)
     model.mean = torch.arange(3.0)
-    tensors: Tensors = {}
-    document = keeper.state([], tensors)
-    other.load(document, tensors, [])
+    tensors: TensorsByKey = {}
+    document = script_state.pack_state([], tensors)
+    other.load_state(document, tensors, [])
     assert again.mean.tolist() == [0.0, 1.0, 2.0]
     assert dict(again.named_buffers()).keys() == {"mean"}
 
 
-def center(epochs: int, leave: int = 0) -> Any:
+def train_with_running_mean(epochs: int, leave: int = 0) -> Any:
     """Trains with a running mean, which all workers must have alike in the end. With ``leave``, each worker leaves the
     epoch after that many steps."""
 
@@ -83,12 +83,12 @@ def center(epochs: int, leave: int = 0) -> Any:
 
 
 @pytest.mark.parametrize("elsewhere", [False, True])
-def test_a_buffer_that_is_assigned_anew_is_averaged(elsewhere: bool) -> None:
-    first, second = run_job(center(2), workers=2, elsewhere=elsewhere)
+def test_reassigned_buffer_is_averaged(elsewhere: bool) -> None:
+    first, second = run_job(train_with_running_mean(2), workers=2, elsewhere=elsewhere)
     assert first == second != 0.0
 
 
-class Keys(nn.Module):
+class KeyQueue(nn.Module):
     """Keeps the last keys of length 1 in a queue, as MoCo does."""
 
     queue: torch.Tensor
@@ -110,11 +110,11 @@ class Keys(nn.Module):
 
 
 @pytest.mark.parametrize(("workers", "elsewhere"), [(1, False), (2, True), (3, False)])
-def test_a_queue_of_keys_is_one_workers_and_no_mean(workers: int, elsewhere: bool) -> None:
+def test_key_queue_is_copied_not_averaged(workers: int, elsewhere: bool) -> None:
     """Each key keeps the length 1, and the next is written behind the newest."""
 
     def body(run: Any) -> tuple[list[float], list[float], int]:
-        model: Any = Keys()
+        model: Any = KeyQueue()
         optimizer: Any = optim.SGD(model.parameters(), lr=0.1)
         loader: Any = DataLoader(TensorDataset(torch.randn(2 * 7 * workers, 3)), batch_size=2)
         model, optimizer, loader = run.wrap(model, optimizer, loader)
@@ -132,14 +132,15 @@ def test_a_queue_of_keys_is_one_workers_and_no_mean(workers: int, elsewhere: boo
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_buffers_do_not_change_after_a_stop_rule_has_ended_training(workers: int) -> None:
-    alone = run_job(center(1, leave=3), workers=workers)  # each worker's own, as that script ends there
-    ended = run_job(center(4), workers=workers, steps=3)
+def test_buffers_do_not_change_after_stop_rule(workers: int) -> None:
+    # Each worker's own, as that script ends there.
+    alone = run_job(train_with_running_mean(1, leave=3), workers=workers)
+    ended = run_job(train_with_running_mean(4), workers=workers, steps=3)
     assert ended == [pytest.approx(sum(alone) / workers)] * workers
     assert len(set(ended)) == 1
 
 
-def test_buffers_of_a_frozen_model_keep_their_bits() -> None:
+def test_buffers_of_frozen_model_are_unchanged() -> None:
     """A mean of equal numbers, weighted by samples, would differ from them in the last digit."""
 
     def body(run: Any) -> bool:

@@ -35,8 +35,8 @@ def train(run: Any, model: nn.Module, samples: int, batch: int, *, accumulate: i
 
 
 @pytest.fixture(autouse=True)
-def measures_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.core.data.load_balancing.LASTS_S", 0.0)
+def measure_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paceline.core.data.load_balancing.MIN_MEASUREMENT_S", 0.0)
 
 
 CASES = [(2, 0, 1, 0.0), (3, 0, 1, 0.05), (2, 0, 2, 0.0), (2, 1, 1, 0.0)]
@@ -46,7 +46,7 @@ CASES = [(2, 0, 1, 0.0), (3, 0, 1, 0.05), (2, 0, 2, 0.0), (2, 1, 1, 0.0)]
 @pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "servers", "accumulate", "clip"), CASES)
 @pytest.mark.parametrize("places", ["one host", "two hosts", pytest.param("a host each", marks=pytest.mark.long)])
-def test_equals_one_process_on_the_global_batch(
+def test_balance_matches_single_process_on_global_batch(
     workers: int, servers: int, accumulate: int, clip: float, places: str
 ) -> None:
     hosts = {"one host": [], "two hosts": ["", "b", "b"], "a host each": ["", "b", "c"]}[places][:workers]
@@ -66,7 +66,7 @@ def test_equals_one_process_on_the_global_batch(
     assert windows[-1][1] < BATCH  # of the slow worker
 
 
-def train_on_two(run: Any, model: nn.Module, batch: int) -> Any:
+def train_on_two_loaders(run: Any, model: nn.Module, batch: int) -> Any:
     """On one loader in the first epoch, then on two together, whose samples must have equal weights."""
     optimizer: Any = optim.SGD(model.parameters(), lr=0.1)
     one: Any = DataLoader(make_data(960), batch_size=batch)
@@ -84,17 +84,17 @@ def train_on_two(run: Any, model: nn.Module, batch: int) -> Any:
 
 
 @pytest.mark.long
-def test_two_loaders_together_keep_equal_batches() -> None:
+def test_zipped_loaders_keep_equal_batches() -> None:
     model = make_model()
-    found = run_job(lambda run: train_on_two(run, copy.deepcopy(model), BATCH), balance=True, slow="1:20x")
-    expected, _ = train_on_two(None, copy.deepcopy(model), 2 * BATCH)
+    found = run_job(lambda run: train_on_two_loaders(run, copy.deepcopy(model), BATCH), balance=True, slow="1:20x")
+    expected, _ = train_on_two_loaders(None, copy.deepcopy(model), 2 * BATCH)
     for parameters, sizes in found:
         assert_close(parameters, expected, 1e-12)
         assert sizes[39] != BATCH  # at the end of the first epoch
         assert sizes[40:] == [BATCH] * 80
 
 
-def test_a_stream_keeps_equal_batches() -> None:
+def test_stream_keeps_equal_batches() -> None:
     def body(run: Any) -> list[int]:
         model = nn.Linear(5, 3, dtype=torch.float64)
         stream: Any = [(x, y) for x, y in DataLoader(make_data(480), batch_size=BATCH)]

@@ -17,14 +17,14 @@ from paceline.hosts.allreduce import gradient_buckets
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.step_scripts import (
     BATCHES,
+    BATCHES_PER_STEP,
     DATA,
     Script,
-    V,
-    filled,
-    one_result,
-    trained,
-    values_of,
-    warnings_told,
+    capture_notices,
+    flat_values,
+    reproducible_result,
+    train_on_workers,
+    with_seeded_weights,
 )
 
 
@@ -41,7 +41,7 @@ class Adam(Script):
 
 
 class SparseEmbedding(Script):
-    original = filled(nn.Sequential(nn.Embedding(30, 2, sparse=True), nn.Flatten(), nn.Linear(6, 3)))
+    original = with_seeded_weights(nn.Sequential(nn.Embedding(30, 2, sparse=True), nn.Flatten(), nn.Linear(6, 3)))
 
     def make_optimizer(self) -> Any:
         return optim.SGD(self.model.parameters(), 0.05)
@@ -53,7 +53,7 @@ class SparseEmbedding(Script):
 class Branches(Script):
     """Some steps have no gradient of the second layer, and others have one from some of their batches."""
 
-    original = filled(nn.ModuleList([nn.Linear(3, 3), nn.Linear(3, 3)]))
+    original = with_seeded_weights(nn.ModuleList([nn.Linear(3, 3), nn.Linear(3, 3)]))
 
     def loss(self, x: Tensor, y: Tensor) -> Any:
         is_deep = any(torch.equal(x, BATCHES[batch][0]) for batch in (1, 2, 8))
@@ -127,7 +127,7 @@ class ClipsNotFinite(Clips, NotFinite): ...
 
 class Schedule(Script):
     def prepare(self) -> None:
-        steps = len(self.loader) if self.run else len(self.loader) // V
+        steps = len(self.loader) if self.run else len(self.loader) // BATCHES_PER_STEP
         self.schedule = OneCycleLR(self.optimizer, 0.1, total_steps=self.epochs * steps + 1)
 
     def after_step(self) -> None:
@@ -157,25 +157,25 @@ class Averages(Script):
         self.average.update_parameters(self.model)
 
     def result(self) -> Any:
-        return values_of(self.average)
+        return flat_values(self.average)
 
 
 class Hooks(Script):
     def prepare(self) -> None:
         self.seen: list[float] = []
-        self.optimizer.register_step_post_hook(lambda *_: self.seen.extend(values_of(self.model)))
+        self.optimizer.register_step_post_hook(lambda *_: self.seen.extend(flat_values(self.model)))
 
     def result(self) -> Any:
         return self.seen
 
 
-class AsksStepped(Script):
+class ChecksStepped(Script):
     def prepare(self) -> None:
         self.seen: list[float] = []
 
     def after_step(self) -> None:
         if self.run is None or self.run.stepped:
-            self.seen.extend(values_of(self.model))
+            self.seen.extend(flat_values(self.model))
 
     def result(self) -> Any:
         return self.seen
@@ -184,7 +184,7 @@ class AsksStepped(Script):
 # --- loaders ---
 
 
-class Listed(Script):
+class ListOfBatches(Script):
     """The batches have unequal sizes, and the last step has two."""
 
     def make_loader(self) -> Any:
@@ -269,74 +269,80 @@ class BreaksAfterStep(Script):
             if self.run.stepped and self.run.step % 2 == 0:
                 break
 
-    def alone(self, per_step: int = V) -> Any:
-        self.loader = BATCHES[: 2 * V]
-        return super().alone(per_step)
+    def train_reference(self, per_step: int = BATCHES_PER_STEP) -> Any:
+        self.loader = BATCHES[: 2 * BATCHES_PER_STEP]
+        return super().train_reference(per_step)
 
 
 SCRIPTS = (
     *(Adam, SparseEmbedding, Branches, Unfreezes, AddsGroup, NotFinite, Closure, ZeroesInPlace),
     *(Clips, ClipsLargest, ClipsTwice, ClipsBranches, ClipsNotFinite),
-    *(Schedule, WrappedSchedule, EpochSchedule, Averages, Hooks, AsksStepped),
-    *(Listed, Ranged, Stream, ShortLastBatch, Peeks, Evaluates, EvaluatesWithinEpochs, BreaksAfterStep),
+    *(Schedule, WrappedSchedule, EpochSchedule, Averages, Hooks, ChecksStepped),
+    *(ListOfBatches, Ranged, Stream, ShortLastBatch, Peeks, Evaluates, EvaluatesWithinEpochs, BreaksAfterStep),
 )
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_any_number_of_workers_trains_the_bits_of_one_process_that_averages_the_batches(script: type[Script]) -> None:
-    with warnings_told() as told:
-        found = one_result(script)
-    assert found == rounded(script().alone())
-    assert not [text for text in told if "depend" in text]
+def test_any_worker_count_matches_single_process_bitwise(script: type[Script]) -> None:
+    with capture_notices() as warnings:
+        found = reproducible_result(script)
+    assert found == rounded(script().train_reference())
+    assert not [text for text in warnings if "depend" in text]
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_workers_without_a_batch_change_no_bit(script: type[Script]) -> None:
-    one_result(script, (2, V + 1))
+def test_workers_without_batch_do_not_change_result(script: type[Script]) -> None:
+    reproducible_result(script, (2, BATCHES_PER_STEP + 1))
 
 
 def test_loop_without_steps_gets_each_batch_once() -> None:
-    assert one_result(ReadsStatistics, (1, 3, V)) == rounded(ReadsStatistics().alone())
+    assert reproducible_result(ReadsStatistics, (1, 3, BATCHES_PER_STEP)) == rounded(
+        ReadsStatistics().train_reference()
+    )
 
 
-def test_result_is_that_of_v_workers_without_the_option() -> None:
-    assert one_result(ShortLastBatch, (1, 2, V)) == rounded(trained(ShortLastBatch, V, batches_per_step=None))
+def test_result_matches_v_workers_without_option() -> None:
+    assert reproducible_result(ShortLastBatch, (1, 2, BATCHES_PER_STEP)) == rounded(
+        train_on_workers(ShortLastBatch, BATCHES_PER_STEP, batches_per_step=None)
+    )
 
 
-def test_shuffled_epochs_are_those_of_v_workers_without_the_option() -> None:
+def test_shuffled_epochs_match_v_workers_without_option() -> None:
     class Shuffles(Script):
         def make_loader(self) -> Any:
             return DataLoader(DATA, 4, shuffle=True)
 
-    assert one_result(Shuffles) == rounded(trained(Shuffles, V, batches_per_step=None))
+    assert reproducible_result(Shuffles) == rounded(train_on_workers(Shuffles, BATCHES_PER_STEP, batches_per_step=None))
 
 
 @pytest.mark.parametrize("script", [Adam, SparseEmbedding, ClipsBranches, Schedule])
-def test_servers_change_no_bit(script: type[Script]) -> None:
-    assert trained(script, 3, servers=2) == trained(script, 1)
+def test_servers_do_not_change_result(script: type[Script]) -> None:
+    assert train_on_workers(script, 3, servers=2) == train_on_workers(script, 1)
 
 
 class BatchNorm(Script):
-    original = filled(nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 3)))
+    original = with_seeded_weights(nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 3)))
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [("", "b"), ("", "b", "b"), ("a", "b", "c")], ids="+".join)
 @pytest.mark.parametrize("script", [SparseEmbedding, ClipsBranches, BatchNorm])
-def test_other_hosts_change_no_bit(script: type[Script], hosts: tuple[str, ...]) -> None:
-    assert trained(script, len(hosts), elsewhere=True, hosts=hosts) == trained(script, 1, elsewhere=False)
+def test_remote_hosts_do_not_change_result(script: type[Script], hosts: tuple[str, ...]) -> None:
+    assert train_on_workers(script, len(hosts), elsewhere=True, hosts=hosts) == train_on_workers(
+        script, 1, elsewhere=False
+    )
 
 
-def test_rows_of_a_worker_on_the_coordinators_host_are_added_like_those_of_others() -> None:
-    assert trained(SparseEmbedding, 2, elsewhere=True, hosts=("", "b")) == trained(SparseEmbedding, 1)
+def test_sparse_rows_of_local_and_remote_workers_add_up() -> None:
+    assert train_on_workers(SparseEmbedding, 2, elsewhere=True, hosts=("", "b")) == train_on_workers(SparseEmbedding, 1)
 
 
-def test_worker_that_would_send_gradients_during_backward_stores_them_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlapping_worker_stores_whole_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
     class BeginsWithOneBatch(Script):
         """Worker 1 stores its first gradient in step 2."""
 
@@ -344,44 +350,46 @@ def test_worker_that_would_send_gradients_during_backward_stores_them_whole(monk
             for x, y in self.run.wrap(BATCHES[:1]):
                 self.train_on(x, y)
 
-    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
-    assert trained(BeginsWithOneBatch, 2, elsewhere=True, hosts=("b", "")) == trained(BeginsWithOneBatch, 1)
+    monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
+    assert train_on_workers(BeginsWithOneBatch, 2, elsewhere=True, hosts=("b", "")) == train_on_workers(
+        BeginsWithOneBatch, 1
+    )
 
 
-def test_option_clip_clips_the_averaged_gradient() -> None:
-    assert one_result(Script, clip=0.5) == rounded(Clips().alone())
+def test_clip_option_clips_averaged_gradient() -> None:
+    assert reproducible_result(Script, clip=0.5) == rounded(Clips().train_reference())
 
 
-def test_batch_norm_ends_each_step_with_the_mean_of_its_batches() -> None:
+def test_batch_norm_ends_each_step_with_mean_of_batches() -> None:
     class Statistics(BatchNorm):
         def result(self) -> Any:
             norm = self.model[0]
-            return values_of(self.model), norm.running_mean.tolist(), int(norm.num_batches_tracked)
+            return flat_values(self.model), norm.running_mean.tolist(), int(norm.num_batches_tracked)
 
     expected = torch.zeros(3)
     for _ in range(Script.epochs):
-        for samples in DATA.tensors[0].split(4 * V):
+        for samples in DATA.tensors[0].split(4 * BATCHES_PER_STEP):
             expected = 0.9 * expected + 0.1 * samples.mean(0)
-    _, mean, steps = one_result(Statistics, (1, 2, 3, V + 1))
+    _, mean, steps = reproducible_result(Statistics, (1, 2, 3, BATCHES_PER_STEP + 1))
     assert (mean, steps) == (rounded(expected.tolist()), 6)
 
 
 @pytest.mark.parametrize("script", [Script, ShortLastBatch, Stream])
-def test_split_batches_take_the_steps_of_one_process(script: type[Script]) -> None:
-    assert one_result(script, split_batches=True) == rounded(script().alone(1))
+def test_split_batches_match_single_process(script: type[Script]) -> None:
+    assert reproducible_result(script, split_batches=True) == rounded(script().train_reference(1))
 
 
-def test_option_steps_counts_steps_and_not_batches() -> None:
+def test_steps_option_counts_steps_not_batches() -> None:
     class TwoSteps(Script):
         epochs = 1
 
         def make_loader(self) -> Any:
-            return BATCHES[: 2 * V]
+            return BATCHES[: 2 * BATCHES_PER_STEP]
 
-    assert one_result(Script, (1, 3, V + 1), steps=2) == rounded(TwoSteps().alone())
+    assert reproducible_result(Script, (1, 3, BATCHES_PER_STEP + 1), steps=2) == rounded(TwoSteps().train_reference())
 
 
-def test_length_of_loader_is_steps_before_an_epoch_and_own_batches_after_it() -> None:
+def test_loader_length_is_steps_before_epoch_and_local_batches_after() -> None:
     def body(run: Any) -> tuple[int, set[int], int, int, int]:
         script = ShortLastBatch(run)
         before, within, batches = len(script.loader), set(), 0
@@ -391,5 +399,5 @@ def test_length_of_loader_is_steps_before_an_epoch_and_own_batches_after_it() ->
             batches += 1
         return before, within, run.step, len(script.loader), batches
 
-    for before, within, steps, after, batches in run_job(body, workers=2, batches_per_step=V):
+    for before, within, steps, after, batches in run_job(body, workers=2, batches_per_step=BATCHES_PER_STEP):
         assert (before, within, steps, after) == (3, {3}, 3, batches)

@@ -16,9 +16,17 @@ from paceline.config import Job
 from paceline.core.steps import determinism_errors
 from paceline.errors import ConfigError, UsageError
 from paceline.hosts.remote import remote_runtime
-from paceline.protocol.audit import audited_batch
+from paceline.protocol.audit import pick_audited_batch
 from tests.support.jobs.driver import run_job
-from tests.support.jobs.step_scripts import BATCHES, DATA, Script, V, filled, trained, warnings_told
+from tests.support.jobs.step_scripts import (
+    BATCHES,
+    BATCHES_PER_STEP,
+    DATA,
+    Script,
+    capture_notices,
+    train_on_workers,
+    with_seeded_weights,
+)
 
 # --- what is refused ---
 
@@ -81,24 +89,22 @@ class SumsBeforeStep(Script):
 @pytest.mark.parametrize(
     ("script", "refusal"),
     [
-        (Accumulates, determinism_errors.accumulates()),
-        (SkipsBatch, determinism_errors.accumulates()),
-        (SkipsFirstBatch, determinism_errors.steps_without_batch()),
-        (StepsTwice, determinism_errors.steps_without_batch()),
-        (HasNoLoader, determinism_errors.steps_without_batch()),
-        (HasTwoOptimizers, determinism_errors.second_optimizer()),
-        (ClipsOneLayer, determinism_errors.clips_a_part()),
-        (ScalesAfterClipping, determinism_errors.changes_measured_gradients()),
-        (SumsBeforeStep, determinism_errors.sums_before_step()),
+        (Accumulates, determinism_errors.accumulation_error()),
+        (SkipsBatch, determinism_errors.accumulation_error()),
+        (SkipsFirstBatch, determinism_errors.step_without_batch_error()),
+        (StepsTwice, determinism_errors.step_without_batch_error()),
+        (HasNoLoader, determinism_errors.step_without_batch_error()),
+        (HasTwoOptimizers, determinism_errors.second_optimizer_error()),
+        (ClipsOneLayer, determinism_errors.partial_clipping_error()),
+        (ScalesAfterClipping, determinism_errors.grad_changed_after_norm_error()),
+        (SumsBeforeStep, determinism_errors.sum_before_step_error()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.long), 2])
-def test_script_whose_steps_would_depend_on_the_workers_is_refused(
-    script: type[Script], refusal: ConfigError, workers: int
-) -> None:
+def test_script_dependent_on_worker_count_is_rejected(script: type[Script], refusal: ConfigError, workers: int) -> None:
     with pytest.raises(ConfigError, match=re.escape(refusal.what)):
-        trained(script, workers)
+        train_on_workers(script, workers)
 
 
 @pytest.mark.parametrize(
@@ -114,8 +120,8 @@ def test_script_whose_steps_would_depend_on_the_workers_is_refused(
     ],
     ids=str,
 )
-@pytest.mark.parametrize("option", [{"batches_per_step": V}, {"audit": 0.1}], ids=str)
-def test_conflicting_option_is_refused_with_a_fix_that_works(
+@pytest.mark.parametrize("option", [{"batches_per_step": BATCHES_PER_STEP}, {"audit": 0.1}], ids=str)
+def test_conflicting_option_is_rejected_with_working_fix(
     option: dict[str, Any], options: dict[str, Any], fix: dict[str, Any]
 ) -> None:
     with pytest.raises(UsageError, match=f"{next(iter(option)).replace('_', '-')} does not work with") as raised:
@@ -129,7 +135,7 @@ def test_conflicting_option_is_refused_with_a_fix_that_works(
     [{"batches_per_step": 0}, {"batches_per_step": 1025}, {"audit": -0.1}, {"audit": 2}, {"audit": 1, "workers": 1}],
     ids=str,
 )
-def test_value_out_of_range_is_refused(options: dict[str, Any]) -> None:
+def test_value_out_of_range_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=next(iter(options)).replace("_", "-")):
         Job(name="test", **{"workers": 2} | options)
 
@@ -151,7 +157,7 @@ class BreaksWithinStep(Script):
     def train_epoch(self) -> None:
         for count, (x, y) in enumerate(self.loader):
             self.train_on(x, y)
-            if count == V:
+            if count == BATCHES_PER_STEP:
                 break
 
 
@@ -185,71 +191,75 @@ class Overflows(Script):
 @pytest.mark.parametrize(
     ("script", "options", "warning"),
     [
-        (Script, {}, determinism_errors.runs_more_often()),
-        (Script, {"patience": 9}, determinism_errors.stops_by_loss()),
-        (SumsAfterEachBatch, {}, determinism_errors.sums_in_step()),
-        (BreaksWithinStep, {}, determinism_errors.leaves_step()),
-        (SetsRateByCount, {}, determinism_errors.settings_differ(1)),
-        (MakesScheduleLater, {}, determinism_errors.later_schedule()),
-        (EditsParameters, {}, determinism_errors.edits_parameters()),
-        (Overflows, {}, determinism_errors.skips_by_scaler()),
+        (Script, {}, determinism_errors.several_batches_note()),
+        (Script, {"patience": 9}, determinism_errors.loss_stop_rule_warning()),
+        (SumsAfterEachBatch, {}, determinism_errors.sum_mid_step_warning()),
+        (BreaksWithinStep, {}, determinism_errors.break_mid_step_warning()),
+        (SetsRateByCount, {}, determinism_errors.settings_differ_warning(1)),
+        (MakesScheduleLater, {}, determinism_errors.late_scheduler_warning()),
+        (EditsParameters, {}, determinism_errors.parameter_edit_warning()),
+        (Overflows, {}, determinism_errors.grad_scaler_skip_warning()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.long), 2])
-def test_script_whose_result_may_depend_on_the_workers_ends_with_a_warning(
+def test_script_possibly_dependent_on_worker_count_warns(
     script: type[Script], options: dict[str, Any], warning: str, workers: int
 ) -> None:
-    with warnings_told() as told:
-        run_job(lambda run: script(run).train(), workers=workers, batches_per_step=V, **options)
-    assert 1 <= told.count(warning) <= workers, told
+    with capture_notices() as warnings:
+        run_job(lambda run: script(run).train(), workers=workers, batches_per_step=BATCHES_PER_STEP, **options)
+    assert 1 <= warnings.count(warning) <= workers, warnings
 
 
-def test_loop_without_steps_that_reads_a_batch_twice_is_told() -> None:
-    with warnings_told() as told:
-        counts = run_job(lambda run: run.sum(sum(1 for _ in Script(run).loader)), workers=V + 1, batches_per_step=V)
-    assert (counts[0], told.count(determinism_errors.reads_unevenly())) == (len(BATCHES) + 1, 1)
+def test_loop_without_steps_warns_if_batch_is_read_twice() -> None:
+    with capture_notices() as warnings:
+        counts = run_job(
+            lambda run: run.sum(sum(1 for _ in Script(run).loader)),
+            workers=BATCHES_PER_STEP + 1,
+            batches_per_step=BATCHES_PER_STEP,
+        )
+    assert (counts[0], warnings.count(determinism_errors.uneven_reads_warning())) == (len(BATCHES) + 1, 1)
 
 
 @pytest.mark.parametrize("is_own_batch", [True, False])
-def test_buffers_that_workers_change_differently_outside_steps_are_told(is_own_batch: bool) -> None:
+def test_buffers_diverging_outside_steps_warn(is_own_batch: bool) -> None:
     class TriesModel(Script):
-        original = filled(nn.BatchNorm1d(3))
+        original = with_seeded_weights(nn.BatchNorm1d(3))
 
         def prepare(self) -> None:
             self.model((next(iter(self.loader)) if is_own_batch else BATCHES[0])[0])
 
-    with warnings_told() as told:
-        trained(TriesModel, 2)
-    assert (determinism_errors.buffers_differ(1) in told) == is_own_batch
+    with capture_notices() as warnings:
+        train_on_workers(TriesModel, 2)
+    assert (determinism_errors.buffers_differ_warning(1) in warnings) == is_own_batch
 
 
-def test_machine_that_rounds_differently_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_runtime, "arithmetic", lambda: "an abacus")
-    with warnings_told() as told:
-        trained(Script, 2, elsewhere=True)
-    assert any("worker 1 computes other batches" in text and "an abacus" in text for text in told)
+def test_host_with_different_rounding_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remote_runtime, "arithmetic_fingerprint", lambda: "an abacus")
+    with capture_notices() as warnings:
+        train_on_workers(Script, 2, elsewhere=True)
+    assert any("worker 1 computes other batches" in text and "an abacus" in text for text in warnings)
 
 
-def test_machine_that_rounds_differently_cannot_be_audited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_runtime, "arithmetic", lambda: "an abacus")
+def test_host_with_different_rounding_cannot_be_audited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remote_runtime, "arithmetic_fingerprint", lambda: "an abacus")
     with pytest.raises(ConfigError, match="its machine rounds differently"):
-        trained(Script, 2, elsewhere=True, audit=0.1)
+        train_on_workers(Script, 2, elsewhere=True, audit=0.1)
 
 
-def test_sampler_without_an_end_is_refused() -> None:
+def test_endless_sampler_is_rejected() -> None:
     class Endless(Script):
         def make_loader(self) -> Any:
             return DataLoader(DATA, 4, sampler=itertools.cycle(range(len(DATA))))
 
     with pytest.raises(ConfigError, match="sampler does not end"):
-        trained(Endless, 1)
+        train_on_workers(Endless, 1)
 
 
 # --- the audit ---
 
 
-def flipping(steps: range, wrong: int = 1, times: int = 99) -> type[Script]:
+def make_bit_flip_script(steps: range, wrong: int = 1, times: int = 99) -> type[Script]:
     """Returns a script in which worker ``wrong`` flips one bit in its gradients of these steps, at most ``times``."""
 
     class Flips(Script):
@@ -266,35 +276,37 @@ def flipping(steps: range, wrong: int = 1, times: int = 99) -> type[Script]:
     return Flips
 
 
-RIGHT = flipping(range(0))
-AUDITED = [audited_batch(Job(name="test").seed, step, 2, 1.0) for step in (1, 2)]
+RIGHT = make_bit_flip_script(range(0))
+AUDITED = [pick_audited_batch(Job(name="test").seed, step, 2, 1.0) for step in (1, 2)]
 
 
-def findings(told: list[str]) -> list[str]:
-    return [text for text in told if re.search("computes wrongly|different gradients", text.partition("\n")[0])]
+def mismatches(warnings: list[str]) -> list[str]:
+    return [text for text in warnings if re.search("computes wrongly|different gradients", text.partition("\n")[0])]
 
 
-def test_one_flipped_bit_changes_the_result_without_an_audit() -> None:
-    assert trained(flipping(range(1, 2), times=1), 2) != trained(RIGHT, 2)
-
-
-@pytest.mark.parametrize("workers", [2, 3])
-def test_audit_of_right_workers_finds_nothing_and_changes_no_bit(workers: int) -> None:
-    with warnings_told() as told:
-        assert trained(Script, workers, audit=1.0) == trained(Script, 1)
-    assert not findings(told)
+def test_flipped_bit_changes_result_without_audit() -> None:
+    assert train_on_workers(make_bit_flip_script(range(1, 2), times=1), 2) != train_on_workers(RIGHT, 2)
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-def test_audit_names_a_worker_that_flips_one_bit_once_and_the_result_is_right(workers: int) -> None:
+def test_audit_of_healthy_workers_finds_and_changes_nothing(workers: int) -> None:
+    with capture_notices() as warnings:
+        assert train_on_workers(Script, workers, audit=1.0) == train_on_workers(Script, 1)
+    assert not mismatches(warnings)
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_audit_names_faulty_worker_and_corrects_result(workers: int) -> None:
     wrong = AUDITED[0]  # the worker with the audited batch
     assert wrong is not None
-    with warnings_told() as told:
-        assert trained(flipping(range(1, 2), wrong, times=1), workers, audit=1.0) == trained(RIGHT, 1)
-    assert findings(told) == [determinism_errors.computes_wrongly(wrong, wrong, 1, is_last=False)]
+    with capture_notices() as warnings:
+        assert train_on_workers(
+            make_bit_flip_script(range(1, 2), wrong, times=1), workers, audit=1.0
+        ) == train_on_workers(RIGHT, 1)
+    assert mismatches(warnings) == [determinism_errors.faulty_worker_warning(wrong, wrong, 1, is_last=False)]
 
 
-def test_worker_that_is_always_wrong_is_named_twice_and_then_gets_no_batch() -> None:
+def test_audit_excludes_worker_after_two_mismatches() -> None:
     class AlwaysWrong(Script):
         epochs = 4
 
@@ -302,14 +314,14 @@ def test_worker_that_is_always_wrong_is_named_twice_and_then_gets_no_batch() -> 
             if self.run.rank == 1:
                 self.model[0].weight.grad.view(torch.int32)[0, 0] ^= 1 << 12
 
-    with warnings_told() as told:
-        trained(AlwaysWrong, 3, audit=1.0, batches_per_step=3)
-    first, last = findings(told)
+    with capture_notices() as warnings:
+        train_on_workers(AlwaysWrong, 3, audit=1.0, batches_per_step=3)
+    first, last = mismatches(warnings)
     assert first.count("worker 1 computes wrongly") == last.count("worker 1 computes wrongly") == 1
     assert "not used any more" in last
 
 
-def test_two_workers_of_which_one_is_always_wrong_are_both_named() -> None:
-    with warnings_told() as told:
-        trained(flipping(range(1, 2)), 2, audit=1.0)
-    assert findings(told) == [determinism_errors.disputed([0, 1], AUDITED[0] or 0, 1)]
+def test_audit_names_both_of_two_workers_if_one_is_faulty() -> None:
+    with capture_notices() as warnings:
+        train_on_workers(make_bit_flip_script(range(1, 2)), 2, audit=1.0)
+    assert mismatches(warnings) == [determinism_errors.disputed_audit_warning([0, 1], AUDITED[0] or 0, 1)]

@@ -8,60 +8,68 @@ from torch.utils.data import DataLoader, TensorDataset
 from paceline.paces import Bounded
 from paceline.protocol.sync_steps import Waiting
 from tests.support.jobs.driver import local_runtime
-from tests.support.jobs.pacing import Counts, on_workers
+from tests.support.jobs.pacing import PushCounter, on_workers
 
 
-def test_a_worker_that_may_step_has_all_updates_that_the_bound_requires() -> None:
+def test_worker_has_all_updates_required_by_bound() -> None:
     """Worker 1 pushes after worker 0's push was applied, and before worker 0 reads the clocks. So worker 0 is within
     the bound at once, though its copy of the parameters was made without worker 1's push."""
 
     def body(run: Any) -> list[int]:
-        counts = Counts(2)
+        counts = PushCounter(2)
         run.wrap(counts.optimizer)
         run_state, memory = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory
-        wait = run_state.wait
+        wait = run_state.wait_until
 
         def slow(ask: Any) -> Any:
             answer = wait(ask)
-            if memory.log.version >= 1:
-                wait(lambda: memory.clocks[1] >= 1 or Waiting(1, "held"))
+            if memory.update_log.param_version >= 1:
+                wait(lambda: memory.worker_clocks[1] >= 1 or Waiting(1, "held"))
             return answer
 
-        counts.bring(run.rank)
+        counts.set_gradient(run.rank)
         if run.rank == 0:
-            run_state.wait = slow
+            run_state.wait_until = slow
         else:
-            wait(lambda: (memory.log.version == 1 and min(memory.applied) >= memory.log.appended) or Waiting(2, "held"))
+            wait(
+                lambda: (
+                    (
+                        memory.update_log.param_version == 1
+                        and min(memory.last_applied_entry) >= memory.update_log.last_appended_seq
+                    )
+                    or Waiting(2, "held")
+                )
+            )
         counts.optimizer.step()
         return counts.seen
 
     assert on_workers(body, servers=1, pace=Bounded(0))[0] == [1, 1]
 
 
-def test_a_clock_catches_up_to_the_past_pass_only() -> None:
+def test_clock_catches_up_only_to_past_epoch() -> None:
     """Each worker has three batches in each of two passes, but worker 1 leaves the first pass after one. It begins the
     second after worker 0's first step there. If its clock were set to 4, as if it had taken that step, worker 0 could
     be s+1 steps ahead of it."""
 
     def body(run: Any) -> list[int]:
-        counts, begun = Counts(2), []
+        counts, begun = PushCounter(2), []
         _, loader = run.wrap(counts.optimizer, DataLoader(TensorDataset(torch.arange(6.0))))
         run_state, memory = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory
-        wait = run_state.wait
+        wait = run_state.wait_until
 
         def slow(ask: Any) -> Any:
             answer = wait(ask)
-            if run_state.parked[1]:
-                wait(lambda: memory.clocks[0] >= 4 or Waiting(0, "held"))
+            if run_state.wait_state[1]:
+                wait(lambda: memory.worker_clocks[0] >= 4 or Waiting(0, "held"))
             return answer
 
         for number in range(2):
             if run.rank == 1:
-                run_state.wait = slow
+                run_state.wait_until = slow
             for index, _ in enumerate(loader):
                 if index == 0:
-                    begun.append(memory.clocks[run.rank])
-                counts.bring(run.rank)
+                    begun.append(memory.worker_clocks[run.rank])
+                counts.set_gradient(run.rank)
                 counts.optimizer.step()
                 if run.rank == 1 and number == 0:
                     break

@@ -45,22 +45,22 @@ def make_data() -> TensorDataset:
     return TensorDataset(x, torch.tensor([number for number in FOR for _ in range(BATCH)]))
 
 
-def backward(nets: list[nn.Module], x: torch.Tensor, whose: torch.Tensor) -> None:
+def backward(nets: list[nn.Module], x: torch.Tensor, net_indices: torch.Tensor) -> None:
     """Computes gradients. A net is not called, and so has none, if no sample of the batch is for it."""
     for place, net in enumerate(nets):
-        chosen = whose.bitwise_and(1 << place).ne(0)
+        chosen = net_indices.bitwise_and(1 << place).ne(0)
         if chosen.any():
             (net(x).pow(2).sum(1) * chosen).mean().backward()
 
 
-def steps(nets: list[nn.Module], optimizers: list[Any], loader: Any) -> list[float]:
+def train_steps(nets: list[nn.Module], optimizers: list[Any], loader: Any) -> list[float]:
     """Trains, and returns all norms, then all parameters."""
     norms = []
     both = [p for net in nets for p in net.parameters()]
-    for x, whose in loader:
+    for x, net_indices in loader:
         for optimizer in optimizers:
             optimizer.zero_grad()
-        backward(nets, x, whose)
+        backward(nets, x, net_indices)
         norms.append(float(nn.utils.clip_grad_norm_(both, 0.3)))
         for optimizer in optimizers:
             optimizer.step()
@@ -73,7 +73,7 @@ def make_optimizers(nets: list[nn.Module]) -> list[Any]:
 
 @pytest.mark.sampled
 @places
-def test_who_has_no_gradient_of_one_of_them_is_in_the_norm_of_both(how: dict[str, Any]) -> None:
+def test_norm_covers_both_optimizers_if_worker_lacks_gradient(how: dict[str, Any]) -> None:
     """A worker may have no gradient for one of the two optimizers. It still gets the norm over both, like the
     others."""
     common = make_nets()
@@ -81,11 +81,11 @@ def test_who_has_no_gradient_of_one_of_them_is_in_the_norm_of_both(how: dict[str
     def body(run: Any) -> list[float]:
         nets = copy.deepcopy(common)
         optimizers = [run.wrap(optimizer) for optimizer in make_optimizers(nets)]
-        return steps(nets, optimizers, run.wrap(DataLoader(make_data(), batch_size=BATCH)))
+        return train_steps(nets, optimizers, run.wrap(DataLoader(make_data(), batch_size=BATCH)))
 
     results = run_job(body, **{"workers": 2} | how)
     workers = how.get("workers", 2)
-    expected = steps(common, make_optimizers(common), DataLoader(make_data(), batch_size=BATCH * workers))
+    expected = train_steps(common, make_optimizers(common), DataLoader(make_data(), batch_size=BATCH * workers))
     # Who has no gradient at all is told the norm in single precision, as torch makes it.
     assert results[0] == pytest.approx(expected, rel=1e-7, abs=1e-9)
     for result in results[1:]:
@@ -98,7 +98,7 @@ def test_who_has_no_gradient_of_one_of_them_is_in_the_norm_of_both(how: dict[str
 @places
 @pytest.mark.parametrize(("main", "other"), [((0, 1), (0,)), ((0, 1), (1,)), ((0,), (1,)), ((1,), ()), ((0, 1), ())])
 @pytest.mark.parametrize("swapped", [False, True])
-def test_clipping_other_parameters_than_the_others_is_an_error(
+def test_clipping_different_parameters_raises(
     main: tuple[int, ...], other: tuple[int, ...], swapped: bool, how: dict[str, Any]
 ) -> None:
     common = make_nets()
@@ -121,7 +121,7 @@ def test_clipping_other_parameters_than_the_others_is_an_error(
 
 
 @places
-def test_who_has_no_gradient_at_all_is_clipped_with_the_others_by_the_option(how: dict[str, Any]) -> None:
+def test_clip_option_applies_to_worker_without_gradient(how: dict[str, Any]) -> None:
     """Only worker 0 has a gradient; the option ``clip`` still scales the step of all workers."""
 
     def body(run: Any) -> list[float]:
@@ -137,7 +137,7 @@ def test_who_has_no_gradient_at_all_is_clipped_with_the_others_by_the_option(how
         assert result == pytest.approx([-0.3, 0.0, -0.4], rel=1e-5)
 
 
-def by_a_norm_asked_for_first(net: nn.Module, optimizer: Any, loader: Any) -> list[float]:
+def clip_with_total_norm(net: nn.Module, optimizer: Any, loader: Any) -> list[float]:
     """As torch documents ``clip_grad_norm_``: ``get_total_norm``, then ``clip_grads_with_norm_``."""
     norms = []
     for x, _ in loader:
@@ -152,21 +152,21 @@ def by_a_norm_asked_for_first(net: nn.Module, optimizer: Any, loader: Any) -> li
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("servers", [0, 2])
-def test_a_norm_asked_for_first_is_that_of_all(workers: int, servers: int) -> None:
+def test_get_total_norm_is_global(workers: int, servers: int) -> None:
     common = make_nets()[0]
 
     def body(run: Any) -> list[float]:
         net = copy.deepcopy(common)
         optimizer = optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
-        return by_a_norm_asked_for_first(*run.wrap(net, optimizer, DataLoader(make_data(), batch_size=BATCH)))
+        return clip_with_total_norm(*run.wrap(net, optimizer, DataLoader(make_data(), batch_size=BATCH)))
 
     result = run_job(body, workers=workers, servers=servers)[0]
     optimizer = optim.SGD(common.parameters(), lr=0.1, momentum=0.9)
     loader = DataLoader(make_data(), batch_size=BATCH * workers)
-    assert result == pytest.approx(by_a_norm_asked_for_first(common, optimizer, loader), rel=1e-10)
+    assert result == pytest.approx(clip_with_total_norm(common, optimizer, loader), rel=1e-10)
 
 
-def test_a_worker_without_gradients_is_missed_where_the_norm_of_gradients_is_asked_for() -> None:
+def test_get_total_norm_reports_worker_without_gradients() -> None:
     def body(run: Any) -> None:
         weight = nn.Parameter(torch.ones(3))
         optimizer = run.wrap(optim.SGD([weight], lr=1.0))
@@ -182,7 +182,7 @@ def test_a_worker_without_gradients_is_missed_where_the_norm_of_gradients_is_ask
     assert "clip_grad_norm_" in caught.value.fix
 
 
-def test_norms_of_other_tensors_are_not_shared() -> None:
+def test_norms_of_other_tensors_stay_local() -> None:
     def body(run: Any) -> float:
         weight = nn.Parameter(torch.ones(3))
         run.wrap(optim.SGD([weight], lr=1.0))
@@ -192,7 +192,7 @@ def test_norms_of_other_tensors_are_not_shared() -> None:
     assert run_job(body, workers=2) == [0.0, 5.0]
 
 
-def test_clipping_what_no_optimizer_trains_is_refused_with_the_way_out() -> None:
+def test_clipping_untrained_parameters_is_rejected_with_fix() -> None:
     """An example is a model whose head is trained alone, while its body is not frozen."""
 
     def body(run: Any) -> None:

@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import nn, optim
 
-from paceline.config import ASSIGNMENTS
+from paceline.config import ASSIGN_MODES
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
 from paceline.protocol.sync_steps import Waiting
 from tests.support.jobs.driver import local_runtime, run_job
@@ -32,11 +32,11 @@ Slow = dict[int, int]  # worker -> how many batches of the others' it lets pass 
     samples=st.integers(1, 60),
     size=st.integers(1, 7),
     pace=st.sampled_from([Async(), Async(3), Bounded(0), Bounded(2), Quorum(1)]),
-    assign=st.sampled_from(ASSIGNMENTS),
+    assign=st.sampled_from(ASSIGN_MODES),
     workers=st.integers(1, 4),
     servers=st.integers(0, 3),
 )
-def test_each_sample_counts_once_an_epoch(
+def test_each_sample_counts_once_per_epoch(
     loader: str, samples: int, size: int, pace: Pace, assign: str, workers: int, servers: int
 ) -> None:
     body = count(lambda: LOADERS[loader](samples, size), samples)
@@ -50,11 +50,11 @@ def test_each_sample_counts_once_an_epoch(
     samples=st.integers(1, 60),
     size=st.integers(1, 7),
     pace=st.sampled_from([Sync(), Local(1), Local(3), Local(2, outer_momentum=0.5)]),
-    assign=st.sampled_from(ASSIGNMENTS),
+    assign=st.sampled_from(ASSIGN_MODES),
     workers=st.integers(1, 4),
     servers=st.integers(0, 2),
 )
-def test_in_rounds_each_sample_is_in_one_step_of_one_worker_an_epoch(
+def test_each_sample_is_in_one_sync_step_per_epoch(
     loader: str, samples: int, size: int, pace: Pace, assign: str, workers: int, servers: int
 ) -> None:
     """A round averages, so the weights cannot count the samples. The test counts the samples of every step that was
@@ -85,26 +85,26 @@ def test_in_rounds_each_sample_is_in_one_step_of_one_worker_an_epoch(
 @pytest.mark.parametrize("pace", [Async(), Bounded(1)], ids=str)
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.local_workers  # --data served is for one machine
-def test_data_that_worker_0_sends_count_once_too(loader: str, pace: Pace) -> None:
+def test_dispatched_samples_count_once(loader: str, pace: Pace) -> None:
     for assign in ("lease", "round_robin", "hash"):
         body = count(lambda: LOADERS[loader](53, 4), 53)
         assert_counted(run_job(body, workers=3, pace=pace, assign=assign, data="served"), EPOCHS)
 
 
 @pytest.mark.parametrize("loader", LOADERS)
-def test_each_worker_trains_on_all_data_of_its_own(loader: str) -> None:
+def test_each_worker_trains_on_all_local_data(loader: str) -> None:
     body = count(lambda: LOADERS[loader](31, 4), 31)
     assert_counted(run_job(body, workers=3, pace=Async(), data="own"), EPOCHS * 3)
 
 
 @pytest.mark.parametrize("pace", [Async(), Bounded(1)], ids=str)
-def test_several_batches_a_step_count_once(pace: Pace) -> None:
+def test_accumulated_batches_count_once(pace: Pace) -> None:
     body = count(lambda: LOADERS["shuffled"](50, 3), 50, every=4)
     assert_counted(run_job(body, workers=3, pace=pace, assign="lease"), EPOCHS)
 
 
 @pytest.mark.parametrize("assign", ["lease", "round_robin"])
-def test_batches_that_a_quorum_of_two_drops_come_again(assign: str) -> None:
+def test_batches_dropped_by_quorum_are_retried(assign: str) -> None:
     """The gradient is 1 in the places of a batch. The mean of two batches of equal size has 1/2 there. So every sample
     has 1/2 in the end, or 1 if its round had a single push."""
     samples, size = 48, 2
@@ -129,7 +129,7 @@ def test_batches_that_a_quorum_of_two_drops_come_again(assign: str) -> None:
 
 
 @pytest.mark.parametrize("pace", [Async(), Bounded(1)], ids=str)
-def test_evaluations_draw_no_leases(pace: Pace) -> None:
+def test_evaluation_acquires_no_leases(pace: Pace) -> None:
     """Each worker evaluates its part of the training data within an epoch and after it; worker 0 also evaluates
     alone."""
     samples = 40
@@ -155,7 +155,7 @@ def test_evaluations_draw_no_leases(pace: Pace) -> None:
     assert sum(evaluated) >= EPOCHS * samples
 
 
-def test_a_pass_without_a_step_gives_its_batches_back() -> None:
+def test_epoch_without_step_releases_batches() -> None:
     samples = 30
 
     def body(run: Any) -> torch.Tensor:
@@ -172,10 +172,10 @@ def test_a_pass_without_a_step_gives_its_batches_back() -> None:
     assert_counted(run_job(body, workers=2, pace=Async()), 1)
 
 
-def test_a_worker_without_batches_waits_while_others_still_train() -> None:
+def test_worker_without_batches_waits_while_others_train() -> None:
     """It waits although it has read the loader without a step before, and has not trained on it itself."""
     samples = 30
-    may_look, has_looked = threading.Event(), threading.Event()
+    may_read, has_read = threading.Event(), threading.Event()
 
     def body(run: Any) -> torch.Tensor:
         weight = nn.Parameter(torch.zeros(samples, dtype=torch.float64))
@@ -183,25 +183,27 @@ def test_a_worker_without_batches_waits_while_others_still_train() -> None:
         context = local_runtime(run).context
         if run.is_main:
             sum(float(batch.sum()) for (batch,) in loader)
-            context.notify()
-            may_look.wait()
+            context.notify_waiters()
+            may_read.wait()
         else:
-            context.run_state.wait(
-                lambda: None if context.run_state.evaluated[0] else Waiting(0, "it reads the loader")
+            context.run_state.wait_until(
+                lambda: None if context.run_state.loader_evaluated[0] else Waiting(0, "it reads the loader")
             )
         for number, (batch,) in enumerate(loader, 1):
             weight.grad = torch.zeros_like(weight)
             weight.grad[batch.long()] = -1.0
             if number == samples // 2:  # all but this one count
-                may_look.set()
-                context.run_state.wait(
-                    lambda: None if context.run_state.parked[0] or has_looked.is_set() else Waiting(0, "it is to look")
+                may_read.set()
+                context.run_state.wait_until(
+                    lambda: (
+                        None if context.run_state.wait_state[0] or has_read.is_set() else Waiting(0, "it is to look")
+                    )
                 )
             optimizer.step()
         found = weight.detach().clone()
         if run.is_main:
-            has_looked.set()
-            context.notify()
+            has_read.set()
+            context.notify_waiters()
         return found
 
     assert_counted(run_job(body, workers=2, pace=Async(), assign="lease"), 1)

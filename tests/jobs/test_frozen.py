@@ -55,7 +55,7 @@ def train(
 
 @pytest.mark.parametrize("make", [all_given, head_given])
 @pytest.mark.parametrize(("workers", "servers", "within"), [(1, 0, False), (2, 0, True), (3, 0, False), (2, 2, False)])
-def test_parameters_unfrozen_later_train_as_in_one_process(
+def test_unfrozen_parameters_match_single_process(
     make: Callable[[Any], optim.Optimizer], workers: int, servers: int, within: bool
 ) -> None:
     expected = train(None, make, within=within)
@@ -64,7 +64,7 @@ def test_parameters_unfrozen_later_train_as_in_one_process(
 
 
 @pytest.mark.parametrize("make", [all_given, head_given])
-def test_parameters_that_are_unfrozen_later_train_between_hosts(make: Callable[[Any], optim.Optimizer]) -> None:
+def test_unfrozen_parameters_train_across_hosts(make: Callable[[Any], optim.Optimizer]) -> None:
     expected = train(None, make)
     for found in run_job(lambda run: train(run, make, 2), workers=2, elsewhere=True, hosts=("", "b")):
         assert found == pytest.approx(expected, abs=1e-10)
@@ -72,7 +72,7 @@ def test_parameters_that_are_unfrozen_later_train_between_hosts(make: Callable[[
 
 @pytest.mark.parametrize("elsewhere", [False, True])
 @pytest.mark.parametrize("pace", [Async(), Local(3)], ids=str)
-def test_parameters_unfrozen_later_train_at_other_paces(pace: Any, elsewhere: bool) -> None:
+def test_unfrozen_parameters_train_at_other_paces(pace: Any, elsewhere: bool) -> None:
     first, second = run_job(lambda run: train(run, all_given, 2), workers=2, pace=pace, elsewhere=elsewhere)
     assert first == second
     assert first[:24] != _MODEL[0].weight.flatten().tolist()
@@ -90,7 +90,7 @@ def remove_group(model: nn.Module, optimizer: optim.Optimizer) -> None:
 
 @pytest.mark.parametrize("change", [replace_layer, remove_group])
 @pytest.mark.parametrize(("workers", "options"), [(1, {}), (3, {}), (2, {"elsewhere": True, "hosts": ("", "b")})])
-def test_an_optimizers_parameters_may_be_replaced_and_removed(
+def test_optimizer_parameters_can_be_replaced_and_removed(
     change: Callable[..., None], workers: int, options: dict[str, Any]
 ) -> None:
     def body(run: Any) -> list[float]:
@@ -116,7 +116,7 @@ def test_an_optimizers_parameters_may_be_replaced_and_removed(
 
 @pytest.mark.parametrize("hosts", [(), ("", "b")], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("pace", [Async(), Async(3), Local(3)], ids=str)
-def test_no_gradient_is_lost_when_parameters_are_unfrozen_within_an_epoch(pace: Any, hosts: tuple[str, ...]) -> None:
+def test_unfreezing_mid_epoch_loses_no_gradient(pace: Any, hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> list[float]:
         counts, other = (nn.Parameter(torch.zeros(size, dtype=torch.float64)) for size in (16, 1))
         other.requires_grad_(False)
@@ -134,18 +134,20 @@ def test_no_gradient_is_lost_when_parameters_are_unfrozen_within_an_epoch(pace: 
     assert run_job(body, pace=pace, elsewhere=bool(hosts), hosts=hosts) == [[each] * 16] * 2
 
 
-def test_a_frozen_body_is_not_in_the_exchange() -> None:
+def test_frozen_body_is_not_exchanged() -> None:
     def body(run: Any) -> tuple[int, int]:
         model = nn.Sequential(nn.Linear(300, 300), nn.Linear(300, 1))
         model[0].requires_grad_(False)
         optimizer = all_given(model)
         run.wrap(model, optimizer)
-        return run.worker.dist_optimizers[0].spec.table.numel, len(optimizer.state_dict()["param_groups"][0]["params"])
+        return run.worker.dist_optimizers[0].spec.param_layout.numel, len(
+            optimizer.state_dict()["param_groups"][0]["params"]
+        )
 
     assert run_job(body) == [(301, 4)] * 2
 
 
-def test_an_optimizer_with_nothing_to_train_is_refused() -> None:
+def test_optimizer_without_trainable_parameters_is_rejected() -> None:
     def body(run: Any) -> None:
         model = nn.Linear(2, 1).requires_grad_(False)
         run.wrap(model, optim.SGD(model.parameters(), lr=0.1))
@@ -154,7 +156,7 @@ def test_an_optimizer_with_nothing_to_train_is_refused() -> None:
         run_job(body)
 
 
-def test_only_buffers_that_differ_between_workers_are_copied() -> None:
+def test_only_differing_buffers_are_copied() -> None:
     def body(run: Any) -> tuple[float, float, int]:
         model = nn.BatchNorm1d(2000)
         model.running_mean.fill_(run.rank + 1.0)
@@ -166,12 +168,12 @@ def test_only_buffers_that_differ_between_workers_are_copied() -> None:
     assert run_job(body, workers=2, elsewhere=True, hosts=("b", "c"), servers=1) == [(1.0, 3.0, 2)] * 2
 
 
-def test_frozen_parameters_that_are_equal_on_all_hosts_are_not_sent() -> None:
+def test_identical_frozen_parameters_are_not_sent() -> None:
     def body(run: Any) -> int:
         model = nn.Linear(300, 300).requires_grad_(False)
         for parameter in model.parameters():
             parameter.fill_(0.5)
         run.wrap(model)
-        return int(run.worker.runtime.line.inbox.received_bytes)
+        return int(run.worker.runtime.channel.inbox.received_bytes)
 
     assert max(run_job(body, elsewhere=True, hosts=("b", "c"))) < 300 * 300

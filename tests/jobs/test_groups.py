@@ -17,9 +17,9 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.core.exchange import process_groups
-from paceline.core.exchange.overlapped_allreduce import Buckets
-from paceline.core.exchange.process_groups import ProcessGroups, ReduceBackend, choose_way
-from paceline.core.exchange.spec import compare
+from paceline.core.exchange.optimizer_spec import check_spec_matches
+from paceline.core.exchange.overlapped_allreduce import GradientBuckets
+from paceline.core.exchange.process_groups import ProcessGroups, ReduceBackend, choose_backend
 from paceline.errors import ConfigError, HostError
 from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.slot_specs import make_spec, make_table
@@ -54,7 +54,7 @@ def train(clip: float | None, every: int) -> Any:
 
 @pytest.mark.parametrize(("clip", "every"), [(None, 1), (0.5, 1), (None, 2)])
 @pytest.mark.parametrize("workers", [2, 3])
-def test_groups_train_as_shared_memory_does(
+def test_groups_match_shared_memory(
     workers: int, clip: float | None, every: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """22 samples: some workers have no part of the last batch."""
@@ -62,11 +62,11 @@ def test_groups_train_as_shared_memory_does(
     monkeypatch.setenv("PACELINE_GROUPS", "off")
     by_memory = run_job(train(clip, every), workers=workers)[0]
     for found in by_groups:
-        for mine, expected in zip(found, by_memory, strict=True):
-            torch.testing.assert_close(mine, expected, rtol=1e-12, atol=1e-12)
+        for actual, expected in zip(found, by_memory, strict=True):
+            torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
 
 
-def test_a_state_that_one_script_loads_counts_for_all() -> None:
+def test_state_loaded_by_one_worker_reaches_all() -> None:
     def body(run: Any) -> list[float]:
         weight = nn.Parameter(torch.ones(2, dtype=torch.float64))
         optimizer = optim.SGD([weight], lr=1.0, momentum=0.5)
@@ -84,7 +84,7 @@ def test_a_state_that_one_script_loads_counts_for_all() -> None:
     assert run_job(body, workers=3) == [[1.0 - 1.0 - (0.5 * 8.0 + 1.0)] * 2] * 3
 
 
-def test_a_large_norm_of_16_bit_gradients_is_finite() -> None:
+def test_large_norm_of_16_bit_gradients_is_finite() -> None:
     def body(run: Any) -> list[float]:
         weight = nn.Parameter(torch.zeros(10_000, dtype=torch.float16))
         optimizer = optim.SGD([weight], lr=0.001)
@@ -96,7 +96,7 @@ def test_a_large_norm_of_16_bit_gradients_is_finite() -> None:
     assert run_job(body, workers=2) == [[-1.0]] * 2
 
 
-def test_a_step_that_all_workers_skip_leaves_the_parameters_alone() -> None:
+def test_step_skipped_by_all_leaves_parameters_unchanged() -> None:
     """The step before it had sent what the script itself had changed."""
 
     def body(run: Any) -> list[float]:
@@ -113,38 +113,38 @@ def test_a_step_that_all_workers_skip_leaves_the_parameters_alone() -> None:
     assert run_job(body, workers=2) == [[1.0 + 5.0 - 1.0 + 5.0 - 1.0] * 2] * 2
 
 
-def test_a_worker_without_a_gpu_among_gpus_is_named() -> None:
+def test_cpu_worker_among_gpu_workers_is_named() -> None:
     on_cpu = make_spec(make_table([((3,), "float32")]), [], 2, 0, 0)
-    on_gpu = msgspec.structs.replace(on_cpu, groups="nccl")
+    on_gpu = msgspec.structs.replace(on_cpu, process_group_backend="nccl")
     with pytest.raises(ConfigError, match="on a GPU on worker 0, but not on worker 1"):
-        compare(on_cpu, msgspec.msgpack.encode(on_gpu), rank=1)
+        check_spec_matches(on_cpu, msgspec.msgpack.encode(on_gpu), rank=1)
     with pytest.raises(ConfigError, match="on a GPU on worker 1, but not on worker 0"):
-        compare(on_gpu, msgspec.msgpack.encode(on_cpu), rank=1)
+        check_spec_matches(on_gpu, msgspec.msgpack.encode(on_cpu), rank=1)
 
 
-def test_groups_outlive_epochs_in_which_some_workers_have_no_last_batch() -> None:
+def test_groups_survive_epochs_with_uneven_last_batch() -> None:
     """22 samples in batches of 4: one worker has no part of the last step of an epoch."""
 
     def body(run: Any) -> int:
         train(None, 1)(run)
-        return int(local_runtime(run).dist_optimizers[0].memory.versions[0])
+        return int(local_runtime(run).dist_optimizers[0].memory.device_sync_counters[0])
 
     for workers in (2, 4):
         assert run_job(body, workers=workers) == [0] * workers
 
 
-def test_buckets_have_the_memory_format_of_their_parameters() -> None:
+def test_buckets_keep_memory_format_of_parameters() -> None:
     """Otherwise torch would copy the average back tensor by tensor."""
     layer = nn.Conv2d(8, 16, 3).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-    buckets = Buckets([*layer.parameters()])
+    buckets = GradientBuckets([*layer.parameters()])
     layer(torch.ones(2, 8, 9, 9)).sum().backward()
-    assert [view.stride() for view in buckets.views] == [p.grad.stride() for p in layer.parameters()]
+    assert [view.stride() for view in buckets.parameter_views] == [p.grad.stride() for p in layer.parameters()]
     buckets.fill(0, 0.5)
-    assert all(torch.equal(v, p.grad / 2) for v, p in zip(buckets.views, layer.parameters(), strict=True))
+    assert all(torch.equal(v, p.grad / 2) for v, p in zip(buckets.parameter_views, layer.parameters(), strict=True))
 
 
 @pytest.mark.local_workers  # remote ones use no process groups
-def test_an_error_of_torch_is_named_if_no_group_can_be_formed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_creation_failure_names_torch_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(**_: Any) -> Any:
         raise RuntimeError("NCCL error: invalid usage\nLast error:\nDuplicate GPU detected")
 
@@ -160,9 +160,7 @@ def test_an_error_of_torch_is_named_if_no_group_can_be_formed(monkeypatch: pytes
         run_job(body, workers=2)
 
 
-def test_the_file_of_an_nccl_group_stays_until_the_group_is_closed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nccl_store_file_stays_until_group_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread of torch may read it, and then waits minutes for a missing file. torch's NCCL group is imitated."""
     done = SimpleNamespace(is_completed=lambda: True, wait=lambda *limit: None)
 
@@ -174,14 +172,14 @@ def test_the_file_of_an_nccl_group_stays_until_the_group_is_closed(
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)
     monkeypatch.setattr(os, "environ", {})
     groups = ProcessGroups("nccl", tmp_path / "group", 0)
-    groups.sum(groups.get((0, 1), "both", lambda: True), [torch.ones(1)], lambda: False)
+    groups.all_reduce(groups.get_or_create((0, 1), "both", lambda: True), [torch.ones(1)], lambda: False)
     assert (os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"], os.environ["NCCL_SOCKET_IFNAME"]) == ("0", "lo")
     assert len(list(tmp_path.iterdir())) == 1
-    groups.drop()
+    groups.close_groups()
     assert not list(tmp_path.iterdir())
 
 
-def test_a_worker_ends_itself_if_nccl_does_not_close_its_groups(
+def test_worker_exits_if_nccl_close_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     killed, is_over = [], Event()
@@ -191,28 +189,28 @@ def test_a_worker_ends_itself_if_nccl_does_not_close_its_groups(
         is_over.set()
 
     monkeypatch.setattr(os, "kill", kill)
-    monkeypatch.setattr(process_groups, "_HANG_S", 0.01)
+    monkeypatch.setattr(process_groups, "_NCCL_HANG_TIMEOUT_S", 0.01)
     groups = ProcessGroups("nccl", tmp_path / "group", 3)
-    groups._groups["stuck"] = process_groups._Group(SimpleNamespace(abort=is_over.wait))
-    groups.drop()
+    groups._groups["stuck"] = process_groups._GroupHandle(SimpleNamespace(abort=is_over.wait))
+    groups.close_groups()
     assert killed == [(os.getpid(), signal.SIGKILL)]
     assert "worker 3 ends itself: NCCL" in capsys.readouterr().err
 
 
 @pytest.mark.local_workers  # remote ones use no process groups
-def test_workers_know_how_many_gpus_they_have_together() -> None:
+def test_workers_count_distinct_gpus() -> None:
     """Each may see only its own GPU, or all may use the first one."""
 
     def body(run: Any) -> tuple[int, int]:
         run.wrap(optim.SGD([nn.Parameter(torch.ones(3))], lr=0.1))
-        count = local_runtime(run).collectives.count
+        count = local_runtime(run).collectives.count_distinct
         return count(f"GPU {run.rank}"), count("GPU 0" if run.rank else "")
 
     assert run_job(body, workers=3) == [(3, 1)] * 3
 
 
 @pytest.mark.parametrize(
-    ("asked", "workers", "gpus", "obstacle", "way"),
+    ("asked", "workers", "gpus", "blocker", "way"),
     [
         ("", 2, 0, "", ReduceBackend()),
         ("", 2, 0, "parameter servers", ReduceBackend()),  # nobody expects NCCL on CPUs
@@ -224,8 +222,8 @@ def test_workers_know_how_many_gpus_they_have_together() -> None:
         ("gloo", 2, 0, "sparse gradients", ReduceBackend("", "no gloo: sparse gradients")),
     ],
 )
-def test_the_way_of_gradients_has_a_reason(
-    asked: str, workers: int, gpus: int, obstacle: str, way: ReduceBackend, monkeypatch: pytest.MonkeyPatch
+def test_backend_choice_has_reason(
+    asked: str, workers: int, gpus: int, blocker: str, way: ReduceBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PACELINE_GROUPS", asked)
-    assert choose_way(workers, gpus, obstacle) == way
+    assert choose_backend(workers, gpus, blocker) == way

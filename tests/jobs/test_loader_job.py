@@ -18,7 +18,7 @@ from paceline.protocol.sync_steps import Waiting
 from tests.support.jobs.driver import local_runtime, run_job
 
 
-def numbers(count: int, batch_size: int = 1, **options: Any) -> DataLoader[Any]:
+def index_loader(count: int, batch_size: int = 1, **options: Any) -> DataLoader[Any]:
     """Sample i is the number i."""
     return DataLoader(TensorDataset(torch.arange(count, dtype=torch.float64)), batch_size=batch_size, **options)
 
@@ -35,22 +35,26 @@ class Weight:
         self.optimizer.step()
 
 
-class Stuck(Exception):
+class DeadlockError(Exception):
     """Raised when all workers wait at the ends of passes, for each other."""
 
 
 _asked: dict[int, dict[int, Callable[[], Any]]] = {}  # by job: what each of its workers waits for
 
 
-def watch(run: Any) -> None:
+def detect_deadlock(run: Any) -> None:
     """Raises Stuck instead of hanging, once every worker waits at the end of a pass and none may continue."""
     run_state, rank = local_runtime(run).context.run_state, run.rank
     waiting = _asked.setdefault(id(local_runtime(run).context.job), {})
-    wait = run_state.wait
+    wait = run_state.wait_until
 
     def standing() -> list[Callable[[], Any]] | None:
-        here = [waiting.get(worker) for worker in range(run_state.workers) if not run_state.gone[worker]]
-        parked = all(run_state.parked[worker] for worker in range(run_state.workers) if not run_state.gone[worker])
+        here = [waiting.get(worker) for worker in range(run_state.max_workers) if not run_state.worker_state[worker]]
+        parked = all(
+            run_state.wait_state[worker]
+            for worker in range(run_state.max_workers)
+            if not run_state.worker_state[worker]
+        )
         return here if parked and all(ask is not None and isinstance(ask(), Waiting) for ask in here) else None
 
     def watched_wait(ask: Any) -> Any:
@@ -58,7 +62,7 @@ def watch(run: Any) -> None:
             before = standing()
             # Who has not left its wait between two looks has changed nothing: what was seen is one moment's.
             if before is not None and before == standing():
-                raise Stuck
+                raise DeadlockError
             return ask()
 
         waiting[rank] = ask
@@ -67,7 +71,7 @@ def watch(run: Any) -> None:
         finally:
             waiting.pop(rank, None)
 
-    run_state.wait = watched_wait
+    run_state.wait_until = watched_wait
 
 
 # --- evaluation ---
@@ -75,13 +79,13 @@ def watch(run: Any) -> None:
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize(("workers", "count"), [(2, 6), (2, 5), (3, 7), (3, 8)])
-def test_evaluating_every_few_steps_hangs_nobody(workers: int, count: int, servers: int) -> None:
+def test_periodic_evaluation_does_not_hang(workers: int, count: int, servers: int) -> None:
     """With uneven data, one worker comes to an evaluation after a step that another worker does not have."""
 
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()
-        _, train, test = run.wrap(weight.optimizer, numbers(count), numbers(4))
-        watch(run)
+        _, train, test = run.wrap(weight.optimizer, index_loader(count), index_loader(4))
+        detect_deadlock(run)
         evaluations, step = 0, 0
         for _ in range(2):
             for (batch,) in train:
@@ -99,7 +103,7 @@ def test_evaluating_every_few_steps_hangs_nobody(workers: int, count: int, serve
 
 
 @pytest.mark.parametrize(("when", "guarded"), [("before training", True), ("after each pass", False)])
-def test_an_evaluation_of_fewer_samples_than_workers_takes_nobody_out_of_training(when: str, guarded: bool) -> None:
+def test_tiny_evaluation_excludes_no_worker(when: str, guarded: bool) -> None:
     """Worker 0 has the only sample. The others must not wait there until the run is over, while worker 0 trains alone.
 
     ``guarded``: the evaluation is under ``torch.no_grad()``.
@@ -107,9 +111,9 @@ def test_an_evaluation_of_fewer_samples_than_workers_takes_nobody_out_of_trainin
 
     def body(run: Any) -> tuple[int, list[int]]:
         weight = Weight()
-        _, train, test = run.wrap(weight.optimizer, numbers(8), numbers(1))
-        watch(run)
-        mine, seen = 0, []
+        _, train, test = run.wrap(weight.optimizer, index_loader(8), index_loader(1))
+        detect_deadlock(run)
+        num_steps, seen = 0, []
 
         def evaluate() -> None:
             with torch.set_grad_enabled(not guarded):
@@ -120,10 +124,10 @@ def test_an_evaluation_of_fewer_samples_than_workers_takes_nobody_out_of_trainin
         for _ in range(3):
             for (batch,) in train:
                 weight.step(batch)
-                mine += 1
+                num_steps += 1
             if when == "after each pass":
                 evaluate()
-        return mine, seen
+        return num_steps, seen
 
     results = run_job(body, workers=2)
     times = 1 if when == "before training" else 3
@@ -131,12 +135,12 @@ def test_an_evaluation_of_fewer_samples_than_workers_takes_nobody_out_of_trainin
 
 
 @pytest.mark.parametrize("pace", [Local(every=4), Async(every=4)])
-def test_an_evaluation_with_nothing_to_read_keeps_the_local_steps_of_an_open_period(pace: Local | Async) -> None:
+def test_empty_evaluation_keeps_pending_local_steps(pace: Local | Async) -> None:
     """Worker 1 has no batch to evaluate; what it has learned since the last meeting must still be there afterwards."""
 
     def body(run: Any) -> list[float]:
         weight = Weight()
-        _, train, test = run.wrap(weight.optimizer, numbers(12), numbers(1))
+        _, train, test = run.wrap(weight.optimizer, index_loader(12), index_loader(1))
         lost = []
         for step, (batch,) in enumerate(train, start=1):
             weight.step(batch + 1)
@@ -151,13 +155,13 @@ def test_an_evaluation_with_nothing_to_read_keeps_the_local_steps_of_an_open_per
     assert results == [[0.0] * 5] * 2
 
 
-def test_an_evaluation_on_worker_0_alone_does_not_take_it_out_of_training() -> None:
+def test_evaluation_on_worker_0_does_not_exclude_worker() -> None:
     """``if run.is_main:`` around an evaluation is what scripts for DDP do; it sees worker 0's part of the data."""
 
     def body(run: Any) -> tuple[list[int], float]:
         weight = Weight()
-        _, train, test = run.wrap(weight.optimizer, numbers(8), numbers(4))
-        watch(run)
+        _, train, test = run.wrap(weight.optimizer, index_loader(8), index_loader(4))
+        detect_deadlock(run)
         steps = []
         for _ in range(3):
             for (batch,) in train:
@@ -172,11 +176,11 @@ def test_an_evaluation_on_worker_0_alone_does_not_take_it_out_of_training() -> N
     assert results[0] == results[1] == ([4, 8, 12], -3 * sum(range(8)) / 2)
 
 
-def test_a_look_at_the_first_batch_on_worker_0_alone_does_not_take_it_out_of_training() -> None:
+def test_peek_on_worker_0_does_not_exclude_worker() -> None:
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()
-        _, train = run.wrap(weight.optimizer, numbers(8))
-        watch(run)
+        _, train = run.wrap(weight.optimizer, index_loader(8))
+        detect_deadlock(run)
         if run.is_main:
             next(iter(train))
         for _ in range(3):
@@ -188,12 +192,12 @@ def test_a_look_at_the_first_batch_on_worker_0_alone_does_not_take_it_out_of_tra
 
 
 @pytest.mark.parametrize("when", ["in the pass", "after it"])
-def test_an_evaluation_changes_no_weight_of_the_next_step(when: str) -> None:
+def test_evaluation_does_not_change_weight_of_next_step(when: str) -> None:
     """Batches of 3 and 1 samples are weighted 3 to 1, also when an uneven evaluation came between draw and step."""
 
     def body(run: Any, evaluate: bool) -> float:
         weight = Weight()
-        _, train, test = run.wrap(weight.optimizer, numbers(16, batch_size=3), numbers(5, batch_size=2))
+        _, train, test = run.wrap(weight.optimizer, index_loader(16, batch_size=3), index_loader(5, batch_size=2))
         for _ in range(2):
             for (batch,) in train:
                 if evaluate and when == "in the pass":
@@ -208,12 +212,12 @@ def test_an_evaluation_changes_no_weight_of_the_next_step(when: str) -> None:
     assert run_job(lambda run: body(run, True)) == run_job(lambda run: body(run, False))
 
 
-def test_an_evaluation_between_backward_and_step_changes_no_weight() -> None:
+def test_evaluation_between_backward_and_step_keeps_weight() -> None:
     """Gradient accumulation: the samples before the evaluation count, those of the evaluation do not."""
 
     def body(run: Any, evaluate: bool) -> float:
         weight = Weight()
-        _, train, test = run.wrap(weight.optimizer, numbers(22, batch_size=3), numbers(7, batch_size=2))
+        _, train, test = run.wrap(weight.optimizer, index_loader(22, batch_size=3), index_loader(7, batch_size=2))
         for number, (batch,) in enumerate(train):
             (weight.value * batch).sum().backward()
             if evaluate and number == 1:
@@ -232,12 +236,12 @@ def test_an_evaluation_between_backward_and_step_changes_no_weight() -> None:
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-def test_a_batch_of_all_samples_is_shared_by_all_workers(workers: int) -> None:
+def test_full_batch_is_split_among_all_workers(workers: int) -> None:
     """Full-batch training: the same steps as one process takes, though the loader has fewer batches than workers."""
 
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()
-        _, loader = run.wrap(weight.optimizer, numbers(10, batch_size=10))
+        _, loader = run.wrap(weight.optimizer, index_loader(10, batch_size=10))
         samples = 0
         for _ in range(3):
             for (batch,) in loader:
@@ -253,11 +257,11 @@ def test_a_batch_of_all_samples_is_shared_by_all_workers(workers: int) -> None:
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("count", [0, 1, 2])
-def test_workers_without_any_data_wait_and_stay_equal(count: int, servers: int) -> None:
+def test_workers_without_data_wait_and_stay_equal(count: int, servers: int) -> None:
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()
-        _, loader = run.wrap(weight.optimizer, numbers(count))
-        watch(run)
+        _, loader = run.wrap(weight.optimizer, index_loader(count))
+        detect_deadlock(run)
         for _ in range(3):
             for (batch,) in loader:
                 weight.step(batch + 1)
@@ -271,12 +275,12 @@ def test_workers_without_any_data_wait_and_stay_equal(count: int, servers: int) 
 
 @pytest.mark.parametrize("assign", ["round_robin", "hash", "random", "block"])
 @pytest.mark.parametrize("servers", [0, 1])
-def test_every_assignment_trains_on_every_sample_in_lockstep(assign: str, servers: int) -> None:
+def test_every_assignment_trains_all_samples_in_lockstep(assign: str, servers: int) -> None:
 
     def body(run: Any) -> tuple[float, float]:
         weight = Weight()
-        _, loader = run.wrap(weight.optimizer, numbers(23, shuffle=True))
-        watch(run)
+        _, loader = run.wrap(weight.optimizer, index_loader(23, shuffle=True))
+        detect_deadlock(run)
         drawn = 0.0
         for _ in range(2):
             for (batch,) in loader:
@@ -290,13 +294,13 @@ def test_every_assignment_trains_on_every_sample_in_lockstep(assign: str, server
 
 
 @pytest.mark.parametrize(("first", "second"), [(4, 7), (7, 4), (5, 5)])
-def test_two_loaders_side_by_side(first: int, second: int) -> None:
+def test_zipped_loaders_restart_on_all_workers(first: int, second: int) -> None:
     """``zip`` leaves the longer one in the middle of its pass; the next pass begins anew on all workers."""
 
     def body(run: Any) -> tuple[list[int], float]:
         weight = Weight()
-        _, one, other = run.wrap(weight.optimizer, numbers(first), numbers(second))
-        watch(run)
+        _, one, other = run.wrap(weight.optimizer, index_loader(first), index_loader(second))
+        detect_deadlock(run)
         pairs = []
         for _ in range(3):
             pairs.append(0)
@@ -311,12 +315,12 @@ def test_two_loaders_side_by_side(first: int, second: int) -> None:
         assert pairs == [min(len(range(rank, first, 2)), len(range(rank, second, 2)))] * 3
 
 
-def test_a_loader_that_is_wrapped_anew_for_every_pass() -> None:
+def test_loader_can_be_rewrapped_every_epoch() -> None:
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()
         run.wrap(weight.optimizer)
         for _ in range(20):
-            for (batch,) in run.wrap(numbers(5)):
+            for (batch,) in run.wrap(index_loader(5)):
                 weight.step(batch)
         return run.step, weight.value.item()
 
@@ -358,13 +362,13 @@ def test_other_sources_train_in_lockstep(name: str, servers: int) -> None:
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_passes_left_at_different_places(servers: int) -> None:
+def test_workers_can_break_at_different_batches(servers: int) -> None:
     """Each worker breaks where it likes, another not at all."""
 
     def body(run: Any) -> float:
         weight = Weight()
-        _, loader = run.wrap(weight.optimizer, numbers(15))
-        watch(run)
+        _, loader = run.wrap(weight.optimizer, index_loader(15))
+        detect_deadlock(run)
         for number in range(4):
             for index, (batch,) in enumerate(loader):
                 if (run.rank, number) in ((0, 1), (2, 2), (2, 3)) and index == 1 + run.rank * number % 3:
@@ -378,13 +382,13 @@ def test_passes_left_at_different_places(servers: int) -> None:
     assert len(set(results)) == 1
 
 
-def test_steps_after_the_loop_are_rounds_of_all() -> None:
+def test_steps_after_loop_include_all_workers() -> None:
     """After the loop, workers with uneven leftovers step with what is left of an accumulation."""
 
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()
-        _, loader = run.wrap(weight.optimizer, numbers(7, batch_size=1))
-        watch(run)
+        _, loader = run.wrap(weight.optimizer, index_loader(7, batch_size=1))
+        detect_deadlock(run)
         for _ in range(2):
             for number, (batch,) in enumerate(loader):
                 (weight.value * batch).sum().backward()
@@ -403,11 +407,11 @@ def test_steps_after_the_loop_are_rounds_of_all() -> None:
 
 
 @pytest.mark.parametrize("how", [{"steps": 3}, {"epochs": 1}])
-def test_clipping_after_the_end_hangs_nobody(how: dict[str, int]) -> None:
+def test_clipping_after_stop_does_not_hang(how: dict[str, int]) -> None:
     def body(run: Any) -> float:
         weight = Weight()
-        _, loader = run.wrap(weight.optimizer, numbers(5))
-        watch(run)
+        _, loader = run.wrap(weight.optimizer, index_loader(5))
+        detect_deadlock(run)
         for _ in range(4):
             for (batch,) in loader:
                 weight.value.grad = batch.mean().reshape(1)
@@ -422,24 +426,24 @@ def test_clipping_after_the_end_hangs_nobody(how: dict[str, int]) -> None:
 # --- what cannot be shared ---
 
 
-def refused(body: Callable[[Any], Any], **options: Any) -> ConfigError:
+def expect_rejection(body: Callable[[Any], Any], **options: Any) -> ConfigError:
     with pytest.raises(ConfigError) as caught:
         run_job(body, **options)
     return caught.value
 
 
-def test_a_lazy_model_is_refused_with_what_to_do() -> None:
+def test_lazy_model_is_rejected_with_fix() -> None:
     def body(run: Any) -> None:
         model = nn.Sequential(nn.Linear(2, 3), nn.LazyLinear(4))
         run.wrap(model, optim.SGD(model.parameters(), lr=0.1))
 
-    error = refused(body)
+    error = expect_rejection(body)
     assert error.what == "parameter 1.weight is lazy and has no shape yet"
     assert "forward pass" in error.fix
 
 
-def test_a_lazy_model_without_an_optimizer_is_refused_too() -> None:
-    assert "weight is lazy" in refused(lambda run: run.wrap(nn.LazyLinear(4))).what
+def test_lazy_model_without_optimizer_is_rejected() -> None:
+    assert "weight is lazy" in expect_rejection(lambda run: run.wrap(nn.LazyLinear(4))).what
 
 
 @pytest.mark.parametrize(
@@ -451,21 +455,23 @@ def test_a_lazy_model_without_an_optimizer_is_refused_too() -> None:
     ],
     ids=["LBFGS", "SparseAdam", "an object as a setting"],
 )
-def test_optimizers_that_cannot_be_shared_are_refused(make: Callable[[Any], optim.Optimizer], says: str) -> None:
-    assert says in refused(lambda run: run.wrap(make(list(nn.Linear(2, 2).parameters())))).what
+def test_unshareable_optimizers_are_rejected(make: Callable[[Any], optim.Optimizer], says: str) -> None:
+    assert says in expect_rejection(lambda run: run.wrap(make(list(nn.Linear(2, 2).parameters())))).what
 
 
-def test_tied_memory_is_refused_with_the_models_names() -> None:
+def test_tied_memory_is_rejected_with_parameter_names() -> None:
     def body(run: Any) -> None:
         model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
         model[1].weight = nn.Parameter(model[0].weight.data)
         run.wrap(model, optim.SGD(model.parameters(), lr=0.1))
 
-    assert refused(body).what == "parameters 0.weight and 1.weight are two Parameter objects with the same memory"
+    assert (
+        expect_rejection(body).what == "parameters 0.weight and 1.weight are two Parameter objects with the same memory"
+    )
 
 
 @pytest.mark.parametrize(
-    ("differs", "told"),
+    ("differs", "message"),
     [
         ("names", "first.weight [2, 2] float32 on worker 1, second.weight [2, 2] float32 on worker 0"),
         ("dtypes", "weight [2, 2] float64 on worker 1, weight [2, 2] float32 on worker 0"),
@@ -474,19 +480,21 @@ def test_tied_memory_is_refused_with_the_models_names() -> None:
         ("buffers", "1 parameters on worker 1, 2 on worker 0"),
     ],
 )
-def test_workers_that_differ_are_told_in_what(differs: str, told: str) -> None:
+def test_worker_mismatch_error_names_difference(differs: str, message: str) -> None:
     def body(run: Any) -> None:
-        mine = run.rank == 1
-        layer = nn.Linear(2, 2, bias=False).to(torch.float64 if mine and differs == "dtypes" else torch.float32)
-        model: nn.Module = nn.ModuleDict({"first" if mine else "second": layer}) if differs == "names" else layer
-        kind = optim.Adam if mine and differs == "classes" else optim.SGD
-        optimizer = kind(model.parameters(), lr=0.2 if mine and differs == "rates" else 0.1)
+        is_different = run.rank == 1
+        layer = nn.Linear(2, 2, bias=False).to(torch.float64 if is_different and differs == "dtypes" else torch.float32)
+        model: nn.Module = (
+            nn.ModuleDict({"first" if is_different else "second": layer}) if differs == "names" else layer
+        )
+        kind = optim.Adam if is_different and differs == "classes" else optim.SGD
+        optimizer = kind(model.parameters(), lr=0.2 if is_different and differs == "rates" else 0.1)
         if differs == "buffers":
-            for name in ("a",) if mine else ("a", "b"):
+            for name in ("a",) if is_different else ("a", "b"):
                 model.register_buffer(name, torch.zeros(2))
         run.wrap(model, optimizer)
 
-    assert told in refused(body).what
+    assert message in expect_rejection(body).what
 
 
 class Scaled(optim.SGD):
@@ -514,25 +522,25 @@ def scaled(run: Any) -> float:
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.local_workers  # remote workers take no classes with attributes
-def test_a_class_of_the_users_keeps_its_attributes(servers: int) -> None:
+def test_custom_optimizer_keeps_attributes(servers: int) -> None:
     assert run_job(scaled, servers=servers) == [-10.0, -10.0]
 
 
 @pytest.mark.local_workers  # remote workers take no classes with attributes
-def test_a_class_with_attributes_that_cannot_be_sent_is_refused_for_servers() -> None:
+def test_unserializable_optimizer_is_rejected_with_servers() -> None:
     def body(run: Any) -> None:
         optimizer = Scaled([nn.Parameter(torch.zeros(1))], scale=10.0)
         optimizer.scale = lambda step: 10.0  # type: ignore[assignment]
         run.wrap(optimizer)
 
-    error = refused(body, servers=1)
+    error = expect_rejection(body, servers=1)
     assert error.what == "Scaled does not work with parameter servers: they cannot be sent 'scale'"
     assert error.fix == "--servers 0"
 
 
 @pytest.mark.parametrize("number", [float, torch.tensor, np.float64, np.float32])
 @pytest.mark.parametrize("servers", [0, 1])
-def test_rates_that_a_schedule_computed_are_taken_as_they_are(number: Callable[[float], Any], servers: int) -> None:
+def test_scheduler_rates_of_any_type_are_accepted(number: Callable[[float], Any], servers: int) -> None:
     """A schedule written with numpy leaves its numbers in the groups; a tensor may be changed in place."""
 
     def body(run: Any) -> float:
@@ -550,7 +558,7 @@ def test_rates_that_a_schedule_computed_are_taken_as_they_are(number: Callable[[
     assert run_job(body, servers=servers) == [-2.25] * 2
 
 
-class Listed(optim.SGD):
+class ListSettingSGD(optim.SGD):
     """Multiplies gradients by a setting that is a list."""
 
     def __init__(self, params: Any) -> None:
@@ -565,10 +573,10 @@ class Listed(optim.SGD):
 
 
 @pytest.mark.parametrize("servers", [0, 1])
-def test_a_setting_that_is_changed_in_place_is_seen(servers: int) -> None:
+def test_in_place_hyperparameter_change_is_detected(servers: int) -> None:
     def body(run: Any) -> float:
         value = nn.Parameter(torch.zeros(1, dtype=torch.float64))
-        optimizer = run.wrap(Listed([value]))
+        optimizer = run.wrap(ListSettingSGD([value]))
         for scale in (1.0, 10.0):
             optimizer.param_groups[0]["scales"][0] = scale
             value.grad = torch.ones_like(value)

@@ -17,19 +17,19 @@ from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
-    Make,
+    OptimizerFactory,
     Tensors,
     assert_close,
     assert_same_bits,
-    batches_of,
     gradient,
+    make_batches,
     make_data,
     make_model,
     on_workers,
     parameters,
-    plain,
     small_parts,
     train,
+    train_single_process,
 )
 
 BATCH = 4
@@ -37,7 +37,7 @@ UNEVEN = BATCH * 9 + 1  # a short batch, and a last round without some of the wo
 Outer = Callable[[Tensors, Tensors], Tensors]  # (shared parameters, mean of shared - own) -> the next
 
 
-class Averaging:
+class MeanOuterStep:
     """The outer step that leaves the mean of the workers' own parameters."""
 
     def __call__(self, shared: Tensors, mean: Tensors) -> Tensors:
@@ -56,9 +56,9 @@ class DiLoCo:
         return [s - self._lr * (d + mu * m) for s, d, m in zip(shared, mean, self._buffer, strict=True)]
 
 
-def manually(
+def train_reference(
     common: nn.Module,
-    make: Make,
+    make: OptimizerFactory,
     batches: list[Any],
     workers: int,
     every: int | list[int],
@@ -100,7 +100,7 @@ def manually(
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("samples", [BATCH * 12, UNEVEN])
-def test_averaging_after_every_step_of_sgd_is_sync(workers: int, servers: int, samples: int) -> None:
+def test_sgd_averaged_every_step_equals_sync(workers: int, servers: int, samples: int) -> None:
     body = train(make_model(), OPTIMIZERS["sgd"], make_data(samples), batch=BATCH, epochs=2)
     together = on_workers(body, workers=workers, servers=servers, pace=Sync())
     for result in on_workers(body, workers=workers, servers=servers, pace=Local(1)):
@@ -110,10 +110,10 @@ def test_averaging_after_every_step_of_sgd_is_sync(workers: int, servers: int, s
 @pytest.mark.sampled
 @pytest.mark.parametrize("every", [2, 3, 100])
 @pytest.mark.parametrize(("name", "servers"), CASES)
-def test_averaging_is_the_mean_by_samples_of_what_the_workers_came_to(name: str, servers: int, every: int) -> None:
+def test_average_is_weighted_by_samples(name: str, servers: int, every: int) -> None:
     """Each with an optimizer of its own, whose state it keeps; a period ends early at the end of a pass."""
     workers, model, data, make = 2, make_model(), make_data(UNEVEN), OPTIMIZERS[name]
-    expected = manually(model, make, batches_of(data, BATCH), workers, every, Averaging(), epochs=2)
+    expected = train_reference(model, make, make_batches(data, BATCH), workers, every, MeanOuterStep(), epochs=2)
     body = train(model, make, data, batch=BATCH, epochs=2)
     results = on_workers(body, workers=workers, servers=servers, pace=Local(every))
     for result in results:
@@ -124,9 +124,9 @@ def test_averaging_is_the_mean_by_samples_of_what_the_workers_came_to(name: str,
 @pytest.mark.sampled
 @pytest.mark.parametrize("workers", [3, 4])
 @pytest.mark.parametrize("servers", [0, 1, 3])
-def test_more_workers_average_too(workers: int, servers: int) -> None:
+def test_averaging_works_with_more_workers(workers: int, servers: int) -> None:
     model, data, make = make_model(), make_data(UNEVEN + BATCH * 4), OPTIMIZERS["momentum"]
-    expected = manually(model, make, batches_of(data, BATCH), workers, 2, Averaging(), epochs=3)
+    expected = train_reference(model, make, make_batches(data, BATCH), workers, 2, MeanOuterStep(), epochs=3)
     body = train(model, make, data, batch=BATCH, epochs=3)
     with small_parts():
         for result in on_workers(body, workers=workers, servers=servers, pace=Local(2)):
@@ -135,11 +135,11 @@ def test_more_workers_average_too(workers: int, servers: int) -> None:
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("workers", [1, 3])
-def test_all_workers_double_their_steps_after_the_same_average(workers: int, servers: int) -> None:
+def test_period_doubles_on_all_workers_after_same_average(workers: int, servers: int) -> None:
     """They are doubled while worker 0 is in its second period, and halved again while it is in its third."""
     model, make = make_model(), OPTIMIZERS["momentum"]
     data = make_data(BATCH * 12 * workers)
-    expected = manually(model, make, batches_of(data, BATCH), workers, [2, 2, 4, 2, 2], Averaging())
+    expected = train_reference(model, make, make_batches(data, BATCH), workers, [2, 2, 4, 2, 2], MeanOuterStep())
 
     def body(run: Any) -> Tensors:
         own = copy.deepcopy(model)
@@ -148,7 +148,7 @@ def test_all_workers_double_their_steps_after_the_same_average(workers: int, ser
         run_state = local_runtime(run).context.run_state
         for step, batch in enumerate(loader):
             if run.rank == 0 and step in (3, 5):
-                run_state.doublings = int(step == 3)
+                run_state.pace_doublings = int(step == 3)
             gradient(own, optimizer, batch)
             optimizer.step()
         return parameters(own)
@@ -160,10 +160,10 @@ def test_all_workers_double_their_steps_after_the_same_average(workers: int, ser
 @pytest.mark.sampled
 @pytest.mark.parametrize("every", [1, 3, 100])
 @pytest.mark.parametrize(("name", "servers"), CASES)
-def test_one_worker_that_averages_with_nobody_is_the_plain_loop(name: str, servers: int, every: int) -> None:
+def test_single_worker_matches_plain_loop(name: str, servers: int, every: int) -> None:
     """With the sign of the outer gradient turned it would not be."""
     model, data = make_model(), make_data(BATCH * 7 + 2)
-    alone = plain(model, OPTIMIZERS[name], batches_of(data, BATCH), epochs=2)
+    alone = train_single_process(model, OPTIMIZERS[name], make_batches(data, BATCH), epochs=2)
     body = train(model, OPTIMIZERS[name], data, batch=BATCH, epochs=2)
     assert_close(on_workers(body, workers=1, servers=servers, pace=Local(every))[0], alone, 1e-12)
 
@@ -173,10 +173,10 @@ def test_one_worker_that_averages_with_nobody_is_the_plain_loop(name: str, serve
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("name", ["sgd", "adamw"])
-def test_nesterov_is_diloco(name: str, workers: int, servers: int, lr: float, momentum: float) -> None:
+def test_nesterov_matches_diloco(name: str, workers: int, servers: int, lr: float, momentum: float) -> None:
     """There are several rounds, so that the momentum counts. Some workers are not in the last round of a pass."""
     model, data, make = make_model(), make_data(UNEVEN), OPTIMIZERS[name]
-    expected = manually(model, make, batches_of(data, BATCH), workers, 2, DiLoCo(lr, momentum), epochs=2)
+    expected = train_reference(model, make, make_batches(data, BATCH), workers, 2, DiLoCo(lr, momentum), epochs=2)
     body = train(model, make, data, batch=BATCH, epochs=2)
     results = on_workers(body, workers=workers, servers=servers, pace=Local(2, lr, momentum))
     for result in results:
@@ -185,7 +185,7 @@ def test_nesterov_is_diloco(name: str, workers: int, servers: int, lr: float, mo
 
 
 @pytest.mark.parametrize("servers", [0, 1])
-def test_each_worker_keeps_the_state_of_its_own_optimizer(servers: int) -> None:
+def test_optimizer_state_stays_local(servers: int) -> None:
     """Momentum of worker w's own gradients alone: w+1 in every step, 0.5 kept."""
 
     def body(run: Any) -> float:
@@ -201,7 +201,7 @@ def test_each_worker_keeps_the_state_of_its_own_optimizer(servers: int) -> None:
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_between_rounds_workers_differ_and_nothing_is_seen_of_the_others(servers: int) -> None:
+def test_workers_are_independent_between_averages(servers: int) -> None:
     """Whole numbers: worker w steps by w+1; after three steps both stand at the mean of 3 and 6."""
 
     def body(run: Any) -> list[float]:
@@ -219,7 +219,7 @@ def test_between_rounds_workers_differ_and_nothing_is_seen_of_the_others(servers
 
 
 @pytest.mark.parametrize("servers", [0, 1])
-def test_the_end_of_a_pass_ends_the_period(servers: int) -> None:
+def test_epoch_end_closes_period(servers: int) -> None:
     """Five and four batches, periods of three: the second round is of two steps and one, and weighs them so."""
 
     def body(run: Any) -> list[float]:

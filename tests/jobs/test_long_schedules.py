@@ -14,14 +14,14 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 from tests.support.jobs.driver import run_job
-from tests.support.jobs.step_scripts import warnings_told
+from tests.support.jobs.step_scripts import capture_notices
 
 pytestmark = pytest.mark.shared_memory
 SAMPLES, BATCH, EPOCHS = 66, 4, 3
 STEPS = EPOCHS * math.ceil(SAMPLES / BATCH)  # of one process
 
 
-def told_of(rate: Callable[[Any], float], *, by_scheduler: bool = False, **options: Any) -> list[str]:
+def collect_warnings(rate: Callable[[Any], float], *, by_scheduler: bool = False, **options: Any) -> list[str]:
     """Trains with ``rate(now)`` before each step, and returns the warnings."""
 
     def body(run: Any) -> None:
@@ -43,9 +43,9 @@ def told_of(rate: Callable[[Any], float], *, by_scheduler: bool = False, **optio
                     scheduler.step()
             len(loader)  # as for the epoch's mean loss
 
-    with warnings_told() as told:
+    with capture_notices() as warnings:
         run_job(body, **options)
-    return [text for text in told if "learning rate" in text]
+    return [text for text in warnings if "learning rate" in text]
 
 
 def cosine(part: float) -> float:
@@ -74,18 +74,18 @@ CORRECT = {
 
 @pytest.mark.parametrize("by_scheduler", [False, True])
 @pytest.mark.parametrize("schedule", TOO_LONG)
-def test_a_schedule_that_cannot_reach_its_end_is_told_of(schedule: str, by_scheduler: bool) -> None:
+def test_too_long_schedule_warns(schedule: str, by_scheduler: bool) -> None:
     rate, words = TOO_LONG[schedule]
-    (text,) = told_of(rate, by_scheduler=by_scheduler)
+    (text,) = collect_warnings(rate, by_scheduler=by_scheduler)
     assert words in text
     assert "--split-batches" in text
 
 
 @pytest.mark.parametrize("schedule", CORRECT)
-def test_a_correct_schedule_gets_no_warning(schedule: str) -> None:
-    assert not told_of(CORRECT[schedule])
+def test_correct_schedule_does_not_warn(schedule: str) -> None:
+    assert not collect_warnings(CORRECT[schedule])
 
 
 @pytest.mark.parametrize("options", [{"split_batches": True}, {"workers": 1}, {"steps": 12}])
-def test_there_is_no_warning_if_the_steps_are_kept_or_chosen(options: dict[str, Any]) -> None:
-    assert not told_of(lambda now: 1 - now.step / STEPS, **options)
+def test_no_warning_if_step_count_is_kept_or_chosen(options: dict[str, Any]) -> None:
+    assert not collect_warnings(lambda now: 1 - now.step / STEPS, **options)

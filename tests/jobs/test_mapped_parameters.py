@@ -10,16 +10,16 @@ import pytest
 import torch
 from torch import nn, optim
 
-from paceline.core.exchange.mapped_parameters import MappedParameters, can_map
-from paceline.core.params.flat_layout import tabulate
+from paceline.core.exchange.mapped_parameters import MappedParameters, can_map_parameters
+from paceline.core.params.flat_layout import build_layout
 from paceline.run.session import Run
 from paceline.system import segment
-from paceline.system.copy_on_write import PrivatePages
+from paceline.system.copy_on_write import CopyOnWriteMapping
 from tests.support.jobs.driver import local_runtime, run_job
 
 pytestmark = [
     pytest.mark.local_workers,
-    pytest.mark.skipif(not can_map(), reason="this kernel or PyTorch cannot map parameters"),
+    pytest.mark.skipif(not can_map_parameters(), reason="this kernel or PyTorch cannot map parameters"),
 ]
 _MODEL = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64)).double()
 _INPUTS = torch.randn(8, 64, dtype=torch.float64)
@@ -38,13 +38,13 @@ def _train(model: nn.Module, optimizer: optim.Optimizer, steps: int) -> torch.Te
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-def _own_bytes(run: Run) -> int:
-    mapped = local_runtime(run).dist_optimizers[0].replica.mapped
+def _private_bytes(run: Run) -> int:
+    mapped = local_runtime(run).dist_optimizers[0].replica.mapped_parameters
     assert mapped is not None
-    return sum(stop - start for start, stop in mapped._pages.written())
+    return sum(stop - start for start, stop in mapped._pages.dirty_ranges())
 
 
-def test_worker_has_no_copy_of_parameters_that_its_script_leaves_alone() -> None:
+def test_unmodified_parameters_are_not_copied() -> None:
     def body(run: Run) -> list[int]:
         model, optimizer = run.wrap(*_made())
         own = []
@@ -52,7 +52,7 @@ def test_worker_has_no_copy_of_parameters_that_its_script_leaves_alone() -> None
             with torch.no_grad():
                 model[2].bias.add_(1.0) if edits else None
             _train(model, optimizer, 1)
-            own.append(_own_bytes(run))
+            own.append(_private_bytes(run))
         return own
 
     for first, edited, again, last in run_job(body):
@@ -60,15 +60,15 @@ def test_worker_has_no_copy_of_parameters_that_its_script_leaves_alone() -> None
 
 
 @pytest.mark.parametrize("options", [{"pace": "async"}, {"pace": "local:2"}, {"pace": "quorum:1"}])
-def test_parameters_are_copies_where_others_step_while_the_script_reads(options: dict[str, Any]) -> None:
+def test_parameters_are_copies_if_others_step_concurrently(options: dict[str, Any]) -> None:
     def body(run: Run) -> object:
         run.wrap(*_made())
-        return local_runtime(run).dist_optimizers[0].replica.mapped
+        return local_runtime(run).dist_optimizers[0].replica.mapped_parameters
 
     assert run_job(body, **options) == [None, None]
 
 
-def test_tensors_in_the_memory_of_parameters_follow_them_and_can_change_them() -> None:
+def test_parameter_views_track_and_change_parameters() -> None:
     def body(run: Run | None) -> torch.Tensor:
         model, optimizer = _made()
         earlier = model.state_dict()["0.weight"]
@@ -84,7 +84,7 @@ def test_tensors_in_the_memory_of_parameters_follow_them_and_can_change_them() -
         torch.testing.assert_close(found, body(None), rtol=0, atol=1e-12)
 
 
-def test_worker_whose_script_has_ended_keeps_its_parameters_while_others_train() -> None:
+def test_finished_worker_keeps_parameters_while_others_train() -> None:
     def body(run: Run) -> nn.Module:
         model, optimizer = run.wrap(*_made())
         _train(model, optimizer, 5 if run.rank else 2)
@@ -94,12 +94,12 @@ def test_worker_whose_script_has_ended_keeps_its_parameters_while_others_train()
         torch.testing.assert_close(_train(model, _made()[1], 0), _train(*_made(), steps), rtol=0, atol=1e-12)
 
 
-def test_storage_of_a_parameter_has_only_its_own_values() -> None:
+def test_parameter_storage_holds_no_other_values() -> None:
     """Else a saved tensor would bring the whole model into its file."""
     assert run_job(lambda run: run.wrap(*_made())[0][0].bias.untyped_storage().nbytes()) == [64 * 8] * 2
 
 
-def test_backward_after_a_step_is_refused_as_in_one_process() -> None:
+def test_backward_after_step_raises_as_in_single_process() -> None:
     def body(run: Run) -> None:
         model, optimizer = run.wrap(*_made())
         stale = model(_INPUTS).sum()
@@ -110,12 +110,12 @@ def test_backward_after_a_step_is_refused_as_in_one_process() -> None:
     run_job(body)
 
 
-def test_forked_process_keeps_the_values_that_the_parameters_had() -> None:
+def test_forked_process_keeps_parameter_snapshot() -> None:
     parameter, fd = nn.Parameter(torch.zeros(4096)), segment.create("test", 4 * 4096)
-    shared, table = segment.attach(fd), tabulate([("p", 0, parameter)])
-    mapped = MappedParameters(PrivatePages(fd, (0, len(shared))), shared, table, [parameter])
+    shared, table = segment.attach(fd), build_layout([("p", 0, parameter)])
+    mapped = MappedParameters(CopyOnWriteMapping(fd, (0, len(shared))), shared, table, [parameter])
     os.close(fd)
-    mapped.find_edits()
+    mapped.find_edited_indices()
     mapped.pull(has_stepped=True)
     values, own = torch.frombuffer(shared, dtype=torch.float32).numpy(), parameter.detach().numpy()
     values[:] = 1.0

@@ -18,15 +18,15 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
-from paceline.protocol.stopping import CHECK_ROUNDS
+from paceline.protocol.stopping import LOSS_CHECK_INTERVAL
 from paceline.protocol.sync_steps import Waiting
 from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
-    Turns,
+    StepScheduler,
     assert_same_bits,
-    drawn,
+    choose_by_indices,
     make_data,
     make_model,
     on_workers,
@@ -53,7 +53,7 @@ servers_or_none = pytest.mark.parametrize("servers", [0, 2])
 
 
 @dataclass
-class Seen:
+class WorkerRecord:
     """What one worker saw: its steps before the end of training, by pass, and its state at that time."""
 
     steps: list[int] = field(default_factory=list)
@@ -65,17 +65,17 @@ def script(
     passes: int,
     samples: int,
     *,
-    turns: Turns | None = None,
+    turns: StepScheduler | None = None,
     loss: Callable[[int], float] = lambda number: 0.0,
     leaves: Callable[[int, int, int], str] = lambda rank, number, index: "",
-) -> Callable[[Any], Seen]:
+) -> Callable[[Any], WorkerRecord]:
     """SGD of rate 1 with a gradient of -1: at async and bounded the weight counts pushes, elsewhere rounds.
 
     ``loss(pass)`` is logged. ``leaves(rank, pass, batch)`` says whether a worker leaves "the pass" or "the script".
     """
 
-    def body(run: Any) -> Seen:
-        seen = Seen()
+    def body(run: Any) -> WorkerRecord:
+        seen = WorkerRecord()
         weight = nn.Parameter(torch.zeros(3, dtype=torch.float64))
         optimizer = optim.SGD([weight], lr=1.0)
         _, loader = run.wrap(optimizer, DataLoader(TensorDataset(torch.arange(float(samples)))))
@@ -104,7 +104,7 @@ def script(
     return body
 
 
-def pushes_of(results: Sequence[Seen]) -> float:
+def final_weight(results: Sequence[WorkerRecord]) -> float:
     """Returns the value that the weight has in the end. Fails unless it is the same on all workers, and in all
     places."""
     (value,) = {value for seen in results for value in seen.weight}
@@ -114,26 +114,26 @@ def pushes_of(results: Sequence[Seen]) -> float:
 # --- --steps ---
 
 
-def is_by_push(pace: Pace) -> bool:
+def is_async(pace: Pace) -> bool:
     return isinstance(pace, Bounded | Async)
 
 
 @pytest.mark.slow
 @settings(max_examples=25)
 @given(st.sampled_from(PACES), st.integers(2, 4), st.sampled_from([0, 1, 2]), st.integers(1, 9), SCHEDULE)
-def test_steps_are_as_many_samples_at_every_pace(
+def test_step_limit_gives_same_samples_at_every_pace(
     pace: Pace, workers: int, servers: int, steps: int, schedule: list[int]
 ) -> None:
     """S steps of n workers are S n pushes of one batch each, S rounds, or S local steps of all workers. That takes two
     passes at most, so the other two are empty. If a push is the sum of three local steps, the last one may have two
     steps more."""
-    body = script(4, workers * 5, turns=Turns(workers, drawn(schedule)))
+    body = script(4, workers * 5, turns=StepScheduler(workers, choose_by_indices(schedule)))
     results = on_workers(body, workers=workers, servers=servers, pace=pace, steps=steps)
     assert all(seen.over for seen in results)
-    total = pushes_of(results)
+    total = final_weight(results)
     if pace == Async(3):
         assert steps * workers <= total <= steps * workers + 2
-    elif is_by_push(pace):
+    elif is_async(pace):
         assert total == steps * workers
     elif isinstance(pace, Local):
         assert [sum(seen.steps) for seen in results] == [steps] * workers
@@ -147,13 +147,13 @@ def test_steps_are_as_many_samples_at_every_pace(
 @every_pace
 @servers_or_none
 @pytest.mark.parametrize("workers", [1, 3])
-def test_steps_end_training_in_mid_pass_without_a_schedule(workers: int, servers: int, pace: Pace) -> None:
+def test_step_limit_stops_mid_epoch_without_schedule(workers: int, servers: int, pace: Pace) -> None:
     if isinstance(pace, Quorum) and pace.count > workers:
         pace = Quorum(workers)
     results = on_workers(script(3, 40 * workers), workers=workers, servers=servers, pace=pace, steps=6)
     assert all(seen.over for seen in results)
-    total = pushes_of(results)
-    if is_by_push(pace):
+    total = final_weight(results)
+    if is_async(pace):
         assert 6 * workers <= total <= 6 * workers + (2 if pace == Async(3) else 0)
     elif not isinstance(pace, Local) or pace.outer_lr == 1.0:
         assert total == pytest.approx(6, rel=1e-12)
@@ -167,55 +167,55 @@ def test_steps_end_training_in_mid_pass_without_a_schedule(workers: int, servers
 @every_pace
 @servers_or_none
 @pytest.mark.parametrize("samples", [1, 7, 8])
-def test_epochs_are_passes_of_all(samples: int, servers: int, pace: Pace) -> None:
+def test_epoch_limit_applies_to_all_workers(samples: int, servers: int, pace: Pace) -> None:
     """Each worker has its part of three passes, and no more."""
     results = on_workers(script(9, samples), servers=servers, pace=pace, epochs=3)
     assert all(seen.over for seen in results)
     for rank, seen in enumerate(results):
         assert seen.steps == [len(range(rank, samples, 2))] * 3 + [0] * 6
-    if is_by_push(pace):
-        assert pushes_of(results) == 3 * samples
+    if is_async(pace):
+        assert final_weight(results) == 3 * samples
     else:
-        pushes_of(results)
+        final_weight(results)
 
 
 @pytest.mark.sampled
 @every_pace
 @servers_or_none
-def test_a_low_loss_at_the_end_of_a_pass_ends_training_for_all(servers: int, pace: Pace) -> None:
+def test_low_loss_at_epoch_end_stops_all_workers(servers: int, pace: Pace) -> None:
     """10, 9, 8, 7 ...: the third pass is the first with 8 or less."""
     body = script(9, 15, loss=lambda number: 10.0 - number)
     results = on_workers(body, workers=3, servers=servers, pace=pace, until_loss=8.0)
     assert all(seen.over for seen in results)
     assert [seen.steps for seen in results] == [[5] * 3 + [0] * 6] * 3
-    pushes_of(results)
+    final_weight(results)
 
 
 @pytest.mark.sampled
 @every_pace
 @servers_or_none
-def test_patience_runs_out_for_all_after_the_same_pass(servers: int, pace: Pace) -> None:
+def test_patience_stops_all_workers_after_same_epoch(servers: int, pace: Pace) -> None:
     """The best loss is that of the first pass; two looks without a better one end the run with the third."""
     losses = [1.0, 2.0, 2.5, 2.4, 2.6, 2.7]
     results = on_workers(script(6, 8, loss=lambda number: losses[number]), servers=servers, pace=pace, patience=2)
     assert all(seen.over for seen in results)
     assert [seen.steps for seen in results] == [[4] * 3 + [0] * 3] * 2
-    pushes_of(results)
+    final_weight(results)
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [p for p in PACES if p not in (Async(3), Local(3), Local(4, 0.7, 0.9))], ids=str)
-def test_a_look_in_mid_pass_ends_training_for_all(pace: Pace) -> None:
+def test_mid_epoch_loss_check_stops_all_workers(pace: Pace) -> None:
     """The loss is checked every CHECK_ROUNDS rounds, or after as many pushes of each worker."""
-    body = script(1, 3 * CHECK_ROUNDS * 2, loss=lambda number: 1.0)
+    body = script(1, 3 * LOSS_CHECK_INTERVAL * 2, loss=lambda number: 1.0)
     results = on_workers(body, pace=pace, until_loss=2.0)
     assert all(seen.over for seen in results)
-    assert pushes_of(results) == CHECK_ROUNDS * (2 if is_by_push(pace) else 1)
+    assert final_weight(results) == LOSS_CHECK_INTERVAL * (2 if is_async(pace) else 1)
 
 
 @every_pace
 @servers_or_none
-def test_ctrl_c_ends_training_for_all(servers: int, pace: Pace) -> None:
+def test_ctrl_c_stops_all_workers(servers: int, pace: Pace) -> None:
     """Worker 1 sets the interrupt within a pass, after its fourth step."""
 
     def body(run: Any) -> str:
@@ -238,7 +238,7 @@ def test_ctrl_c_ends_training_for_all(servers: int, pace: Pace) -> None:
 @pytest.mark.sampled
 @every_pace
 @servers_or_none
-def test_all_workers_have_the_same_parameters_after_ctrl_c(servers: int, pace: Pace) -> None:
+def test_parameters_are_identical_after_ctrl_c(servers: int, pace: Pace) -> None:
     def body(run: Any) -> list[float]:
         weight = nn.Parameter(torch.zeros(3, dtype=torch.float64))
         optimizer = optim.SGD([weight], lr=1.0)
@@ -268,7 +268,7 @@ def test_all_workers_have_the_same_parameters_after_ctrl_c(servers: int, pace: P
     st.dictionaries(st.tuples(st.integers(0, 3), st.integers(0, 2)), st.integers(0, 4), max_size=5),
     SCHEDULE,
 )
-def test_a_worker_that_leaves_early_holds_nobody_and_takes_no_step_away(
+def test_early_exit_neither_blocks_nor_loses_steps(
     pace: Pace, workers: int, servers: int, what: str, early: dict[tuple[int, int], int], schedule: list[int]
 ) -> None:
     """``early[worker, pass]`` is the batch after which a worker leaves that pass, or the script."""
@@ -278,7 +278,7 @@ def test_a_worker_that_leaves_early_holds_nobody_and_takes_no_step_away(
     def leaves(rank: int, number: int, index: int) -> str:
         return what if early.get((rank, number)) == index else ""
 
-    body = script(passes, samples, turns=Turns(workers, drawn(schedule)), leaves=leaves)
+    body = script(passes, samples, turns=StepScheduler(workers, choose_by_indices(schedule)), leaves=leaves)
     results = on_workers(body, workers=workers, servers=servers, pace=pace)
     for rank, seen in enumerate(results):
         whole = len(range(rank, samples, workers))
@@ -287,12 +287,12 @@ def test_a_worker_that_leaves_early_holds_nobody_and_takes_no_step_away(
             gone_in = min((number for of, number in early if of == rank), default=passes)
             expected = expected[: gone_in + 1]
         assert seen.steps == expected
-    if is_by_push(pace):
+    if is_async(pace):
         last = max(max(seen.weight) for seen in results)
-        assert last == sum(sum(seen.steps) for seen in results) or _left_the_last(early, passes, what)
+        assert last == sum(sum(seen.steps) for seen in results) or _exited_in_last_epoch(early, passes, what)
 
 
-def _left_the_last(early: dict[tuple[int, int], int], passes: int, what: str) -> bool:
+def _exited_in_last_epoch(early: dict[tuple[int, int], int], passes: int, what: str) -> bool:
     """Then no worker may have looked at the parameters after the last push: there was no barrier."""
     return what == "the pass" and any(number == passes - 1 for _, number in early)
 
@@ -301,7 +301,7 @@ def _left_the_last(early: dict[tuple[int, int], int], passes: int, what: str) ->
 @every_pace
 @servers_or_none
 @pytest.mark.parametrize("leaver", [0, 1])
-def test_the_others_go_on_when_one_has_left_the_script(leaver: int, servers: int, pace: Pace) -> None:
+def test_training_continues_after_one_worker_exits(leaver: int, servers: int, pace: Pace) -> None:
     """Each of two workers has six batches a pass, and one leaves after its second. All twelve steps of the other
     count."""
     body = script(2, 12, leaves=lambda rank, _, index: "the script" if (rank, index) == (leaver, 1) else "")
@@ -309,7 +309,7 @@ def test_the_others_go_on_when_one_has_left_the_script(leaver: int, servers: int
     assert results[1 - leaver].steps == [6, 6]
     assert results[leaver].steps == [2]
     (weight,) = set(results[1 - leaver].weight)
-    if is_by_push(pace):
+    if is_async(pace):
         assert weight == 14
     elif isinstance(pace, Sync):
         assert weight == 12
@@ -318,13 +318,13 @@ def test_the_others_go_on_when_one_has_left_the_script(leaver: int, servers: int
 @pytest.mark.sampled
 @every_pace
 @servers_or_none
-def test_steps_end_training_of_those_who_are_left(servers: int, pace: Pace) -> None:
+def test_step_limit_stops_remaining_workers(servers: int, pace: Pace) -> None:
     body = script(12, 12, leaves=lambda rank, _, index: "the script" if (rank, index) == (1, 2) else "")
     results = on_workers(body, servers=servers, pace=pace, steps=20)
     assert results[0].over
     assert results[0].steps[-1] == 0
     (weight,) = set(results[0].weight)
-    if is_by_push(pace):
+    if is_async(pace):
         assert 40 <= weight <= 42
 
 
@@ -332,26 +332,28 @@ def test_steps_end_training_of_those_who_are_left(servers: int, pace: Pace) -> N
 
 
 @servers_or_none
-def test_worker_that_begins_when_training_has_ended_has_the_same_parameters(servers: int) -> None:
+def test_worker_starting_after_stop_has_same_parameters(servers: int) -> None:
     """Worker 1 copies the parameters when the last step is done. What its own local steps add does not count."""
 
-    def body(run: Any) -> Seen:
+    def body(run: Any) -> WorkerRecord:
         if run.rank == 1:
             run_state, collectives = local_runtime(run).context.run_state, local_runtime(run).collectives
-            is_filled = collectives._is_filled  # called before the worker copies the parameters for the first time
-            collectives._is_filled = lambda: (
-                is_filled() and run_state.wait(lambda: max(run_state.ended) > 0 or Waiting(run_state.common, "held"))
+            # Called before the worker copies the parameters for the first time.
+            is_filled = collectives._wait_for_initial_values
+            collectives._wait_for_initial_values = lambda: (
+                is_filled()
+                and run_state.wait_until(lambda: max(run_state.end_status) > 0 or Waiting(run_state.any_rank, "held"))
             )
         return script(2, 40)(run)
 
-    assert pushes_of(on_workers(body, servers=servers, pace=Async(3), steps=3)) == 6
+    assert final_weight(on_workers(body, servers=servers, pace=Async(3), steps=3)) == 6
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async(), Async(3), Local(3), Local(2, 0.7, 0.9)], ids=str)
 @pytest.mark.parametrize(("name", "servers"), CASES)
-def test_all_workers_end_with_the_same_parameters(name: str, servers: int, pace: Pace) -> None:
+def test_parameters_are_identical_at_end(name: str, servers: int, pace: Pace) -> None:
     body = train(make_model(), OPTIMIZERS[name], make_data(4 * 13 + 1), batch=4, epochs=2)
     with small_parts():
         results = on_workers(body, workers=3, servers=servers, pace=pace)
@@ -363,8 +365,8 @@ def test_all_workers_end_with_the_same_parameters(name: str, servers: int, pace:
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async(), Async(3), Local(3), Local(2, 0.7, 0.9)], ids=str)
 @servers_or_none
 @pytest.mark.parametrize("steps", [1, 4, 9])
-def test_all_workers_end_with_the_same_parameters_when_steps_are_done(steps: int, servers: int, pace: Pace) -> None:
-    turns = Turns(3, drawn([2, 0, 0, 1, 2, 1]))
+def test_parameters_are_identical_at_step_limit(steps: int, servers: int, pace: Pace) -> None:
+    turns = StepScheduler(3, choose_by_indices([2, 0, 0, 1, 2, 1]))
     body = train(make_model(), OPTIMIZERS["adamw"], make_data(4 * 31), batch=4, epochs=3, turns=turns)
     results = on_workers(body, workers=3, servers=servers, pace=pace, steps=steps)
     for result in results[1:]:
@@ -374,12 +376,12 @@ def test_all_workers_end_with_the_same_parameters_when_steps_are_done(steps: int
 @pytest.mark.slow
 @settings(max_examples=20)
 @given(st.sampled_from(PACES), st.sampled_from([0, 2]), st.integers(1, 9), SCHEDULE)
-def test_without_a_loader_all_workers_see_the_last_push_when_steps_are_done(
+def test_last_push_reaches_all_workers_without_loader(
     pace: Pace, servers: int, steps: int, schedule: list[int]
 ) -> None:
     """There is no end of a pass to meet at. A worker that learns of the end copies what others have pushed until
     then."""
-    turns = Turns(3, drawn(schedule))
+    turns = StepScheduler(3, choose_by_indices(schedule))
 
     def body(run: Any) -> list[float]:
         weight = nn.Parameter(torch.zeros(3, dtype=torch.float64))

@@ -7,21 +7,21 @@ import pytest
 from paceline.paces import Bounded, Pace, Quorum
 from paceline.protocol.sync_steps import Waiting
 from tests.support.jobs.driver import local_runtime
-from tests.support.jobs.pacing import Counts, on_workers
+from tests.support.jobs.pacing import PushCounter, on_workers
 
 
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(0)], ids=str)
-def test_ctrl_c_interrupts_the_script_of_a_worker_that_waits(pace: Pace) -> None:
+def test_ctrl_c_interrupts_waiting_worker(pace: Pace) -> None:
     def body(run: Any) -> str:
-        counts = Counts(2)
+        counts = PushCounter(2)
         run.wrap(counts.optimizer)
         run_state, memory = local_runtime(run).context.run_state, local_runtime(run).dist_optimizers[0].memory
         if run.rank == 1:
-            run_state.wait(lambda: memory.pushed[0] == 1 or Waiting(run_state.common, "held"))
+            run_state.wait_until(lambda: memory.last_pushed_step[0] == 1 or Waiting(run_state.any_rank, "held"))
             run_state.set_interrupt()
         try:
             for _ in range(5):
-                counts.bring(run.rank)
+                counts.set_gradient(run.rank)
                 counts.optimizer.step()
         except KeyboardInterrupt:
             return "interrupted"

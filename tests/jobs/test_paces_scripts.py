@@ -11,21 +11,21 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Async, Bounded, Local, Pace, Quorum
-from paceline.protocol.update_log import Entry
+from paceline.protocol.update_log import LogEntry
 from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     OPTIMIZERS,
+    StepScheduler,
     Tensors,
-    Turns,
     assert_close,
     assert_same_bits,
     gradient,
     in_order,
     make_data,
     make_model,
-    note_entries,
     on_workers,
     parameters,
+    record_log_entries,
     scheduled,
     small_parts,
 )
@@ -37,7 +37,7 @@ servers_or_none = pytest.mark.parametrize("servers", [0, 2])
 BATCH = 4
 
 
-class Odd(nn.Module):
+class EdgeCaseModel(nn.Module):
     """Tied, frozen and unused layers, a layer used only now and then, a scalar, a transposed weight."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class Odd(nn.Module):
         return self.sometimes(x) if use else x
 
 
-def odd_script(run: Any, kind: type[optim.Optimizer], common: Odd, data: TensorDataset) -> Tensors:
+def edge_case_script(run: Any, kind: type[optim.Optimizer], common: EdgeCaseModel, data: TensorDataset) -> Tensors:
     """Has groups, a scheduler, accumulation over two batches, clipping, and gradients that are sometimes None."""
     model = copy.deepcopy(common)
     slow = [model.scale, model.turned, model.frozen.weight]
@@ -88,22 +88,24 @@ def odd_script(run: Any, kind: type[optim.Optimizer], common: Odd, data: TensorD
 @stepping_pace
 @servers_or_none
 @pytest.mark.parametrize("kind", [optim.AdamW, optim.SGD, optim.RMSprop])
-def test_one_worker_does_all_that_the_plain_script_does(kind: type[optim.Optimizer], servers: int, pace: Pace) -> None:
-    common = Odd()
+def test_single_worker_matches_plain_script(kind: type[optim.Optimizer], servers: int, pace: Pace) -> None:
+    common = EdgeCaseModel()
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(BATCH * 12, 6, generator=generator, dtype=torch.float64)
     data = TensorDataset(x, x.flip(1))
-    alone = odd_script(None, kind, common, data)
+    alone = edge_case_script(None, kind, common, data)
     with small_parts():
-        (mine,) = on_workers(lambda run: odd_script(run, kind, common, data), workers=1, servers=servers, pace=pace)
-    assert_close(mine, alone, 1e-11)
+        (actual,) = on_workers(
+            lambda run: edge_case_script(run, kind, common, data), workers=1, servers=servers, pace=pace
+        )
+    assert_close(actual, alone, 1e-11)
 
 
 @pytest.mark.sampled
 @stepping_pace
 @servers_or_none
 @pytest.mark.parametrize("name", ["momentum", "adamw", "adagrad", "adafactor"])
-def test_an_optimizer_brings_the_state_that_was_loaded(name: str, servers: int, pace: Pace) -> None:
+def test_preloaded_optimizer_state_is_used(name: str, servers: int, pace: Pace) -> None:
     """The state goes with the parameters, wherever they are stepped."""
     model, data = make_model(), make_data(BATCH * 9)
     before = OPTIMIZERS[name](model.parameters())
@@ -127,13 +129,13 @@ def test_an_optimizer_brings_the_state_that_was_loaded(name: str, servers: int, 
         return parameters(own)
 
     with small_parts():
-        (mine,) = on_workers(body, workers=1, servers=servers, pace=pace)
-    assert_close(mine, parameters(model), 1e-11)
+        (actual,) = on_workers(body, workers=1, servers=servers, pace=pace)
+    assert_close(actual, parameters(model), 1e-11)
 
 
 @stepping_pace
 @servers_or_none
-def test_the_users_optimizer_shows_the_state(servers: int, pace: Pace) -> None:
+def test_user_optimizer_exposes_state(servers: int, pace: Pace) -> None:
     model, data = make_model(), make_data(BATCH * 5)
     alone = copy.deepcopy(model)
     own = OPTIMIZERS["adamw"](alone.parameters())
@@ -142,11 +144,11 @@ def test_the_users_optimizer_shows_the_state(servers: int, pace: Pace) -> None:
         own.step()
 
     def body(run: Any) -> Any:
-        mine = copy.deepcopy(model)
-        optimizer = OPTIMIZERS["adamw"](mine.parameters())
-        run.wrap(mine, optimizer)
+        local_model = copy.deepcopy(model)
+        optimizer = OPTIMIZERS["adamw"](local_model.parameters())
+        run.wrap(local_model, optimizer)
         for batch in run.wrap(DataLoader(data, batch_size=BATCH)):
-            gradient(mine, optimizer, batch)
+            gradient(local_model, optimizer, batch)
             optimizer.step()
         return copy.deepcopy(optimizer.state_dict())
 
@@ -160,11 +162,11 @@ def test_the_users_optimizer_shows_the_state(servers: int, pace: Pace) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [pace for pace in PACES if pace != Quorum(1)], ids=str)
 @servers_or_none
-def test_private_copies_follow_the_same_way(servers: int, pace: Pace) -> None:
+def test_private_copies_match_shared_parameters(servers: int, pace: Pace) -> None:
     """Not at quorum:1, where timing decides how often a batch comes again, and so the order of the pushes."""
     data, model = make_data(BATCH * 12), make_model()
 
-    def body(run: Any, share: bool, turns: Turns) -> Tensors:
+    def body(run: Any, share: bool, turns: StepScheduler) -> Tensors:
         own = copy.deepcopy(model)
         optimizer = OPTIMIZERS["adamw"](own.parameters())
         run.wrap(own, optimizer, share_parameters=share)
@@ -179,7 +181,7 @@ def test_private_copies_follow_the_same_way(servers: int, pace: Pace) -> None:
     order = [0, 1] * 6 if isinstance(pace, Local | Bounded) else [0, 0, 1, 0, 1, 1] * 2
     results = []
     for share in (True, False):
-        turns = Turns(2, in_order(*order))
+        turns = StepScheduler(2, in_order(*order))
         results += on_workers(lambda run, s=share, t=turns: body(run, s, t), servers=servers, pace=pace)
     for result in results[1:]:
         assert_same_bits(result, results[0])
@@ -187,7 +189,7 @@ def test_private_copies_follow_the_same_way(servers: int, pace: Pace) -> None:
 
 @every_pace
 @servers_or_none
-def test_several_optimizers_meet_apart_from_each_other(servers: int, pace: Pace) -> None:
+def test_several_optimizers_sync_independently(servers: int, pace: Pace) -> None:
     """The second optimizer steps every other time, by ten. All values are whole numbers, so the order does not matter
     at async."""
 
@@ -213,7 +215,7 @@ def test_several_optimizers_meet_apart_from_each_other(servers: int, pace: Pace)
 
 @every_pace
 @servers_or_none
-def test_evaluations_between_passes_and_on_one_worker_alone_hold_nobody(servers: int, pace: Pace) -> None:
+def test_evaluations_do_not_block_other_workers(servers: int, pace: Pace) -> None:
     def body(run: Any) -> list[int]:
         weight = nn.Parameter(torch.zeros(1, dtype=torch.float64))
         optimizer = optim.SGD([weight], lr=1.0)
@@ -240,9 +242,9 @@ def test_evaluations_between_passes_and_on_one_worker_alone_hold_nobody(servers:
 
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async(), Local(2)], ids=str)
 @servers_or_none
-def test_settings_of_a_push_are_those_of_its_worker(servers: int, pace: Pace) -> None:
+def test_push_uses_hyperparameters_of_sender(servers: int, pace: Pace) -> None:
     """Only worker 1 halves its rate. At quorum the settings of the lowest worker count, at local each worker's own."""
-    turns = Turns(2, in_order(0, 1, 0, 1))
+    turns = StepScheduler(2, in_order(0, 1, 0, 1))
 
     def body(run: Any) -> float:
         weight = nn.Parameter(torch.zeros(1, dtype=torch.float64))
@@ -264,7 +266,7 @@ def test_settings_of_a_push_are_those_of_its_worker(servers: int, pace: Pace) ->
 
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async(), Async(2), Local(2)], ids=str)
 @servers_or_none
-def test_a_parameter_nobody_has_a_gradient_for_is_not_stepped(servers: int, pace: Pace) -> None:
+def test_parameter_without_gradient_is_not_stepped(servers: int, pace: Pace) -> None:
     """A gradient of None differs from a gradient of zero, with which weight decay would shrink the parameter."""
 
     def body(run: Any) -> tuple[float, float]:
@@ -284,19 +286,19 @@ def test_a_parameter_nobody_has_a_gradient_for_is_not_stepped(servers: int, pace
 
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async(), Async(2), Local(2)], ids=str)
 @servers_or_none
-def test_a_step_that_an_overflow_skips_changes_nothing_and_holds_nobody(servers: int, pace: Pace) -> None:
+def test_overflow_skip_changes_and_blocks_nothing(servers: int, pace: Pace) -> None:
     """As after a GradScaler that finds an infinite gradient: on worker 1 always, on worker 0 in its first step."""
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
 
     def body(run: Any) -> float:
         weight = nn.Parameter(torch.zeros(1, dtype=torch.float64))
         optimizer = optim.SGD([weight], lr=1.0)
         run.wrap(optimizer)
         if not isinstance(pace, Local):
-            note_entries(run, entries)
+            record_log_entries(run, entries)
         for number, _ in enumerate(run.wrap(DataLoader(TensorDataset(torch.arange(8.0))))):
             weight.grad = torch.full_like(weight, -1.0)
-            run.worker.dist_optimizer(0, void=run.rank == 1 or number == 0)
+            run.worker.step_optimizer(0, skip_gradient=run.rank == 1 or number == 0)
         return weight.item()
 
     results = on_workers(body, servers=servers, pace=pace)
@@ -306,7 +308,7 @@ def test_a_step_that_an_overflow_skips_changes_nothing_and_holds_nobody(servers:
 
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async()], ids=str)
 @pytest.mark.parametrize("servers", [0, 1, 3])
-def test_all_workers_continue_with_parameters_that_were_loaded(servers: int, pace: Pace) -> None:
+def test_loaded_parameters_reach_all_workers(servers: int, pace: Pace) -> None:
     """Both workers load, as a script does that restores a checkpoint. The values of the first one are taken, once."""
 
     def body(run: Any) -> list[float]:
@@ -324,8 +326,8 @@ def test_all_workers_continue_with_parameters_that_were_loaded(servers: int, pac
                 dist_optimizer.memory.params["float64"].fill_(value)
                 dist_optimizer.memory.state.clear()
 
-            dist_optimizer._arrivals.share_checkpoint(loads, write)
-        return sorted(set(dist_optimizer.newest()["float64"][:200].tolist()))
+            dist_optimizer._async_synchronizer.share_loaded_checkpoint(loads, write)
+        return sorted(set(dist_optimizer.latest_flat_parameters()["float64"][:200].tolist()))
 
     with small_parts():
         assert on_workers(body, servers=servers, pace=pace) == [[1000.0]] * 2

@@ -13,20 +13,20 @@ from torch.utils.data import DataLoader, TensorDataset
 from paceline.errors import UsageError
 from paceline.extensions.columns import party_messages
 from paceline.extensions.columns.columns_module import Columns
-from paceline.extensions.columns.party import Party
-from paceline.extensions.columns.party_channels import LocalSockets
+from paceline.extensions.columns.party import PartyTrainer
+from paceline.extensions.columns.party_channels import LocalSocketTransport
 from paceline.extensions.columns.party_endpoints import PartyEndpoint
 from paceline.extensions.columns.party_process import PartyProcess
 from paceline.extensions.columns.run_columns import build_columns
 from paceline.run.session import Run
-from tests.support.hosts.proxy import Proxy
+from tests.support.hosts.faulty_proxy import FaultyProxy
 from tests.support.jobs.driver import run_job
 
 BATCH, ROWS = 7, 7 * 9 + 3  # the last batch is smaller, and not every worker has one
 WIDTHS = {"weather": (30, 4), "airport": (10, 3)}
 
 
-def seeded(module, seed):
+def seed_parameters(module, seed):
     """Gives the parameters values that do not depend on torch's own random state, which all threads of a test share."""
     some = torch.Generator().manual_seed(seed)
     with torch.no_grad():
@@ -41,7 +41,7 @@ def build(name):
     def make():
         features = torch.randn(rows, width, generator=torch.Generator().manual_seed(rows), dtype=torch.float64)
         net = nn.Sequential(nn.Linear(width, 6), nn.Tanh(), nn.Linear(6, 5)).double()
-        return Columns(keys=[list(range(rows))], features=features, net=seeded(net, rows))
+        return Columns(keys=[list(range(rows))], features=features, net=seed_parameters(net, rows))
 
     return make
 
@@ -50,8 +50,8 @@ class Model(nn.Module):
     def __init__(self, parts):
         super().__init__()
         self.parts = nn.ModuleDict(parts)
-        self.own = seeded(nn.Linear(3, 5).double(), 3)
-        self.top = seeded(nn.Linear(5 * (1 + len(parts)), 1).double(), 4)
+        self.own = seed_parameters(nn.Linear(3, 5).double(), 3)
+        self.top = seed_parameters(nn.Linear(5 * (1 + len(parts)), 1).double(), 4)
 
     def forward(self, own, *rows):
         found = [part(numbers) for part, numbers in zip(self.parts.values(), rows, strict=True)]
@@ -91,7 +91,7 @@ def fit(model, optimizer, scheduler, batches, clips=True):
     return losses, {name: value.clone() for name, value in model.state_dict().items()}
 
 
-def alone(names, workers):
+def train_single_process(names, workers):
     """The same in one process, whose batches are those of all workers together."""
     tensors = data(names)
     step = BATCH * workers
@@ -105,31 +105,31 @@ def train(run, names, clips=True):
     return fit(*run.wrap(model, optimizer, scheduler, loader), clips)
 
 
-class Killed(BaseException):
+class KilledError(BaseException):
     """Ends a party as SIGKILL would: nothing of it is left but its files."""
 
 
-class Mortal(Party):
+class CrashingParty(PartyTrainer):
     """Dies at the ``points``, one after the other, two in a step: before or after it does what was asked for, or within
     a step."""
 
     points: list[tuple[str, str]]
 
     def _reach(self, when, order):
-        due = -1 if order == party_messages.OPTIMIZER else (len(POINTS) - len(self.points)) // 2
-        if self.points and self.points[0] == (when, order) and self.steps >= due:
+        due = -1 if order == party_messages.CREATE_OPTIMIZER else (len(KILL_POINTS) - len(self.points)) // 2
+        if self.points and self.points[0] == (when, order) and self.last_step >= due:
             self.points.pop(0)
-            raise Killed
+            raise KilledError
 
-    def obey(self, worker, note, tensors):
-        self._reach("before", note.order)
-        answer = super().obey(worker, note, tensors)
-        self._reach("after", note.order)
+    def handle_message(self, worker, header, tensors):
+        self._reach("before", header.command)
+        answer = super().handle_message(worker, header, tensors)
+        self._reach("after", header.command)
         return answer
 
-    def _save(self):
-        self._reach("within", party_messages.STEP)
-        super()._save()
+    def _save_latest_state(self):
+        self._reach("within", party_messages.STEP_DONE)
+        super()._save_latest_state()
 
 
 def party(directory, points=(), through=lambda address: address):
@@ -138,15 +138,15 @@ def party(directory, points=(), through=lambda address: address):
 
     def live(endpoint: PartyEndpoint) -> None:
         while True:
-            mortal = Mortal(
+            mortal = CrashingParty(
                 endpoint.name, build_columns(endpoint.name, build(endpoint.name)), directory / endpoint.name
             )
             mortal.points = points
             try:
-                address = through((endpoint.host, endpoint.ports[0]))
-                PartyProcess(mortal, LocalSockets(endpoint.launch), address, print, 10.0).run()
+                address = through((endpoint.host, endpoint.worker_ports[0]))
+                PartyProcess(mortal, LocalSocketTransport(endpoint.launch_token), address, print, 10.0).run()
                 return
-            except Killed:
+            except KilledError:
                 continue
 
     return live, points
@@ -162,50 +162,57 @@ def check(found, wanted):
 
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("names", [["weather"], ["weather", "airport"]])
-def test_parties_and_workers_equal_one_process_with_all_columns(tmp_path: Path, workers, names):
+def test_parties_match_single_process_with_all_columns(tmp_path: Path, workers, names):
     parties = {name: party(tmp_path)[0] for name in names}
     results = run_job(lambda run: train(run, names), workers=workers, parties=parties)
     for result in results:
-        check(result, alone(names, workers))
+        check(result, train_single_process(names, workers))
 
 
-POINTS = [
+KILL_POINTS = [
     *(
         (when, order)
-        for order in (party_messages.OPTIMIZER, party_messages.COMPUTE, party_messages.GRADIENT)
+        for order in (party_messages.CREATE_OPTIMIZER, party_messages.FORWARD, party_messages.BACKWARD)
         for when in ("before", "after")
     ),
-    *((when, order) for order in (party_messages.NORM, party_messages.SCALE) for when in ("before", "after")),
-    *((when, party_messages.STEP) for when in ("before", "within", "after")),
+    *(
+        (when, order)
+        for order in (party_messages.GRADIENT_NORM, party_messages.SCALE_GRADIENTS)
+        for when in ("before", "after")
+    ),
+    *((when, party_messages.STEP_DONE) for when in ("before", "within", "after")),
 ]
 
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_killed_party_changes_nothing(tmp_path: Path, workers):
-    live, points = party(tmp_path, POINTS)
+    live, points = party(tmp_path, KILL_POINTS)
     results = run_job(lambda run: train(run, ["weather"]), workers=workers, parties={"weather": live})
     assert points == []
     for result in results:
-        check(result, alone(["weather"], workers))
+        check(result, train_single_process(["weather"], workers))
 
 
-def test_columns_that_are_built_in_every_process_are_refused():
+def test_columns_built_in_every_process_are_rejected():
     with pytest.raises(UsageError, match="it needs the function"):
         Run(None).columns("weather", build("weather")())
 
 
-def test_option_clip_clips_the_gradients_of_parties_too(tmp_path: Path):
+def test_clip_option_clips_party_gradients(tmp_path: Path):
     parties = {"weather": party(tmp_path)[0]}
     results = run_job(lambda run: train(run, ["weather"], clips=False), workers=2, parties=parties, clip=0.5)
-    check(results[0], alone(["weather"], 2))
+    check(results[0], train_single_process(["weather"], 2))
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_party_may_have_an_optimizer_of_its_own_and_be_frozen(tmp_path: Path, workers):
+def test_party_can_have_separate_optimizer_and_be_frozen(tmp_path: Path, workers):
     def train(parts, wrap):
         model = Model(parts)
-        ours = [*model.own.parameters(), *model.top.parameters()]
-        optimizers = [optim.SGD(ours, lr=0.1, momentum=0.9), optim.RMSprop(parts["weather"].parameters(), lr=0.01)]
+        local_parameters = [*model.own.parameters(), *model.top.parameters()]
+        optimizers = [
+            optim.SGD(local_parameters, lr=0.1, momentum=0.9),
+            optim.RMSprop(parts["weather"].parameters(), lr=0.01),
+        ]
         model, *optimizers = wrap(model, *optimizers)
         *inputs, wanted = data(["weather"])
         for step in range(6):
@@ -224,12 +231,12 @@ def test_party_may_have_an_optimizer_of_its_own_and_be_frozen(tmp_path: Path, wo
     check(found[0], train({"weather": build("weather")()}, lambda *items: items))
 
 
-def test_no_feature_and_no_label_leaves_its_owner(tmp_path: Path):
+def test_features_and_labels_stay_with_owner(tmp_path: Path):
     with ExitStack() as opened:
         proxies = []
 
         def through(address):
-            proxies.append(opened.enter_context(Proxy(address)))
+            proxies.append(opened.enter_context(FaultyProxy(address)))
             return "127.0.0.1", proxies[-1].port
 
         live, _ = party(tmp_path, through=through)
@@ -242,7 +249,7 @@ def test_no_feature_and_no_label_leaves_its_owner(tmp_path: Path):
         assert secret.numpy().tobytes() not in passed
 
 
-def test_keys_are_matched_in_private(tmp_path: Path):
+def test_keys_are_matched_privately(tmp_path: Path):
     pytest.importorskip("private_set_intersection", reason="openmined-psi is not installed")
     asked = ["EWR", "JFK", "JFK", "LGA", "BOS"], [7, 8, 9, 6, 7]
 
@@ -251,8 +258,10 @@ def test_keys_are_matched_in_private(tmp_path: Path):
         return Columns(keys=keys, features=torch.ones(4, 2), net=nn.Linear(2, 2), match=match)
 
     def live(endpoint: PartyEndpoint) -> None:
-        office = Party(endpoint.name, make("psi"), tmp_path)
-        PartyProcess(office, LocalSockets(endpoint.launch), (endpoint.host, endpoint.ports[0]), print, 10.0).run()
+        office = PartyTrainer(endpoint.name, make("psi"), tmp_path)
+        PartyProcess(
+            office, LocalSocketTransport(endpoint.launch_token), (endpoint.host, endpoint.worker_ports[0]), print, 10.0
+        ).run()
 
     def body(run):
         return run.columns("weather", lambda: make("psi")).rows(*asked).tolist()
@@ -261,7 +270,7 @@ def test_keys_are_matched_in_private(tmp_path: Path):
     assert make("open").rows(*asked).tolist() == [0, 1, -1, 3, -1]
 
 
-def test_copy_of_a_model_with_a_party_is_refused(tmp_path: Path):
+def test_copying_model_with_party_is_rejected(tmp_path: Path):
     def body(run):
         model = nn.ModuleList([run.columns("weather", build("weather"))])
         twin = copy.deepcopy(model)

@@ -41,12 +41,12 @@ def train(run):
     return drawn, model.state_dict()["_module.weight"].clone()
 
 
-def test_seed_of_the_run_tells_neither_noise_nor_samples():
+def test_run_seed_reveals_neither_noise_nor_samples():
     (drawn, weights), (drawn_again, weights_again) = (run_job(train, workers=1, seed=7)[0] for _ in range(2))
     assert drawn != drawn_again
     assert not torch.equal(weights, weights_again)
 
 
-def test_several_workers_are_refused():
+def test_several_workers_are_rejected():
     with pytest.raises(ConfigError, match="the script uses Opacus, and the run has 2 workers"):
         run_job(train, workers=2)

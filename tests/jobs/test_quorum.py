@@ -13,29 +13,29 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.paces import Quorum, Sync
-from paceline.protocol.update_log import Entry
+from paceline.protocol.update_log import LogEntry
 from tests.support.jobs.driver import local_runtime
 from tests.support.jobs.pacing import (
     CASES,
     OPTIMIZERS,
-    Counts,
-    Turns,
+    PushCounter,
+    StepScheduler,
     assert_close,
     assert_same_bits,
-    batches_of,
-    drawn,
+    choose_by_indices,
     gradient,
     in_order,
+    make_batches,
     make_data,
     make_model,
-    note_entries,
-    note_uses,
     on_workers,
     parameters,
-    plain,
+    record_log_entries,
+    record_push_outcomes,
     scheduled,
     small_parts,
     train,
+    train_single_process,
 )
 
 BATCH = 4
@@ -45,36 +45,36 @@ BATCH = 4
 @pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize(("name", "servers"), CASES)
-def test_a_quorum_of_all_is_sync_to_the_bit(name: str, servers: int, workers: int) -> None:
+def test_full_quorum_matches_sync_bitwise(name: str, servers: int, workers: int) -> None:
     """This includes a short batch, and rounds in which some workers have no data left."""
     body = train(make_model(), OPTIMIZERS[name], make_data(BATCH * (2 * workers + 1) + 3), batch=BATCH, epochs=2)
     together = on_workers(body, workers=workers, servers=servers, pace=Sync())
     with small_parts():
-        mine = on_workers(body, workers=workers, servers=servers, pace=Quorum(workers))
-    for result in mine:
+        actual = on_workers(body, workers=workers, servers=servers, pace=Quorum(workers))
+    for result in actual:
         assert_same_bits(result, together[0])
 
 
 @pytest.mark.parametrize(("name", "servers"), CASES)
-def test_one_worker_is_the_plain_loop_to_the_bit(name: str, servers: int) -> None:
+def test_single_worker_matches_plain_loop_bitwise(name: str, servers: int) -> None:
     model, data = make_model(), make_data(BATCH * 5 + 2)
-    alone = plain(model, OPTIMIZERS[name], batches_of(data, BATCH), epochs=2)
+    alone = train_single_process(model, OPTIMIZERS[name], make_batches(data, BATCH), epochs=2)
     body = train(model, OPTIMIZERS[name], data, batch=BATCH, epochs=2)
     assert_same_bits(on_workers(body, workers=1, servers=servers, pace=Quorum(1))[0], alone)
 
 
-def count_up(workers: int, steps: Sequence[int], turns: Turns, entries: list[Entry], scale: float) -> Any:
+def count_up(workers: int, steps: Sequence[int], turns: StepScheduler, entries: list[LogEntry], scale: float) -> Any:
     """Returns a script without a loader that takes this many steps. For each step it returns what it saw afterwards,
     and whether its push was used."""
 
     def body(run: Any) -> list[tuple[list[int], bool]]:
-        counts, seen, uses = Counts(workers, scale), [], list[bool]()
+        counts, seen, uses = PushCounter(workers, scale), [], list[bool]()
         run.wrap(counts.optimizer)
-        note_entries(run, entries)
-        note_uses(run, uses)
+        record_log_entries(run, entries)
+        record_push_outcomes(run, uses)
         with scheduled(run, turns):
             for _ in range(steps[run.rank]):
-                counts.bring(run.rank)
+                counts.set_gradient(run.rank)
                 turns.take(run.rank)
                 counts.optimizer.step()
                 seen.append(counts.seen)
@@ -85,15 +85,15 @@ def count_up(workers: int, steps: Sequence[int], turns: Turns, entries: list[Ent
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_a_late_push_is_dropped_and_its_worker_goes_on_with_the_newest_parameters(servers: int) -> None:
-    entries: list[Entry] = []
-    turns = Turns(3, in_order(0, 1, 2, 2, 1))
-    told = on_workers(count_up(3, [1, 2, 2], turns, entries, 2.0), workers=3, servers=servers, pace=Quorum(2))
+def test_late_push_is_dropped_and_worker_gets_latest_parameters(servers: int) -> None:
+    entries: list[LogEntry] = []
+    turns = StepScheduler(3, in_order(0, 1, 2, 2, 1))
+    results = on_workers(count_up(3, [1, 2, 2], turns, entries, 2.0), workers=3, servers=servers, pace=Quorum(2))
     assert [entry.members for entry in entries] == [(0, 1), (1, 2)]
     # Worker 2's first push was computed on version 0, when version 1 was there.
-    assert told[2] == [([1, 1, 0], False), ([1, 2, 1], True)]
-    assert told[0] == [([1, 1, 0], True)]
-    assert told[1] == [([1, 1, 0], True), ([1, 2, 1], True)]
+    assert results[2] == [([1, 1, 0], False), ([1, 2, 1], True)]
+    assert results[0] == [([1, 1, 0], True)]
+    assert results[1] == [([1, 1, 0], True), ([1, 2, 1], True)]
 
 
 @settings(max_examples=15)
@@ -104,16 +104,16 @@ def test_a_late_push_is_dropped_and_its_worker_goes_on_with_the_newest_parameter
     st.integers(0, 2),
     st.lists(st.integers(0, 11), min_size=1, max_size=20),
 )
-def test_each_round_has_k_pushes_or_as_many_as_there_are_workers_left(
+def test_step_has_k_pushes_or_all_remaining_workers(
     steps_and_count: tuple[list[int], int], servers: int, schedule: list[int]
 ) -> None:
     """Every push is either in exactly one round, or reported as dropped. Each worker's gradient is 12, which 1, 2, 3
     and 4 divide without a remainder."""
     steps, count = steps_and_count
     workers = len(steps)
-    entries: list[Entry] = []
-    turns = Turns(workers, drawn(schedule))
-    told = on_workers(
+    entries: list[LogEntry] = []
+    turns = StepScheduler(workers, choose_by_indices(schedule))
+    results = on_workers(
         count_up(workers, steps, turns, entries, 12.0), workers=workers, servers=servers, pace=Quorum(count)
     )
     left = steps[:]
@@ -126,29 +126,29 @@ def test_each_round_has_k_pushes_or_as_many_as_there_are_workers_left(
         for member in entry.members:
             left[member] -= 1
     for worker in range(workers):
-        assert sum(worker in entry.members for entry in entries) == sum(used for _, used in told[worker])
-        assert len(told[worker]) == steps[worker]
+        assert sum(worker in entry.members for entry in entries) == sum(used for _, used in results[worker])
+        assert len(results[worker]) == steps[worker]
     # Who is in the last round has seen what it left: 12 / (pushes of the round) for each of its members.
     expected = [
         sum(12 // len(entry.members) for entry in entries if worker in entry.members) for worker in range(workers)
     ]
-    assert told[entries[-1].members[0]][-1][0] == expected
+    assert results[entries[-1].members[0]][-1][0] == expected
 
 
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("leaves", ["the script", "the pass"])
-def test_a_worker_without_data_holds_nobody(leaves: str, servers: int) -> None:
+def test_worker_without_data_does_not_block(leaves: str, servers: int) -> None:
     """Three workers of six batches each; two leave after their second. The quorum of two is then one."""
-    entries: list[Entry] = []
-    data, turns = TensorDataset(torch.arange(18.0)), Turns(3, drawn([0, 1, 2]))
+    entries: list[LogEntry] = []
+    data, turns = TensorDataset(torch.arange(18.0)), StepScheduler(3, choose_by_indices([0, 1, 2]))
 
     def body(run: Any) -> list[int]:
-        counts = Counts(3, 2.0)
+        counts = PushCounter(3, 2.0)
         _, loader = run.wrap(counts.optimizer, DataLoader(data))
-        note_entries(run, entries)
+        record_log_entries(run, entries)
         with scheduled(run, turns):
             for number, _ in enumerate(loader):
-                counts.bring(run.rank)
+                counts.set_gradient(run.rank)
                 turns.take(run.rank)
                 counts.optimizer.step()
                 if run.rank and number == 1:
@@ -161,8 +161,8 @@ def test_a_worker_without_data_holds_nobody(leaves: str, servers: int) -> None:
         return counts.seen
 
     results = on_workers(body, workers=3, servers=servers, pace=Quorum(2))
-    mine = [entry.members for entry in entries if 0 in entry.members]
-    assert sum(members == (0,) for members in mine) >= 2
+    steps_of_worker_0 = [entry.members for entry in entries if 0 in entry.members]
+    assert sum(members == (0,) for members in steps_of_worker_0) >= 2
     expected = [sum(2 // len(e.members) for e in entries if worker in e.members) for worker in range(3)]
     assert results[0] == expected
 
@@ -175,21 +175,19 @@ def test_a_worker_without_data_holds_nobody(leaves: str, servers: int) -> None:
     st.sampled_from([0, 2]),
     st.lists(st.integers(0, 11), min_size=1, max_size=30),
 )
-def test_replaying_the_rounds_on_one_thread_gives_the_same(
-    name: str, count: int, servers: int, schedule: list[int]
-) -> None:
+def test_log_replay_matches_run(name: str, count: int, servers: int, schedule: list[int]) -> None:
     """There are three workers. The batch of a push follows from how many pushes the worker had made before."""
     workers, epochs = 3, 2
     common, data, make = make_model(), make_data(BATCH * 10 + 1), OPTIMIZERS[name]
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     used: list[list[Any]] = [[] for _ in range(workers)]
 
     def body(run: Any) -> Any:
         model, uses = copy.deepcopy(common), list[bool]()
         optimizer = make(model.parameters())
         model, optimizer, loader = run.wrap(model, optimizer, DataLoader(data, batch_size=BATCH))
-        note_entries(run, entries)
-        note_uses(run, uses)
+        record_log_entries(run, entries)
+        record_push_outcomes(run, uses)
         with scheduled(run, turns):
             for _ in range(epochs):
                 for batch in loader:
@@ -200,7 +198,7 @@ def test_replaying_the_rounds_on_one_thread_gives_the_same(
                         used[run.rank].append(batch)
         return parameters(model)
 
-    turns = Turns(workers, drawn(schedule))
+    turns = StepScheduler(workers, choose_by_indices(schedule))
     results = on_workers(body, workers=workers, servers=servers, pace=Quorum(count))
     model = copy.deepcopy(common)
     optimizer = make(model.parameters())
@@ -214,8 +212,8 @@ def test_replaying_the_rounds_on_one_thread_gives_the_same(
         for x, y in batches:
             gradient(model, optimizer, (x, y))
             share = len(x) / total
-            mine = [share * p.grad for p in model.parameters() if p.grad is not None]
-            averaged = [a + b for a, b in zip(averaged, mine, strict=True)] if averaged else mine
+            gradients = [share * p.grad for p in model.parameters() if p.grad is not None]
+            averaged = [a + b for a, b in zip(averaged, gradients, strict=True)] if averaged else gradients
         for parameter, grad in zip(model.parameters(), averaged, strict=True):
             parameter.grad = grad
         optimizer.step()

@@ -33,11 +33,11 @@ def make_data(samples: int, seed: int = 7) -> TensorDataset:
     return TensorDataset(x, torch.sin(x.sum(1, keepdim=True)))
 
 
-def values(*models: nn.Module) -> Tensors:
+def flat_parameters(*models: nn.Module) -> Tensors:
     return [p.detach().clone() for model in models for p in model.parameters()]
 
 
-def folds(wrap: Wrap, batch: int) -> Tensors:
+def cross_validation(wrap: Wrap, batch: int) -> Tensors:
     """Cross-validation: a new model, optimizer and loader each fold; uneven batches, clipping, a schedule."""
     data, trained = make_data(61), []
     for fold in range(4):
@@ -62,11 +62,11 @@ def folds(wrap: Wrap, batch: int) -> Tensors:
             with torch.no_grad():
                 for x, _y in DataLoader(torch.utils.data.Subset(data, rest), batch_size=batch):
                     model(x)
-        trained += values(model)
+        trained += flat_parameters(model)
     return trained
 
 
-def distilled(wrap: Wrap, batch: int) -> Tensors:
+def distillation(wrap: Wrap, batch: int) -> Tensors:
     """Trains a teacher first, then a student that learns from it. Both are wrapped at the top."""
     data, teacher, student = make_data(50), make_model(1), make_model(2)
     first, second = optim.SGD(teacher.parameters(), lr=0.1, momentum=0.9), optim.AdamW(student.parameters(), lr=0.02)
@@ -83,10 +83,10 @@ def distilled(wrap: Wrap, batch: int) -> Tensors:
             second.zero_grad()
             (student(x) - target).pow(2).mean().backward()
             second.step()
-    return values(teacher, student)
+    return flat_parameters(teacher, student)
 
 
-def adversaries(wrap: Wrap, batch: int) -> Tensors:
+def gan(wrap: Wrap, batch: int) -> Tensors:
     """A GAN: two optimizers a batch, the second one's model in the first one's loss."""
     data, generator, critic = make_data(50), make_model(1, outputs=3), make_model(2)
     of_generator, of_critic = optim.Adam(generator.parameters(), lr=0.01), optim.Adam(critic.parameters(), lr=0.01)
@@ -100,10 +100,10 @@ def adversaries(wrap: Wrap, batch: int) -> Tensors:
             of_generator.zero_grad()
             (-critic(generator(x)).mean()).backward()
             of_generator.step()
-    return values(generator, critic)
+    return flat_parameters(generator, critic)
 
 
-def beside(wrap: Wrap, batch: int) -> Tensors:
+def alternating_models(wrap: Wrap, batch: int) -> Tensors:
     """The second model, with a loader of its own, is trained after each epoch of the first."""
     one, other = make_model(1), make_model(2)
     first, second = optim.SGD(one.parameters(), lr=0.1), optim.Adam(other.parameters(), lr=0.05)
@@ -115,13 +115,13 @@ def beside(wrap: Wrap, batch: int) -> Tensors:
                 optimizer.zero_grad()
                 (model(x) - y).pow(2).mean().backward()
                 optimizer.step()
-    return values(one, other)
+    return flat_parameters(one, other)
 
 
-SCRIPTS = [folds, distilled, adversaries, beside]
+SCRIPTS = [cross_validation, distillation, gan, alternating_models]
 
 
-def alone(*objects: Any) -> Any:
+def train_single_process(*objects: Any) -> Any:
     return objects
 
 
@@ -129,11 +129,11 @@ def alone(*objects: Any) -> Any:
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_each_model_ends_as_in_one_process(script: Callable[[Wrap, int], Tensors], workers: int, servers: int) -> None:
-    expected = script(alone, BATCH * workers)
+def test_each_model_matches_single_process(script: Callable[[Wrap, int], Tensors], workers: int, servers: int) -> None:
+    expected = script(train_single_process, BATCH * workers)
     for found in run_job(lambda run: script(run.wrap, BATCH), workers=workers, servers=servers):
-        for mine, its in zip(found, expected, strict=True):
-            torch.testing.assert_close(mine, its, rtol=1e-10, atol=1e-10)
+        for actual, reference in zip(found, expected, strict=True):
+            torch.testing.assert_close(actual, reference, rtol=1e-10, atol=1e-10)
 
 
 PACES = [parse_pace(pace) for pace in ("quorum:1", "quorum:2", "bounded:1", "async", "async:3", "local:3")]
@@ -144,7 +144,7 @@ PACES = [parse_pace(pace) for pace in ("quorum:1", "quorum:2", "bounded:1", "asy
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("pace", PACES, ids=str)
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_all_workers_end_with_the_same_models(script: Callable[[Wrap, int], Tensors], pace: Pace, servers: int) -> None:
+def test_models_are_identical_on_all_workers(script: Callable[[Wrap, int], Tensors], pace: Pace, servers: int) -> None:
     first, *others = run_job(lambda run: script(run.wrap, BATCH), workers=3, servers=servers, pace=pace)
     for other in others:
         assert all(torch.equal(a, b) for a, b in zip(first, other, strict=True))
@@ -152,7 +152,7 @@ def test_all_workers_end_with_the_same_models(script: Callable[[Wrap, int], Tens
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("pace", [parse_pace(pace) for pace in ("quorum:1", "bounded:1", "async", "async:3")], ids=str)
-def test_each_sample_counts_once_an_epoch_of_every_model(pace: Pace, servers: int) -> None:
+def test_each_sample_counts_once_per_epoch_and_model(pace: Pace, servers: int) -> None:
     """The gradient is 1 in the places of the batch's samples. So a parameter counts how often its sample was used."""
 
     def body(run: Any) -> Tensors:
@@ -176,9 +176,7 @@ def test_each_sample_counts_once_an_epoch_of_every_model(pace: Pace, servers: in
     [("local:3", 11, (1, 1)), ("local:3", 11, (1, 2)), ("local:2", 7, (2, 1)), ("quorum:2", 13, (2, 1))],
 )
 @pytest.mark.parametrize("first", [0, 1])
-def test_a_worker_that_runs_out_of_data_holds_nobody_up(
-    pace: str, batches: int, steps: tuple[int, int], first: int
-) -> None:
+def test_worker_out_of_data_does_not_block(pace: str, batches: int, steps: tuple[int, int], first: int) -> None:
     """Two optimizers, wrapped in either order, step after different numbers of batches. Workers with fewer batches send
     the rest of their local steps while others are in the middle of a batch."""
 
@@ -192,7 +190,7 @@ def test_a_worker_that_runs_out_of_data_holds_nobody_up(
                 if number % every == every - 1:
                     optimizer.step()
                     optimizer.zero_grad()
-        return values(*models)
+        return flat_parameters(*models)
 
     one, *others = run_job(body, workers=3 if pace == "quorum:2" else 2, pace=parse_pace(pace))
     for other in others:
@@ -201,7 +199,7 @@ def test_a_worker_that_runs_out_of_data_holds_nobody_up(
 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("ends", ["at the end of the script", "at a barrier"])
-def test_the_last_local_steps_without_a_loader_are_averaged(ends: str, servers: int) -> None:
+def test_final_local_steps_are_averaged_without_loader(ends: str, servers: int) -> None:
     """Each worker's gradient is its rank. Of 12 steps, the last 4 or all are less than a whole period."""
 
     def body(run: Any) -> tuple[nn.Parameter, float]:
@@ -224,8 +222,10 @@ def test_the_last_local_steps_without_a_loader_are_averaged(ends: str, servers: 
 @pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("pace", ["sync", "local:3"])
-@pytest.mark.parametrize(("script", "steps"), [(folds, 48), (distilled, 20), (adversaries, 15), (beside, 21)])
-def test_the_step_count_continues_from_model_to_model(
+@pytest.mark.parametrize(
+    ("script", "steps"), [(cross_validation, 48), (distillation, 20), (gan, 15), (alternating_models, 21)]
+)
+def test_step_count_continues_across_models(
     script: Callable[[Wrap, int], Tensors], steps: int, pace: str, servers: int
 ) -> None:
     """``steps``: how many steps one worker of three takes in all passes. The two steps of a GAN for each batch count as
@@ -239,7 +239,7 @@ def test_the_step_count_continues_from_model_to_model(
 
 
 @pytest.mark.parametrize("servers", [0, 1])
-def test_two_optimizers_end_after_equally_many_steps(servers: int) -> None:
+def test_two_optimizers_stop_after_equal_steps(servers: int) -> None:
     """Each step adds 1 to the parameter."""
 
     def body(run: Any) -> list[float]:
@@ -258,11 +258,11 @@ def test_two_optimizers_end_after_equally_many_steps(servers: int) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "quorum:3", "bounded:1", "async"])
-def test_steps_end_training_in_a_later_model(pace: str) -> None:
+def test_step_limit_stops_later_model(pace: str) -> None:
     """The first fold has 12 steps, or as many samples. So the second one is ended in its middle."""
 
     def body(run: Any) -> tuple[int, bool]:
-        folds(run.wrap, BATCH)
+        cross_validation(run.wrap, BATCH)
         return run.step, run.worker.runtime.finished
 
     assert run_job(body, workers=3, pace=parse_pace(pace), steps=17) == [(17, True)] * 3

@@ -57,7 +57,7 @@ def tables(model: nn.Module) -> list[nn.Parameter]:
     return [model.users.weight, model.words.weight]
 
 
-class Mine(optim.Adagrad):
+class CustomAdagrad(optim.Adagrad):
     """An optimizer class that is not torch's own, so parameters are never cut."""
 
     def _init_group(self, group: dict[str, Any], *lists: Any) -> Any:
@@ -67,7 +67,7 @@ class Mine(optim.Adagrad):
         return super()._init_group(group, *lists)
 
 
-class ByRows(optim.Optimizer):
+class SparseOnlyOptimizer(optim.Optimizer):
     """A script's own class, for sparse gradients only."""
 
     def __init__(self, params: Any) -> None:
@@ -86,8 +86,8 @@ OPTIMIZERS: dict[str, Optimizers] = {
     "momentum": lambda m: [optim.SGD(m.parameters(), lr=0.1, momentum=0.9, nesterov=True)],
     "adagrad": lambda m: [optim.Adagrad(m.parameters(), lr=0.05, initial_accumulator_value=0.1)],
     "sparse adam": lambda m: [optim.SparseAdam(tables(m), lr=0.01), optim.Adam(m.top.parameters(), lr=0.01)],
-    "of one's own": lambda m: [Mine(m.parameters(), lr=0.05)],
-    "of one's own by rows": lambda m: [ByRows(tables(m)), optim.SGD(m.top.parameters(), lr=0.1)],
+    "of one's own": lambda m: [CustomAdagrad(m.parameters(), lr=0.05)],
+    "of one's own by rows": lambda m: [SparseOnlyOptimizer(tables(m)), optim.SGD(m.top.parameters(), lr=0.1)],
     "groups": lambda m: [
         optim.SGD([{"params": tables(m), "lr": 0.5}, {"params": m.top.parameters(), "momentum": 0.9}], lr=0.1)
     ],
@@ -126,13 +126,13 @@ def on_workers(name: str, workers: int, servers: int = 0, pace: str = "sync", **
     )
 
 
-def assert_close(mine: Sequence[torch.Tensor], other: Sequence[torch.Tensor], tolerance: float = 1e-12) -> None:
-    for a, b in zip(mine, other, strict=True):
+def assert_close(actual: Sequence[torch.Tensor], other: Sequence[torch.Tensor], tolerance: float = 1e-12) -> None:
+    for a, b in zip(actual, other, strict=True):
         torch.testing.assert_close(a, b, rtol=tolerance, atol=tolerance)
 
 
-def assert_same_bits(mine: Sequence[torch.Tensor], other: Sequence[torch.Tensor]) -> None:
-    assert all(torch.equal(a, b) for a, b in zip(mine, other, strict=True))
+def assert_same_bits(actual: Sequence[torch.Tensor], other: Sequence[torch.Tensor]) -> None:
+    assert all(torch.equal(a, b) for a, b in zip(actual, other, strict=True))
 
 
 def assert_unused_rows_kept(values: Sequence[torch.Tensor], states: Sequence[dict[str, Any]], fill: float) -> None:
@@ -149,23 +149,23 @@ def assert_unused_rows_kept(values: Sequence[torch.Tensor], states: Sequence[dic
 @pytest.mark.parametrize("servers", [0, 1, 2])
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_workers_equal_one_process_on_the_whole_batch(name: str, workers: int, servers: int) -> None:
+def test_workers_match_single_process_on_global_batch(name: str, workers: int, servers: int) -> None:
     data = make_data(ROUNDS * BATCH * workers)
     alone, state_alone = train(None, make_model(), OPTIMIZERS[name], data, batch=BATCH * workers)
     results = on_workers(name, workers, servers)
     assert_close(results[0][0], alone, 1e-12 * ROUNDS)
     for values, _ in results[1:]:
         assert_same_bits(results[0][0], values)
-    for mine, other in zip(results[0][1], state_alone, strict=True):
+    for actual, other in zip(results[0][1], state_alone, strict=True):
         for param, state in other.items():
             for key, value in state.items():
                 dense = value.to_dense() if isinstance(value, torch.Tensor) and value.is_sparse else value
-                torch.testing.assert_close(mine[param][key], dense, rtol=1e-10, atol=1e-10)
+                torch.testing.assert_close(actual[param][key], dense, rtol=1e-10, atol=1e-10)
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", BY_ROWS)
-def test_the_number_of_shards_changes_no_bit(name: str) -> None:
+def test_shard_count_does_not_change_result(name: str) -> None:
     results = [on_workers(name, 4, servers)[0][0] for servers in (0, 1, 3)]
     assert_same_bits(results[0], results[1])
     assert_same_bits(results[0], results[2])
@@ -175,7 +175,7 @@ def test_the_number_of_shards_changes_no_bit(name: str) -> None:
 @pytest.mark.parametrize("pace", ["sync", "quorum:1", "bounded:1", "async"])
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("name", ["adagrad", "sparse adam"])
-def test_rows_that_nobody_looks_up_stay_to_the_bit_and_so_does_their_state(name: str, servers: int, pace: str) -> None:
+def test_unused_rows_and_state_are_unchanged(name: str, servers: int, pace: str) -> None:
     values, states = on_workers(name, 2, servers, pace)[0]
     assert_unused_rows_kept(values, states, 0.1 if name == "adagrad" else 0.0)
 
@@ -184,14 +184,14 @@ def test_rows_that_nobody_looks_up_stay_to_the_bit_and_so_does_their_state(name:
 @pytest.mark.parametrize("pace", ["sync", "bounded:0", "quorum:1", "async"])
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_one_worker_is_plain_torch_at_every_pace(name: str, servers: int, pace: str) -> None:
+def test_single_worker_matches_torch_at_every_pace(name: str, servers: int, pace: str) -> None:
     alone, _ = train(None, make_model(), OPTIMIZERS[name], make_data(ROUNDS * BATCH))
     assert_close(on_workers(name, 1, servers, pace)[0][0], alone, 1e-12 * ROUNDS)
 
 
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("pace", ["async", "bounded:2"])
-def test_every_push_is_applied_once_to_every_row(pace: str, servers: int) -> None:
+def test_every_push_is_applied_once_per_row(pace: str, servers: int) -> None:
     """With whole gradients that depend on the data alone, and rate 1, any order ends at exactly their sum."""
     workers, batches = 3, 12
     generator = torch.Generator().manual_seed(3)
@@ -215,7 +215,7 @@ def test_every_push_is_applied_once_to_every_row(pace: str, servers: int) -> Non
 
 
 @pytest.mark.local_workers  # only they share the memory of a table
-def test_asynchronous_workers_compute_on_one_table_and_on_dense_copies() -> None:
+def test_async_workers_share_table_and_copy_dense_parameters() -> None:
     def body(run: Any) -> tuple[Any, ...]:
         model = copy.deepcopy(MODEL)
         model, _ = run.wrap(model, optim.SGD(model.parameters(), lr=0.1))
@@ -225,13 +225,13 @@ def test_asynchronous_workers_compute_on_one_table_and_on_dense_copies() -> None
                 model.top.weight[0] = 7.0
         return model.users.weight, model.top.weight
 
-    (table, top), (its_table, its_top) = run_job(body, workers=2, pace=parse_pace("async"), assign="round_robin")
-    assert torch.equal(table, its_table)
-    assert not torch.equal(top, its_top)
+    (table, top), (other_table, other_top) = run_job(body, workers=2, pace=parse_pace("async"), assign="round_robin")
+    assert torch.equal(table, other_table)
+    assert not torch.equal(top, other_top)
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_a_mean_over_uneven_batches_is_weighted_by_samples(servers: int) -> None:
+def test_uneven_batches_are_weighted_by_samples(servers: int) -> None:
     data, model = make_data(BATCH + 3), make_model()
 
     def body(run: Any) -> Any:
@@ -242,7 +242,7 @@ def test_a_mean_over_uneven_batches_is_weighted_by_samples(servers: int) -> None
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_a_table_without_a_gradient_is_not_stepped(servers: int) -> None:
+def test_table_without_gradient_is_not_stepped(servers: int) -> None:
     """If the gradient is None on all workers, no step is counted for the table. If one worker has a gradient, the
     others send no rows."""
 
@@ -268,7 +268,7 @@ def test_a_table_without_a_gradient_is_not_stepped(servers: int) -> None:
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_a_table_that_is_also_used_densely_is_the_same_as_alone(servers: int) -> None:
+def test_densely_used_table_matches_single_process(servers: int) -> None:
     """With tied weights the gradient is dense. It is sent as the rows that are not zero."""
 
     class Tied(nn.Module):
@@ -302,7 +302,7 @@ def test_a_table_that_is_also_used_densely_is_the_same_as_alone(servers: int) ->
 
 
 @pytest.mark.parametrize("servers", [0, 2])
-def test_clipping_by_the_global_norm_counts_the_rows(servers: int) -> None:
+def test_global_norm_clipping_includes_rows(servers: int) -> None:
     """torch has no norm of sparse gradients, so the oracle's tables are dense; SGD steps both alike."""
     alone = train(None, make_model(sparse=False), OPTIMIZERS["sgd"], make_data(ROUNDS * 16), batch=16, clip=0.5)[0]
     clipped = on_workers("sgd", 2, servers, clip=0.5)
@@ -344,8 +344,8 @@ def test_staleness_corrections_leave_rows_uncompensated() -> None:
 
 
 @pytest.mark.parametrize("pace", ["sync", "async"])
-def test_values_of_their_own_are_pulled_from_the_one_table(pace: str) -> None:
-    """``share_parameters=False``, as on a GPU."""
+def test_private_copies_pull_from_shared_table(pace: str) -> None:
+    """``broadcast_pending_load=False``, as on a GPU."""
 
     def body(run: Any) -> Any:
         model = copy.deepcopy(MODEL)
@@ -361,7 +361,7 @@ def test_values_of_their_own_are_pulled_from_the_one_table(pace: str) -> None:
     assert_close(run_job(body, workers=1, pace=parse_pace(pace), assign="round_robin")[0], alone)
 
 
-def test_local_steps_are_the_users_own_also_of_sparse_adam() -> None:
+def test_local_steps_use_user_optimizer_with_sparse_adam() -> None:
     """What is averaged is the difference of whole parameters; one worker with outer rate 1 is plain torch."""
     alone, _ = train(None, make_model(), OPTIMIZERS["sparse adam"], make_data(ROUNDS * BATCH))
     assert_close(on_workers("sparse adam", 1, pace="local:2")[0][0], alone)
@@ -370,7 +370,7 @@ def test_local_steps_are_the_users_own_also_of_sparse_adam() -> None:
 # --- what is refused ---
 
 
-def refused(
+def expect_rejection(
     make: Callable[[nn.Module], optim.Optimizer], *, with_model: bool = True, pace: str = "sync"
 ) -> ConfigError:
     def body(run: Any) -> None:
@@ -393,14 +393,14 @@ def refused(
     ],
     ids=["Adam", "AdamW", "SGD with weight decay", "Adagrad with weight decay"],
 )
-def test_what_torch_does_not_step_by_rows_is_refused_when_wrapped(make: Any, says: str) -> None:
-    error = refused(make)
+def test_unsupported_sparse_optimizer_is_rejected_at_wrap(make: Any, says: str) -> None:
+    error = expect_rejection(make)
     assert says in error.what
     assert "SparseAdam" in error.fix
     assert "sparse=False" in error.fix
 
 
-def test_weight_decay_of_the_dense_layers_is_not_refused() -> None:
+def test_weight_decay_on_dense_layers_is_accepted() -> None:
     def body(run: Any) -> None:
         model = copy.deepcopy(MODEL)
         groups = [{"params": tables(model)}, {"params": model.top.parameters(), "weight_decay": 0.1}]
@@ -409,24 +409,24 @@ def test_weight_decay_of_the_dense_layers_is_not_refused() -> None:
     run_job(body)
 
 
-def test_sparse_adam_with_a_dense_parameter_is_refused_by_its_name() -> None:
-    assert "SparseAdam has top.weight" in refused(lambda m: optim.SparseAdam(m.parameters())).what
+def test_sparse_adam_rejects_dense_parameter_by_name() -> None:
+    assert "SparseAdam has top.weight" in expect_rejection(lambda m: optim.SparseAdam(m.parameters())).what
 
 
-def test_sparse_adam_without_its_model_is_refused_with_what_to_wrap() -> None:
-    error = refused(lambda m: optim.SparseAdam(tables(m)), with_model=False)
+def test_sparse_adam_without_model_is_rejected_with_fix() -> None:
+    error = expect_rejection(lambda m: optim.SparseAdam(tables(m)), with_model=False)
     assert "give the model to run.wrap" in error.fix
 
 
-def test_sparse_adam_is_refused_where_gradients_are_summed() -> None:
-    error = refused(lambda m: optim.SparseAdam(tables(m)), pace="async:4")
+def test_sparse_adam_is_rejected_with_summed_gradients() -> None:
+    error = expect_rejection(lambda m: optim.SparseAdam(tables(m)), pace="async:4")
     assert "SparseAdam does not work with --pace async:4" in error.what
     assert "Adagrad" in error.fix
 
 
 @pytest.mark.parametrize("pace", ["sync", "async", "async:2", "local:2"])
 @pytest.mark.parametrize("embedding", [True, False])
-def test_a_row_that_the_table_does_not_have_is_refused_by_the_worker_that_brings_it(pace: str, embedding: bool) -> None:
+def test_out_of_range_row_is_rejected_by_sender(pace: str, embedding: bool) -> None:
     def body(run: Any) -> None:
         table = nn.Embedding(5, 2, sparse=True) if embedding else nn.Linear(2, 5, bias=False)
         optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
@@ -439,7 +439,7 @@ def test_a_row_that_the_table_does_not_have_is_refused_by_the_worker_that_brings
         run_job(body, pace=parse_pace(pace))
 
 
-def test_a_gradient_of_another_shape_is_refused() -> None:
+def test_gradient_of_wrong_shape_is_rejected() -> None:
     def body(run: Any) -> None:
         model = nn.Linear(3, 2, bias=False)
         model, optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=1.0))

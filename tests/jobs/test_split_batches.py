@@ -44,7 +44,7 @@ def train(run: Any, loader: Any) -> tuple[list[float], int, int]:
 
 
 @pytest.mark.parametrize("kind", LOADERS)
-def test_steps_and_weights_are_those_of_one_process(kind: str) -> None:
+def test_steps_and_weights_match_single_process(kind: str) -> None:
     ((weights, promised, batches),) = run_job(lambda run: train(run, LOADERS[kind]()), workers=1)
     assert batches == promised == 2 * len(LOADERS[kind]())
     for workers in (2, 3):
@@ -53,6 +53,6 @@ def test_steps_and_weights_are_those_of_one_process(kind: str) -> None:
             assert found[1:] == (promised, batches)
 
 
-def test_batch_with_fewer_samples_than_workers_is_refused() -> None:
+def test_batch_with_fewer_samples_than_workers_is_rejected() -> None:
     with pytest.raises(ConfigError, match="a batch of 2 cannot be divided among 3 workers"):
         run_job(lambda run: train(run, DataLoader(DATA, 2)), workers=3, split_batches=True)

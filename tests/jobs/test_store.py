@@ -10,7 +10,7 @@ import torch
 from torch import optim
 
 from paceline.errors import ConfigError, UsageError
-from paceline.protocol.hosts.rpc_methods import Calls
+from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.run.session import Run
 from tests.support.jobs.driver import run_job
 
@@ -23,7 +23,7 @@ places = pytest.mark.parametrize(
 @pytest.mark.sampled
 @places
 @pytest.mark.parametrize("pace", ["sync", "async", "bounded:1", "quorum:2", "local:4"])
-def test_all_that_is_pushed_is_added_up(place: dict[str, Any], pace: str) -> None:
+def test_pushes_are_summed(sandbox_prefix: dict[str, Any], pace: str) -> None:
     from paceline.paces import parse_pace
 
     def body(run: Any) -> list[float]:
@@ -36,12 +36,12 @@ def test_all_that_is_pushed_is_added_up(place: dict[str, Any], pace: str) -> Non
         run.barrier()
         return [*sorted(set(store.pull("a").tolist())), *sorted(set(store.pull("b").tolist()))]
 
-    results = run_job(body, workers=3, pace=parse_pace(pace), **place)
+    results = run_job(body, workers=3, pace=parse_pace(pace), **sandbox_prefix)
     assert results == [[20.0 * (1 + 2 + 3), 5.0 + 3 * 10]] * 3
 
 
 @places
-def test_a_worker_sees_its_own_push_after_waiting_for_it(place: dict[str, Any]) -> None:
+def test_push_is_visible_to_sender_after_wait(sandbox_prefix: dict[str, Any]) -> None:
     def body(run: Any) -> bool:
         store = run.store(mine=torch.zeros(run.num_workers))
         seen = True
@@ -53,11 +53,11 @@ def test_a_worker_sees_its_own_push_after_waiting_for_it(place: dict[str, Any]) 
             seen = seen and store.pull("mine")[run.rank].item() == number
         return seen
 
-    assert run_job(body, workers=2, **place) == [True, True]
+    assert run_job(body, workers=2, **sandbox_prefix) == [True, True]
 
 
 @places
-def test_with_an_optimizer_what_is_pushed_is_a_gradient(place: dict[str, Any]) -> None:
+def test_push_is_gradient_with_optimizer(sandbox_prefix: dict[str, Any]) -> None:
     """The oracle: the same optimizer, stepped with the same gradients; what is not pushed is not stepped."""
     expected = [torch.nn.Parameter(torch.ones(70)), torch.nn.Parameter(torch.ones(5))]
     plain = optim.Adam(expected, lr=0.1)
@@ -73,19 +73,19 @@ def test_with_an_optimizer_what_is_pushed_is_a_gradient(place: dict[str, Any]) -
             store.push(w=torch.full((70,), 1.0 + number), **also)
         return [store.pull("w"), store.pull("v")]
 
-    (found,) = run_job(body, workers=1, **place)
-    for mine, its in zip(found, expected, strict=True):
-        torch.testing.assert_close(mine, its.detach())
+    (found,) = run_job(body, workers=1, **sandbox_prefix)
+    for actual, reference in zip(found, expected, strict=True):
+        torch.testing.assert_close(actual, reference.detach())
 
 
-def test_the_first_workers_values_are_what_all_begin_with() -> None:
+def test_initial_values_come_from_first_worker() -> None:
     def body(run: Any) -> list[float]:
         return run.store(w=torch.full((4,), float(run.rank + 7))).pull("w").tolist()  # type: ignore[no-any-return]
 
     assert run_job(body, workers=3) == [[7.0] * 4] * 3
 
 
-def test_stores_and_models_stand_beside_each_other() -> None:
+def test_stores_and_models_coexist() -> None:
     def body(run: Any) -> tuple[float, float]:
         weight = torch.nn.Parameter(torch.zeros(1, dtype=torch.float64))
         optimizer = run.wrap(optim.SGD([weight], lr=1.0))
@@ -101,7 +101,7 @@ def test_stores_and_models_stand_beside_each_other() -> None:
     assert run_job(body, workers=2) == [(4.0, 8.0)] * 2
 
 
-def test_alone_a_store_is_a_few_tensors() -> None:
+def test_store_works_in_single_process() -> None:
     run = Run(None)
     store = run.store(w=torch.zeros(2))
     handle = store.push(w=torch.ones(2))
@@ -128,7 +128,7 @@ def test_alone_a_store_is_a_few_tensors() -> None:
         (lambda run: run.store(w=torch.zeros(2)).wait(1), UsageError, "wait got handle 1; 0 pushes were made"),
     ],
 )
-def test_mistakes_are_answered_in_words(act: Any, kind: type[Exception], says: str) -> None:
+def test_misuse_raises_clear_errors(act: Any, kind: type[Exception], says: str) -> None:
     with pytest.raises(kind, match=says):
         act(Run(None))
 
@@ -146,12 +146,12 @@ WRONG = {
 
 @pytest.mark.sampled
 @places
-@pytest.mark.parametrize("told", WRONG)
-def test_what_does_not_fit_is_refused_and_changes_nothing(told: str, place: dict[str, Any]) -> None:
+@pytest.mark.parametrize("message", WRONG)
+def test_mismatched_push_is_rejected_and_changes_nothing(message: str, sandbox_prefix: dict[str, Any]) -> None:
     def body(run: Any) -> list[str]:
         store = run.store(a=torch.zeros(4, 3), b=torch.zeros(2))
         with pytest.raises(ConfigError) as caught:
-            store.push(b=torch.ones(2), a=WRONG[told])
+            store.push(b=torch.ones(2), a=WRONG[message])
         store.push(a=torch.sparse_coo_tensor([[3]], torch.ones(1, 3), (4, 3)))
         store.wait()
         run.barrier()
@@ -159,8 +159,8 @@ def test_what_does_not_fit_is_refused_and_changes_nothing(told: str, place: dict
         assert store.pull("b").tolist() == [0, 0]
         return [caught.value.what]
 
-    for what in run_job(body, workers=2, **place):
-        assert what[0].startswith(told)
+    for what in run_job(body, workers=2, **sandbox_prefix):
+        assert what[0].startswith(message)
 
 
 @pytest.mark.parametrize(
@@ -170,10 +170,10 @@ def test_what_does_not_fit_is_refused_and_changes_nothing(told: str, place: dict
         (lambda proxy: proxy.push_store(0, {0: 0}, b""), r"push of a does not fit \[4, 3\]"),
         (lambda proxy: proxy.push_store(0, {0: 5}, b""), "push of a has indices of 5 dimensions, the tensor has 2"),
         (lambda proxy: proxy.pull_store(0, 1), "received tensor number 1 for a store with 1 tensors"),
-        (lambda proxy: proxy.await_store(1), "worker 0 named store 1; it has 1"),
+        (lambda proxy: proxy.wait_for_store(1), "worker 0 named store 1; it has 1"),
     ],
 )
-def test_coordinator_refuses_what_does_not_fit_by_itself(ask: Callable[[Calls], None], says: str) -> None:
+def test_coordinator_rejects_mismatched_push(ask: Callable[[RpcMethods], None], says: str) -> None:
     def body(run: Any) -> list[float]:
         store = run.store(a=torch.zeros(4, 3))
         with pytest.raises(ConfigError, match=says):

@@ -24,7 +24,7 @@ every_pace = pytest.mark.parametrize("pace", PACES, ids=str)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_a_sum_is_of_all_workers_and_has_the_type_of_the_value(workers: int) -> None:
+def test_sum_covers_all_workers_and_keeps_type(workers: int) -> None:
     def body(run: Any) -> Any:
         n = run.rank + 1
         return run.sum(
@@ -53,7 +53,7 @@ def test_a_sum_is_of_all_workers_and_has_the_type_of_the_value(workers: int) -> 
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_a_mean_counts_by_weight_and_is_a_float(workers: int) -> None:
+def test_mean_is_weighted_float(workers: int) -> None:
     def body(run: Any) -> Any:
         samples = 10 * run.rank  # worker 0 has none, and no loss
         loss = 0.1 * run.rank if samples else math.nan
@@ -68,7 +68,7 @@ def test_a_mean_counts_by_weight_and_is_a_float(workers: int) -> None:
     assert len({repr(result) for result in results}) == 1
 
 
-def test_alone_values_come_back_to_the_last_bit_with_the_same_types() -> None:
+def test_single_process_returns_exact_values_and_types() -> None:
     import paceline
 
     run = paceline.init()
@@ -85,7 +85,7 @@ def test_alone_values_come_back_to_the_last_bit_with_the_same_types() -> None:
     ]
 
 
-def test_large_tensors_are_added_up_in_pieces() -> None:
+def test_large_tensors_are_summed_in_fragments() -> None:
     def body(run: Any) -> Any:
         table = torch.arange(50_001) * (run.rank + 1)
         return run.sum(table, table.double(), 1)
@@ -97,7 +97,7 @@ def test_large_tensors_are_added_up_in_pieces() -> None:
 
 
 @pytest.mark.parametrize("given", ["text", [1, 2], None, torch.tensor(1j), 2**70])
-def test_values_that_are_not_numbers_are_refused(given: Any) -> None:
+def test_non_numeric_values_are_rejected(given: Any) -> None:
     def body(run: Any) -> Any:
         with pytest.raises(UsageError, match=r"run.sum got a"):
             run.sum(given)
@@ -113,7 +113,7 @@ def test_values_that_are_not_numbers_are_refused(given: Any) -> None:
 @pytest.mark.sampled
 @every_pace
 @pytest.mark.parametrize("workers", [2, 3])
-def test_a_validation_loss_and_an_early_stop_are_the_same_on_all(pace: Pace, workers: int) -> None:
+def test_validation_loss_and_early_stop_agree_on_all_workers(pace: Pace, workers: int) -> None:
     """With its own numbers, each worker would stop in another epoch."""
     validation = torch.arange(float(7 * workers))
 
@@ -144,7 +144,7 @@ def test_a_validation_loss_and_an_early_stop_are_the_same_on_all(pace: Pace, wor
 
 
 @every_pace
-def test_a_sum_for_each_batch_is_of_those_that_have_one(pace: Pace) -> None:
+def test_per_batch_sum_covers_workers_with_batch(pace: Pace) -> None:
     def body(run: Any) -> Any:
         model = make_model()
         optimizer: Any = optim.SGD(model.parameters(), lr=0.01)
@@ -172,7 +172,7 @@ def test_a_sum_for_each_batch_is_of_those_that_have_one(pace: Pace) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_an_endless_loader_has_epochs_of_its_length(workers: int) -> None:
+def test_endless_loader_has_epochs_of_declared_length(workers: int) -> None:
     """Nine batches, so that with 2 workers one has more of them."""
 
     def endless(loader: Any) -> Iterator[Any]:
@@ -197,7 +197,7 @@ def test_an_endless_loader_has_epochs_of_its_length(workers: int) -> None:
     assert run_job(body, workers=workers) == [[90] * 4] * workers
 
 
-def test_a_sum_in_a_loop_that_is_longer_for_some_is_refused() -> None:
+def test_sum_in_uneven_loop_is_rejected() -> None:
     """The result within the loop would not be the same on all workers."""
 
     def body(run: Any) -> Any:
@@ -211,7 +211,7 @@ def test_a_sum_in_a_loop_that_is_longer_for_some_is_refused() -> None:
     assert error.value.fix == "add up inside the loop, and call run.sum once after it, on every worker"
 
 
-def test_training_without_a_loader_has_sums_too() -> None:
+def test_sums_work_without_loader() -> None:
     def body(run: Any) -> Any:
         model = make_model()
         optimizer: Any = optim.SGD(model.parameters(), lr=0.01)
@@ -225,7 +225,7 @@ def test_training_without_a_loader_has_sums_too() -> None:
 # --- workers that come to different sums ---
 
 
-def goes_apart(kind: str) -> Any:
+def make_mismatched_script(kind: str) -> Any:
     def body(run: Any) -> None:
         assert run.sum(1) == 2
         if kind == "shape":
@@ -251,16 +251,14 @@ def goes_apart(kind: str) -> Any:
         ),
     ],
 )
-def test_an_error_says_where_each_worker_is_if_they_come_to_different_sums(kind: str, says: str) -> None:
+def test_mismatched_sums_error_names_each_call_site(kind: str, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
-        run_job(goes_apart(kind), workers=2)
+        run_job(make_mismatched_script(kind), workers=2)
 
 
 @pytest.mark.parametrize(("adds_up", "notes"), [(False, 1), (True, 0)])
-def test_an_evaluation_that_is_left_in_parts_is_told(
-    adds_up: bool, notes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    told: list[str] = []
+def test_unreduced_evaluation_warns(adds_up: bool, notes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    notices: list[str] = []
 
     def body(run: Any) -> None:
         channel = local_runtime(run).context.channel
@@ -268,7 +266,7 @@ def test_an_evaluation_that_is_left_in_parts_is_told(
 
         def noted(message: Any, *rest: Any) -> None:
             if isinstance(message, UserNotice):
-                told.append(message.text)
+                notices.append(message.text)
             send(message, *rest)
 
         monkeypatch.setattr(channel, "send", noted)
@@ -279,27 +277,27 @@ def test_an_evaluation_that_is_left_in_parts_is_told(
             run.sum(total)
 
     run_job(body, workers=2)
-    assert len(told) == notes
-    assert all("run.sum(correct, seen)" in text for text in told)
+    assert len(notices) == notes
+    assert all("run.sum(correct, seen)" in text for text in notices)
 
 
 @pytest.mark.local_workers  # the scripts of remote workers are only examined when they end
-def test_a_worker_that_still_trains_does_not_tell_of_what_another_evaluates() -> None:
+def test_training_worker_does_not_warn_of_peer_evaluation() -> None:
     def body(run: Any) -> list[int]:
         valid: Any = run.wrap(DataLoader(TensorDataset(torch.arange(8.0))))
-        worker, told = run.worker.runtime, []
+        worker, notices = run.worker.runtime, []
         for evaluates in (worker.rank == 1, worker.rank == 0):
             if evaluates:
                 with torch.no_grad():
                     list(valid)
             run.barrier()
-            known = worker.dist_optimizers, worker.passes.count, worker.progress
-            told.append(len(worker.left_out.find_new(*known, at_end=False)))
-        return told
+            known = worker.dist_optimizers, worker.epoch_tracker.num_loaders, worker.progress
+            notices.append(len(worker.unwrapped_check.find_new_warnings(*known, at_end=False)))
+        return notices
 
     assert run_job(body, workers=2)[0] == [0, 1]
 
 
-def test_sums_work_with_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sums_work_with_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwrite", lambda *_: 0)
     assert run_job(lambda run: [run.sum(1), run.sum(0.5)], workers=2) == [[2, 1.0]] * 2

@@ -68,15 +68,15 @@ def on_workers(name: str, workers: int, servers: int, samples: int) -> list[list
     )
 
 
-def assert_same_bits(mine: list[torch.Tensor], other: list[torch.Tensor]) -> None:
-    assert all(torch.equal(a, b) for a, b in zip(mine, other, strict=True))
+def assert_same_bits(actual: list[torch.Tensor], other: list[torch.Tensor]) -> None:
+    assert all(torch.equal(a, b) for a, b in zip(actual, other, strict=True))
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1, 2])
 @pytest.mark.parametrize("workers", [2, 3, 4])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_workers_equal_one_process_on_the_whole_batch(name: str, workers: int, servers: int) -> None:
+def test_workers_match_single_process_on_global_batch(name: str, workers: int, servers: int) -> None:
     samples = ROUNDS * BATCH * workers
     alone = train(None, make_model(), OPTIMIZERS[name], make_data(samples), batch=BATCH * workers)
     results = on_workers(name, workers, servers, samples)
@@ -88,7 +88,7 @@ def test_workers_equal_one_process_on_the_whole_batch(name: str, workers: int, s
 
 @pytest.mark.shared_memory
 @pytest.mark.parametrize("name", ["momentum", "adamw", "rmsprop", "adafactor"])
-def test_the_number_of_shards_changes_no_bit(name: str) -> None:
+def test_shard_count_does_not_change_result(name: str) -> None:
     results = [on_workers(name, 2, servers, ROUNDS * BATCH * 2)[0] for servers in (0, 1, 3)]
     assert_same_bits(results[0], results[1])
     assert_same_bits(results[0], results[2])
@@ -96,7 +96,7 @@ def test_the_number_of_shards_changes_no_bit(name: str) -> None:
 
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("servers", [0, 2])
-def test_uneven_batches_are_weighted_by_their_samples(workers: int, servers: int) -> None:
+def test_uneven_batches_are_weighted_by_samples(workers: int, servers: int) -> None:
     """The last round has short batches, or workers without any; the plain mean must fail the same test."""
     samples = BATCH * workers * 2 + BATCH + 3
     data, model, make = make_data(samples), make_model(), OPTIMIZERS["momentum"]
@@ -148,7 +148,7 @@ def test_workers_seeded_differently_start_equal() -> None:
 
 
 @pytest.mark.parametrize("servers", [0, 1])
-def test_epochs_whose_last_round_lacks_workers_leave_the_state_whole(servers: int) -> None:
+def test_uneven_last_step_keeps_optimizer_state(servers: int) -> None:
     """Shares are divided anew when a worker is out of data. Moments and step counts must move with them."""
     samples = BATCH * 5
     model, data = make_model(), make_data(samples)
@@ -169,7 +169,7 @@ def test_epochs_whose_last_round_lacks_workers_leave_the_state_whole(servers: in
         assert_same_bits(results[0], results[2])
 
 
-class Odd(nn.Module):
+class EdgeCaseModel(nn.Module):
     """Tied, frozen and unused layers, a layer used only now and then, a scalar, a transposed weight, two dtypes."""
 
     def __init__(self) -> None:
@@ -192,7 +192,7 @@ class Odd(nn.Module):
         return self.sometimes(x) if use else x
 
 
-def odd_groups(model: Odd) -> list[dict[str, Any]]:
+def edge_case_groups(model: EdgeCaseModel) -> list[dict[str, Any]]:
     slow = [model.scale, model.turned, model.frozen.weight]
     rest = [p for p in model.parameters() if all(p is not s for s in slow)]
     return [{"params": rest, "lr": 0.02}, {"params": slow, "lr": 0.004, "weight_decay": 0.0}]
@@ -202,11 +202,11 @@ def odd_groups(model: Odd) -> list[dict[str, Any]]:
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("kind", [optim.AdamW, optim.SGD, optim.RMSprop])
-def test_groups_schedulers_accumulation_and_odd_layers_together(
+def test_groups_schedulers_accumulation_and_edge_cases_combine(
     kind: type[optim.Optimizer], workers: int, servers: int
 ) -> None:
     samples, accumulate, batch = 96, 2, 4
-    model_of = Odd()
+    model_of = EdgeCaseModel()
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(samples, 6, generator=generator, dtype=torch.float64)
     data = TensorDataset(x, x.flip(1))
@@ -219,13 +219,13 @@ def test_groups_schedulers_accumulation_and_odd_layers_together(
 
     def body(run: Any) -> tuple[list[torch.Tensor], list[float]]:
         model = copy.deepcopy(model_of)
-        optimizer = kind(odd_groups(model), **options)
+        optimizer = kind(edge_case_groups(model), **options)
         scheduler = optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
         loader: Any = DataLoader(data, batch_size=batch)
         model, optimizer, scheduler, loader = run.wrap(model, optimizer, scheduler, loader)
         rates, step = [], 0
         for number, (a, b) in enumerate(loader):
-            (loss_of_odd(model, a, b, uses(step, run.rank)) / accumulate).backward()
+            (edge_case_loss(model, a, b, uses(step, run.rank)) / accumulate).backward()
             if number % accumulate == accumulate - 1:
                 optimizer.step()
                 scheduler.step()
@@ -236,7 +236,7 @@ def test_groups_schedulers_accumulation_and_odd_layers_together(
 
     def oracle() -> tuple[list[torch.Tensor], list[float]]:
         model = copy.deepcopy(model_of)
-        optimizer = kind(odd_groups(model), **options)
+        optimizer = kind(edge_case_groups(model), **options)
         scheduler = optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
         rates = []
         batches = list(DataLoader(data, batch_size=batch))
@@ -245,7 +245,7 @@ def test_groups_schedulers_accumulation_and_odd_layers_together(
             for number in range(workers * accumulate):
                 a, b = batches[start + number]
                 use = uses(step, number % workers)
-                (loss_of_odd(model, a, b, use) / accumulate / workers).backward()
+                (edge_case_loss(model, a, b, use) / accumulate / workers).backward()
             optimizer.step()
             scheduler.step()
             rates.append(optimizer.param_groups[0]["lr"])
@@ -254,14 +254,14 @@ def test_groups_schedulers_accumulation_and_odd_layers_together(
     results = run_job(body, workers=workers, servers=servers)
     expected, rates = oracle()
     for got, got_rates in results:
-        for mine, other in zip(got, expected, strict=True):
-            tolerance = 1e-11 if mine.dtype == torch.float64 else 1e-5
-            torch.testing.assert_close(mine, other, rtol=tolerance, atol=tolerance)
+        for actual, other in zip(got, expected, strict=True):
+            tolerance = 1e-11 if actual.dtype == torch.float64 else 1e-5
+            torch.testing.assert_close(actual, other, rtol=tolerance, atol=tolerance)
         assert got_rates == rates
         assert_same_bits(got, results[0][0])
 
 
-def loss_of_odd(model: Odd, x: torch.Tensor, y: torch.Tensor, use: bool) -> torch.Tensor:
+def edge_case_loss(model: EdgeCaseModel, x: torch.Tensor, y: torch.Tensor, use: bool) -> torch.Tensor:
     # the float32 parameter has a loss of its own: its rounding would show in the others' twelfth digit
     return (model(x, use) - y).pow(2).mean() + (model.small - 1).pow(2).sum()
 
@@ -282,7 +282,7 @@ def test_other_dtypes_train_and_stay_equal_on_all_workers(dtype: torch.dtype) ->
     torch.testing.assert_close(first, expected)
 
 
-def test_private_copies_follow_the_shared_parameters() -> None:
+def test_private_copies_follow_shared_parameters() -> None:
     data, model = make_data(64), make_model()
 
     def body(run: Any, share: bool) -> list[torch.Tensor]:
@@ -302,7 +302,7 @@ def test_private_copies_follow_the_shared_parameters() -> None:
     assert_same_bits(shared[0], private[1])
 
 
-def test_the_users_optimizer_shows_the_state_and_brings_a_loaded_one() -> None:
+def test_user_optimizer_exposes_and_loads_state() -> None:
     data, model = make_data(64), make_model()
     alone = OPTIMIZERS["adamw"](model.parameters())
     for x, y in DataLoader(data, batch_size=32):
@@ -335,7 +335,7 @@ def test_the_users_optimizer_shows_the_state_and_brings_a_loaded_one() -> None:
                 torch.testing.assert_close(state["state"][number][key].to(value.dtype), value, rtol=1e-11, atol=1e-11)
 
 
-def test_several_optimizers_have_rounds_of_their_own() -> None:
+def test_several_optimizers_step_independently() -> None:
     def body(run: Any) -> tuple[float, float]:
         a, b = (nn.Parameter(torch.zeros(1, dtype=torch.float64)) for _ in range(2))
         first, second = run.wrap(optim.SGD([a], lr=1.0), optim.SGD([b], lr=1.0))
@@ -353,7 +353,7 @@ def test_several_optimizers_have_rounds_of_their_own() -> None:
 
 @pytest.mark.parametrize("order", [2.0, 1.0, float("inf")])
 @pytest.mark.parametrize(("workers", "servers"), [(1, 0), (2, 0), (3, 0), (2, 1)])
-def test_clipping_in_the_loop_is_by_the_norm_of_the_whole_gradient(workers: int, servers: int, order: float) -> None:
+def test_clipping_in_loop_uses_global_norm(workers: int, servers: int, order: float) -> None:
     samples = BATCH * workers * 4 + BATCH + 2
     data, common = make_data(samples), make_model()
 
@@ -380,7 +380,7 @@ def test_clipping_in_the_loop_is_by_the_norm_of_the_whole_gradient(workers: int,
         assert_same_bits(result[0], results[0][0])
 
 
-def test_the_option_clips_by_the_same_norm_whatever_the_batches() -> None:
+def test_clip_option_uses_global_norm_for_any_batches() -> None:
     data, common = make_data(BATCH * 3 + 5), make_model()
 
     def body(run: Any, *, in_loop: bool) -> list[torch.Tensor]:
@@ -399,7 +399,7 @@ def test_the_option_clips_by_the_same_norm_whatever_the_batches() -> None:
     assert_same_bits(run_job(lambda run: body(run, in_loop=False), clip=0.05)[0], one)
 
 
-def test_clipping_on_some_workers_only_is_an_error() -> None:
+def test_clipping_on_only_some_workers_raises() -> None:
     def body(run: Any) -> None:
         weight = nn.Parameter(torch.zeros(3))
         optimizer = run.wrap(optim.SGD([weight], lr=1.0))

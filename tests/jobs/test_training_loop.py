@@ -12,7 +12,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ConfigError
-from tests.support.jobs.driver import Failed, run_job
+from tests.support.jobs.driver import JobFailedError, run_job
 
 Seen = dict[str, Any]
 
@@ -60,7 +60,7 @@ def loop(
 
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_every_sample_is_drawn_once_a_pass(workers: int, servers: int) -> None:
+def test_each_sample_is_used_once_per_epoch(workers: int, servers: int) -> None:
     results = run_job(loop(3), workers=workers, servers=servers)
     for number in range(3):
         together = sorted(value for result in results for value in result["drawn"][number])
@@ -70,13 +70,13 @@ def test_every_sample_is_drawn_once_a_pass(workers: int, servers: int) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("steps", [1, 4, 6, 11])
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_steps_ends_all_workers_in_the_same_round(workers: int, steps: int) -> None:
+def test_step_limit_stops_all_workers_in_same_step(workers: int, steps: int) -> None:
     results = run_job(loop(30), workers=workers, steps=steps)
     assert {result["end"] for result in results} == {steps}
     assert len({result["weight"] for result in results}) == 1
 
 
-def test_after_the_end_a_pass_has_one_batch_and_steps_do_nothing() -> None:
+def test_epoch_after_stop_has_one_batch_and_no_updates() -> None:
     (result, _) = run_job(loop(6), workers=2, epochs=2)
     assert [len(drawn) for drawn in result["drawn"]] == [12, 12, 2, 2, 2, 2]
     assert result["end"] == 12  # 11 batches for 2 workers are 6 rounds a pass
@@ -90,14 +90,14 @@ def test_until_loss_and_patience_end_all_workers_together() -> None:
 
 
 @pytest.mark.parametrize("servers", [0, 1])
-def test_leaving_a_pass_early_holds_nobody_up(servers: int) -> None:
+def test_early_break_does_not_block(servers: int) -> None:
     together = run_job(loop(3, leave=lambda rank, number, index: index == 1), workers=2, servers=servers)
     assert {result["end"] for result in together} == {6}
     alone = run_job(loop(3, leave=lambda rank, number, index: rank == 1 and index == 1), workers=3, servers=servers)
     assert alone[0]["weight"] == alone[2]["weight"]  # worker 1 has left its last pass, and the run, before them
 
 
-def test_a_worker_that_ends_early_leaves_the_others_training() -> None:
+def test_training_continues_after_worker_exits_early() -> None:
     def body(run: Any) -> float:
         model = Summing()
         _, loader = run.wrap(model.optimizer, DataLoader(samples(24), batch_size=2))
@@ -111,7 +111,7 @@ def test_a_worker_that_ends_early_leaves_the_others_training() -> None:
     assert run_job(body, workers=3) == [16.0, 0.0, 16.0]
 
 
-def test_an_evaluation_weighs_nothing() -> None:
+def test_evaluation_has_no_weight() -> None:
     """Samples of an evaluation do not add to the weight of the next gradient. If they did, uneven ones would shift the
     mean."""
 
@@ -131,7 +131,7 @@ def test_an_evaluation_weighs_nothing() -> None:
     assert with_it == without
 
 
-def test_a_script_without_a_loader_counts_each_step_as_one() -> None:
+def test_steps_weigh_one_without_loader() -> None:
     def body(run: Any) -> float:
         model = Summing()
         run.wrap(model.optimizer)
@@ -142,7 +142,7 @@ def test_a_script_without_a_loader_counts_each_step_as_one() -> None:
     assert run_job(body, workers=3) == [-8.0] * 3
 
 
-def test_batches_that_cannot_be_counted_are_refused_unless_told_how() -> None:
+def test_uncountable_batches_are_rejected_without_counter() -> None:
     batches = ["abc", "de"]
 
     def body(run: Any, **options: Any) -> int:
@@ -158,7 +158,7 @@ def test_batches_that_cannot_be_counted_are_refused_unless_told_how() -> None:
     assert run_job(lambda run: body(run, count=len)) == [1, 1]
 
 
-def test_a_model_changed_after_wrap_is_named() -> None:
+def test_model_changed_after_wrap_is_named() -> None:
     def converted(run: Any) -> None:
         model = nn.Linear(2, 1)
         optimizer = optim.SGD(model.parameters(), lr=1.0)
@@ -171,7 +171,7 @@ def test_a_model_changed_after_wrap_is_named() -> None:
         run_job(converted)
 
 
-def test_workers_with_different_models_are_told_the_first_difference() -> None:
+def test_model_mismatch_error_names_first_difference() -> None:
     def body(run: Any) -> None:
         model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1 + run.rank))
         run.wrap(model, optim.SGD(model.parameters(), lr=1.0))
@@ -180,16 +180,16 @@ def test_workers_with_different_models_are_told_the_first_difference() -> None:
         run_job(body)
 
 
-def test_wrap_on_one_worker_only_is_an_error_and_not_a_hang() -> None:
+def test_wrap_on_only_one_worker_raises_instead_of_hanging() -> None:
     def body(run: Any) -> None:
         if run.is_main:
             run.wrap(Summing().optimizer)
 
-    with pytest.raises(Failed, match=r"worker 1 has finished, but worker 0 waits for it in run\.wrap at"):
+    with pytest.raises(JobFailedError, match=r"worker 1 has finished, but worker 0 waits for it in run\.wrap at"):
         run_job(body)
 
 
-def test_one_run_for_a_process_alone_changes_nothing() -> None:
+def test_run_in_single_process_changes_nothing() -> None:
     from paceline.run.session import Run
 
     run, model, loader = Run(None), Summing(), DataLoader(samples(4))

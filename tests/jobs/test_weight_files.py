@@ -31,7 +31,7 @@ def train(run, steps=2):
 
 @pytest.mark.parametrize("hosts", [(), ("a", "b")], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("pace", ["sync", "async", "local:2"])
-def test_run_continues_where_another_has_left_its_weights(tmp_path: Path, pace, hosts):
+def test_run_continues_from_saved_weights(tmp_path: Path, pace, hosts):
     first, last = tmp_path / "new folder" / "first.safetensors", tmp_path / "last.safetensors"
     results = run_job(train, leave=str(first), pace=pace, elsewhere=bool(hosts), hosts=hosts)
     left = load_file(first)
@@ -46,15 +46,15 @@ def test_run_continues_where_another_has_left_its_weights(tmp_path: Path, pace, 
     assert not torch.equal(load_file(last)["0.weight"], left["0.weight"])
 
 
-def test_file_that_does_not_fit_is_refused(tmp_path: Path):
+def test_mismatched_file_is_rejected(tmp_path: Path):
     path = tmp_path / "other.safetensors"
-    for content, said in (
+    for content, message in (
         ({"0.weight": torch.zeros(4, 3)}, "does not have 0.bias and 7 others"),
         (net().state_dict() | {"0.weight": torch.zeros(2, 3)}, r"0.weight is \[2, 3\] in .* and \[4, 3\] in the model"),
         (net().state_dict() | {"more": torch.zeros(1)}, "the model does not have more"),
     ):
         save_file(content, path)
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=message):
             run_job(train, begin_with=str(path))
     path.write_text("no weights")
     with pytest.raises(ConfigError, match="is no safetensors file"):
@@ -63,22 +63,22 @@ def test_file_that_does_not_fit_is_refused(tmp_path: Path):
 
 @pytest.mark.parametrize("pace", ["sync", "async", "local:2"])
 @pytest.mark.parametrize("steps", [0, 1])
-def test_batches_after_the_end_of_training_do_not_change_what_is_left(tmp_path: Path, steps, pace):
-    first, ends, goes_on = (tmp_path / f"{name}.safetensors" for name in ("first", "ends", "goes_on"))
+def test_batches_after_stop_do_not_change_saved_weights(tmp_path: Path, steps, pace):
+    first, ends, continues = (tmp_path / f"{name}.safetensors" for name in ("first", "ends", "goes_on"))
     save_file(net().state_dict() | {f"model1/{name}": v for name, v in nn.Linear(3, 1).state_dict().items()}, first)
     run_job(lambda run: train(run, steps), workers=1, begin_with=str(first), leave=str(ends), pace=pace)
-    run_job(train, workers=1, steps=steps, begin_with=str(first), leave=str(goes_on), pace=pace)
-    left = load_file(goes_on)
+    run_job(train, workers=1, steps=steps, begin_with=str(first), leave=str(continues), pace=pace)
+    left = load_file(continues)
     for name, value in load_file(first if steps == 0 else ends).items():
         assert torch.equal(left[name], value), name
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.uint32, torch.bool])
-def test_buffers_of_any_type_that_the_format_has_are_kept(tmp_path: Path, dtype: torch.dtype):
+def test_buffers_of_all_supported_dtypes_are_kept(tmp_path: Path, dtype: torch.dtype):
     models = nn.Module(), nn.Module()
     for value, model in enumerate(models):
         model.register_buffer("levels", torch.full((4,), float(value)).to(dtype))
     path = tmp_path / "levels.safetensors"
     weight_files.FinalWeightsFile(path, models[1:]).save_weights({})
-    weight_files.begin(path, models[0], 0)
+    weight_files.load_initial_weights(path, models[0], 0)
     assert models[0].levels.float().tolist() == [1.0] * 4

@@ -17,19 +17,19 @@ from dataclasses import replace
 
 from paceline.cli.main import main
 from paceline.core.launcher import autotuner
-from paceline.protocol.autotune_policy import Times
+from paceline.protocol.autotune_policy import WorkerTimes
 
-measure = autotuner.Autotuner.measure
+measure = autotuner.Autotuner.measure_window
 
 
 def measured(self, began):
     window = measure(self, began)
-    return window and replace(window, workers=[Times(1.0, 1.0, 0.0)] * len(window.workers), idle=1.0)
+    return window and replace(window, workers=[WorkerTimes(1.0, 1.0, 0.0)] * len(window.worker_times), idle=1.0)
 
 
 if __name__ == "__main__":
     autotuner.WINDOW_S = 1.0
-    autotuner.Autotuner.measure = measured
+    autotuner.Autotuner.measure_window = measured
     main()
 """
 SCRIPT = """
@@ -49,7 +49,7 @@ while True:
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("options", "told", "then"),
+    ("options", "message", "then"),
     [
         (
             "--workers 1 --adapt workers:2",
@@ -68,14 +68,14 @@ while True:
         ("--pace local:2 --adapt pace", "so the run continues with local:4", ""),
     ],
 )
-def test_a_change_is_made_and_told_with_its_reason(options: str, told: str, then: str, runner: Runner) -> None:
+def test_adaptation_is_applied_and_reported_with_reason(options: str, message: str, then: str, runner: Runner) -> None:
     runner.write("train.py", SCRIPT)
     running = runner.start(str(runner.write("main.py", MAIN)), "run", *options.split(), "train.py")
-    running.until(told)
-    (directory,) = (runner.folder / "runs").iterdir()
+    running.wait_for_output(message)
+    (directory,) = (runner.cwd / "runs").iterdir()
     with runner.follow(directory / "events.jsonl") as events:
-        events.until(then)
+        events.wait_for_output(then)
     running.signal(signal.SIGINT)
     ended = running.end()
     assert ended.code == 130, ended.err
-    assert next(event["text"] for event in ended.events if event.get("kind") == "adapt").endswith(told)
+    assert next(event["text"] for event in ended.events if event.get("kind") == "adapt").endswith(message)

@@ -15,7 +15,7 @@ import os, resource, torch, paceline
 from paceline.system import allocator
 
 if "ELSEWHERE" in os.environ:
-    allocator.keep(os.environ)
+    allocator.retain_freed_memory(os.environ)
 else:
     paceline.init()
 before = 0
@@ -32,38 +32,38 @@ print("kept" if faults < 2_000 else "given back", os.environ.get("GLIBC_TUNABLES
     "chosen",
     [{"LD_PRELOAD": "libjemalloc.so"}, {"MALLOC_TRIM_THRESHOLD_": "1"}, {"GLIBC_TUNABLES": "glibc.malloc.perturb=1"}],
 )
-def test_what_the_user_has_chosen_stays(chosen: dict[str, str]) -> None:
-    assert allocator.settings({"PATH": "/bin"} | chosen) == {}
+def test_user_allocator_settings_are_kept(chosen: dict[str, str]) -> None:
+    assert allocator.malloc_environment({"PATH": "/bin"} | chosen) == {}
     environment = dict(chosen)
-    allocator.forget(environment)
+    allocator.remove_malloc_tunables(environment)
     assert environment == chosen
 
 
-def test_what_was_set_is_forgotten() -> None:
+def test_forget_removes_added_settings() -> None:
     environment = {"PATH": "/bin"}
-    environment |= allocator.settings(environment)
+    environment |= allocator.malloc_environment(environment)
     assert len(environment) == 2
-    allocator.forget(environment)
+    allocator.remove_malloc_tunables(environment)
     assert environment == {"PATH": "/bin"}
 
 
 @pytest.mark.no_fork_server
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("mine", "says"),
+    ("user_env", "says"),
     [({}, "kept None"), ({"MALLOC_MMAP_THRESHOLD_": "65536"}, "given back None")],
 )
-def test_a_worker_keeps_what_a_step_frees(mine: dict[str, str], says: str, runner: Runner) -> None:
+def test_worker_reuses_freed_memory(user_env: dict[str, str], says: str, runner: Runner) -> None:
     """Tensors of 8 MB, one after the other: 2,000 pages each where the memory is the kernel's in between."""
     runner.write("faults.py", FAULTS)
-    ended = runner.start("-m", "paceline", "run", "--workers", "2", "faults.py", **mine).end()
+    ended = runner.start("-m", "paceline", "run", "--workers", "2", "faults.py", **user_env).end()
     assert ended.code == 0, ended.err
     assert says in ended.out
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mine", "says"), [({}, "kept"), ({"MALLOC_MMAP_THRESHOLD_": "65536"}, "given back")])
-def test_so_does_a_process_that_others_started(mine: dict[str, str], says: str) -> None:
-    environment = {"ELSEWHERE": "1"} | mine
+@pytest.mark.parametrize(("user_env", "says"), [({}, "kept"), ({"MALLOC_MMAP_THRESHOLD_": "65536"}, "given back")])
+def test_externally_started_process_reuses_freed_memory(user_env: dict[str, str], says: str) -> None:
+    environment = {"ELSEWHERE": "1"} | user_env
     done = subprocess.run([sys.executable, "-c", FAULTS], env=environment, capture_output=True, text=True, check=True)
     assert done.stdout.startswith(says)

@@ -55,7 +55,7 @@ for name in ("plain", "three"):
 """
 
 # What only Linux has, and paceline must not ask for until processes are to be started.
-ELSEWHERE = """
+WITHOUT_LINUX = """
 import ctypes
 import mmap
 import os
@@ -117,7 +117,7 @@ except paceline.PacelineError as error:
 
 
 @pytest.mark.no_fork_server
-def test_the_three_lines_change_no_bit_of_a_script_that_runs_alone(runner: Runner) -> None:
+def test_standalone_script_is_bit_exact_with_plain_pytorch(runner: Runner) -> None:
     plain = [line for line in SCRIPT.splitlines() if not line.endswith("# added")]
     runner.write("plain.py", "\n".join(plain))
     runner.write("three.py", SCRIPT)
@@ -126,22 +126,24 @@ def test_the_three_lines_change_no_bit_of_a_script_that_runs_alone(runner: Runne
     assert ended.code == 0, ended.err
     assert ended.out + ended.err == ""
 
-    with_lines, without = (load_file(runner.folder / f"{name}.safetensors") for name in ("three", "plain"))
+    with_lines, without = (load_file(runner.cwd / f"{name}.safetensors") for name in ("three", "plain"))
     assert with_lines.keys() == without.keys()
     assert all(torch.equal(with_lines[name], without[name]) for name in without)
-    assert not (runner.folder / "runs").exists()
+    assert not (runner.cwd / "runs").exists()
 
 
 @pytest.mark.no_fork_server
 @pytest.mark.slow
-def test_a_script_alone_needs_no_linux_and_makes_a_directory_only_when_asked(runner: Runner) -> None:
-    ended = runner.python(str(runner.write("train.py", ELSEWHERE + SCRIPT + LOOKING + EMBEDDING)), "ours.safetensors")
+def test_standalone_needs_no_linux_and_no_run_directory(runner: Runner) -> None:
+    ended = runner.python(
+        str(runner.write("train.py", WITHOUT_LINUX + SCRIPT + LOOKING + EMBEDDING)), "ours.safetensors"
+    )
     assert ended.code == 0, ended.err
     assert "several workers need Linux; this is darwin" in ended.out
 
 
 @pytest.mark.long
-def test_half_an_environment_of_other_launchers_is_refused_and_not_misread(runner: Runner) -> None:
+def test_partial_launcher_environment_is_rejected(runner: Runner) -> None:
     script = runner.write("train.py", "import paceline\n\npaceline.init()\n")
     ended = runner.python(str(script), WORLD_SIZE="2", RANK="1")
     assert ended.code == 1

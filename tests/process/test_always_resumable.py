@@ -8,8 +8,8 @@ import signal
 
 import pytest
 
-from tests.support.processes.kills import COUNTING
-from tests.support.processes.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.runner import CommandResult, Runner, await_death, open_pids
 
 SAMPLES = 400
 
@@ -48,9 +48,9 @@ if run.is_main:
 """
 
 
-def resumed(runner: Runner, first: Ended, epochs: int) -> Ended:
+def resumed(runner: Runner, first: CommandResult, epochs: int) -> CommandResult:
     """Resumes the run until ``epochs`` epochs are finished."""
-    (runner.folder / "mended").touch()
+    (runner.cwd / "mended").touch()
     ended = runner.paceline("resume", "--json", "--epochs", str(epochs), str(first.directory))
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [epochs] * SAMPLES
@@ -59,11 +59,11 @@ def resumed(runner: Runner, first: Ended, epochs: int) -> Ended:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pace", ["sync", pytest.param("async", marks=pytest.mark.long)])
-def test_after_all_its_processes_were_killed(pace: str, runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
+def test_resume_after_all_processes_are_killed(pace: str, runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
     running = runner.start_run(SCRIPT, "--pace", pace, "--checkpoint-every", "1s", args=["never", "0"])
-    running.until(" saved in ")
-    workers = running.others()
+    running.wait_for_output(" saved in ")
+    workers = running.descendant_pids()
     descriptors = open_pids(workers)
     for pid in (running.pid, *workers):
         os.kill(pid, signal.SIGKILL)
@@ -87,9 +87,9 @@ def test_after_all_its_processes_were_killed(pace: str, runner: Runner) -> None:
         pytest.param("dies", 0, "--workers 2 --restarts 0 --pace async --servers 1", marks=pytest.mark.long),
     ],
 )
-def test_after_a_worker_has_failed(fails: str, rank: int, options: str, runner: Runner) -> None:
+def test_resume_after_worker_failure(fails: str, rank: int, options: str, runner: Runner) -> None:
     """The checkpoint is of the last step, although the regular ones would come after two hours."""
-    runner.write("counting.py", COUNTING)
+    runner.write("counting.py", COUNTING_MODULE)
     failed = runner.run(SCRIPT, "--checkpoint-every", "2h", *options.split(), args=[fails, str(rank)])
     assert failed.code == (5 if fails == "dies" else 1), failed.err
     assert f"next    paceline resume {failed.directory.name}" in failed.err

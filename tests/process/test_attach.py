@@ -22,12 +22,12 @@ for step in itertools.count():
 
 
 @pytest.mark.slow
-def test_another_terminal_shows_and_stops_a_run(runner: Runner) -> None:
+def test_attach_and_stop_work_from_second_terminal(runner: Runner) -> None:
     running = runner.start_run(TALKS, "--workers", "1")
-    running.until("it trains")
+    running.wait_for_output("it trains")
     leaving, staying = (runner.start("-m", "paceline", "attach") for _ in range(2))
-    for one in (leaving, staying):
-        one.until("it trains")
+    for terminal in (leaving, staying):
+        terminal.wait_for_output("it trains")
     leaving.signal(signal.SIGINT)
     assert leaving.end().code == 0
     stopped = runner.paceline("stop")

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from tests.support.processes.kills import COUNTING
-from tests.support.processes.runner import Ended, Runner
-from tests.support.processes.standing import at, prepare
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.pause_points import paused_at, prepare
+from tests.support.processes.runner import CommandResult, Runner
 
 # Worker 2 may die in the second epoch, when sizes have changed. Later in this epoch, worker 0 may stand still.
 SCRIPT = """
@@ -24,7 +24,7 @@ from standing import stand
 import paceline
 from paceline.core.data import load_balancing
 
-load_balancing.LASTS_S = 0.0  # sizes change in the first epoch
+load_balancing.MIN_MEASUREMENT_S = 0.0  # sizes change in the first epoch
 dies, stands = (word in sys.argv for word in ("dies", "stands"))
 run = paceline.init()
 counts, optimizer, loader = job(600, shuffle=True)
@@ -41,10 +41,10 @@ for epoch in range(3):
 if run.is_main:
     (run.directory / "counts.json").write_text(json.dumps(counts.detach().tolist()))
 """
-GIVEN = ["--workers", "3", "--balance", "--slow", "1:20x"]
+OPTIONS = ["--workers", "3", "--balance", "--slow", "1:20x"]
 
 
-def check(first: Ended, ended: Ended) -> None:
+def check(first: CommandResult, ended: CommandResult) -> None:
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [3] * 600
     assert any("balance: worker 1 is" in event.get("text", "") for event in first.events)
@@ -52,24 +52,24 @@ def check(first: Ended, ended: Ended) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [[], ["--restarts", "0", "--min-workers", "1"]])
-def test_a_killed_worker(options: list[str], runner: Runner) -> None:
+def test_balance_counts_each_sample_once_after_kill(options: list[str], runner: Runner) -> None:
     """It is replaced, or the others train on its batches."""
-    runner.write("counting.py", COUNTING)
+    runner.write("counting.py", COUNTING_MODULE)
     prepare(runner, [])
-    ended = runner.run(SCRIPT, *GIVEN, *options, args=["dies"])
+    ended = runner.run(SCRIPT, *OPTIONS, *options, args=["dies"])
     check(ended, ended)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("then", ["", "--workers 2"])
 @pytest.mark.parametrize("dies", ["lives", "dies"])
-def test_a_resumed_run(dies: str, then: str, runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
+def test_balance_counts_each_sample_once_after_resume(dies: str, then: str, runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
     prepare(runner, [1])
-    running = runner.start_run(SCRIPT, *GIVEN, "--restarts", "0", "--min-workers", "1", args=[dies, "stands"])
-    with at(runner, running, 1) as events:
+    running = runner.start_run(SCRIPT, *OPTIONS, "--restarts", "0", "--min-workers", "1", args=[dies, "stands"])
+    with paused_at(runner, running, 1) as events:
         running.signal(signal.SIGINT)
-        events.until("stopping after this step")
+        events.wait_for_output("stopping after this step")
     first = running.end()
     assert first.code == 130, first.err
     check(first, runner.paceline("resume", "--json", str(first.directory), *then.split()))

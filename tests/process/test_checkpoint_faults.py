@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from tests.support.paths import ROOT
 from tests.support.processes.runner import TIMEOUT_S
 
@@ -27,15 +27,15 @@ import signal
 import sys
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import Checkpoints
-from paceline.core.checkpoint.safetensors import Tensor
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.safetensors import RawTensor
 
 folder, step = Path(sys.argv[1]), int(sys.argv[2])
 
 
 def write(directory, step, name):
-    weight = Tensor("float32", (2, 64), name.encode() * 64)
-    return Checkpoints(directory).write(step, {"model": {"weight": weight}, "optimizer": {}}, {"state": name})
+    weight = RawTensor("float32", (2, 64), name.encode() * 64)
+    return CheckpointStore(directory).write(step, {"model": {"weight": weight}, "optimizer": {}}, {"state": name})
 
 
 def tries(name):
@@ -62,7 +62,7 @@ assert not {"torch", "numpy"} & set(sys.modules)
 
 # At its n-th call of a function of os. If that is a write, half is written; and fsync does nothing, for what it does
 # shows only when the power fails.
-AT_ITS_CALLS = """
+KILL_AT_CALLS = """
 calls = 0
 
 
@@ -87,7 +87,7 @@ for deadline, directory in tries("call"):
 # By strace, which counts for each process how often it has entered a system call, and kills it the LAST time. So that
 # one strace will do, a process that is to die at its n-th makes LAST - n vain ones before.
 LAST = 40
-BY_STRACE = f"""
+KILL_BY_STRACE = f"""
 nowhere = os.open(os.devnull, os.O_WRONLY)
 vain = {{
     "write": lambda: os.write(nowhere, b"vain"),
@@ -117,14 +117,14 @@ def assert_old_or_new(folder: Path, step: int) -> set[str]:
     """That of every run in the folder; whether the old or the new was found in any, or both."""
     seen = set()
     for directory in folder.iterdir():
-        store = Checkpoints(directory)
+        store = CheckpointStore(directory)
         loaded = store.load()
-        name = loaded.documents["state"]
+        name = loaded.json_documents["state"]
         assert loaded.warnings == []
         assert loaded.step == {"two.....": 2, "new.....": step}[name]
         assert bytes(loaded.tensors["model"]["weight"].data) == name.encode() * 64
         # What has a name is whole, and as many are there as before.
-        visible = [store.load(path).documents["state"] for path in store.paths()]
+        visible = [store.load(path).json_documents["state"] for path in store.list_paths()]
         assert len(visible) >= 2
         assert visible[-1] == name
         seen.add(name)
@@ -133,38 +133,36 @@ def assert_old_or_new(folder: Path, step: int) -> set[str]:
     return seen
 
 
-def tried(directory: Path, name: str) -> int:
+def count_attempts(directory: Path, name: str) -> int:
     return len(list(directory.glob(f"{name}-*")))
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def workdir(tmp_path: Path) -> Path:
     path = tmp_path / "runs"
     path.mkdir()
     return path
 
 
 @pytest.mark.parametrize("step", [3, 2], ids=["next step", "same step"])
-def test_killed_at_any_call_the_old_or_the_new_is_there(folder: Path, step: int) -> None:
-    run(sys.executable, "-c", WRITER + AT_ITS_CALLS, str(folder), str(step))
-    assert tried(folder, "call") > 40
-    assert assert_old_or_new(folder, step) == {"two.....", "new....."}
+def test_kill_at_any_call_leaves_valid_checkpoint(workdir: Path, step: int) -> None:
+    run(sys.executable, "-c", WRITER + KILL_AT_CALLS, str(workdir), str(step))
+    assert count_attempts(workdir, "call") > 40
+    assert assert_old_or_new(workdir, step) == {"two.....", "new....."}
 
 
 @pytest.mark.parametrize("step", [3, 2], ids=["next step", "same step"])
-def test_killed_by_the_kernel_at_any_write_fsync_and_rename_the_old_or_the_new_is_there(
-    folder: Path, tmp_path: Path, step: int
-) -> None:
+def test_kill_at_any_syscall_leaves_valid_checkpoint(workdir: Path, tmp_path: Path, step: int) -> None:
     strace = strace_or_skip()
     injected = f"inject={CALLS}:signal=KILL:when={LAST}"
-    script = [sys.executable, "-c", WRITER + BY_STRACE, str(folder), str(step)]
+    script = [sys.executable, "-c", WRITER + KILL_BY_STRACE, str(workdir), str(step)]
     run(strace, "-f", "-o", str(tmp_path / "trace"), "-e", f"trace={CALLS}", "-e", injected, *script)
     # A manifest, a document and two groups, of which one has data; the folder, and the one that it is in, twice; a name
     # given and a name taken; four files removed, and the folder by one call or another. The last was not killed.
-    calls = {name: tried(folder, name) - 1 for name in ("write", "fsync", "rename", "unlink")}
+    calls = {name: count_attempts(workdir, name) - 1 for name in ("write", "fsync", "rename", "unlink")}
     assert calls == {"write": 5, "fsync": 7, "rename": 2, "unlink": calls["unlink"]}
     assert calls["unlink"] in {4, 5}
-    assert assert_old_or_new(folder, step) == {"two.....", "new....."}
+    assert assert_old_or_new(workdir, step) == {"two.....", "new....."}
 
 
 def strace_or_skip() -> str:
@@ -186,12 +184,12 @@ import os
 import sys
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import Checkpoints
-from paceline.core.checkpoint.safetensors import Tensor
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.errors import HostError
 
 folder, kind = Path(sys.argv[1]), sys.argv[2]
-store = Checkpoints(folder)
+store = CheckpointStore(folder)
 
 
 def free():
@@ -200,7 +198,7 @@ def free():
 
 
 def write(step, size, documents=1):
-    tensors = {"model": {"weight": Tensor("uint8", (size,), bytes(size))}}
+    tensors = {"model": {"weight": RawTensor("uint8", (size,), bytes(size))}}
     return store.write(step, tensors, {f"state-{number}": step for number in range(documents)})
 
 
@@ -224,24 +222,24 @@ print(json.dumps(answer | {"then": store.load().step}))
 
 
 @pytest.mark.parametrize("kind", ["too large", "full in the middle"])
-def test_a_full_disk_is_an_error_in_words_and_the_old_ones_stay(tmp_path: Path, kind: str) -> None:
+def test_full_disk_raises_and_keeps_old_checkpoints(tmp_path: Path, kind: str) -> None:
     mounted = 'mount -t tmpfs -o size=1m,mode=700 paceline-test "$1"; '
     probe = ["unshare", "--mount", "sh", "-ec", mounted, "sh", str(tmp_path)]
     tried = subprocess.run(probe, capture_output=True, text=True) if shutil.which("unshare") else None
     if tried is None or tried.returncode:
         pytest.skip(f"a file system may not be mounted here: {tried.stderr.strip() if tried else 'no unshare'}")
     script = [sys.executable, "-c", FULL, str(tmp_path), kind]
-    said: dict[str, Any] = json.loads(
+    error_text: dict[str, Any] = json.loads(
         run("unshare", "--mount", "sh", "-ec", mounted + 'shift; exec "$@"', "sh", str(tmp_path), *script)
     )
-    what, why, fix = said["said"]
+    what, why, fix = error_text["said"]
     assert what.startswith(
         f"the checkpoint of step 3 could not be written to {tmp_path}/checkpoints: No space left on device; it needs "
     )
     needed, free = (float(word) for word in what.removesuffix(" MB are free").split("it needs ")[1].split(" MB, and "))
-    assert abs(free - said["before"][0] / 1e6) < 0.1
+    assert abs(free - error_text["before"][0] / 1e6) < 0.1
     assert needed > 1.9 if kind == "too large" else needed <= free
     assert why == "earlier checkpoints are unchanged"
     assert "free some space" in fix
-    assert said["after"] == said["before"]
-    assert (said["step"], said["warnings"], said["then"]) == (2, [], 3)
+    assert error_text["after"] == error_text["before"]
+    assert (error_text["step"], error_text["warnings"], error_text["then"]) == (2, [], 3)

@@ -11,14 +11,14 @@ from tests.support.processes.runner import Runner
 
 
 @pytest.mark.parametrize(("speeds", "times"), [([100, 200, 300], 1.0), ([90, 100, 120], 2.0)])
-def test_regret_is_the_median_of_ratios_within_a_round(speeds: list[float], times: float) -> None:
+def test_regret_is_median_of_ratios_within_round(speeds: list[float], times: float) -> None:
     regret = Regret.of("chosen", {"other": [180, 200, 300], "chosen": speeds})
     assert (regret.times, regret.times > FARTHEST) == (times, times > 1)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("job", ["mlp", "recommender", "sounds"])  # dense, sparse, and a loader that computes
-def test_every_way_trains(job: str, tmp_path: Path) -> None:
+def test_every_candidate_config_trains(job: str, tmp_path: Path) -> None:
     runner = Runner(tmp_path, timeout_s=600)
     try:
         ended = runner.python("-m", "benchmarks.chosen_plan", "--quick", "--jobs", job)

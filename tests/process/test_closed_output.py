@@ -19,7 +19,7 @@ CASES = {
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("line", CASES.values(), ids=CASES)
-def test_a_training_outlives_its_output(tmp_path: Path, line: str) -> None:
+def test_training_survives_closed_output(tmp_path: Path, line: str) -> None:
     (tmp_path / "train.py").write_text(TRAIN)
     command = f"{sys.executable} -m paceline run --workers 2 train.py"
     shell = ["bash", "-c", f"set -o pipefail; {line.format(command=command)}"]

@@ -9,7 +9,7 @@ import re
 import pytest
 
 from tests.support.processes import kills
-from tests.support.processes.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes.runner import CommandResult, Runner, await_death, open_pids
 
 # Dies in a state that is told on its command line. Worker 1 has fewer batches than worker 0 in every pass.
 DYING = """
@@ -55,7 +55,7 @@ def pid_of(role, rank):
             return next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == (role, rank))
 
 
-rank = paceline.core.process.context.current.rank  # there is no run to ask yet
+rank = paceline.core.process.process_context.current_context.rank  # there is no run to ask yet
 mine = str(rank) in victims
 if mine and state == "before init":
     die()
@@ -119,15 +119,15 @@ STATES = [
 ]
 
 
-def check(ended: Ended, role: str, rank: int, how: str, code: int = 5) -> None:
+def assert_death_reported(ended: CommandResult, role: str, rank: int, how: str, code: int = 5) -> None:
     """The run has failed, says in all places that this process was lost, and where its log is."""
     what = f"{role} {rank} (pid {ended.pid(role, rank)}) {how}"
     assert ended.code == code, ended.err
     assert f"error: {what}\n" in ended.err
     assert f"logs/{role}-{rank}.log" in ended.error
     assert "Traceback" not in ended.err
-    assert ended.answer["error"] == what
-    assert (ended.answer["status"], ended.answer["exit_code"]) == ("failed", code)
+    assert ended.json_output["error"] == what
+    assert (ended.json_output["status"], ended.json_output["exit_code"]) == ("failed", code)
     assert (ended.summary["status"], ended.summary["exit_code"]) == ("failed", code)
     assert (ended.info["status"], ended.info["exit_code"]) == ("failed", code)
     assert ("died", role, rank) in [(e.get("kind"), e.get("role"), e.get("rank")) for e in ended.events]
@@ -140,15 +140,15 @@ SAME_SENTENCE = ["in backward", "before init", "waiting in wrap", "parked", "aft
 
 @LONG
 @pytest.mark.parametrize("state", SAME_SENTENCE)
-def test_a_worker_killed_in_any_state_ends_the_run_with_a_sentence(state: str, runner: Runner) -> None:
+def test_worker_killed_in_any_state_fails_run_with_message(state: str, runner: Runner) -> None:
     """Where none may take its place."""
     ended = runner.run(DYING, "--restarts", "0", args=[state, "1"])
-    check(ended, "worker", 1, "was killed by SIGKILL")
+    assert_death_reported(ended, "worker", 1, "was killed by SIGKILL")
 
 
 @LONG  # test_kills.py and test_sums.py have the same at some moments
 @pytest.mark.parametrize("state", STATES)
-def test_another_takes_the_place_of_a_worker_killed_in_any_state(state: str, runner: Runner) -> None:
+def test_worker_killed_in_any_state_is_replaced(state: str, runner: Runner) -> None:
     ended = runner.run(DYING, args=[state, "1", "once"])
     assert ended.code == 0, ended.err
     died = [event for event in ended.events if event.get("kind") == "died"]
@@ -160,7 +160,7 @@ def test_another_takes_the_place_of_a_worker_killed_in_any_state(state: str, run
     assert ended.log(0).splitlines()[-1] == "the end"
 
 
-def test_a_worker_that_dies_again_and_again_ends_the_run(runner: Runner) -> None:
+def test_repeatedly_dying_worker_ends_run(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "2", args=["between wraps", "1"])
     died = [event["text"] for event in ended.events if event.get("kind") == "died"]
     assert len(died) == 3
@@ -171,7 +171,7 @@ def test_a_worker_that_dies_again_and_again_ends_the_run(runner: Runner) -> None
 
 
 @pytest.mark.long
-def test_the_others_go_on_without_one_that_is_not_replaced(runner: Runner) -> None:
+def test_survivors_continue_without_unreplaced_worker(runner: Runner) -> None:
     options = ["--workers", "3", "--restarts", "0", "--min-workers", "2", "--assign", "lease"]
     ended = runner.run(DYING, *options, args=["in a pass", "1"])
     assert ended.code == 0, ended.err
@@ -182,7 +182,7 @@ def test_the_others_go_on_without_one_that_is_not_replaced(runner: Runner) -> No
 
 
 @LONG
-def test_fewer_than_the_least_end_the_run(runner: Runner) -> None:
+def test_run_ends_below_min_workers(runner: Runner) -> None:
     options = ["--workers", "3", "--restarts", "0", "--min-workers", "2"]
     ended = runner.run(DYING, *options, args=["in a pass", "1,2"])
     assert ended.code == 5
@@ -191,19 +191,19 @@ def test_fewer_than_the_least_end_the_run(runner: Runner) -> None:
 
 @LONG
 @pytest.mark.parametrize(("state", "servers"), [("between wraps", "0"), ("in a pass", "1")])
-def test_worker_0_may_be_the_one(state: str, servers: str, runner: Runner) -> None:
+def test_killed_worker_0_is_reported(state: str, servers: str, runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "0", "--servers", servers, args=[state, "0"])
-    check(ended, "worker", 0, "was killed by SIGKILL")
+    assert_death_reported(ended, "worker", 0, "was killed by SIGKILL")
 
 
-def test_a_server_that_is_killed_is_named(runner: Runner) -> None:
+def test_killed_server_is_reported(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "0", "--servers", "2", args=["server", ""])
-    check(ended, "server", 1, "was killed by SIGKILL")
+    assert_death_reported(ended, "server", 1, "was killed by SIGKILL")
 
 
-@LONG  # as that of one that has been stopped, in test_stuck.py
+@LONG  # as that of one that has been stopped, in test_hangs.py
 @pytest.mark.parametrize("pace", ["sync", "async"])
-def test_another_takes_the_place_of_a_server(pace: str, runner: Runner) -> None:
+def test_killed_server_is_replaced(pace: str, runner: Runner) -> None:
     ended = runner.run(DYING, "--servers", "2", "--pace", pace, args=["server", "", "once"])
     assert ended.code == 0, ended.err
     died = [event["text"] for event in ended.events if event.get("kind") == "died"]
@@ -213,25 +213,27 @@ def test_another_takes_the_place_of_a_server(pace: str, runner: Runner) -> None:
 
 
 @pytest.mark.long
-def test_several_workers_that_die_at_once_leave_nobody_behind(runner: Runner) -> None:
+def test_simultaneous_worker_deaths_leave_no_process(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "0", "--workers", "4", "--servers", "1", args=["in a pass", "1,2,3"])
-    named = next(rank for rank in (1, 2, 3) if f"worker {rank} " in ended.answer["error"])
-    check(ended, "worker", named, "was killed by SIGKILL")
+    named = next(rank for rank in (1, 2, 3) if f"worker {rank} " in ended.json_output["error"])
+    assert_death_reported(ended, "worker", named, "was killed by SIGKILL")
 
 
 @pytest.mark.long
-def test_other_sudden_deaths_are_named(runner: Runner) -> None:
-    check(runner.run(DYING, "--restarts", "0", args=["segfault", "1"]), "worker", 1, "was killed by SIGSEGV")
+def test_other_crashes_are_reported(runner: Runner) -> None:
+    assert_death_reported(
+        runner.run(DYING, "--restarts", "0", args=["segfault", "1"]), "worker", 1, "was killed by SIGSEGV"
+    )
 
 
 @pytest.mark.long
-def test_survivors_that_never_come_back_to_us_are_ended_too(runner: Runner) -> None:
+def test_unresponsive_survivors_are_terminated(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "0", args=["others stuck", "1"])
     assert "stuck" in ended.out.splitlines()
-    check(ended, "worker", 1, "was killed by SIGKILL")
+    assert_death_reported(ended, "worker", 1, "was killed by SIGKILL")
 
 
-def test_the_zygotes_death_ends_the_run(runner: Runner) -> None:
+def test_forkserver_death_ends_run(runner: Runner) -> None:
     ended = runner.run(DYING, "--servers", "1", args=["zygote", ""])
     assert ended.code == 4, ended.err
     assert "error: the process that starts workers" in ended.err
@@ -252,7 +254,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.protocol.sync_steps import NEVER
+from paceline.protocol.sync_steps import NEVER_STEP
 
 run = paceline.init()
 model = nn.Linear(1, 1)
@@ -267,14 +269,14 @@ for (x,) in loader:
             pass
         info = json.loads((run.directory / "run.json").read_text())
         os.kill(next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == ("worker", 0)), signal.SIGKILL)
-        while rounds._memory.since[0] != NEVER:  # until its replacement has mapped the memory
+        while rounds._memory.since[0] != NEVER_STEP:  # until its replacement has mapped the memory
             pass
     optimizer.step()
 """
 
 
 @pytest.mark.slow
-def test_a_period_ends_in_the_round_of_a_worker_that_has_died_in_it(runner: Runner) -> None:
+def test_period_ends_in_step_where_worker_died(runner: Runner) -> None:
     """Nobody else can close that round."""
     options = ["--pace", "local:2", "--assign", "round_robin", "--restarts", "1"]
     ended = runner.run(DYING_IN_A_ROUND, *options)
@@ -295,7 +297,7 @@ from counting import job, mark
 from torch import optim
 
 import paceline
-from paceline.protocol.sync_steps import NEVER
+from paceline.protocol.sync_steps import NEVER_STEP
 
 run = paceline.init()
 counts, first, loader = job(48)
@@ -309,7 +311,7 @@ for epoch in range(2):
         if (epoch, batch, run.rank) == (0, 2, 1) and not os.path.exists("died"):
             open("died", "w").close()
             os.kill(os.getpid(), signal.SIGKILL)
-        while (epoch, batch, run.rank) == (0, 2, 0) and since[1] in (0, NEVER):
+        while (epoch, batch, run.rank) == (0, 2, 0) and since[1] in (0, NEVER_STEP):
             pass
         second.zero_grad()
         other.sum().backward()
@@ -321,10 +323,10 @@ if run.is_main:
 
 
 @pytest.mark.parametrize("options", ["", *(pytest.param(one, marks=LONG) for one in ("--servers 1", "--pace local:1"))])
-def test_a_worker_may_join_between_the_steps_of_two_optimizers(options: str, runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
+def test_worker_can_join_between_steps_of_two_optimizers(options: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
     ended = runner.run(TWO_OPTIMIZERS, *options.split())
     assert ended.code == 0, ended.err
-    assert (ended.folder / "died").exists()
+    assert (ended.cwd / "died").exists()
     if "local" not in options:  # there it is the mean of the workers' counts
         assert json.loads((ended.directory / "counts.json").read_text()) == [2] * 48

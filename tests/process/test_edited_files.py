@@ -32,30 +32,30 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("where", [("--workers", "2"), ("--hosts", "localhost:2")])
-def test_a_replacement_trains_the_program_of_the_start(runner: Runner, where: tuple[str, str]) -> None:
+def test_replacement_runs_original_script(runner: Runner, where: tuple[str, str]) -> None:
     write_project(runner)
     ended = runner.paceline("run", *where, "train.py")
-    said = ended.out + ended.err
-    assert (ended.code, "learnt 1.00" in said, "warning" in said) == (0, True, False), said
+    output = ended.out + ended.err
+    assert (ended.code, "learnt 1.00" in output, "warning" in output) == (0, True, False), output
     for name in ("train.py", "src/common.py", "settings.json"):
-        assert said.count(f"note: {name} is different where worker 1 runs") == 1
+        assert output.count(f"note: {name} is different where worker 1 runs") == 1
 
 
-def test_a_replacement_of_a_launched_function_has_the_module_of_the_start(runner: Runner) -> None:
+def test_launch_replacement_uses_original_module(runner: Runner) -> None:
     runner.write("train.py", LAUNCHES)
     ended = runner.python("train.py")
     assert ended.code == 0, ended.err
-    assert "\nFACTOR = 2" in (runner.folder / "train.py").read_text()
-    assert (runner.folder / "factor-1").read_text() == "1"
+    assert "\nFACTOR = 2" in (runner.cwd / "train.py").read_text()
+    assert (runner.cwd / "factor-1").read_text() == "1"
 
 
-def test_a_resume_names_the_edited_files_and_trains_them(runner: Runner) -> None:
+def test_resume_reports_and_uses_edited_files(runner: Runner) -> None:
     write_project(runner)
     options = ("--workers", "2", "--restarts", "0", "--checkpoint-every", "5")
     assert runner.paceline("run", *options, "train.py").code != 0
     ended = runner.paceline("resume")
-    said = ended.out + ended.err
-    before, _, after = said.partition("loading PyTorch")
+    output = ended.out + ended.err
+    before, _, after = output.partition("loading PyTorch")
     assert "warning: changed since the checkpoint: train.py, src/common.py, settings.json (edited)\n" in before
-    assert (ended.code, "learnt 8.00" in after, "note" in after) == (0, True, False), said
+    assert (ended.code, "learnt 8.00" in after, "note" in after) == (0, True, False), output
     assert "changed since" not in runner.paceline("resume").out

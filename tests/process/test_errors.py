@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 # A small training script with a place for something wrong before its wrap, in its wrap, and in its loop.
 SCRIPT = """
@@ -42,23 +42,23 @@ def script(*, before: str = "", inside: str = "", after: str = "") -> str:
     return SCRIPT.format(before=before, inside=inside or "pass", after=after)
 
 
-def failed(ended: Ended, code: int) -> str:
+def assert_failed(ended: CommandResult, code: int) -> str:
     """The error block, once all places agree that the run failed with this code."""
     assert ended.code == code, ended.err
-    assert ended.answer["status"] == "failed"
-    assert ended.answer["exit_code"] == code
-    assert ended.error.startswith(ended.answer["error"])
+    assert ended.json_output["status"] == "failed"
+    assert ended.json_output["exit_code"] == code
+    assert ended.error.startswith(ended.json_output["error"])
     assert (ended.summary["status"], ended.summary["exit_code"]) == ("failed", code)
     assert ended.info["status"] == "failed"
     return ended.error
 
 
 @pytest.mark.parametrize("rank", [1, pytest.param(0, marks=pytest.mark.long)])
-def test_the_users_traceback_comes_first_and_is_the_users_alone(rank: int, runner: Runner) -> None:
+def test_traceback_is_first_and_has_only_user_frames(rank: int, runner: Runner) -> None:
     wrong = f"if run.rank == {rank} and step == 2: check(x)"
     text = script(before="def check(x):\n    raise ValueError(f'{len(x)} samples, \\u00e4h\\nof 4')", inside=wrong)
     ended = runner.run(text)
-    error = failed(ended, 1)
+    error = assert_failed(ended, 1)
     assert error == f"worker {rank} raised ValueError: 4 samples, \u00e4h\n"
 
     traceback, _, _ = ended.err[ended.err.index("Traceback") :].partition("\n\nerror: ")
@@ -74,27 +74,27 @@ def test_the_users_traceback_comes_first_and_is_the_users_alone(rank: int, runne
 
 
 @pytest.mark.long
-def test_a_script_that_is_no_python_is_told_as_python_tells_it(runner: Runner) -> None:
+def test_syntax_error_is_reported_in_python_format(runner: Runner) -> None:
     ended = runner.run("import paceline\n\nrun = paceline.init(\n")
-    assert "SyntaxError: '(' was never closed" in failed(ended, 1)
+    assert "SyntaxError: '(' was never closed" in assert_failed(ended, 1)
     traceback = ended.err[: ended.err.index("error: ")]
     assert re.search(r'^  File ".*train\.py", line 3$', traceback, re.MULTILINE)
     assert "paceline/engine" not in traceback
 
 
 @pytest.mark.parametrize("code", [0, pytest.param(3, marks=pytest.mark.long)])
-def test_a_script_may_end_past_threads_that_hang(code: int, runner: Runner) -> None:
+def test_script_can_exit_despite_hanging_threads(code: int, runner: Runner) -> None:
     hangs = "import os, threading; threading.Thread(target=threading.Event().wait).start()"
     ended = runner.run(script(after=f"{hangs}; os._exit({code})"))
     assert ended.code == code, ended.err
-    assert (ended.answer["steps"], ended.answer["samples"]) == (5, 40)
+    assert (ended.json_output["steps"], ended.json_output["samples"]) == (5, 40)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("value", "shown", "code"), [("'the disk is full'", "'the disk is full'", 1), ("3", "3", 3)])
-def test_a_script_that_exits_with_an_error_fails_the_run(value: str, shown: str, code: int, runner: Runner) -> None:
+def test_nonzero_script_exit_fails_run(value: str, shown: str, code: int, runner: Runner) -> None:
     ended = runner.run(script(after=f"if run.is_main: sys.exit({value})"))
-    assert failed(ended, code) == f"worker 0: the script exited with {shown}\n"
+    assert assert_failed(ended, code) == f"worker 0: the script exited with {shown}\n"
     assert "Traceback" not in ended.err
     if value != shown.strip("'"):
         assert "the disk is full" in ended.out.splitlines()
@@ -131,21 +131,21 @@ IN_ONE_PROCESS = {"a batch without a count", "LBFGS", "a wrap of worker 0 alone"
 @pytest.mark.parametrize(
     "what", [pytest.param(what, marks=pytest.mark.long) if what in IN_ONE_PROCESS else what for what in UNSUITABLE]
 )
-def test_what_cannot_be_trained_is_refused_with_a_reason(what: str, runner: Runner) -> None:
+def test_untrainable_setup_is_rejected_with_reason(what: str, runner: Runner) -> None:
     parts, sentences = UNSUITABLE[what]
     ended = runner.run(script(**parts))
-    error = failed(ended, 3)
+    error = assert_failed(ended, 3)
     for sentence in sentences:
         assert sentence in error
     assert "Traceback" not in ended.err
 
 
 @pytest.mark.long
-def test_a_model_larger_than_the_machine_is_refused_with_both_sizes(runner: Runner) -> None:
+def test_oversized_model_is_rejected_with_both_sizes(runner: Runner) -> None:
     # Of the largest values there are: the table has an entry for each so many of them.
     huge = "model.scale = nn.Parameter(torch.zeros(1, dtype=torch.complex128).expand(2**34))"
     ended = runner.run(script(before=f"{huge}\noptimizer.add_param_group({{'params': [model.scale]}})"))
-    error = failed(ended, 4)
+    error = assert_failed(ended, 4)
     found = re.search(r"SGD over 17179869199 parameters needs ([\d,.]+) MB .* has ([\d,.]+) MB left", error)
     assert found, error
     needed, left = (float(number.replace(",", "")) for number in found.groups())
@@ -154,21 +154,21 @@ def test_a_model_larger_than_the_machine_is_refused_with_both_sizes(runner: Runn
     assert "fix: " in error
 
 
-def test_a_server_cannot_step_an_optimizer_of_the_scripts_own(runner: Runner) -> None:
+def test_server_rejects_optimizer_defined_in_script(runner: Runner) -> None:
     own = script(before="optimizer = OwnSGD(model.parameters(), lr=0.1)")
-    error = failed(runner.run(own, "--servers", "1"), 3)
+    error = assert_failed(runner.run(own, "--servers", "1"), 3)
     assert "servers cannot import the optimizer class OwnSGD" in error
     assert "fix:   move the class to a module beside the script, or use --servers 0" in error
 
 
 @pytest.mark.long
-def test_a_module_beside_the_script_is_found_by_servers(runner: Runner) -> None:
+def test_servers_import_module_from_script_directory(runner: Runner) -> None:
     runner.write("own.py", "import torch\n\n\nclass OwnSGD(torch.optim.SGD):\n    pass\n")
     ended = runner.run(
         script(before="import own\noptimizer = own.OwnSGD(model.parameters(), lr=0.1)"), "--servers", "1"
     )
     assert ended.code == 0, ended.err
-    assert ended.answer["steps"] == 5
+    assert ended.json_output["steps"] == 5
 
 
 MISUSES = {
@@ -193,19 +193,19 @@ MISUSES = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("what", MISUSES)
-def test_a_wrong_command_line_starts_nothing(what: str, runner: Runner) -> None:
+def test_invalid_command_line_starts_nothing(what: str, runner: Runner) -> None:
     runner.write("train.py", script())
     arguments, sentence = MISUSES[what]
     ended = runner.paceline("run", "--json", *arguments)
     assert ended.code == 2
     assert sentence in ended.error
     assert "Traceback" not in ended.err
-    assert (ended.answer["status"], ended.answer["exit_code"]) == ("failed", 2)
-    assert not (runner.folder / "runs").exists()
+    assert (ended.json_output["status"], ended.json_output["exit_code"]) == ("failed", 2)
+    assert not (runner.cwd / "runs").exists()
 
 
 @pytest.mark.long
-def test_launch_without_a_main_guard_is_named(runner: Runner) -> None:
+def test_launch_without_main_guard_is_reported(runner: Runner) -> None:
     path = runner.write("main.py", "import paceline\n\n\ndef work(rank):\n    pass\n\n\npaceline.launch(work)\n")
     ended = runner.python(str(path))
     assert ended.code == 1
@@ -214,7 +214,7 @@ def test_launch_without_a_main_guard_is_named(runner: Runner) -> None:
 
 
 @pytest.mark.slow
-def test_launch_names_what_cannot_be_sent_to_workers(runner: Runner) -> None:
+def test_launch_reports_unpicklable_objects(runner: Runner) -> None:
     lines = "def work(*things):\n    pass\n\n\nif __name__ == '__main__':\n    import paceline\n\n    paceline.launch"
     for call in ("(work, (lambda: 1,))", "(lambda rank: 1)"):
         ended = runner.python(str(runner.write("main.py", f"{lines}{call}\n")))
@@ -227,7 +227,7 @@ def test_launch_names_what_cannot_be_sent_to_workers(runner: Runner) -> None:
     ended = runner.python("-c", f"{session}(work)")
     assert "ConfigError: work is defined in a notebook or interactive session" in ended.err
     assert "fix:   pip install cloudpickle" in ended.err
-    assert not (runner.folder / "runs").exists()
+    assert not (runner.cwd / "runs").exists()
 
 
 # A process may have files of so many bytes (which shared memory is), or so much address space beyond what it has.
@@ -247,7 +247,7 @@ resource.setrlimit(resource.RLIMIT_AS, (used + (16 << 20), resource.RLIM_INFINIT
 
 @pytest.mark.slow
 @pytest.mark.no_fork_server
-def test_shared_memory_that_a_limit_forbids_ends_the_run_with_a_sentence(runner: Runner) -> None:
+def test_shared_memory_limit_fails_run_with_message(runner: Runner) -> None:
     runner.write("train.py", script().replace("nn.Linear(4, 3)", "nn.Linear(4, 100_000)"))
     ended = runner.python("-c", LIMITED_FILES)
     assert ended.code == 4, ended.err
@@ -255,15 +255,15 @@ def test_shared_memory_that_a_limit_forbids_ends_the_run_with_a_sentence(runner:
     assert " of shared memory, which could not be reserved: File too large" in ended.error
     assert "why:   this container or user has a memory limit" in ended.error
     assert "fix:   raise the limit, or use fewer workers (--workers) or a smaller model" in ended.error
-    assert (ended.answer["status"], ended.answer["exit_code"]) == ("failed", 4)
+    assert (ended.json_output["status"], ended.json_output["exit_code"]) == ("failed", 4)
 
 
 @pytest.mark.no_fork_server
 @pytest.mark.long
-def test_shared_memory_that_a_worker_cannot_map_ends_the_run_with_a_sentence(runner: Runner) -> None:
+def test_unmappable_shared_memory_fails_run_with_message(runner: Runner) -> None:
     large = script(before=LIMITED_SPACE).replace("nn.Linear(4, 3)", "nn.Linear(4, 3_000_000)")
     ended = runner.run(large)
     assert ended.code == 4, ended.err
     assert " of shared memory could not be mapped: Cannot allocate memory" in ended.error
     assert "ulimit -v" in ended.error
-    assert (ended.answer["status"], ended.answer["exit_code"]) == ("failed", 4)
+    assert (ended.json_output["status"], ended.json_output["exit_code"]) == ("failed", 4)

@@ -31,19 +31,19 @@ def make_tiny_model(directory: Path) -> None:
 
 
 @pytest.mark.slow
-def test_two_workers_train_the_adapter_that_one_would(runner: Runner) -> None:
-    make_tiny_model(runner.folder / "tiny")
+def test_two_workers_train_same_adapter_as_single_worker(runner: Runner) -> None:
+    make_tiny_model(runner.cwd / "tiny")
     runner.write("notes.txt", "Pack my box with five dozen liquor jugs. " * 100)
     options = ("--model", "tiny", "--text", "notes.txt", "--length", "32", "--samples", "72")  # 8 are held out
     adapters = []
     for workers, batch in (("1", "8"), ("2", "4")):
         ended = runner.run(SCRIPT, "--workers", workers, args=(*options, "--batch", batch, "--save", workers))
         assert ended.code == 0, ended.err
-        assert (ended.answer["steps"], ended.answer["samples"]) == (8, 64)
+        assert (ended.json_output["steps"], ended.json_output["samples"]) == (8, 64)
         (losses,) = re.findall(r"held out: (\S+) before, (\S+) after", ended.out)
         before, after = map(float, losses)
         assert after < before
-        adapters.append(load_file(runner.folder / workers / "adapter_model.safetensors"))
+        adapters.append(load_file(runner.cwd / workers / "adapter_model.safetensors"))
     alone, together = adapters
     assert alone.keys() == together.keys()
     for name, value in alone.items():

@@ -106,7 +106,7 @@ if kind == "pushes":
 
 
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "message"),
     [
         ("sum", "the loss is a sum over the batch"),
         ("masked", "run.wrap(loader, count=lambda batch: int((batch[3] != 0).sum()))"),
@@ -120,45 +120,45 @@ if kind == "pushes":
         ("own clipping", "the script changes the gradient"),
     ],
 )
-def test_difference_from_one_process_is_told(kind: str, said: str, runner: Runner) -> None:
+def test_difference_from_single_process_is_reported(kind: str, message: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=[kind])
-    (told,) = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
-    assert said in told
+    (reported,) = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
+    assert message in reported
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind", ["mean", "sum of a batch", "processes", "accumulation", "clipping", "evaluated", "average of all"]
 )
-def test_exact_scripts_hear_nothing(kind: str, runner: Runner) -> None:
+def test_exact_scripts_get_no_warning(kind: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=[kind])
     assert "weights" in ended.out
     assert [event["text"] for event in ended.events if event.get("kind") == "alarm"] == []
-    told = [event["text"] for event in ended.events if event.get("kind") == "compared"]
-    assert told[-1].startswith("first step as in one process, compared in ")
+    reported = [event["text"] for event in ended.events if event.get("kind") == "compared"]
+    assert reported[-1].startswith("first step as in one process, compared in ")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "message"),
     [
         ("sum of a batch", "the loss is divided by a fixed batch size"),
         ("neighbours", "compares the samples of a batch"),
         ("noisy", "first step as in one process"),
     ],
 )
-def test_split_batches_are_compared_with_the_whole_batch(kind: str, said: str, runner: Runner) -> None:
+def test_split_batches_are_compared_with_whole_batch(kind: str, message: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--split-batches", args=[kind])
-    assert said in ended.out + ended.err
+    assert message in ended.out + ended.err
 
 
-def test_values_of_samples_stay_with_their_worker_if_samples_are_assigned_by_hash(runner: Runner) -> None:
+def test_per_sample_values_stay_local_with_hash_assignment(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--assign", "hash", args=["values of samples"])
     assert "weights" in ended.out
     assert [event["text"] for event in ended.events if event.get("kind") == "alarm"] == []
 
 
-def test_run_ends_before_it_trains_if_the_user_wants_that(runner: Runner) -> None:
+def test_mismatch_ends_run_before_training_on_request(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--check-first-step", "error", args=["sum"])
     assert ended.code == 3
     assert "the loss is a sum over the batch" in ended.error
@@ -166,12 +166,12 @@ def test_run_ends_before_it_trains_if_the_user_wants_that(runner: Runner) -> Non
 
 
 @pytest.mark.slow
-def test_files_that_the_script_writes_get_each_entry_once(runner: Runner) -> None:
+def test_script_files_get_each_entry_once(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=["writes"])
-    assert (ended.folder / "steps.txt").read_text() == "0 1 2 3 "
+    assert (ended.cwd / "steps.txt").read_text() == "0 1 2 3 "
 
 
 @pytest.mark.slow
-def test_what_the_script_pushes_to_a_store_counts_once(runner: Runner) -> None:
+def test_store_pushes_count_once(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=["pushes"])
     assert "pushed 64.0" in ended.out

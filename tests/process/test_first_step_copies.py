@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 SCRIPT = """
 import mmap
@@ -77,21 +77,21 @@ print("trained", set(run.sum(seen).int().tolist()), [int(run.sum(int(counter[0])
 EQUAL = "first step as in one process"
 
 
-def verdict(ended: Ended) -> str:
+def verdict(ended: CommandResult) -> str:
     (text,) = [event["text"] for event in ended.events if event.get("kind") == "compared"]
     assert text in ended.out + ended.err
     return str(text)
 
 
 @pytest.mark.parametrize("mode", ["rb", "r+b"])
-def test_each_row_of_an_open_file_is_trained_on_once(mode: str, runner: Runner) -> None:
+def test_open_file_rows_are_trained_once(mode: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=[mode])
     assert "trained {1}" in ended.out
     assert verdict(ended).startswith(EQUAL)
 
 
 @pytest.mark.slow
-def test_counters_in_shared_memory_count_each_sample_once(runner: Runner) -> None:
+def test_shared_memory_counters_count_each_sample_once(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=["shared"])
     assert "trained {3} [96, 96, 96, 96]" in ended.out
     assert verdict(ended).startswith(EQUAL)
@@ -99,13 +99,13 @@ def test_counters_in_shared_memory_count_each_sample_once(runner: Runner) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "count", "said"),
+    ("kind", "count", "expected"),
     [("sends before", 4, "first step not compared: the script connects to 'tracker'"), ("sends after", 12, EQUAL)],
 )
 def test_requests_are_sent_once(
-    kind: str, count: int, said: str, runner: Runner, monkeypatch: pytest.MonkeyPatch
+    kind: str, count: int, expected: str, runner: Runner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(runner.folder)  # a socket's path must be short
+    monkeypatch.chdir(runner.cwd)  # a socket's path must be short
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as tracker, ThreadPoolExecutor(1) as thread:
         tracker.bind("tracker")
         received = thread.submit(lambda: list(iter(lambda: tracker.recv(8), b"end")))
@@ -114,12 +114,12 @@ def test_requests_are_sent_once(
         finally:
             tracker.sendto(b"end", "tracker")
         assert len(received.result()) == count
-    assert verdict(ended).startswith(said)
+    assert verdict(ended).startswith(expected)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "options", "said"),
+    ("kind", "options", "expected"),
     [
         ("eval mode", [], EQUAL),
         ("raises", ["--quiet"], "not compared: a copy of the script raised RuntimeError: used in another process"),
@@ -127,16 +127,14 @@ def test_requests_are_sent_once(
         ("plain", ["--data", "served"], "not compared: the run has --data served"),
     ],
 )
-def test_run_says_whether_it_has_compared(kind: str, options: list[str], said: str, runner: Runner) -> None:
+def test_run_reports_whether_check_ran(kind: str, options: list[str], expected: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", *options, args=[kind])
     assert ended.code == 0
-    assert said in verdict(ended)
+    assert expected in verdict(ended)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("workers", "code"), [("2", 3), ("1", 0)])
-def test_error_ends_an_unchecked_run_unless_there_is_nothing_to_compare(
-    workers: str, code: int, runner: Runner
-) -> None:
+def test_error_mode_ends_unchecked_run_unless_nothing_to_compare(workers: str, code: int, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", workers, "--check-first-step", "error", args=["raises"])
     assert (ended.code, "trained" in ended.out, "could not be compared" in ended.err) == (code, not code, bool(code))

@@ -36,7 +36,9 @@ for sequences, lengths, labels in loader:
 """
 
 
-@pytest.mark.parametrize(("kind", "said"), [("unmasked", "the model reads the padding"), ("masked", "step as in one")])
-def test_only_unmasked_padding_is_told(kind: str, said: str, runner: Runner) -> None:
+@pytest.mark.parametrize(
+    ("kind", "message"), [("unmasked", "the model reads the padding"), ("masked", "step as in one")]
+)
+def test_only_unmasked_padding_is_reported(kind: str, message: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--split-batches", args=[kind])
-    assert said in ended.out + ended.err
+    assert message in ended.out + ended.err

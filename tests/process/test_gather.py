@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.processes.resumes import interrupted, resumed
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.resumes import interrupt_run, resume_run
+from tests.support.processes.runner import CommandResult, Runner
 
 SCRIPT = """
 import os, signal, sys
@@ -50,7 +50,7 @@ print(first_pid, history, flush=True)
 HISTORY = [(list(range(epoch, epoch + 9)), epoch) for epoch in range(5)]
 
 
-def assert_same_results(ended: Ended) -> None:
+def assert_same_results(ended: CommandResult) -> None:
     assert ended.code == 0, ended.err
     (line,) = {ended.log(rank).splitlines()[-1] for rank in range(2)}
     assert line.partition(" ")[2] == str(HISTORY)
@@ -63,9 +63,9 @@ def test_replaced_worker_gets_same_results(victim: str, where: str, runner: Runn
     runner.write("standing.py", "def stand(step): pass")
     ended = runner.run(SCRIPT, args=[victim, where, "0"])
     assert_same_results(ended)
-    assert (ended.folder / "died").exists()
+    assert (ended.cwd / "died").exists()
 
 
 @pytest.mark.long
 def test_resumed_run_gets_same_results(runner: Runner) -> None:
-    assert_same_results(resumed(runner, interrupted(runner, SCRIPT, args=["0", "never", "13"], place=13)))
+    assert_same_results(resume_run(runner, interrupt_run(runner, SCRIPT, args=["0", "never", "13"], place=13)))

@@ -13,7 +13,7 @@ from benchmarks.gpu_training import JOBS
 
 @pytest.mark.long
 @pytest.mark.parametrize("part", ["nccl", "equal", "death", "gpt", "resnet"])
-def test_each_part_works_on_the_cpu(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_parts_run_on_cpu(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("GPU_WORKERS", "GPU_DEVICE", "PACELINE_GROUPS"):
         monkeypatch.setenv(name, "")  # and what the benchmark sets is gone afterwards
     path = tmp_path / "results"
@@ -22,7 +22,7 @@ def test_each_part_works_on_the_cpu(part: str, tmp_path: Path, monkeypatch: pyte
     assert path.read_text().count("\n") >= 3
 
 
-def test_models_have_the_published_sizes() -> None:
+def test_models_have_published_sizes() -> None:
     with torch.device("meta"):
         sizes = {name: sum(p.numel() for p in JOBS[name].model().parameters()) for name in ("gpt", "resnet")}
     assert sizes["resnet"] == 25_557_032

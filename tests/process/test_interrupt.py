@@ -13,10 +13,10 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.processes import kills
 from tests.support.processes.endless_script import ENDLESS
-from tests.support.processes.runner import Ended, Runner, Running
+from tests.support.processes.runner import CommandResult, Runner, RunningCommand
 
 # Tells when the zygote has begun to import torch; nothing else could be seen of that from outside.
-TELLING = """
+REPORTING = """
 import sys
 
 if any("paceline.core.launcher.forkserver" in argument for argument in sys.orig_argv):
@@ -24,17 +24,17 @@ if any("paceline.core.launcher.forkserver" in argument for argument in sys.orig_
 """
 
 
-def check(ended: Ended, by: str = "Ctrl-C") -> None:
+def assert_interrupted(ended: CommandResult, by: str = "Ctrl-C") -> None:
     assert ended.code == 130, ended.err
-    assert ended.answer["error"].startswith(f"stopped by {by}")
+    assert ended.json_output["error"].startswith(f"stopped by {by}")
     assert re.search(r"^Stopped.*\.($| Continue with: paceline resume | No checkpoint )", ended.err, re.MULTILINE)
     assert "Traceback" not in ended.err
-    assert (ended.answer["status"], ended.answer["exit_code"]) == ("interrupted", 130)
+    assert (ended.json_output["status"], ended.json_output["exit_code"]) == ("interrupted", 130)
     assert (ended.summary["status"], ended.summary["exit_code"]) == ("interrupted", 130)
     assert (ended.info["status"], ended.info["exit_code"]) == ("interrupted", 130)
 
 
-def press_until_ended(running: Running) -> Ended:
+def press_until_ended(running: RunningCommand) -> CommandResult:
     """Holds Ctrl-C down, as a keyboard repeats it."""
     process = os.pidfd_open(running.pid)
     while not select.select([process], [], [], 0.1)[0]:
@@ -43,11 +43,11 @@ def press_until_ended(running: Running) -> Ended:
     return running.end()
 
 
-def begin(runner: Runner) -> Running:
+def start_until_forkserver(runner: Runner) -> RunningCommand:
     """A run whose zygote has just begun."""
-    runner.write("sitecustomize.py", TELLING)
-    running = runner.start_run(ENDLESS, PYTHONPATH=f"{ROOT}:{runner.folder}")
-    running.until("the zygote has begun")
+    runner.write("sitecustomize.py", REPORTING)
+    running = runner.start_run(ENDLESS, PYTHONPATH=f"{ROOT}:{runner.cwd}")
+    running.wait_for_output("the zygote has begun")
     return running
 
 
@@ -55,14 +55,14 @@ def begin(runner: Runner) -> Running:
 @pytest.mark.parametrize(
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGHUP]
 )  # SIGINT: test_paces.py too
-def test_all_workers_stop_after_the_same_round_and_clean_up(number: int, runner: Runner) -> None:
+def test_ctrl_c_stops_workers_at_same_step_and_cleans_up(number: int, runner: Runner) -> None:
     before = signal.signal(number, signal.SIG_DFL)  # not ignored, as by nohup, which the run would inherit
     running = runner.start_run(ENDLESS, "--workers", "3", "--servers", "1")
     signal.signal(number, before)
-    running.until("round 20\n")
+    running.wait_for_output("round 20\n")
     running.signal(number)
     ended = running.end()
-    check(ended, "Ctrl-C" if number == signal.SIGINT else "SIGHUP")
+    assert_interrupted(ended, "Ctrl-C" if number == signal.SIGINT else "SIGHUP")
 
     rounds = ended.metrics[-1]["step"]
     assert rounds >= 20
@@ -74,71 +74,71 @@ def test_all_workers_stop_after_the_same_round_and_clean_up(number: int, runner:
 
 
 @pytest.mark.slow
-def test_a_signal_that_the_script_handles_is_left_to_it(runner: Runner) -> None:
+def test_script_signal_handler_is_respected(runner: Runner) -> None:
     running = runner.start_run(ENDLESS)
-    running.until("round 20\n")
+    running.wait_for_output("round 20\n")
     running.signal(signal.SIGUSR1)
     ended = running.end()
-    assert (ended.code, ended.answer["status"]) == (0, "done"), ended.err
+    assert (ended.code, ended.json_output["status"]) == (0, "done"), ended.err
     for log in (ended.log(0), ended.log(1)):
         assert log.splitlines()[-2:] == ["cleaned up", "left"]
         assert "interrupted" not in log
 
 
 @pytest.mark.slow
-def test_a_termination_of_all_processes_saves_a_checkpoint_too(runner: Runner) -> None:
+def test_sigterm_to_all_processes_saves_checkpoint(runner: Runner) -> None:
     """As by SLURM and systemd, which do not only end the process that they have started."""
     loads_in_processes = ENDLESS.replace("batch_size=4", "batch_size=4, num_workers=1")
     running = runner.start_run(loads_in_processes, "--servers", "1")
-    running.until("round 20\n")
-    for pid in (*running.others(), running.pid):
+    running.wait_for_output("round 20\n")
+    for pid in (*running.descendant_pids(), running.pid):
         os.kill(pid, signal.SIGTERM)
     ended = running.end()
-    check(ended, "SIGTERM")
+    assert_interrupted(ended, "SIGTERM")
     assert "Ctrl-C" not in ended.err
     assert " saved in " in "".join(event["text"] for event in ended.events if event.get("kind") == "checkpoint")
 
 
-def test_a_termination_of_one_worker_ends_only_that(runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
-    running = runner.start_run(kills.FOREVER)
-    running.until("it trains")
-    info = json.loads((next((runner.folder / "runs").iterdir()) / "run.json").read_text())
+def test_sigterm_to_single_worker_ends_only_that_worker(runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
+    running = runner.start_run(kills.ENDLESS_COUNT_SCRIPT)
+    running.wait_for_output("it trains")
+    info = json.loads((next((runner.cwd / "runs").iterdir()) / "run.json").read_text())
     os.kill(next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == ("worker", 1)), signal.SIGTERM)
-    running.until("was killed by SIGTERM; another takes its place")
-    running.until("worker 1 trains again")
+    running.wait_for_output("was killed by SIGTERM; another takes its place")
+    running.wait_for_output("worker 1 trains again")
 
 
-def test_a_ctrl_c_that_a_wrapper_answers_with_sigterm_saves_a_checkpoint(runner: Runner) -> None:
+def test_ctrl_c_followed_by_sigterm_saves_checkpoint(runner: Runner) -> None:
     running = runner.start_run(ENDLESS)
-    running.until("round 5\n")
+    running.wait_for_output("round 5\n")
     running.signal(signal.SIGINT)
     running.signal(signal.SIGTERM)
     ended = running.end()
-    check(ended, "")
+    assert_interrupted(ended, "")
     assert "Continue with: paceline resume" in ended.err
     assert "cleaned up" in ended.log(1)
 
 
 @pytest.mark.long
-def test_the_second_ends_a_script_that_does_not_listen(runner: Runner) -> None:
+def test_second_ctrl_c_ends_unresponsive_script(runner: Runner) -> None:
     running = runner.start_run(ENDLESS, args=["--deaf"])
-    running.until("round 5\n")
+    running.wait_for_output("round 5\n")
     running.signal(signal.SIGINT)
-    running.until("interrupted after round")
+    running.wait_for_output("interrupted after round")
     ended = press_until_ended(running)
-    check(ended)
+    assert_interrupted(ended)
     assert "have not stopped within" not in ended.err
     assert "cleaned up" not in ended.out + ended.log(1)
 
 
 @pytest.mark.no_fork_server
 @pytest.mark.long
-def test_a_termination_during_the_start_is_obeyed_in_the_first_round(runner: Runner) -> None:
-    running = begin(runner)
+def test_sigterm_during_startup_stops_at_first_step(runner: Runner) -> None:
+    running = start_until_forkserver(runner)
     running.signal(signal.SIGTERM)
     ended = running.end()
-    check(ended, "SIGTERM")
+    assert_interrupted(ended, "SIGTERM")
     first_round = ["training", "round 1", "interrupted after round 1", "cleaned up", "left"]
     # On a machine so slow that the patience with a first Ctrl-C ends before the scripts begin, they never do.
     assert ended.out.splitlines()[:-1] in (first_round, [])
@@ -146,10 +146,10 @@ def test_a_termination_during_the_start_is_obeyed_in_the_first_round(runner: Run
 
 @pytest.mark.no_fork_server
 @pytest.mark.long
-def test_two_during_the_start_end_it_before_the_script_begins(runner: Runner) -> None:
-    running = begin(runner)
+def test_two_signals_during_startup_exit_before_script_starts(runner: Runner) -> None:
+    running = start_until_forkserver(runner)
     ended = press_until_ended(running)
-    check(ended)
+    assert_interrupted(ended)
     assert len(ended.out.splitlines()) == 1
 
 
@@ -175,12 +175,12 @@ SHORT = ENDLESS.replace("while True:", "for _ in range(2):").replace(
 
 
 @pytest.mark.long
-def test_when_the_run_is_over_it_is_too_late(runner: Runner) -> None:
+def test_interrupt_after_run_finished_has_no_effect(runner: Runner) -> None:
     runner.write("sitecustomize.py", LATE)
-    ended = runner.start_run(SHORT, PYTHONPATH=f"{ROOT}:{runner.folder}").end()
+    ended = runner.start_run(SHORT, PYTHONPATH=f"{ROOT}:{runner.cwd}").end()
     assert "will be interrupted" in ended.err
     assert ended.code == 0, ended.err
     assert "Traceback" not in ended.err
     assert "done" in ended.err
-    assert (ended.folder / str(ended.answer["plot"])).exists()
-    assert (ended.answer["status"], ended.summary["status"]) == ("done", "done")
+    assert (ended.cwd / str(ended.json_output["plot"])).exists()
+    assert (ended.json_output["status"], ended.summary["status"]) == ("done", "done")

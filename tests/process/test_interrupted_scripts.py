@@ -8,8 +8,16 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes.habit_scripts import DATA, HABITS, SHARDS, WEIGHTS, Case, named_in, result_in
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.generated_scripts import (
+    DATA,
+    PATTERNS,
+    SHARDS,
+    WEIGHTS,
+    Case,
+    names_in_warnings,
+    parse_result,
+)
+from tests.support.processes.runner import CommandResult, Runner
 
 SEEDS = range(int(os.environ.get("HABIT_SCRIPTS", 3)))
 # Options -> what a habit may depend on, and still have one right result (after a resume, after a kill).
@@ -33,11 +41,11 @@ def cases() -> list[Any]:
     ]
 
 
-def warnings_of(ended: Ended) -> str:
+def warning_text(ended: CommandResult) -> str:
     return "\n".join(event["text"] for event in ended.events if event.get("kind") == "alarm")
 
 
-def interrupted_and_not(
+def run_with_and_without_fault(
     directory: Path, case: Case, options: str, fault: str
 ) -> tuple[dict[str, Any], dict[str, Any], str]:
     """Returns the result with the fault, the result without, and the warnings."""
@@ -53,28 +61,28 @@ def interrupted_and_not(
         if kind == "stop" and "RESULT" not in ended.log(0):
             ended = runner.paceline("resume", "--json")
         assert ended.code == 0, ended.err
-        results.append(result_in(ended.log(0)))
+        results.append(parse_result(ended.log(0)))
     if not (here / "struck").exists():
         pytest.skip("the other worker has trained on all batches before the fault")
-    return results[1], results[0], warnings_of(ended)
+    return results[1], results[0], warning_text(ended)
 
 
 @pytest.mark.parametrize(("options", "seed"), cases())
-def test_a_resumed_script_has_the_results_of_an_uninterrupted_one(options: str, seed: int, tmp_path: Path) -> None:
-    case = Case.drawn(seed, int(options.split()[1]))
-    result, oracle, warnings = interrupted_and_not(tmp_path, case, options, "stop")
+def test_resumed_script_matches_uninterrupted_run(options: str, seed: int, tmp_path: Path) -> None:
+    case = Case.from_seed(seed, int(options.split()[1]))
+    result, oracle, warnings = run_with_and_without_fault(tmp_path, case, options, "stop")
     if PACES[options][0] == WEIGHTS:
-        assert (result, named_in(warnings)) == (oracle, set()), case
-    named = named_in(warnings)
-    assert not [name for name in case.differing(result, oracle, DATA) if not HABITS[name].names & named], case
+        assert (result, names_in_warnings(warnings)) == (oracle, set()), case
+    named = names_in_warnings(warnings)
+    assert not [name for name in case.differing(result, oracle, DATA) if not PATTERNS[name].names & named], case
 
 
 @pytest.mark.parametrize(("options", "seed"), cases())
-def test_what_differs_after_a_kill_is_named(options: str, seed: int, tmp_path: Path) -> None:
-    case = Case.drawn(seed + 50, int(options.split()[1]))
-    result, oracle, warnings = interrupted_and_not(tmp_path, case, options, "kill")
-    named, most = named_in(warnings), PACES[options][1]
-    assert not [name for name in case.differing(result, oracle, most) if not HABITS[name].names & named], case
+def test_differences_after_kill_are_reported(options: str, seed: int, tmp_path: Path) -> None:
+    case = Case.from_seed(seed + 50, int(options.split()[1]))
+    result, oracle, warnings = run_with_and_without_fault(tmp_path, case, options, "kill")
+    named, most = names_in_warnings(warnings), PACES[options][1]
+    assert not [name for name in case.differing(result, oracle, most) if not PATTERNS[name].names & named], case
     if most > DATA:  # the replacement replays the very batches that it had trained on
         assert not case.differing(result, oracle, SHARDS), case
     if most == WEIGHTS:

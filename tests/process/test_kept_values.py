@@ -55,11 +55,11 @@ print(f"last rate {rate:.4f}", kept.best if IS_KEPT else "")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", ["2", pytest.param("1", marks=pytest.mark.long)])
-def test_a_worker_that_is_replaced_has_its_own_numbers_again(workers: str, runner: Runner) -> None:
+def test_replaced_worker_restores_kept_values(workers: str, runner: Runner) -> None:
     """Also those that only worker 0 had, and those of the only worker."""
     ended = runner.run(SCRIPT, "--workers", workers, args=["dies", "kept"])
     assert ended.code == 0, ended.err
-    assert (ended.folder / "died").exists()
+    assert (ended.cwd / "died").exists()
     last = {"2": "last rate 0.0333 0", "1": "last rate -0.9667 0"}  # after 30 batches of each worker, and after 60
     assert ended.log(0).splitlines()[-1] == last[workers]
     assert "run.keep" not in ended.err
@@ -68,16 +68,14 @@ def test_a_worker_that_is_replaced_has_its_own_numbers_again(workers: str, runne
 
 @pytest.mark.long
 @pytest.mark.parametrize(("limit", "last"), [("256", "0.0333"), ("0", "0.4667")])
-def test_a_replacement_has_its_counter_without_run_keep_unless_that_is_off(
-    limit: str, last: str, runner: Runner
-) -> None:
+def test_replacement_restores_counter_without_keep_unless_disabled(limit: str, last: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--save-variables", limit, args=["dies"])
     assert ended.code == 0, ended.err
     assert ended.log(0).splitlines()[-1].split() == ["last", "rate", last]
 
 
 @pytest.mark.long
-def test_a_number_that_is_kept_only_since_the_run_stopped_continues(runner: Runner) -> None:
+def test_value_first_kept_at_resume_continues(runner: Runner) -> None:
     first = runner.run(SCRIPT, "--checkpoint-every", "14", "--steps", "14", args=[])
     assert first.code == 0, first.err
     runner.write("train.py", SCRIPT.replace('"kept" in sys.argv', "True").replace("run.keep(average)", "pass"))

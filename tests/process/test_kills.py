@@ -25,13 +25,13 @@ SAMPLES, EPOCHS, KILLS = 1200, 3, 6
         pytest.param("--pace async --servers 2", marks=pytest.mark.long),  # test_scale_servers.py kills servers too
     ],
 )
-def test_whoever_is_killed_each_sample_counts_once_an_epoch(options: str, runner: Runner) -> None:
+def test_random_kills_count_each_sample_once_per_epoch(options: str, runner: Runner) -> None:
     given = ["--workers", "3", *options.split()]
     ended = kills.run(runner, *given, samples=SAMPLES, epochs=EPOCHS, kills=KILLS, chance=0.03, seed=1)
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
     if "sync" not in options:  # where a step whose workers were all killed at once is not reported
-        assert ended.answer["samples"] == SAMPLES * EPOCHS
+        assert ended.json_output["samples"] == SAMPLES * EPOCHS
     died = [event for event in ended.events if event.get("kind") == "died"]
     assert died
     assert all(event["text"].endswith("was killed by SIGKILL; another takes its place") for event in died)
@@ -42,7 +42,7 @@ def test_whoever_is_killed_each_sample_counts_once_an_epoch(options: str, runner
 @pytest.mark.parametrize(
     "options", ["--pace sync", pytest.param("--pace async --assign round_robin", marks=pytest.mark.long)]
 )
-def test_an_exception_in_a_loop_is_no_end_of_its_pass(options: str, runner: Runner) -> None:
+def test_exception_in_loop_does_not_end_epoch(options: str, runner: Runner) -> None:
     """A worker that has got on for a while raises once: its successor goes on in that pass."""
     raises = """
         if run.rank and epoch == 1 and steps and not (run.directory / "kill-0").exists():
@@ -55,7 +55,7 @@ def test_an_exception_in_a_loop_is_no_end_of_its_pass(options: str, runner: Runn
     script = kills.SCRIPT.replace("        draw_lots()\n", raises.lstrip("\n"))
     script = script.replace("for epoch in", "begun_s = time.monotonic()\nraise_at_s = begun_s + 0.8\nfor epoch in")
     script = script.replace("import threading\n", "import threading\nimport time\n")
-    runner.write("counting.py", kills.COUNTING)
+    runner.write("counting.py", kills.COUNTING_MODULE)
     arguments = [str(SAMPLES), str(EPOCHS), "1", "0", "1"]
     ended = runner.run(script, "--workers", "2", *options.split(), args=arguments)
     assert ended.code == 0, ended.err
@@ -65,7 +65,7 @@ def test_an_exception_in_a_loop_is_no_end_of_its_pass(options: str, runner: Runn
 
 # In the middle of each epoch worker 1 or 2 kills itself. After each, worker 0 prints the threads and descriptors
 # of itself and of the launcher.
-HOLDS = """
+COUNTS_RESOURCES = """
 import json, os, signal
 
 from counting import job, mark
@@ -92,10 +92,10 @@ for epoch in range(14):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("groups", ["gloo", "off"])
-def test_deaths_leave_no_threads_or_descriptors_in_survivors(groups: str, runner: Runner) -> None:
+def test_deaths_leak_no_threads_or_descriptors_in_survivors(groups: str, runner: Runner) -> None:
     """Each death makes the survivors form new process groups, which have three threads each."""
-    runner.write("counting.py", kills.COUNTING)
-    ended = runner.start_run(HOLDS, "--workers", "3", "--restarts", "100", PACELINE_GROUPS=groups).end()
+    runner.write("counting.py", kills.COUNTING_MODULE)
+    ended = runner.start_run(COUNTS_RESOURCES, "--workers", "3", "--restarts", "100", PACELINE_GROUPS=groups).end()
     assert ended.code == 0, ended.err
     assert sum(event.get("kind") == "died" for event in ended.events) >= 10
     held = [json.loads(line.removeprefix("holds")) for line in ended.log(0).splitlines() if line.startswith("holds")]

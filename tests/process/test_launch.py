@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 from paceline.errors import ScriptError, UsageError
 from paceline.events import Output, Started, Summary
-from tests.support.processes.runner import Ended, Runner, await_death, open_pids
+from tests.support.processes.runner import CommandResult, Runner, await_death, open_pids
 
 # A run that succeeds, from a thread, and one that fails. Behind each it prints what differs from before. Nothing may be
 # left to the garbage collector.
@@ -108,7 +108,7 @@ if __name__ == "__main__":
 
 
 @pytest.fixture(scope="module")
-def spawning(tmp_path_factory: pytest.TempPathFactory) -> Ended:
+def spawning(tmp_path_factory: pytest.TempPathFactory) -> CommandResult:
     runner = Runner(tmp_path_factory.mktemp("spawning"))
     ended = runner.python(str(runner.write("main.py", SPAWNING)))
     assert ended.code == 0, ended.err
@@ -116,26 +116,26 @@ def spawning(tmp_path_factory: pytest.TempPathFactory) -> Ended:
 
 
 @pytest.mark.slow
-def test_launch_runs_a_function_in_every_worker_as_spawn_does(spawning: Ended) -> None:
+def test_launch_runs_function_in_every_worker_like_spawn(spawning: CommandResult) -> None:
     assert spawning.err == ""
 
-    (directory,) = (spawning.folder / "runs").glob("*-spawned-*")
+    (directory,) = (spawning.cwd / "runs").glob("*-spawned-*")
     # Two rounds: the means of 0..5 and of 6..11, each times the rate, are subtracted from 1.
     end = 1 - 0.25 * (2.5 + 8.5)
-    mine = ["the main module is __mp_main__", "worker 0 got Sizes(samples=12, batch=2) and [1.0, 1.0]"]
-    mine.append(f"worker 0 ends at [{end}, {end}]")
-    told = f"done 2 12 3 {directory.relative_to(spawning.folder)}"
-    assert spawning.out.splitlines()[:5] == ["the main module is __main__", *mine, told]
+    expected_lines = ["the main module is __mp_main__", "worker 0 got Sizes(samples=12, batch=2) and [1.0, 1.0]"]
+    expected_lines.append(f"worker 0 ends at [{end}, {end}]")
+    expected = f"done 2 12 3 {directory.relative_to(spawning.cwd)}"
+    assert spawning.out.splitlines()[:5] == ["the main module is __main__", *expected_lines, expected]
     log = (directory / "logs" / "worker-2.log").read_text()
-    assert log == "\n".join(mine).replace("worker 0", "worker 2") + "\n"
+    assert log == "\n".join(expected_lines).replace("worker 0", "worker 2") + "\n"
 
 
-def test_a_program_is_as_before_when_launch_returns(spawning: Ended) -> None:
-    told = [line for line in spawning.out.splitlines() if line.startswith(("changed", "it failed"))]
-    assert told == ["changed []", "it failed", "changed []"], spawning.err
+def test_launch_leaves_caller_state_unchanged(spawning: CommandResult) -> None:
+    lines = [line for line in spawning.out.splitlines() if line.startswith(("changed", "it failed"))]
+    assert lines == ["changed []", "it failed", "changed []"], spawning.err
 
 
-def fail_on_one(rank: int, wanted: int) -> None:
+def fail_on_one_worker(rank: int, wanted: int) -> None:
     print(f"worker {rank} begins")
     if rank == wanted:
         raise ZeroDivisionError(f"of worker {rank}")
@@ -143,10 +143,10 @@ def fail_on_one(rank: int, wanted: int) -> None:
 
 
 @pytest.mark.parametrize("servers", [pytest.param(0, marks=pytest.mark.long), 1])
-def test_an_exception_in_a_worker_comes_out_of_launch(servers: int, tmp_path: Path) -> None:
+def test_launch_propagates_worker_exception(servers: int, tmp_path: Path) -> None:
     seen: list[Any] = []
     with pytest.raises(ScriptError, match="worker 1 raised ZeroDivisionError: of worker 1") as caught:
-        paceline.launch(fail_on_one, (1,), workers=2, servers=servers, runs=tmp_path, watch=seen.append)
+        paceline.launch(fail_on_one_worker, (1,), workers=2, servers=servers, runs=tmp_path, watch=seen.append)
     (note,) = caught.value.__notes__
     assert note.startswith("in the worker:\nTraceback (most recent call last):\n")
     assert note.endswith("ZeroDivisionError: of worker 1\n")
@@ -162,16 +162,16 @@ def test_an_exception_in_a_worker_comes_out_of_launch(servers: int, tmp_path: Pa
     await_death(open_pids(others))
 
 
-def test_launch_refuses_what_cannot_be_called(tmp_path: Path) -> None:
+def test_launch_rejects_uncallable_target(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be called as fail_on_one") as caught:
-        paceline.launch(fail_on_one, (1, 2), runs=tmp_path)
+        paceline.launch(fail_on_one_worker, (1, 2), runs=tmp_path)
     assert "rank" in caught.value.fix
     with pytest.raises(UsageError, match="workers is 0; it must be 1 or more"):
-        paceline.launch(fail_on_one, (1,), workers=0, runs=tmp_path)
+        paceline.launch(fail_on_one_worker, (1,), workers=0, runs=tmp_path)
     assert not list(tmp_path.iterdir())
 
 
-def make() -> tuple[nn.Module, TensorDataset]:
+def make_model_and_data() -> tuple[nn.Module, TensorDataset]:
     torch.manual_seed(3)
     model = nn.Sequential(nn.Linear(6, 33), nn.Tanh(), nn.Linear(33, 4)).double()
     x = torch.randn(44, 6, dtype=torch.float64)
@@ -194,9 +194,9 @@ def train_alone(model: nn.Module, data: TensorDataset, batch: int, epochs: int) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("servers", [0, 1])
-def test_a_trainer_trains_the_given_model_as_one_process_would(servers: int, tmp_path: Path) -> None:
-    model, data = make()
-    oracle, _ = make()
+def test_trainer_matches_single_process(servers: int, tmp_path: Path) -> None:
+    model, data = make_model_and_data()
+    oracle, _ = make_model_and_data()
     losses = train_alone(oracle, data, batch=2 * 5, epochs=2)
 
     trainer = paceline.Trainer(
@@ -211,8 +211,8 @@ def test_a_trainer_trains_the_given_model_as_one_process_would(servers: int, tmp
     trained = trainer.train()
 
     assert trained.model is model
-    for mine, its in zip(model.parameters(), oracle.parameters(), strict=True):
-        torch.testing.assert_close(mine, its, rtol=0, atol=1e-10)
+    for actual, expected in zip(model.parameters(), oracle.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected, rtol=0, atol=1e-10)
     assert [row["step"] for row in trained.history] == [*range(1, 11)]
     assert [row["loss"] for row in trained.history] == pytest.approx(losses, rel=1e-10)
     assert trained.directory.parent == tmp_path
@@ -224,7 +224,7 @@ def test_a_trainer_trains_the_given_model_as_one_process_would(servers: int, tmp
 
 @pytest.mark.long
 def test_fit_takes_tensors_and_stop_rules(tmp_path: Path) -> None:
-    model, data = make()
+    model, data = make_model_and_data()
     before = [parameter.detach().clone() for parameter in model.parameters()]
     trained = paceline.fit(model, data.tensors, workers=2, epochs=50, batch_size=8, steps=7, runs=tmp_path)
     assert trained.model is model
@@ -257,7 +257,7 @@ print(trained.summary.status, type(trained.model).__name__, trained.summary.step
 
 
 @pytest.mark.long
-def test_a_notebook_trains_a_model_of_a_class_of_its_own(runner: Runner) -> None:
+def test_notebook_trains_locally_defined_model_class(runner: Runner) -> None:
     """It has a main module without a file, as what follows ``-c`` has."""
     pytest.importorskip("cloudpickle")
     ended = runner.python("-c", SESSION)

@@ -14,7 +14,7 @@ import pytest
 
 import paceline
 from paceline.events import Record, Started
-from tests.support.processes import kills, standing
+from tests.support.processes import kills, pause_points
 from tests.support.processes.endless_script import ENDLESS
 from tests.support.processes.runner import Runner, await_death, open_pids
 
@@ -29,21 +29,19 @@ SAMPLES, EPOCHS = 600, 3
         pytest.param("--pace async", marks=pytest.mark.long),
     ],
 )
-def test_a_killed_launcher_leaves_no_process_and_its_run_resumes_with_another_worker(
-    options: str, runner: Runner
-) -> None:
+def test_killed_launcher_leaves_no_process_and_run_resumes(options: str, runner: Runner) -> None:
     """It is killed while worker 0 stands in the second epoch, after a checkpoint. Then each sample counts once an
     epoch."""
-    standing.prepare(runner, [20])
-    runner.write("counting.py", kills.COUNTING)
+    pause_points.prepare(runner, [20])
+    runner.write("counting.py", kills.COUNTING_MODULE)
     script = "from standing import stand\n" + kills.SCRIPT.replace(
         "steps += 1\n", "steps += 1\n        run.is_main and (epoch, steps) == (1, 20) and stand(20)\n"
     )
     arguments = [str(SAMPLES), str(EPOCHS), "0", "0.0", "1"]
     running = runner.start_run(script, "--checkpoint-every", "10", *options.split(), args=arguments)
-    with standing.at(runner, running, 20) as events:
-        events.until(" saved in ")
-        others = open_pids(running.others())
+    with pause_points.paused_at(runner, running, 20) as events:
+        events.wait_for_output(" saved in ")
+        others = open_pids(running.descendant_pids())
         assert len(others) == 3 + ("--servers 1" in options)  # the zygote and two workers
         running.signal(signal.SIGKILL)
         await_death(others)
@@ -86,12 +84,12 @@ if __name__ == "__main__":
 
 
 @pytest.mark.long
-def test_workers_end_with_the_launcher_although_its_child_lives(runner: Runner) -> None:
+def test_workers_exit_with_launcher_despite_surviving_child(runner: Runner) -> None:
     running = runner.start(str(runner.write("main.py", FORKING)), PYTHONWARNINGS="ignore::DeprecationWarning")
-    running.until("the child is ")
-    running.until("\n")
+    running.wait_for_output("the child is ")
+    running.wait_for_output("\n")
     child = int(running.out.partition("the child is ")[2].split()[0])
-    others = open_pids(pid for pid in running.others() if pid != child)
+    others = open_pids(pid for pid in running.descendant_pids() if pid != child)
     assert len(others) == 3  # the zygote and two workers
     running.signal(signal.SIGKILL)
     await_death(others)
@@ -107,7 +105,7 @@ def share_and_wait(rank: int, pipe: str) -> None:
     signal.pause()
 
 
-def test_a_slow_watcher_stops_no_launcher_and_its_error_ends_the_run_and_comes_out(tmp_path: Path) -> None:
+def test_slow_watcher_does_not_block_and_watcher_error_propagates(tmp_path: Path) -> None:
     """It goes on only when a worker has been served."""
     pipe, runs = tmp_path / "pipe", tmp_path / "runs"
     os.mkfifo(pipe)
@@ -129,13 +127,13 @@ def test_a_slow_watcher_stops_no_launcher_and_its_error_ends_the_run_and_comes_o
 
 
 @pytest.mark.slow
-def test_a_run_trains_on_while_its_files_cannot_grow_and_then_writes_what_is_missing(runner: Runner) -> None:
+def test_run_survives_file_size_limit_and_writes_backlog(runner: Runner) -> None:
     """From the first round on, no file of the launcher may be larger than 10 KB, until it has said so."""
     running = runner.start_run(ENDLESS)
-    running.until("round 1\n")
+    running.wait_for_output("round 1\n")
     limits = resource.prlimit(running.pid, resource.RLIMIT_FSIZE)
     resource.prlimit(running.pid, resource.RLIMIT_FSIZE, (10_000, limits[1]))
-    running.until("metrics and events cannot be written")
+    running.wait_for_output("metrics and events cannot be written")
     resource.prlimit(running.pid, resource.RLIMIT_FSIZE, limits)
     running.signal(signal.SIGINT)
     ended = running.end()

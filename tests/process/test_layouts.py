@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 TRAINING = """
 import sys
@@ -40,7 +40,7 @@ if run.is_main:
     save_file({name: value.clone() for name, value in model.named_parameters()}, "end.safetensors")
 """
 
-TWINS = """
+WITH_REFERENCE_MODEL = """
 import copy
 
 import torch
@@ -70,34 +70,34 @@ if run.is_main:
 """
 
 
-def parameters(ended: Ended) -> dict[str, torch.Tensor]:
+def saved_parameters(ended: CommandResult) -> dict[str, torch.Tensor]:
     """What the script has saved at its end."""
     assert ended.code == 0, ended.err
-    path = Path(ended.folder) / "end.safetensors"
+    path = Path(ended.cwd) / "end.safetensors"
     saved = load_file(path)
     path.unlink()
     return saved
 
 
-def differ(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
+def max_difference(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
     return max((one[name] - other[name]).abs().max().item() for name in one.keys() | other.keys())
 
 
-def told(ended: Ended) -> list[str]:
+def event_texts(ended: CommandResult) -> list[str]:
     return [event.get("text", "") for event in ended.events]
 
 
-def test_a_spread_model_trains_as_its_twin_in_one_process(runner: Runner) -> None:
+def test_pipelined_model_matches_single_process(runner: Runner) -> None:
     """The twin's ``forward`` is called by the script itself, so its layout has no effect, which is told."""
-    ended = runner.run(TWINS, "--workers", "2", "--layout", "pipeline:2:4")
-    found = parameters(ended)
+    ended = runner.run(WITH_REFERENCE_MODEL, "--workers", "2", "--layout", "pipeline:2:4")
+    found = saved_parameters(ended)
     model, twin = ({name[6:]: found[name] for name in found if name.startswith(kind)} for kind in ("model.", "twin1."))
     assert len(model) == 11
-    assert differ(model, twin) < 1e-10
-    assert any(text.startswith("warning: the layout was not used") for text in told(ended))
-    (line,) = [text for text in told(ended) if text.startswith("layout pipeline:2")]
+    assert max_difference(model, twin) < 1e-10
+    assert any(text.startswith("warning: the layout was not used") for text in event_texts(ended))
+    (line,) = [text for text in event_texts(ended) if text.startswith("layout pipeline:2")]
     assert "stage 1: " in line
-    (line,) = [text for text in told(ended) if text.startswith("memory: ")]
+    (line,) = [text for text in event_texts(ended) if text.startswith("memory: ")]
     assert re.fullmatch(r"memory: worker 0 at most [\d,]+ MB, stage 1 [\d,]+ MB", line)
 
 
@@ -115,34 +115,34 @@ def test_a_spread_model_trains_as_its_twin_in_one_process(runner: Runner) -> Non
         "--workers 1 --threads 2",
     ],
 )
-def test_a_run_with_a_layout_trains_the_same_model(options: str, runner: Runner) -> None:
-    expected = parameters(runner.run(TRAINING, *options.split(), args=["2"]))
+def test_layout_run_trains_same_model(options: str, runner: Runner) -> None:
+    expected = saved_parameters(runner.run(TRAINING, *options.split(), args=["2"]))
     ended = runner.run(TRAINING, *options.split(), "--layout", "pipeline:2:4", args=["2"])
-    assert differ(parameters(ended), expected) < 1e-10
+    assert max_difference(saved_parameters(ended), expected) < 1e-10
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("first", "then"), [("pipeline:2", "none"), ("none", "pipeline:3")])
-def test_a_checkpoint_goes_on_with_another_layout(first: str, then: str, runner: Runner) -> None:
-    expected = parameters(runner.run(TRAINING, args=["4"]))
+def test_checkpoint_resumes_with_different_layout(first: str, then: str, runner: Runner) -> None:
+    expected = saved_parameters(runner.run(TRAINING, args=["4"]))
     ended = runner.run(TRAINING, "--layout", first, "--checkpoint-every", "10", "--steps", "10", args=["4"])
-    parameters(ended)
+    saved_parameters(ended)
     resumed = runner.paceline("resume", "--json", "--layout", then, "--steps", "999", str(ended.directory))
-    assert differ(parameters(resumed), expected) < 1e-10
+    assert max_difference(saved_parameters(resumed), expected) < 1e-10
 
 
 @pytest.mark.long
-def test_layers_on_several_devices_of_one_process_train_the_same_model(runner: Runner) -> None:
+def test_multi_device_layout_trains_same_model(runner: Runner) -> None:
     """Also from a checkpoint on, which a run without a layout continues."""
-    expected = parameters(runner.run(TRAINING, "--workers", "1", args=["4"]))
+    expected = saved_parameters(runner.run(TRAINING, "--workers", "1", args=["4"]))
     options = "--workers", "1", "--layout", "pipeline:2", "--checkpoint-every", "10", "--steps", "10"
     devices = {"PACELINE_DEVICES": "cpu,cpu", "PACELINE_GROUPS": "gloo"}
     ended = runner.start_run(TRAINING, *options, args=["4"], **devices).end()
-    parameters(ended)
-    (line,) = [text for text in told(ended) if text.startswith("layout pipeline:2")]
+    saved_parameters(ended)
+    (line,) = [text for text in event_texts(ended) if text.startswith("layout pipeline:2")]
     assert line.count("cpu: ") == 2
     resumed = runner.paceline("resume", "--json", "--layout", "none", "--steps", "999", str(ended.directory))
-    assert differ(parameters(resumed), expected) < 1e-10
+    assert max_difference(saved_parameters(resumed), expected) < 1e-10
 
 
 FAULTS = """
@@ -248,19 +248,17 @@ def long(*fault: str) -> object:
         long("worker", "step", "SIGSTOP", "has been stopped for 1."),
     ],
 )
-def test_a_worker_and_its_stages_are_replaced_together(
-    who: str, when: str, how: str, reason: str, runner: Runner
-) -> None:
+def test_worker_and_stages_are_replaced_together(who: str, when: str, how: str, reason: str, runner: Runner) -> None:
     options = "--workers 1 --layout pipeline:2 --hang-timeout 1"
     ended = runner.run(FAULTS, *options.split(), args=[who, when, how])
     assert ended.code == 0, ended.err  # and no process is left
     assert ended.summary["epochs"] == 3
     assert len([event for event in ended.events if event.get("kind") == "died"]) == 1
-    assert reason in ended.log(0) + "".join(told(ended))
+    assert reason in ended.log(0) + "".join(event_texts(ended))
 
 
 @pytest.mark.long
-def test_a_stage_may_compute_for_longer_than_the_hang_timeout(runner: Runner) -> None:
+def test_stage_may_compute_longer_than_hang_timeout(runner: Runner) -> None:
     options = "--workers 1 --layout pipeline:2 --hang-timeout 1"
     ended = runner.run(FAULTS, *options.split(), args=["stage", "forward", "computes"])
     assert ended.code == 0, ended.err

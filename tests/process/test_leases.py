@@ -58,9 +58,7 @@ main()
         pytest.param("bounded:2", 0, 2, marks=pytest.mark.long),
     ],
 )
-def test_with_a_worker_ten_times_slower_each_sample_counts_once(
-    pace: str, servers: int, loaders: int, runner: Runner
-) -> None:
+def test_slow_worker_keeps_each_sample_counted_once(pace: str, servers: int, loaders: int, runner: Runner) -> None:
     runner.write("count.py", COUNTS.replace("LOADERS", str(loaders)))
     options = ["--pace", pace, "--workers", "2", "--servers", str(servers), "--assign", "lease"]
     ended = runner.start("-m", "paceline", "run", *options, "count.py").end()
@@ -92,7 +90,7 @@ def main():
                 pass
         if run.rank == 1 and len(mine) == 11:
             open("drawn", "w").close()
-            while not run.worker.runtime.context.run_state.parked[0]:
+            while not run.worker.runtime.context.run_state.wait_state[0]:
                 pass
             break
     if run.rank == 0:
@@ -104,7 +102,7 @@ main()
 
 
 @pytest.mark.long
-def test_what_a_leaver_has_drawn_ahead_goes_to_who_has_found_nothing_left(runner: Runner) -> None:
+def test_exiting_workers_prefetched_batches_go_to_idle_worker(runner: Runner) -> None:
     """Worker 1 has taken back the last four batches from worker 0, which then waits at the tail; it begins none of them
     and leaves."""
     runner.write("leaves.py", LEAVES)
@@ -144,7 +142,7 @@ for epoch in range(2):
 
 
 @pytest.mark.long
-def test_a_replacement_with_an_accumulated_gradient_evaluates_without_waiting_for_others(runner: Runner) -> None:
+def test_replacement_with_accumulated_gradient_evaluates_alone(runner: Runner) -> None:
     """It joins as the evaluation begins, and clears the gradient of its dummy batch. That is no sign of training."""
     runner.write("alone.py", EVALUATES_ALONE)
     ended = runner.start("-m", "paceline", "run", "--pace", "async", "--workers", "2", "alone.py").end()

@@ -16,7 +16,7 @@ SCRIPTS = {name: body for body in readme.blocks(TEXT, "python") for name in re.f
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "library"), [("trainer.py", "transformers"), ("digits.py", "lightning")])
-def test_a_script_of_another_library_trains_as_with_one_worker(name: str, library: str, runner: Runner) -> None:
+def test_library_script_matches_single_worker(name: str, library: str, runner: Runner) -> None:
     if find_spec(library) is None:
         pytest.skip(f"{library} is not installed")
     runner.write(name, SCRIPTS[name])
@@ -24,7 +24,7 @@ def test_a_script_of_another_library_trains_as_with_one_worker(name: str, librar
     for workers in ("1", "2"):
         ended = runner.run(name, "--workers", workers)
         assert ended.code == 0, ended.err
-        assert ended.answer["samples"] == 10 * 1500
+        assert ended.json_output["samples"] == 10 * 1500
         counts += map(int, re.findall(r"(\d+) of 297 digits are named right", ended.out))
     alone, together = counts
     assert alone > 230
@@ -33,7 +33,7 @@ def test_a_script_of_another_library_trains_as_with_one_worker(name: str, librar
 
 
 @pytest.mark.slow
-def test_accelerates_loop_trains_each_sample_once_an_epoch(runner: Runner) -> None:
+def test_accelerate_trains_each_sample_once_per_epoch(runner: Runner) -> None:
     pytest.importorskip("accelerate")
     loop = next(body for body in readme.blocks(TEXT, "python") if "accelerator.prepare" in body)
     script = f"""
@@ -57,6 +57,6 @@ print("seen", *seen)
 """
     ended = runner.run(script, "--workers", "2")
     assert ended.code == 0, ended.err
-    assert ended.answer["steps"] == 3 * 3
+    assert ended.json_output["steps"] == 3 * 3
     both = [number for rank in range(2) for number in re.findall(r"^seen (.*)$", ended.log(rank), re.MULTILINE)]
     assert sorted(int(number) for line in both for number in line.split()) == sorted([*range(24)] * 3)

@@ -45,12 +45,12 @@ for epoch in range(2):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["keep", pytest.param("anew", marks=pytest.mark.long)])
-def test_its_processes_load_for_each_worker_and_end_with_the_run(how: str, runner: Runner) -> None:
+def test_loader_processes_serve_each_worker_and_exit_with_run(how: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, args=[how])
     assert ended.code == 0, ended.err
     assert "Traceback" not in ended.err + ended.log(0) + ended.log(1)
-    said = [[line for line in ended.log(rank).splitlines() if line.startswith("[[")] for rank in (0, 1)]
-    batches = [[json.loads(line) for line in own] for own in said]  # torch warns where there are fewer cores
+    printed = [[line for line in ended.log(rank).splitlines() if line.startswith("[[")] for rank in (0, 1)]
+    batches = [[json.loads(line) for line in own] for own in printed]  # torch warns where there are fewer cores
     drawn = sorted(number for own in batches for numbers, _, _ in own for number in numbers)
     assert drawn == sorted([*range(50)] * 2)
     processes = {pid for own in batches for _, _, pids in own for pid in pids}
@@ -87,6 +87,6 @@ for x in loader:
 """
 
 
-def test_its_process_ends_if_the_worker_is_killed_while_it_starts(runner: Runner) -> None:
+def test_loader_process_exits_if_worker_is_killed_at_startup(runner: Runner) -> None:
     ended = runner.run(KILLED_AT_START, "--workers", "1")  # fails if a process is left
-    assert (ended.code, (ended.folder / "killed").exists()) == (0, True), ended.err
+    assert (ended.code, (ended.cwd / "killed").exists()) == (0, True), ended.err

@@ -34,7 +34,7 @@ PLAN = ("--workers", "2", "--layout", "pipeline:2", "--dry-run")
 
 
 @pytest.mark.long
-def test_dry_run_tells_what_each_process_needs_and_leaves_nothing(runner: Runner) -> None:
+def test_dry_run_reports_memory_per_process_and_leaves_nothing(runner: Runner) -> None:
     """Also where the script reads a value of the model, which the plan has not computed."""
     runner.write("train.py", SCRIPT.replace("    loss.backward()", "    print(loss.item())\n    loss.backward()"))
     ended = runner.paceline("run", *PLAN, "train.py")
@@ -46,12 +46,12 @@ def test_dry_run_tells_what_each_process_needs_and_leaves_nothing(runner: Runner
     assert "2 workers together: " in ended.out
     assert "up to line 18 of train.py, which reads a value of the model" in ended.out
     assert "goes nowhere" not in ended.out + ended.err
-    assert [path.name for path in runner.folder.iterdir()] == ["train.py"]
+    assert [path.name for path in runner.cwd.iterdir()] == ["train.py"]
 
 
 @pytest.mark.long
-def test_dry_run_has_the_same_figures_as_json(runner: Runner) -> None:
-    memory = runner.run(SCRIPT, *PLAN).answer["memory"]
+def test_dry_run_json_has_same_figures(runner: Runner) -> None:
+    memory = runner.run(SCRIPT, *PLAN).json_output["memory"]
     worker, stage, shared = memory["processes"]
     assert worker["parameters_bytes"] == stage["parameters_bytes"] == 3 * 100 * 100 * 4
     assert shared["gradients_bytes"] == 2 * shared["parameters_bytes"]  # one for each worker
@@ -71,7 +71,7 @@ def test_dry_run_has_the_same_figures_as_json(runner: Runner) -> None:
         ("import torch", "raise SystemExit(3)", 1, "the script exited with 3"),
     ],
 )
-def test_dry_run_says_why_it_has_no_plan(old: str, new: str, code: int, note: str, runner: Runner) -> None:
+def test_dry_run_explains_missing_plan(old: str, new: str, code: int, note: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT.replace(old, new, 1), *PLAN)
-    assert (ended.code, ended.answer["status"]) == (code, "dry-run")
-    assert note in ended.answer["memory"]["note"]
+    assert (ended.code, ended.json_output["status"]) == (code, "dry-run")
+    assert note in ended.json_output["memory"]["note"]

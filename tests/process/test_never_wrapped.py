@@ -27,10 +27,10 @@ def share(model):
 
 
 @pytest.mark.parametrize("options", [(), pytest.param(("--hosts", "localhost:2"), marks=pytest.mark.long)])
-def test_the_warning_comes_once_and_before_the_script_ends(options: tuple[str, ...], runner: Runner) -> None:
+def test_unwrapped_script_warns_once_before_exit(options: tuple[str, ...], runner: Runner) -> None:
     waits = "import os, select\ntrain()\nwhile not os.path.exists('end'):\n    select.select([], [], [], 0.05)\n"
     running = runner.start_run(PLAIN + waits, *options)
-    running.until(WARNING)
+    running.wait_for_output(WARNING)
     runner.write("end", "")
     ended = running.end()
     assert (ended.code, ended.err.count(WARNING)) == (0, 1)
@@ -44,13 +44,13 @@ def test_the_warning_comes_once_and_before_the_script_ends(options: tuple[str, .
         pytest.param("__import__('shar' + 'ing').share(torch.nn.Linear(2, 1))\ntrain()", id="a library wraps"),
     ],
 )
-def test_a_script_that_wraps_is_not_warned(rest: str, runner: Runner) -> None:
+def test_wrapped_script_gets_no_warning(rest: str, runner: Runner) -> None:
     runner.write("sharing.py", SHARING)
     ended = runner.run(PLAIN + rest)
     assert ended.code == 0, ended.err
     assert WARNING not in ended.err
 
 
-def test_a_script_that_prints_its_help_is_not_warned(runner: Runner) -> None:
+def test_help_output_gets_no_warning(runner: Runner) -> None:
     ended = runner.run("import argparse; argparse.ArgumentParser().parse_args()", args=["--help"])
     assert (ended.code, WARNING in ended.err) == (0, False)

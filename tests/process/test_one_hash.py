@@ -6,25 +6,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.hashes import PER_STEP, Disturbed, train
+from tests.support.processes.hashes import PER_STEP, Disturbance, train
 from tests.support.processes.runner import Runner
 
 
-def _assert_one_hash(directory: Path, way: Disturbed) -> None:
+def _assert_one_hash(directory: Path, way: Disturbance) -> None:
     right, _ = train(directory / "undisturbed", way.undisturbed)
     found, happened = train(directory, way)
     assert len(right) == 1
     assert found == right or happened["told"]
 
 
-def test_three_workers_that_die_and_read_in_processes_end_with_the_hash_of_one(tmp_path: Path) -> None:
-    _assert_one_hash(tmp_path, Disturbed(("processes", "evaluates"), ("--workers", "3", "--restarts", "9"), kills=3))
+def test_three_workers_with_kills_match_single_worker_hash(tmp_path: Path) -> None:
+    _assert_one_hash(tmp_path, Disturbance(("processes", "evaluates"), ("--workers", "3", "--restarts", "9"), kills=3))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
-def test_random_deaths_joins_and_resumes_leave_the_hash_alone(tmp_path: Path, seed: int) -> None:
-    _assert_one_hash(tmp_path, Disturbed.drawn(seed))
+def test_random_deaths_joins_and_resumes_keep_hash(tmp_path: Path, seed: int) -> None:
+    _assert_one_hash(tmp_path, Disturbance.from_seed(seed))
 
 
 # An epoch has two steps, so a loader's processes have read all of their worker's batches at once.
@@ -63,8 +63,8 @@ print(model.weight.tolist())
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("loader", ["plain", "persistent", "prefetch", "stream"])
-def test_a_dead_workers_batch_is_read_by_processes_that_have_run_out_of_their_own(loader: str, runner: Runner) -> None:
+def test_dead_workers_batch_is_read_by_exhausted_loaders(loader: str, runner: Runner) -> None:
     ends = [runner.run(SHORT_EPOCHS, *PER_STEP, "--workers", workers, args=[loader]) for workers in ("1", "3")]
     assert [ended.code for ended in ends] == [0, 0], ends[1].err
-    assert (runner.folder / "killed").exists()
-    assert len({(runner.folder / ended.answer["run"] / "logs" / "worker-0.log").read_text() for ended in ends}) == 1
+    assert (runner.cwd / "killed").exists()
+    assert len({(runner.cwd / ended.json_output["run"] / "logs" / "worker-0.log").read_text() for ended in ends}) == 1

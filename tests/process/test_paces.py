@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 SAMPLES, BATCH, PASSES, WORKERS = 96, 4, 4, 2
 
@@ -57,12 +57,12 @@ print("model", json.dumps([p.flatten().tolist() for p in model.parameters()]))
 """
 
 
-def said(text: str, word: str) -> Any:
+def printed_json(text: str, word: str) -> Any:
     (line,) = (line for line in text.splitlines() if line.startswith(f"{word} "))
     return json.loads(line.partition(" ")[2])
 
 
-def falls(ended: Ended) -> None:
+def assert_loss_falls(ended: CommandResult) -> None:
     """Fails unless the loss of the last pass is well below that of the first."""
     losses = [metric["loss"] for metric in ended.metrics]
     quarter = len(losses) // 4
@@ -81,23 +81,23 @@ LINES = {
 }
 
 
-MORE = {*LINES} - {("async", 1)}  # `make long` runs these too
+LONG_CASES = {*LINES} - {("async", 1)}  # `make long` runs these too
 
 
 @pytest.mark.parametrize(
-    ("pace", "servers"), [pytest.param(*line, marks=pytest.mark.long) if line in MORE else line for line in LINES]
+    ("pace", "servers"), [pytest.param(*line, marks=pytest.mark.long) if line in LONG_CASES else line for line in LINES]
 )
-def test_a_pace_trains_on_all_samples_and_tells_of_them(pace: str, servers: int, runner: Runner) -> None:
+def test_pace_trains_on_all_samples_and_reports_counts(pace: str, servers: int, runner: Runner) -> None:
     options = ["--pace", pace, "--workers", str(WORKERS), "--servers", str(servers), "--assign", "round_robin"]
     options += ["--check-first-step", "off"]  # a copy of the script would read from the gate, too
     ended = runner.run(TRAIN, *options)
     assert ended.code == 0, ended.err
-    assert (ended.answer["status"], ended.answer["pace"], ended.info["pace"]) == ("done", pace, pace)
-    assert said(ended.out, "mine") == said(ended.log(1), "mine") == BATCHES // WORKERS
-    assert said(ended.out, "model") == said(ended.log(1), "model")
+    assert (ended.json_output["status"], ended.json_output["pace"], ended.info["pace"]) == ("done", pace, pace)
+    assert printed_json(ended.out, "mine") == printed_json(ended.log(1), "mine") == BATCHES // WORKERS
+    assert printed_json(ended.out, "model") == printed_json(ended.log(1), "model")
 
-    assert ended.answer["samples"] == SAMPLES * PASSES
-    assert ended.answer["epochs"] == PASSES
+    assert ended.json_output["samples"] == SAMPLES * PASSES
+    assert ended.json_output["epochs"] == PASSES
     assert sum(metric["samples"] for metric in ended.metrics) == SAMPLES * PASSES
     assert len(ended.metrics) == LINES[pace, servers]
     assert ended.metrics[-1]["step"] == BATCHES // WORKERS
@@ -109,20 +109,20 @@ def test_a_pace_trains_on_all_samples_and_tells_of_them(pace: str, servers: int,
         assert max(staleness) > 0
     else:
         assert staleness == [0] * len(staleness)
-    falls(ended)
+    assert_loss_falls(ended)
 
 
 @pytest.mark.long
-def test_dropped_pushes_are_told_and_their_samples_come_again(runner: Runner) -> None:
+def test_dropped_pushes_are_reported_and_samples_retried(runner: Runner) -> None:
     options = ["--pace", "quorum:1", "--workers", "2", "--servers", "1", "--assign", "round_robin"]
     ended = runner.run(TRAIN, *options, "--check-first-step", "off")  # a copy of the script would read from the gate
     assert ended.code == 0, ended.err
     dropped = sum(metric["dropped"] for metric in ended.metrics)
     assert dropped >= 1
-    assert ended.answer["samples"] == sum(metric["samples"] for metric in ended.metrics) == SAMPLES * PASSES
-    assert ended.answer["dropped"] == dropped
+    assert ended.json_output["samples"] == sum(metric["samples"] for metric in ended.metrics) == SAMPLES * PASSES
+    assert ended.json_output["dropped"] == dropped
     assert all(metric["staleness"] == 0 for metric in ended.metrics)
-    falls(ended)
+    assert_loss_falls(ended)
 
 
 ENDLESS = """
@@ -153,21 +153,21 @@ while True:
 """
 
 
-def test_a_worker_that_is_killed_while_it_holds_the_lock_ends_the_run(runner: Runner) -> None:
+def test_worker_killed_holding_lock_ends_run(runner: Runner) -> None:
     options = ["--pace", "async", "--workers", "2", "--servers", "1", "--assign", "round_robin"]
     ended = runner.run(ENDLESS, *options, args=["dies"])
     assert ended.code == 5, ended.err
     assert ended.error.startswith("worker 1 (pid ")
     assert "was killed by SIGKILL" in ended.error
-    assert ended.answer["status"] == "failed"
+    assert ended.json_output["status"] == "failed"
 
 
 @pytest.mark.long
-def test_ctrl_c_ends_a_run_in_which_nobody_waits(runner: Runner) -> None:
+def test_ctrl_c_ends_asynchronous_run(runner: Runner) -> None:
     running = runner.start_run(ENDLESS, "--pace", "async", "--workers", "2", "--assign", "round_robin")
-    running.until("own step 40\n")
+    running.wait_for_output("own step 40\n")
     running.signal(signal.SIGINT)
     ended = running.end()
     assert ended.code == 130, ended.err
-    assert ended.answer["status"] == "interrupted"
+    assert ended.json_output["status"] == "interrupted"
     assert ended.metrics[-1]["step"] >= 20

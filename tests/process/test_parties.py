@@ -47,28 +47,30 @@ print("trained", [round(float(p.detach().double().sum()), 4) for p in model.para
 )
 
 
-def trained(log: str) -> str:
+def result_line(log: str) -> str:
     return next(line for line in log.splitlines() if line.startswith("trained"))
 
 
 @pytest.mark.slow
-def test_killed_party_is_replaced_and_the_result_is_that_without_parties(runner: Runner) -> None:
+def test_killed_party_is_replaced_without_changing_result(runner: Runner) -> None:
     plain = runner.run(AIRLINE, args=["show"])
     apart = runner.run(
         AIRLINE, "--local-parties", "weather", "--save-weights", "trained.safetensors", args=["show", "kill"]
     )
     assert (plain.code, apart.code) == (0, 0), apart.err
-    assert trained(apart.log(0)) == trained(plain.log(0))
-    left = load_file(runner.folder / "trained.safetensors")
+    assert result_line(apart.log(0)) == result_line(plain.log(0))
+    left = load_file(runner.cwd / "trained.safetensors")
     assert list(left) == ["0.unknown", "0.net.weight", "0.net.bias", "2.weight", "2.bias"]
-    assert trained(apart.log(0)) == f"trained {[round(float(one.double().sum()), 4) for one in left.values()]}"
+    assert (
+        result_line(apart.log(0)) == f"trained {[round(float(tensor.double().sum()), 4) for tensor in left.values()]}"
+    )
     assert any("party weather" in str(event) and "killed by SIGKILL" in str(event) for event in apart.events)
     assert "the weather is read" in apart.log(0, "party")
     assert "the weather is read" not in apart.log(0)
 
 
 @pytest.mark.long
-def test_another_owner_joins_and_the_run_is_resumed(runner: Runner) -> None:
+def test_external_party_joins_and_run_resumes(runner: Runner) -> None:
     runner.write("office.py", OFFICE)
     assert runner.paceline("key", "weather.key").code == 0
     options = ["--party", "weather=weather.key", "--interface", "lo", "--port", "29913"]

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.patience import patience
 from tests.support.processes.printing_script import TRAIN
+from tests.support.timeouts import scaled_timeout
 
 
-def state(pid: int) -> str:
+def process_state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def members(group: int) -> list[int]:
+def group_members(group: int) -> list[int]:
     """The processes of a group."""
     found = []
     for entry in Path("/proc").iterdir():
@@ -31,7 +31,7 @@ def members(group: int) -> list[int]:
 
 
 @pytest.mark.long
-def test_all_processes_stop_and_continue_together(tmp_path: Path) -> None:
+def test_ctrl_z_stops_and_continues_all_processes(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TRAIN.replace("for (x,) in loader:", "for (x,) in [*loader] * 200:"))
     command = [sys.executable, "-m", "paceline", "run", "--workers", "2", "train.py"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, process_group=0) as run:
@@ -40,10 +40,10 @@ def test_all_processes_stop_and_continue_together(tmp_path: Path) -> None:
         os.kill(run.pid, signal.SIGTSTP)
         assert os.WIFSTOPPED(os.waitpid(run.pid, os.WUNTRACED)[1])
         forkserver = int(Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()[0])
-        workers = members(forkserver)
+        workers = group_members(forkserver)
         assert len(workers) == 3
-        ends_s = time.monotonic() + patience(10)
-        while {state(pid) for pid in workers} != {"T"}:
+        ends_s = time.monotonic() + scaled_timeout(10)
+        while {process_state(pid) for pid in workers} != {"T"}:
             assert time.monotonic() < ends_s
         os.kill(run.pid, signal.SIGCONT)
         assert "another takes its place" not in run.stdout.read()

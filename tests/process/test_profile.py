@@ -26,11 +26,11 @@ PHASES = ["paceline: exchange gradients", "paceline: wait for others", "paceline
 
 
 @pytest.mark.long
-def test_trace_shows_the_phases_of_both_workers_in_order_on_one_axis(runner: Runner) -> None:
+def test_trace_orders_phases_of_both_workers_on_shared_axis(runner: Runner) -> None:
     ended = runner.run(TRAINS, "--profile", "2")
     assert ended.code == 0, ended.err
     path = ended.directory / "trace.json.gz"
-    assert f"{path.relative_to(ended.folder)}: open it at https://ui.perfetto.dev" in ended.out + ended.err
+    assert f"{path.relative_to(ended.cwd)}: open it at https://ui.perfetto.dev" in ended.out + ended.err
     assert "profiler_start" not in ended.err
     assert not [*ended.directory.glob("trace-*")]
 
@@ -41,8 +41,8 @@ def test_trace_shows_the_phases_of_both_workers_in_order_on_one_axis(runner: Run
     for pid, name in names.items():
         ranges = sorted((e["ts"], e["ts"] + e["dur"], e["name"]) for e in events if e["pid"] == pid and "dur" in e)
         assert len([name for *_, name in ranges if name.startswith("ProfilerStep")]) == 2
-        phases = [one for one in ranges if one[2] in PHASES]
-        dist_optimizers = [one for one in phases if one[2] == PHASES[0]]
+        phases = [span for span in ranges if span[2] in PHASES]
+        dist_optimizers = [span for span in phases if span[2] == PHASES[0]]
         assert len(dist_optimizers) == 2, name
         for begin, end, _ in dist_optimizers:
             inner = [phase for start, stop, phase in phases if begin < start and stop < end]
@@ -53,7 +53,7 @@ def test_trace_shows_the_phases_of_both_workers_in_order_on_one_axis(runner: Run
 
 
 @pytest.mark.long
-def test_run_without_a_step_after_the_warm_up_says_why_there_is_no_trace(runner: Runner) -> None:
+def test_missing_trace_is_explained_if_run_ends_in_warmup(runner: Runner) -> None:
     ended = runner.run(TRAINS, "--profile", "2", "--steps", "3")
     assert ended.code == 0, ended.err
     assert "--profile leaves out the first 3 steps" in ended.out + ended.err

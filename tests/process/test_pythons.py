@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner
-from tests.versions import ENVIRONMENTS, conda
+from tests.versions import ENVIRONMENTS, find_conda
 
 # As in the Pythons of conda-forge, which are compiled for an older C library.
 AS_IN_CONDA = """
@@ -43,23 +43,23 @@ for x, y in loader:
 
 
 @pytest.mark.slow
-def test_trains_without_the_functions_that_conda_s_python_lacks(runner: Runner) -> None:
+def test_trains_without_functions_missing_in_conda_python(runner: Runner) -> None:
     runner.write("sitecustomize.py", AS_IN_CONDA)
-    found = f"{runner.folder}:{ROOT}"
+    found = f"{runner.cwd}:{ROOT}"
     ended = runner.start_run(
         'import os\nassert not hasattr(os, "memfd_create")\n' + SCRIPT, "--workers", "2", PYTHONPATH=found
     ).end()
     assert ended.code == 0, ended.err
-    assert ended.answer["samples"] == 64
+    assert ended.json_output["samples"] == 64
 
 
 @pytest.mark.long
 @pytest.mark.downloads
 @pytest.mark.timeout(1200)  # installs PyTorch, if `make versions` has not done so
-@pytest.mark.skipif(conda() is None, reason="needs micromamba, mamba or conda")
-def test_trains_with_a_python_of_conda_forge(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(find_conda() is None, reason="needs micromamba, mamba or conda")
+def test_trains_with_conda_forge_python(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH")  # so that the installed package trains, not this checkout
-    python = next(one for one in ENVIRONMENTS if one.name == "newest-pytorch").python()
+    python = next(environment for environment in ENVIRONMENTS if environment.name == "newest-pytorch").python()
     runner.write("train.py", SCRIPT)
     for command in (
         ("doctor",),
@@ -67,5 +67,5 @@ def test_trains_with_a_python_of_conda_forge(runner: Runner, monkeypatch: pytest
         ("run", "--workers", "2", "--layout", "pipeline:2", "train.py"),
         ("run", "--workers", "2", "--servers", "1", "--pace", "async", "train.py"),
     ):
-        ended = subprocess.run([python, "-m", "paceline", *command], cwd=runner.folder, capture_output=True, text=True)
+        ended = subprocess.run([python, "-m", "paceline", *command], cwd=runner.cwd, capture_output=True, text=True)
         assert ended.returncode == 0, ended.stdout + ended.stderr

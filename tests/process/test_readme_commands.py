@@ -62,7 +62,7 @@ IN_MAKE_LONG = {
     "paceline run --workers 2 --data served examples/digits.py": "--steps 20",
     "paceline run --workers 1 --layout pipeline:2 examples/text.py": "--samples 64",
 }
-LESS = {**dict.fromkeys(IN_MAKE_TEST, ""), **IN_MAKE_LONG}
+SHORTENING_OPTIONS = {**dict.fromkeys(IN_MAKE_TEST, ""), **IN_MAKE_LONG}
 PROGRAMS = {"paceline": ["-m", "paceline"], "python": [], "torchrun": ["-m", "torch.distributed.run"]}
 
 _NUMBER = re.compile(r"\d[\d.,:-]*( s\b)?")  # also a time, such as 7.1 s or 0:12, and a date
@@ -72,7 +72,7 @@ TORCHRUN = {"PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1", "GLOO_SOCKET_I
 
 
 @pytest.mark.no_fork_server
-def test_the_first_example_prints_what_the_readme_shows(runner: Runner) -> None:
+def test_first_example_output_matches_readme(runner: Runner) -> None:
     """Only numbers differ, and the first epochs may already be better or worse."""
     text = readme.ENGLISH.read_text(encoding="utf-8")
     (session,) = readme.blocks(text, "console")
@@ -90,9 +90,9 @@ def test_the_first_example_prints_what_the_readme_shows(runner: Runner) -> None:
 def test_every_example_by_method_or_task_is_run() -> None:
     """Those by field are what tests/process/test_examples.py runs."""
     shown = {command for page in PAGES for command in readme.commands(page)}
-    assert LESS.keys() <= shown
+    assert SHORTENING_OPTIONS.keys() <= shown
     examples = (readme.ROOT / "docs" / "examples.md").read_text(encoding="utf-8").partition("\n## By method\n")[2]
-    assert {command for command in readme.commands(examples) if "--dry-run" not in command} <= LESS.keys()
+    assert {command for command in readme.commands(examples) if "--dry-run" not in command} <= SHORTENING_OPTIONS.keys()
 
 
 @pytest.mark.parametrize(
@@ -102,8 +102,8 @@ def test_command_works(command: str, runner: Runner) -> None:
     for page in PAGES:
         for name, code in readme.files(page).items():
             runner.write(name, code)
-    (runner.folder / "examples").symlink_to(readme.ROOT / "examples")
-    program, *arguments = shlex.split(f"{command} {LESS[command]}")
+    (runner.cwd / "examples").symlink_to(readme.ROOT / "examples")
+    program, *arguments = shlex.split(f"{command} {SHORTENING_OPTIONS[command]}")
     variables = TORCHRUN if program == "torchrun" else {}
     if "delays.py" in command or "demo columns" in command:
         variables = {"PYTHONPATH": make_flights(runner)}

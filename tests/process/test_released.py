@@ -24,11 +24,11 @@ RELEASED = Path(__file__).with_name("released")
     ("run", "weights"),  # what the released version ends with when nothing is killed
     [("sync", 10.140406152838592), pytest.param("local3", 9.80241973419619, marks=pytest.mark.long)],
 )
-def test_a_run_of_the_released_version_continues(run: str, weights: float, runner: Runner) -> None:
-    shutil.copytree(RELEASED, runner.folder, dirs_exist_ok=True)
+def test_run_of_released_version_resumes(run: str, weights: float, runner: Runner) -> None:
+    shutil.copytree(RELEASED, runner.cwd, dirs_exist_ok=True)
     ended = runner.paceline("resume", "--json", run)
     assert ended.code == 0, ended.err
-    log = (runner.folder / run / "logs" / "worker-0.log").read_text()
+    log = (runner.cwd / run / "logs" / "worker-0.log").read_text()
     assert [float(line) for line in log.splitlines()][-1] == pytest.approx(weights, rel=1e-12)
 
 
@@ -43,10 +43,10 @@ def test_a_run_of_the_released_version_continues(run: str, weights: float, runne
     ],
 )
 def test_run_of_version_0_2_resumes_to_same_result(run: str, workers: int, expected: float, runner: Runner) -> None:
-    shutil.copytree(RELEASED / "0.2", runner.folder, dirs_exist_ok=True)
+    shutil.copytree(RELEASED / "0.2", runner.cwd, dirs_exist_ok=True)
     ended = runner.paceline("resume", "--json", "--steps", "999", "--workers", str(workers), run)
     assert ended.code == 0, ended.err
-    log = (runner.folder / run / "logs" / "worker-0.log").read_text()
+    log = (runner.cwd / run / "logs" / "worker-0.log").read_text()
     assert float(log.splitlines()[-1]) == pytest.approx(expected, rel=1e-12)
 
 

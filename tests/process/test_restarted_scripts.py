@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
-from tests.support.processes.habit_scripts import named_in
-from tests.support.processes.resumes import resumed
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.generated_scripts import names_in_warnings
+from tests.support.processes.resumes import resume_run
+from tests.support.processes.runner import CommandResult, Runner
 
 TOP = """
 import os, shutil, signal, sys
@@ -70,30 +70,30 @@ print("counted", step, scale, history, SMOOTHING)
 """
 
 
-def warnings_of(ended: Ended) -> str:
+def warning_text(ended: CommandResult) -> str:
     return "\n".join(event["text"] for event in ended.events if event.get("kind") == "alarm")
 
 
 @pytest.mark.slow
-def test_a_replacement_keeps_the_files_of_the_run_and_goes_on_saving(runner: Runner) -> None:
+def test_replacement_keeps_run_files_and_continues_saving(runner: Runner) -> None:
     ended = runner.run(TOP + SAVING, "--workers", "1", args=["within"])
-    assert (ended.code, (runner.folder / "died").exists()) == (0, True), ended.err
-    assert (runner.folder / "out/log.csv").read_text().split() == ["epoch,batches", *(f"{e},12" for e in range(4))]
+    assert (ended.code, (runner.cwd / "died").exists()) == (0, True), ended.err
+    assert (runner.cwd / "out/log.csv").read_text().split() == ["epoch,batches", *(f"{e},12" for e in range(4))]
     assert ended.log(0).splitlines()[-1] == "saved 12 [12, 12, 12, 12]"
-    assert not named_in(warnings_of(ended))
+    assert not names_in_warnings(warning_text(ended))
     assert not (ended.directory / "variables").exists()
 
 
 @pytest.mark.long
-def test_a_log_whose_last_line_is_written_again_is_named(runner: Runner) -> None:
+def test_log_with_repeated_last_line_is_reported(runner: Runner) -> None:
     ended = runner.run(TOP + SAVING, "--workers", "1", args=["between"])
     assert ended.code == 0, ended.err
-    assert "log.csv" in named_in(warnings_of(ended))
+    assert "log.csv" in names_in_warnings(warning_text(ended))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("megabytes", ["0", "64"])
-def test_a_log_that_is_opened_before_init_has_each_epoch_once(megabytes: str, runner: Runner) -> None:
+def test_log_opened_before_init_has_each_epoch_once(megabytes: str, runner: Runner) -> None:
     script = """
 for epoch in range(4):
     for (x,) in loader:
@@ -105,14 +105,14 @@ log.close()
 """
     first_lines = "log = open('log.txt', 'w')\nprint('epoch', file=log)"
     ended = runner.run(first_lines + TOP + script, "--workers", "1", "--save-variables", megabytes)
-    assert (ended.code, (runner.folder / "died").exists()) == (0, True), ended.err
-    assert (runner.folder / "log.txt").read_text().split() == ["epoch", "0", "1", "2", "3"]
-    assert not named_in(warnings_of(ended))
+    assert (ended.code, (runner.cwd / "died").exists()) == (0, True), ended.err
+    assert (runner.cwd / "log.txt").read_text().split() == ["epoch", "0", "1", "2", "3"]
+    assert not names_in_warnings(warning_text(ended))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("megabytes", ["0", "64"])
-def test_the_files_in_a_new_output_folder_are_named(megabytes: str, runner: Runner) -> None:
+def test_files_in_new_output_directory_are_reported(megabytes: str, runner: Runner) -> None:
     script = """
 out = "second" if os.path.exists("died") else "first"
 os.mkdir(out)
@@ -125,40 +125,40 @@ for epoch in range(4):
         torch.save(model.state_dict(), f"{out}/best")
 """
     ended = runner.run(TOP + script, "--workers", "1", "--save-variables", megabytes)
-    assert (ended.code, named_in(warnings_of(ended))) == (0, {"second", "best"}), ended.err
+    assert (ended.code, names_in_warnings(warning_text(ended))) == (0, {"second", "best"}), ended.err
 
 
-def stopped_after(runner: Runner, steps: int, *options: str) -> Ended:
+def run_until_stopped(runner: Runner, steps: int, *options: str) -> CommandResult:
     ended = runner.run(TOP + COUNTING, "--checkpoint-every", str(steps), "--steps", str(steps), *options)
     assert ended.code == 0, ended.err
     return ended
 
 
 @pytest.mark.long
-def test_a_new_worker_copies_counters_but_not_the_sums_of_the_epoch(runner: Runner) -> None:
-    ended = resumed(runner, stopped_after(runner, 16, "--workers", "1"), "--workers", "2", "--steps", "99")
+def test_new_worker_copies_counters_but_not_epoch_sums(runner: Runner) -> None:
+    ended = resume_run(runner, run_until_stopped(runner, 16, "--workers", "1"), "--workers", "2", "--steps", "99")
     assert ended.code == 0, ended.err
     assert [ended.log(rank).splitlines()[-1] for rank in (0, 1)] == [f"counted 32 {2.0**-32} [24, 24, 24, 24] 0.5"] * 2
     assert "worker 1 is new, and has copied" in ended.err
 
 
 @pytest.mark.long
-def test_the_sums_of_workers_that_are_gone_are_named(runner: Runner) -> None:
-    ended = resumed(runner, stopped_after(runner, 8), "--workers", "1", "--steps", "99")
-    assert (ended.code, named_in(warnings_of(ended))) == (0, {"seen"}), ended.err
+def test_sums_of_exited_workers_are_reported(runner: Runner) -> None:
+    ended = resume_run(runner, run_until_stopped(runner, 8), "--workers", "1", "--steps", "99")
+    assert (ended.code, names_in_warnings(warning_text(ended))) == (0, {"seen"}), ended.err
 
 
 @pytest.mark.long
-def test_edited_values_count_and_the_others_are_restored(runner: Runner) -> None:
-    first = stopped_after(runner, 16, "--workers", "1")
+def test_edited_values_apply_and_others_are_restored(runner: Runner) -> None:
+    first = run_until_stopped(runner, 16, "--workers", "1")
     runner.write("train.py", TOP + COUNTING.replace("= 0.5", "= 0.9").replace("0, 1.0, []", "0, 2.0**34, []"))
-    ended = resumed(runner, first, "--steps", "99")
-    assert (ended.code, named_in(warnings_of(ended))) == (0, {"scale"}), ended.err
+    ended = resume_run(runner, first, "--steps", "99")
+    assert (ended.code, names_in_warnings(warning_text(ended))) == (0, {"scale"}), ended.err
     assert ended.log(0).splitlines()[-1] == "counted 48 4.0 [24, 24, 24, 24] 0.9"  # halved in the last 32 steps
 
 
 @pytest.mark.long
-def test_the_successor_of_worker_0_gets_what_only_that_had(runner: Runner) -> None:
+def test_worker_0_successor_gets_worker_0_only_variables(runner: Runner) -> None:
     script = """
 history = []
 for epoch in range(4):
@@ -175,7 +175,7 @@ print(history)
 
 
 @pytest.mark.long
-def test_a_loop_over_steps_ends_at_its_number(runner: Runner) -> None:
+def test_step_loop_ends_at_requested_count(runner: Runner) -> None:
     script = """
 batches = iter(loader)
 for step in range(40):
@@ -189,12 +189,12 @@ for step in range(40):
         die_once()
 """
     ended = runner.run(TOP + script, "--workers", "1")
-    assert (ended.code, ended.summary["steps"], (runner.folder / "died").exists()) == (0, 40, True), ended.err
+    assert (ended.code, ended.summary["steps"], (runner.cwd / "died").exists()) == (0, 40, True), ended.err
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("batches", ["enumerate(loader)", "enumerate(itertools.islice(loader, 6))"])
-def test_ctrl_c_in_the_step_that_ends_a_shortened_epoch_changes_nothing(batches: str, runner: Runner) -> None:
+def test_ctrl_c_at_end_of_shortened_epoch_changes_nothing(batches: str, runner: Runner) -> None:
     script = f"""
 import itertools
 history = []
@@ -204,7 +204,7 @@ for epoch in range(4):
         if (epoch, i) == (1, 5) and not os.path.exists("stopped"):
             os.close(os.open("stopped", os.O_CREAT))
             print("stop me", flush=True)
-            while not paceline.core.process.context.current.board.interrupt:
+            while not paceline.core.process.process_context.current_context.board.interrupt:
                 os.sched_yield()
         train(x)
         total += i
@@ -214,15 +214,15 @@ for epoch in range(4):
 print(history)
 """
     running = runner.start_run(TOP + script, "--workers", "1")
-    running.until("stop me")
+    running.wait_for_output("stop me")
     running.signal(signal.SIGINT)
-    ended = resumed(runner, running.end())
-    assert (ended.code, ended.summary["steps"], warnings_of(ended).count("warning")) == (0, 24, 0), ended.err
+    ended = resume_run(runner, running.end())
+    assert (ended.code, ended.summary["steps"], warning_text(ended).count("warning")) == (0, 24, 0), ended.err
     assert ended.log(0).splitlines()[-1] == "[15, 15, 15, 15]"
 
 
 @pytest.mark.long
-def test_a_checkpoint_in_a_step_with_an_evaluation_has_its_result(runner: Runner) -> None:
+def test_checkpoint_in_evaluation_step_includes_result(runner: Runner) -> None:
     script = """
 tests, step, scores = run.wrap(DataLoader(TensorDataset(torch.ones(8, 1)), batch_size=2)), 0, []
 for epoch in range(2):
@@ -234,13 +234,13 @@ for epoch in range(2):
 print(scores)
 """
     first = runner.run(TOP + script, "--workers", "1", "--checkpoint-every", "15", "--steps", "17")
-    ended = resumed(runner, first, "--steps", "99")
-    assert (ended.code, named_in(warnings_of(ended))) == (0, set()), ended.err
+    ended = resume_run(runner, first, "--steps", "99")
+    assert (ended.code, names_in_warnings(warning_text(ended))) == (0, set()), ended.err
     assert ended.log(0).splitlines()[-1] == "[(5, 8), (10, 8), (15, 8), (20, 8)]"
 
 
 @pytest.mark.long
-def test_a_script_that_prefetches_does_not_train_on_a_dummy_batch(runner: Runner) -> None:
+def test_prefetching_script_does_not_train_on_dummy_batch(runner: Runner) -> None:
     script = """
 def prefetched(loader):
     batches = iter(loader)
@@ -258,5 +258,7 @@ for epoch in range(3):
 print(seen)
 """
     first = runner.run(TOP + script, "--workers", "1", "--checkpoint-every", "16", "--steps", "16")
-    ended = resumed(runner, first, "--steps", "99")
-    assert (ended.code, ended.summary["steps"], "seen" in named_in(warnings_of(ended))) == (0, 36, True), ended.err
+    ended = resume_run(runner, first, "--steps", "99")
+    assert (ended.code, ended.summary["steps"], "seen" in names_in_warnings(warning_text(ended))) == (0, 36, True), (
+        ended.err
+    )

@@ -10,15 +10,15 @@ import signal
 import pytest
 import torch
 
-from paceline.core.checkpoint.checkpoints import Checkpoints
-from tests.support.processes import kills, standing
-from tests.support.processes.resumes import interrupted, resumed
-from tests.support.processes.runner import Ended, Runner
-from tests.support.processes.training import TRAINING, numbers
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from tests.support.processes import kills, pause_points
+from tests.support.processes.resumes import interrupt_run, resume_run
+from tests.support.processes.runner import CommandResult, Runner
+from tests.support.processes.training import TRAINING, final_values
 
 
-def trained(runner: Runner, *options: str, args: list[str]) -> Ended:
-    standing.prepare(runner, [])
+def run_training(runner: Runner, *options: str, args: list[str]) -> CommandResult:
+    pause_points.prepare(runner, [])
     return runner.run(TRAINING, *options, args=args)
 
 
@@ -31,47 +31,49 @@ def trained(runner: Runner, *options: str, args: list[str]) -> Ended:
         pytest.param("--pace sync --servers 1", 10, marks=pytest.mark.long),
     ],
 )
-def test_ctrl_c_and_resume_leave_the_same_bits(options: str, stop_at: int, runner: Runner) -> None:
+def test_ctrl_c_and_resume_is_bit_exact(options: str, stop_at: int, runner: Runner) -> None:
     """After Ctrl-C in the middle of a pass of 12 steps."""
-    whole = trained(runner, *options.split(), args=["4", "0"])
-    expected = numbers(whole)
-    first = interrupted(runner, TRAINING, *options.split(), args=["4", str(stop_at)], place=stop_at)
-    ended = resumed(runner, first)
-    assert numbers(ended) == expected
+    whole = run_training(runner, *options.split(), args=["4", "0"])
+    expected = final_values(whole)
+    first = interrupt_run(runner, TRAINING, *options.split(), args=["4", str(stop_at)], place=stop_at)
+    ended = resume_run(runner, first)
+    assert final_values(ended) == expected
     steps = [metric["step"] for metric in ended.metrics]
     assert steps == [metric["step"] for metric in whole.metrics]
     assert ended.summary["samples"] == whole.summary["samples"]
 
 
-@pytest.mark.long  # tests/jobs/test_saved_by_time.py has it in one process
+@pytest.mark.long  # tests/jobs/test_timed_checkpoints.py has it in one process
 @pytest.mark.parametrize("pace", ["sync", "async"])
-def test_checkpoints_come_by_the_clock(pace: str, runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
-    running = runner.start_run(kills.FOREVER, "--pace", pace, "--checkpoint-every", "1s", "--keep-checkpoints", "9")
-    running.until(" saved in ")
+def test_checkpoints_are_saved_by_time_interval(pace: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
+    running = runner.start_run(
+        kills.ENDLESS_COUNT_SCRIPT, "--pace", pace, "--checkpoint-every", "1s", "--keep-checkpoints", "9"
+    )
+    running.wait_for_output(" saved in ")
     running.signal(signal.SIGINT)
     ended = running.end()
     assert ended.code == 130, ended.err
-    checkpoints = Checkpoints(ended.directory)
-    for path in checkpoints.paths():
-        assert checkpoints.load(path).documents.keys() == {"state", "script", "worker-0", "worker-1"}
+    checkpoints = CheckpointStore(ended.directory)
+    for path in checkpoints.list_paths():
+        assert checkpoints.load(path).json_documents.keys() == {"state", "script", "worker-0", "worker-1"}
 
 
 @pytest.mark.long
-def test_a_run_goes_on_from_its_newest_good_checkpoint(runner: Runner) -> None:
-    first = trained(runner, "--checkpoint-every", "10", "--keep-checkpoints", "9", args=["3", "0"])
-    expected = numbers(first)
+def test_resume_uses_latest_valid_checkpoint(runner: Runner) -> None:
+    first = run_training(runner, "--checkpoint-every", "10", "--keep-checkpoints", "9", args=["3", "0"])
+    expected = final_values(first)
     *before, newest = sorted((first.directory / "checkpoints").iterdir())
     (first.directory / "numbers.json").unlink()
-    told = "continues after step"
+    message = "continues after step"
     if before:  # one that comes while another is written may not be
         data = bytearray((newest / "model.safetensors").read_bytes())
         data[-1] ^= 1
         (newest / "model.safetensors").write_bytes(data)
-        told = f"warning: {newest.name} cannot be used: "
-    ended = resumed(runner, first)
-    assert numbers(ended) == expected
-    assert told in ended.err
+        message = f"warning: {newest.name} cannot be used: "
+    ended = resume_run(runner, first)
+    assert final_values(ended) == expected
+    assert message in ended.err
 
 
 @pytest.mark.long  # test_launcher.py has one such run
@@ -86,39 +88,39 @@ def test_a_run_goes_on_from_its_newest_good_checkpoint(runner: Runner) -> None:
         ("--pace sync --servers 2", "--pace async --workers 3"),
     ],
 )
-def test_whatever_is_changed_each_sample_counts_once_an_epoch(options: str, then: str, runner: Runner) -> None:
+def test_resume_with_changed_options_counts_each_sample_once(options: str, then: str, runner: Runner) -> None:
     samples, epochs = 900, 3
-    runner.write("counting.py", kills.COUNTING)
+    runner.write("counting.py", kills.COUNTING_MODULE)
     script = "from standing import stand\n" + kills.SCRIPT.replace(
         "steps += 1\n", "steps += 1\n        run.is_main and (epoch, steps) == (1, 20) and stand(20)\n"
     )
     arguments = [str(samples), str(epochs), "0", "0.0", "1"]
-    first = interrupted(runner, script, *options.split(), args=arguments, place=20)
-    ended = resumed(runner, first, *then.split())
+    first = interrupt_run(runner, script, *options.split(), args=arguments, place=20)
+    ended = resume_run(runner, first, *then.split())
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [epochs] * samples
 
 
 @pytest.mark.long
-def test_a_scheduler_that_cannot_be_kept_is_told_and_trained_with(runner: Runner) -> None:
+def test_unsavable_scheduler_warns_and_still_trains(runner: Runner) -> None:
     own = "class Own(torch.optim.lr_scheduler.StepLR):\n    pass\n\n\n"
     own += "by_step = Own(optimizer, 7)\nby_step.rule = print\n"
     script = TRAINING.replace("plateau = ", own + "plateau = ")
-    standing.prepare(runner, [])
+    pause_points.prepare(runner, [])
     ended = runner.run(script, args=["1", "0"])
     assert ended.code == 0, ended.err
-    told = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
+    warnings = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
     begins = (
         "warning: the state of the Own is not saved in checkpoints: Own.rule is a builtins.builtin_function_or_method"
     )
-    assert [text.startswith(begins) for text in told].count(True) == 1
+    assert [text.startswith(begins) for text in warnings].count(True) == 1
 
 
 @pytest.mark.long
-def test_the_checkpoint_is_what_plain_pytorch_knows_and_what_cannot_be_resumed_is_told(runner: Runner) -> None:
+def test_checkpoint_is_plain_pytorch_and_bad_resume_is_reported(runner: Runner) -> None:
     from safetensors.torch import load_file
 
-    first = interrupted(runner, TRAINING, args=["1000000", "5"], place=5)
+    first = interrupt_run(runner, TRAINING, args=["1000000", "5"], place=5)
     (path,) = (first.directory / "checkpoints").iterdir()
     model = load_file(path / "model.safetensors")
     assert set(model) == {f"{i}.{name}" for i in (0, 1, 3) for name in ("weight", "bias")} | {
@@ -128,15 +130,15 @@ def test_the_checkpoint_is_what_plain_pytorch_knows_and_what_cannot_be_resumed_i
     state = load_file(path / "optimizer.safetensors")
     assert state["0.weight/exp_avg"].shape == (16, 6)
 
-    script = runner.folder / "train.py"
+    script = runner.cwd / "train.py"
     script.write_text(script.read_text().replace("16", "17"))
-    other = resumed(runner, first)
+    other = resume_run(runner, first)
     assert other.code == 3
     assert (
         "does not fit the model: parameter 0.weight is [17, 6] in the script and [16, 6] in the checkpoint" in other.err
     )
     shutil.rmtree(first.directory / "checkpoints")
-    refused = resumed(runner, first)
+    refused = resume_run(runner, first)
     assert refused.code == 3
     assert "there is no checkpoint in" in refused.err
 
@@ -173,20 +175,20 @@ for epoch in range(6):
 @pytest.mark.long
 @pytest.mark.parametrize("stop_at", [18, 20])  # in the fifth pass
 @pytest.mark.parametrize("how", ["resumed", "replaced"])
-def test_what_worker_0_does_behind_each_pass_is_done_once(how: str, stop_at: int, runner: Runner) -> None:
+def test_worker_0_end_of_epoch_code_runs_once(how: str, stop_at: int, runner: Runner) -> None:
     """By a script that does again what lies behind it: the best model is not written over by a worse one."""
     if how == "resumed":
-        ended = resumed(runner, interrupted(runner, MARKS, args=[str(stop_at)], place=stop_at))
+        ended = resume_run(runner, interrupt_run(runner, MARKS, args=[str(stop_at)], place=stop_at))
     else:
-        standing.prepare(runner, [stop_at])
+        pause_points.prepare(runner, [stop_at])
         running = runner.start_run(MARKS, args=[str(stop_at)])
-        running.until(f"stands at {stop_at}.")
-        info = json.loads((max((runner.folder / "runs").iterdir()) / "run.json").read_text())
+        running.wait_for_output(f"stands at {stop_at}.")
+        info = json.loads((max((runner.cwd / "runs").iterdir()) / "run.json").read_text())
         (pid,) = [p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == ("worker", 0)]
         os.kill(pid, signal.SIGKILL)
         ended = running.end()
     assert ended.code == 0, ended.err
-    assert (runner.folder / "marks").read_text() == "0 1 2 3 4 5 "
+    assert (runner.cwd / "marks").read_text() == "0 1 2 3 4 5 "
 
 
 # Behind a pass of ten rounds, before the batches that are left of the next one.
@@ -238,14 +240,14 @@ class Count:
 
 
 @pytest.mark.long
-def test_who_has_not_taken_up_what_it_keeps_tells_a_newcomer_what_the_checkpoint_has(runner: Runner) -> None:
+def test_replacement_gets_checkpoint_state_from_unrestored_peer(runner: Runner) -> None:
     """Worker 1 has nothing of an evaluation before its first batch, and waits there for worker 0, which dies."""
     runner.write("counting.py", COUNT)
-    first = interrupted(runner, ASKED_EARLY, args=[], place=12)
+    first = interrupt_run(runner, ASKED_EARLY, args=[], place=12)
     runner.write("again", "")
-    ended = resumed(runner, first)
+    ended = resume_run(runner, first)
     assert ended.code == 0, ended.err
-    assert (ended.folder / "died").exists()
+    assert (ended.cwd / "died").exists()
     assert [ended.log(rank).splitlines()[-1] for rank in (0, 1)] == [f"worker {rank} has counted 20" for rank in (0, 1)]
 
 
@@ -276,21 +278,19 @@ if run.is_main:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [(2, 3), pytest.param((2, 3, 1), marks=pytest.mark.long)])
-def test_with_another_number_of_workers_and_the_same_global_batch_the_result_is_that_of_one_process(
-    workers: tuple[int, ...], runner: Runner
-) -> None:
+def test_resume_with_same_global_batch_matches_single_process(workers: tuple[int, ...], runner: Runner) -> None:
     """Each time within an epoch of 8 steps, so that batches of another size have to go on where the last have ended."""
     expected = runner.python(str(runner.write("train.py", GLOBAL_BATCH)))
     begun, *others = map(str, workers)
     ended = runner.run(GLOBAL_BATCH, "--workers", begun, "--checkpoint-every", "1", "--steps", "3")
     for count, steps in zip(others, [*["5"] * (len(others) - 1), "1000"], strict=True):
-        ended = resumed(runner, ended, "--workers", count, "--steps", steps)
+        ended = resume_run(runner, ended, "--workers", count, "--steps", steps)
     assert ended.out.splitlines()[0] == expected.out.strip()
     assert ended.summary["samples"] == 3 * 96
 
 
 # Saves each epoch, and continues from its own file. One worker is killed in the second epoch.
-OWN = """
+USER_CHECKPOINT = """
 import json
 import os
 import signal
@@ -329,9 +329,9 @@ if run.is_main:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dies", ["0", pytest.param("1", marks=pytest.mark.long)])
-def test_a_replacement_whose_script_continues_from_its_own_checkpoint_loses_no_epoch(dies: str, runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
-    ended = runner.run(OWN, "--workers", "2", args=[dies])
+def test_replacement_loading_user_checkpoint_loses_no_epoch(dies: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
+    ended = runner.run(USER_CHECKPOINT, "--workers", "2", args=[dies])
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [3] * 48
     assert [line for line in ended.out.splitlines() if line.startswith("epoch")][::2] == ["epoch 0 12", "epoch 2 12"]
@@ -368,19 +368,17 @@ if run.is_main:
         ("--pace sync --assign hash", "4"),
     ],
 )
-def test_with_another_batch_size_each_sample_still_counts_once_an_epoch(
-    options: str, sizes: str, runner: Runner
-) -> None:
+def test_resume_with_new_batch_size_counts_each_sample_once(options: str, sizes: str, runner: Runner) -> None:
     """Changed within the same epoch, also twice. Sets of strings keep their order, by which scripts number labels."""
-    runner.write("counting.py", kills.COUNTING)
+    runner.write("counting.py", kills.COUNTING_MODULE)
     runner.write("size", "6")
     ended = runner.run(SIZED, *options.split(), "--workers", "2", "--checkpoint-every", "1", "--steps", "3")
     for place, size in enumerate(sizes, 1):
         runner.write("size", size)
-        ended = resumed(runner, ended, "--steps", "1000" if place == len(sizes) else "5")
+        ended = resume_run(runner, ended, "--steps", "1000" if place == len(sizes) else "5")
         assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [2] * 96
-    hashes = [path.read_text() for path in runner.folder.glob("hash-*")]
+    hashes = [path.read_text() for path in runner.cwd.glob("hash-*")]
     assert (len(hashes), len(set(hashes))) == (2 + 2 * len(sizes), 1)
 
 
@@ -407,14 +405,14 @@ for epoch in range(4):
 
 
 @pytest.mark.long
-def test_what_a_script_prints_and_saves_for_epochs_that_it_repeats_is_left_out(runner: Runner) -> None:
+def test_replayed_epochs_print_and_save_nothing(runner: Runner) -> None:
     first = runner.run(PRINTING, "--workers", "1", "--steps", "20", "--checkpoint-every", "20")
-    ended = resumed(runner, first, "--steps", "99")
+    ended = resume_run(runner, first, "--steps", "99")
     assert ended.code == 0, ended.err
     lines = [line for line in ended.out.splitlines() if not line.startswith("{")]
     assert lines == ["begins", "built", "epoch 2 has 16", "epoch 3 has 16"]
     assert "the script repeats finished epochs; what it prints there is left out" in ended.err
-    saved = [torch.load(ended.folder / f"{epoch}.pt") for epoch in range(4)]  # noqa: TID251  # the script's own files
+    saved = [torch.load(ended.cwd / f"{epoch}.pt") for epoch in range(4)]  # noqa: TID251  # the script's own files
     assert saved == [16] * 4
 
 
@@ -443,11 +441,11 @@ print("weight", weight.item())
 
 
 @pytest.mark.long
-def test_a_run_with_a_schedule_of_numpy_and_a_loss_of_nan_is_resumed(runner: Runner) -> None:
+def test_resume_works_with_numpy_schedule_and_nan_loss(runner: Runner) -> None:
     expected = runner.run(UNUSUAL)
     first = runner.run(UNUSUAL, "--checkpoint-every", "3", "--steps", "3")
     assert first.code == 0, first.err
-    ended = resumed(runner, first, "--steps", "99")
+    ended = resume_run(runner, first, "--steps", "99")
     assert ended.code == 0, ended.err
     assert ended.out.splitlines()[0] == expected.out.splitlines()[0]
 
@@ -461,12 +459,12 @@ def test_a_run_with_a_schedule_of_numpy_and_a_loss_of_nan_is_resumed(runner: Run
         ("async", "local:3"),
     ],
 )
-def test_at_another_pace_the_optimizer_and_the_steps_continue(before: str, then: str, runner: Runner) -> None:
+def test_resume_at_different_pace_keeps_optimizer_and_steps(before: str, then: str, runner: Runner) -> None:
     """A single worker trains as one process does at every pace."""
     script = GLOBAL_BATCH.replace("SGD(model.parameters(), lr=0.05, momentum=0.9)", "Adam(model.parameters(), lr=0.05)")
     expected = runner.python(str(runner.write("train.py", script)))
     first = runner.run(script, "--workers", "1", "--pace", before, "--checkpoint-every", "6", "--steps", "6")
-    ended = resumed(runner, first, "--pace", then, "--steps", "1000")
+    ended = resume_run(runner, first, "--pace", then, "--steps", "1000")
     assert ended.out.splitlines()[0] == expected.out.strip()
     assert (ended.summary["steps"], ended.summary["samples"]) == (24, 3 * 96)
     assert [metric["step"] for metric in ended.metrics][-1] == 24
@@ -497,16 +495,16 @@ print(*(parameter.item() for parameter in parameters))
 
 
 @pytest.mark.long
-def test_after_ctrl_c_all_optimizers_have_trained_on_the_last_batch(runner: Runner) -> None:
-    ended = resumed(runner, interrupted(runner, TWO_OPTIMIZERS, args=[], place=5))
+def test_ctrl_c_lets_all_optimizers_step_on_last_batch(runner: Runner) -> None:
+    ended = resume_run(runner, interrupt_run(runner, TWO_OPTIMIZERS, args=[], place=5))
     assert ended.out.splitlines()[0] == "16.0 16.0"
 
 
 @pytest.mark.parametrize("pace", ["sync", pytest.param("async", marks=pytest.mark.long)])
-def test_ctrl_c_ends_a_script_that_goes_on_after_its_last_epoch(pace: str, runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
-    running = runner.start_run(kills.FOREVER, "--pace", pace, "--epochs", "2", "--workers", "2")
-    running.until("training has ended")
+def test_ctrl_c_ends_script_running_after_last_epoch(pace: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
+    running = runner.start_run(kills.ENDLESS_COUNT_SCRIPT, "--pace", pace, "--epochs", "2", "--workers", "2")
+    running.wait_for_output("training has ended")
     running.signal(signal.SIGINT)
     ended = running.end()
     assert ended.code == 130, ended.err
@@ -540,20 +538,20 @@ for fold in range(3):
 
 
 @pytest.mark.long
-def test_a_run_is_resumed_between_two_models(runner: Runner) -> None:
+def test_resume_works_between_two_models(runner: Runner) -> None:
     """The last step before the ``break`` is that of the checkpoint. The second model is not in it."""
     expected = runner.run(FOLDS, "--workers", "1").out.splitlines()[:3]
     first = runner.run(FOLDS, "--workers", "1", "--checkpoint-every", "4", "--steps", "4")
-    ended = resumed(runner, first, "--steps", "99")
+    ended = resume_run(runner, first, "--steps", "99")
     assert ended.code == 0, ended.err
     assert ended.out.splitlines()[-3:-1] == expected[1:]
     assert ended.summary["steps"] == 12
 
 
 @pytest.mark.long
-def test_a_resumed_run_that_has_taken_all_its_steps_takes_no_other(runner: Runner) -> None:
+def test_resume_of_completed_run_takes_no_step(runner: Runner) -> None:
     first = runner.run(GLOBAL_BATCH, "--checkpoint-every", "10", "--steps", "10")
-    ended = resumed(runner, first)
+    ended = resume_run(runner, first)
     assert ended.code == 0, ended.err
     assert (ended.summary["steps"], ended.summary["reason"]) == (10, "10 steps done")
     assert ended.out.splitlines()[0] == first.out.splitlines()[0]
@@ -588,8 +586,8 @@ for epoch in range(8):
 
 @pytest.mark.long
 @pytest.mark.parametrize("decides", ["alone", "mean"])
-def test_a_resumed_script_that_stops_early_by_its_own_loss_is_told_why(decides: str, runner: Runner) -> None:
+def test_resumed_script_stopping_on_local_loss_gets_explanation(decides: str, runner: Runner) -> None:
     first = runner.run(STOPPING, "--checkpoint-every", "22", "--steps", "22", args=[decides])
-    ended = resumed(runner, first, "--steps", "99")
+    ended = resume_run(runner, first, "--steps", "99")
     assert ended.summary["steps"] == (32 if decides == "mean" else 22)
     assert ("has ended while it repeated finished epochs" in ended.err) == (decides == "alone")

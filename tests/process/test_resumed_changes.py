@@ -6,25 +6,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import edits
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes import edited_rates
+from tests.support.processes.runner import CommandResult, Runner
 
 
-def saving(step: int) -> tuple[str, ...]:
+def checkpoint_options(step: int) -> tuple[str, ...]:
     """Returns the options of a run that saves one checkpoint, at ``step``."""
     return "--checkpoint-every", str(step), "--steps", str(step + 3), "--keep-checkpoints", "9"
 
 
-def newest(ended: Ended) -> Path:
+def latest_checkpoint(ended: CommandResult) -> Path:
     assert ended.code == 0, ended.err
     return max((ended.directory / "checkpoints").iterdir())
 
 
-def resume(runner: Runner, *options: str, **variables: str) -> Ended:
+def resume(runner: Runner, *options: str, **variables: str) -> CommandResult:
     return runner.python("-m", "paceline", "resume", "--json", "--steps", "999", *options, **variables)
 
 
-def alarms(ended: Ended) -> list[str]:
+def checkpoint_warnings(ended: CommandResult) -> list[str]:
     return [
         event["text"]
         for event in ended.events
@@ -48,16 +48,18 @@ def alarms(ended: Ended) -> list[str]:
         ("--batches-per-step 2", "1"),
     ],
 )
-def test_no_step_of_a_resumed_run_has_the_old_rates(options: str, killed: str, runner: Runner) -> None:
+def test_edited_lr_applies_to_every_resumed_step(options: str, killed: str, runner: Runner) -> None:
     """Nor has a step of a replaced worker, or of the next resume."""
-    checkpoint = newest(runner.run(edits.EXCHANGED_RATES, *saving(4), *options.split()))
+    checkpoint = latest_checkpoint(
+        runner.run(edited_rates.SWAPPED_RATES_SCRIPT, *checkpoint_options(4), *options.split())
+    )
     ended = resume(runner, "--checkpoint-every", "12", EDITED="1", KILLED=killed)
-    assert newest(ended) != checkpoint
-    edits.assert_only_new_rates_were_used(ended.directory, checkpoint)
+    assert latest_checkpoint(ended) != checkpoint
+    edited_rates.assert_only_new_rates_were_used(ended.directory, checkpoint)
     again = resume(runner, EDITED="1")
     assert again.code == 0, again.err
-    edits.assert_only_new_rates_were_used(again.directory, checkpoint)
-    assert [text.partition(";")[0] for text in alarms(again)] == [edits.NOTE]
+    edited_rates.assert_only_new_rates_were_used(again.directory, checkpoint)
+    assert [text.partition(";")[0] for text in checkpoint_warnings(again)] == [edited_rates.NOTE]
 
 
 # The oracle for an edit: the script that sets the new values itself, before step SWITCH.
@@ -87,8 +89,8 @@ print("weights", model.weight.tolist())
 
 
 @pytest.mark.slow
-def test_an_edit_gives_the_bits_of_a_script_that_switches_at_that_step(runner: Runner) -> None:
-    newest(runner.run(SWITCHING, *saving(9)))
+def test_edit_matches_script_switching_at_same_step(runner: Runner) -> None:
+    latest_checkpoint(runner.run(SWITCHING, *checkpoint_options(9)))
     edited = resume(runner, EDITED="1").log(0).splitlines()[-1]
     assert edited.startswith("weights")
     assert runner.start_run(SWITCHING, SWITCH="9").end().log(0).splitlines()[-1] == edited
@@ -127,7 +129,7 @@ for trial, rate in enumerate(rates.split()):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "message"),
     [
         ({"ROWS": "50"}, "the data is not that of the checkpoint: loader 0 has 40 samples instead of 32, and other"),
         (
@@ -136,30 +138,30 @@ for trial, rate in enumerate(rates.split()):
         ),
     ],
 )
-def test_what_spoils_the_result_is_refused_before_the_script_gets_a_result(
-    change: dict[str, str], told: str, runner: Runner
+def test_harmful_edit_is_rejected_before_script_gets_result(
+    change: dict[str, str], message: str, runner: Runner
 ) -> None:
-    checkpoint = newest(runner.run(STUDY, *saving(18)))
-    (runner.folder / "results").unlink()
+    checkpoint = latest_checkpoint(runner.run(STUDY, *checkpoint_options(18)))
+    (runner.cwd / "results").unlink()
     refused = resume(runner, **change)
-    assert (refused.code, told in refused.error) == (3, True), refused.err
-    assert not (runner.folder / "results").exists()
+    assert (refused.code, message in refused.error) == (3, True), refused.err
+    assert not (runner.cwd / "results").exists()
     assert max(checkpoint.parent.iterdir()) == checkpoint
     allowed = runner.python("-m", *refused.error.rpartition("all the same: ")[2].split(), **change)
     assert allowed.code == 0, allowed.err
-    assert f"warning: {told}" in allowed.out
+    assert f"warning: {message}" in allowed.out
 
 
 @pytest.mark.slow
-def test_an_unchanged_study_resumes_without_a_word_with_other_workers(runner: Runner) -> None:
-    newest(runner.run(STUDY, *saving(18)))
+def test_unchanged_study_resumes_silently_with_other_workers(runner: Runner) -> None:
+    latest_checkpoint(runner.run(STUDY, *checkpoint_options(18)))
     ended = resume(runner, "--workers", "3")
-    assert (ended.code, alarms(ended)) == (0, []), ended.err
+    assert (ended.code, checkpoint_warnings(ended)) == (0, []), ended.err
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["--workers 1", "--pace local:2"])
-def test_other_trials_of_a_replaced_worker_are_named(options: str, runner: Runner) -> None:
+def test_differing_trials_of_replaced_worker_are_reported(options: str, runner: Runner) -> None:
     ended = runner.start_run(STUDY, *options.split(), KILLED="0").end()
     assert "has other settings" in ended.err, ended.err
     assert "lr 0.1 -> 0.5" in ended.err

@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 SAMPLES, BATCH, EPOCHS = 50, 4, 2
 
@@ -62,21 +62,21 @@ print(f"worker {{run.rank}} of {{run.num_workers}} has come to its end")
 """
 
 
-def said(text: str, word: str) -> list[Any]:
+def printed_json(text: str, word: str) -> list[Any]:
     """What the script printed after ``word``, each a JSON value."""
     return [json.loads(line.partition(" ")[2]) for line in text.splitlines() if line.startswith(f"{word} ")]
 
 
-def parameters(directory: Path) -> torch.Tensor:
+def saved_parameters(directory: Path) -> torch.Tensor:
     return torch.cat([value.flatten() for value in load_file(directory / "model.safetensors").values()])
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int], Ended]:
+def run_single_process(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int], CommandResult]:
     """The script as one process without a launcher, with this batch size; each only once."""
 
     @cache
-    def train(batch: int) -> Ended:
+    def train(batch: int) -> CommandResult:
         runner = Runner(tmp_path_factory.mktemp("alone"))
         ended = runner.python(str(runner.write("train.py", TRAIN)), "--batch", str(batch))
         assert ended.code == 0, ended.err
@@ -89,21 +89,23 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int], Ended]:
     ("workers", "servers"),
     [(3, 1), *(pytest.param(*shape, marks=pytest.mark.long) for shape in [(1, 0), (1, 1), (2, 0), (2, 2), (3, 0)])],
 )
-def test_n_workers_train_as_one_process_on_the_whole_batch(
-    workers: int, servers: int, runner: Runner, alone: Callable[[int], Ended]
+def test_n_workers_match_single_process_on_whole_batch(
+    workers: int, servers: int, runner: Runner, run_single_process: Callable[[int], CommandResult]
 ) -> None:
     ended = runner.run(TRAIN, "--workers", str(workers), "--servers", str(servers))
     assert ended.code == 0, ended.err
-    oracle = alone(BATCH * workers)
+    oracle = run_single_process(BATCH * workers)
 
-    torch.testing.assert_close(parameters(ended.directory), parameters(oracle.directory), rtol=0, atol=1e-10)
-    losses = [loss for loss, _ in said(oracle.out, "batch")]
+    torch.testing.assert_close(
+        saved_parameters(ended.directory), saved_parameters(oracle.directory), rtol=0, atol=1e-10
+    )
+    losses = [loss for loss, _ in printed_json(oracle.out, "batch")]
     rounds = -(-SAMPLES // (BATCH * workers)) * EPOCHS
     assert [metric["step"] for metric in ended.metrics] == [*range(1, rounds + 1)]
     assert [metric["loss"] for metric in ended.metrics] == pytest.approx(losses, rel=1e-10)
     assert sum(metric["samples"] for metric in ended.metrics) == SAMPLES * EPOCHS
-    assert ended.answer["workers"] == workers
-    assert ended.answer["servers"] == servers
+    assert ended.json_output["workers"] == workers
+    assert ended.json_output["servers"] == servers
     roles = [(process["role"], process["rank"]) for process in ended.info["processes"]]
     wanted = [
         ("front", 0),
@@ -114,14 +116,14 @@ def test_n_workers_train_as_one_process_on_the_whole_batch(
 
 
 @pytest.mark.slow
-def test_a_run_tells_all_of_itself_and_its_config_runs_again(runner: Runner) -> None:
+def test_run_records_metadata_and_saved_config_reruns(runner: Runner) -> None:
     own = ["--shuffle", "--workers", "9", "--steps=1", "--json", "--", "a b", "", "-h", "--seed"]
     runner.write("train.py", TRAIN)
     first = runner.run("train.py", "--seed", "7", "--workers", "2", args=own)
     assert first.code == 0, first.err
 
     rounds = -(-SAMPLES // (BATCH * 2)) * EPOCHS
-    answer = first.answer
+    answer = first.json_output
     assert answer["status"] == "done"
     assert answer["pace"] == "sync"
     assert (answer["workers"], answer["servers"]) == (2, 0)
@@ -131,15 +133,15 @@ def test_a_run_tells_all_of_itself_and_its_config_runs_again(runner: Runner) -> 
     assert 0 <= answer["waiting"] <= 1
     assert answer["bytes_sent"] == 0
     assert answer["loss"] == first.metrics[-1]["loss"]
-    assert runner.folder / answer["run"] == first.directory
-    assert (runner.folder / answer["plot"]).is_file()
+    assert runner.cwd / answer["run"] == first.directory
+    assert (runner.cwd / answer["plot"]).is_file()
 
     # The script's own output stands before the answer, worker 0's alone; the other's is in its log.
-    assert said(first.out, "arguments") == [["train.py", *own]]
+    assert printed_json(first.out, "arguments") == [["train.py", *own]]
     assert "worker 0 of 2 has come to its end" in first.out.splitlines()[:-1]
     assert "worker 1 of 2" not in first.out
     assert "worker 1 of 2 has come to its end" in first.log(1)
-    assert said(first.log(1), "arguments") == [["train.py", *own]]
+    assert printed_json(first.log(1), "arguments") == [["train.py", *own]]
     assert "\n".join([*first.log(0).splitlines(), first.out.splitlines()[-1]]) == first.out.rstrip("\n")
 
     info = first.info
@@ -151,7 +153,7 @@ def test_a_run_tells_all_of_itself_and_its_config_runs_again(runner: Runner) -> 
     assert len({process["host"] for process in info["processes"]}) == 1
 
     # Worker 0's other values are kept; every sample is used once a pass.
-    batches = [said(first.out, "batch"), said(first.log(1), "batch")]
+    batches = [printed_json(first.out, "batch"), printed_json(first.log(1), "batch")]
     assert [metric["step"] for metric in first.metrics] == [*range(1, rounds + 1)]
     assert [metric["values"] for metric in first.metrics] == [{"double": 2 * loss} for loss, _ in batches[0]]
     assert [len(own_batches) for own_batches in batches] == [rounds, rounds - EPOCHS]
@@ -167,10 +169,10 @@ def test_a_run_tells_all_of_itself_and_its_config_runs_again(runner: Runner) -> 
     again = runner.paceline("run", "--json", "--config", str(first.directory / "config.toml"))
     assert again.code == 0, again.err
     assert again.directory != first.directory
-    assert said(again.out, "arguments") == [["train.py", *own]]
-    assert said(again.out, "batch") == batches[0]
-    assert said(again.log(1), "batch") == batches[1]
-    assert torch.equal(parameters(again.directory), parameters(first.directory))
+    assert printed_json(again.out, "arguments") == [["train.py", *own]]
+    assert printed_json(again.out, "batch") == batches[0]
+    assert printed_json(again.log(1), "batch") == batches[1]
+    assert torch.equal(saved_parameters(again.directory), saved_parameters(first.directory))
 
 
 LONG = pytest.mark.long
@@ -184,27 +186,32 @@ STOPS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["patience", *(pytest.param(k, marks=LONG) for k in ("steps", "epochs", "loss"))])
-def test_a_stop_rule_ends_all_workers_in_the_same_round(kind: str, runner: Runner) -> None:
+def test_stop_rule_ends_all_workers_at_same_step(kind: str, runner: Runner) -> None:
     options, own, reason = STOPS[kind]
     ended = runner.run(TRAIN, "--workers", "3", *options, args=["--passes", "40", *own])
     assert ended.code == 0, ended.err
 
-    steps = ended.answer["steps"]
-    assert reason in ended.answer["reason"]
-    assert said(ended.out, "steps") == said(ended.log(1), "steps") == said(ended.log(2), "steps") == [steps]
+    steps = ended.json_output["steps"]
+    assert reason in ended.json_output["reason"]
+    assert (
+        printed_json(ended.out, "steps")
+        == printed_json(ended.log(1), "steps")
+        == printed_json(ended.log(2), "steps")
+        == [steps]
+    )
     assert [metric["step"] for metric in ended.metrics] == [*range(1, steps + 1)]
     rounds = -(-SAMPLES // (3 * BATCH))
-    looks = [_mean(ended, epoch) for epoch in range(1, steps // rounds + 1)]
+    epoch_losses = [_mean(ended, epoch) for epoch in range(1, steps // rounds + 1)]
     match kind:
         case "steps":
             assert steps == 9
         case "epochs":
             assert steps == 3 * rounds
         case "loss":
-            assert steps == rounds * next(number for number, loss in enumerate(looks, 1) if loss <= 0.25)
-            assert 1 < len(looks) < 40
+            assert steps == rounds * next(number for number, loss in enumerate(epoch_losses, 1) if loss <= 0.25)
+            assert 1 < len(epoch_losses) < 40
         case "patience":
-            assert looks == pytest.approx(looks[:1] * 3, rel=1e-12)
+            assert epoch_losses == pytest.approx(epoch_losses[:1] * 3, rel=1e-12)
             assert steps == rounds * 3
 
 
@@ -263,13 +270,13 @@ atexit.register(lambda: (sys.stdout.buffer.write(b"\\xff no end of line"), sys.s
 
 
 @pytest.fixture(scope="module")
-def ordinary(tmp_path_factory: pytest.TempPathFactory) -> Ended:
+def ordinary(tmp_path_factory: pytest.TempPathFactory) -> CommandResult:
     ended = Runner(tmp_path_factory.mktemp("ordinary")).start_run(ORDINARY, OMP_PROC_BIND="true").end()
     assert ended.code == 0, ended.err
     return ended
 
 
-def test_a_script_may_do_what_scripts_do_and_leave_early(ordinary: Ended) -> None:
+def test_ordinary_script_works_and_can_exit_early(ordinary: CommandResult) -> None:
     ended = ordinary
     cores = f"{len(os.sched_getaffinity(0))} cores"  # not one for all workers, as OMP_PROC_BIND would have it
     expected = [cores, "subprocess", "[1, 2]", "child 3", "x" * 1_000_000, "thread", "\ufffd no end of lineat exit"]
@@ -277,22 +284,22 @@ def test_a_script_may_do_what_scripts_do_and_leave_early(ordinary: Ended) -> Non
     assert ended.log(1) == "at exit\n" * 2  # once from the process that worker 1 has forked
     # Worker 1 has left after three batches; worker 0 had its five all the same.
     assert [metric["samples"] for metric in ended.metrics] == [8, 8, 8, 4, 4]
-    assert ended.answer["status"] == "done"
+    assert ended.json_output["status"] == "done"
 
 
-def test_barriers_keep_no_files_open(ordinary: Ended) -> None:
+def test_barriers_keep_no_files_open(ordinary: CommandResult) -> None:
     """Many systems allow a process 1,024, and a script may have more barriers than that."""
     first, *later = (int((ordinary.directory / f"open-{number}").read_text()) for number in range(3))
     assert max(later) <= first + 5
 
 
-def _mean(ended: Ended, epoch: int) -> float:
+def _mean(ended: CommandResult, epoch: int) -> float:
     """The loss by samples over one pass."""
     metrics = [metric for metric in ended.metrics if metric["epoch"] == epoch]
     return float(sum(m["loss"] * m["samples"] for m in metrics) / sum(m["samples"] for m in metrics))
 
 
-BEHIND = """
+LOGS_AFTER_EPOCH = """
 import torch
 import paceline
 from torch.utils.data import DataLoader, TensorDataset
@@ -319,10 +326,8 @@ for epoch in range(3):
     ("options", "last"),
     [((), 3), (("--epochs", "2"), 2), (("--pace", "async"), 3)],
 )
-def test_what_is_logged_behind_an_epoch_is_the_epochs_and_the_last_is_the_runs(
-    options: tuple[str, ...], last: int, runner: Runner
-) -> None:
-    ended = runner.run(BEHIND, "--workers", "2", *options)
+def test_values_logged_after_epoch_belong_to_epoch_and_run(options: tuple[str, ...], last: int, runner: Runner) -> None:
+    ended = runner.run(LOGS_AFTER_EPOCH, "--workers", "2", *options)
     assert ended.code == 0, ended.err
     behind = [metric for metric in ended.metrics if not metric["samples"]]
     assert [metric["epoch"] for metric in behind] == [*range(1, last + 1)]
@@ -336,8 +341,8 @@ def test_what_is_logged_behind_an_epoch_is_the_epochs_and_the_last_is_the_runs(
     assert sum(metric["samples"] for metric in ended.metrics) == ended.summary["samples"] == 10 * last
 
 
-def test_a_run_without_steps_records_what_the_script_evaluates(runner: Runner) -> None:
-    ended = runner.run(BEHIND, "--workers", "2", "--steps", "0")
+def test_run_without_steps_records_evaluation(runner: Runner) -> None:
+    ended = runner.run(LOGS_AFTER_EPOCH, "--workers", "2", "--steps", "0")
     assert ended.code == 0, ended.err
     assert ended.summary["values"] == {"accuracy": 2.0}
     assert ended.summary["samples"] == 0
@@ -358,21 +363,22 @@ for process in ["self", *map(str, of)]:
 
 
 @pytest.mark.long
-def test_processes_are_called_by_what_they_are(runner: Runner) -> None:
+def test_process_names_show_roles(runner: Runner) -> None:
     ended = runner.run(NAMES, "--workers", "2")
     assert ended.code == 0, ended.err
     for rank in (0, 1):
-        mine, forkserver = (ended.directory / "logs" / f"worker-{rank}.log").read_text().splitlines()
-        assert mine == f"name paceline:w{rank} [b'paceline:w{rank}', b'train.py']"
+        worker, forkserver = (ended.directory / "logs" / f"worker-{rank}.log").read_text().splitlines()
+        assert worker == f"name paceline:w{rank} [b'paceline:w{rank}', b'train.py']"
         assert forkserver == "name paceline:zygote [b'paceline:zygote']"
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("groups", "told"), [("gloo", "SGD · gradients by gloo"), ("off", "shared memory (no NCCL: PACELINE_GROUPS=off)")]
+    ("groups", "message"),
+    [("gloo", "SGD · gradients by gloo"), ("off", "shared memory (no NCCL: PACELINE_GROUPS=off)")],
 )
-def test_the_first_lines_tell_how_gradients_are_averaged(groups: str, told: str, runner: Runner) -> None:
+def test_startup_output_reports_averaging_backend(groups: str, message: str, runner: Runner) -> None:
     ended = runner.start_run(TRAIN, "--workers", "2", PACELINE_GROUPS=groups).end()
     assert ended.code == 0, ended.err
-    assert told in ended.err
+    assert message in ended.err

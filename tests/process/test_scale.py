@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from paceline.core.launcher.scale_requests import ask
+from paceline.core.launcher.control_socket import send_control_request
 from paceline.protocol import messages
-from tests.support.processes.kills import COUNTING
-from tests.support.processes.runner import Runner, Running
-from tests.support.processes.standing import at, prepare
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.pause_points import paused_at, prepare
+from tests.support.processes.runner import Runner, RunningCommand
 
 SAMPLES, EPOCHS = 800, 7
 
@@ -63,8 +63,8 @@ while True:
 """
 
 
-def start(runner: Runner, *options: str) -> Running:
-    runner.write("counting.py", COUNTING)
+def start(runner: Runner, *options: str) -> RunningCommand:
+    runner.write("counting.py", COUNTING_MODULE)
     prepare(runner)
     return runner.start_run(SCRIPT, *options, args=[str(SAMPLES), str(EPOCHS)])
 
@@ -82,38 +82,40 @@ def start(runner: Runner, *options: str) -> Running:
         pytest.param("--pace async", marks=pytest.mark.long),
     ],
 )
-def test_with_two_workers_then_four_then_one_each_sample_counts_once_an_epoch(options: str, runner: Runner) -> None:
+def test_scaling_workers_up_and_down_counts_each_sample_once(options: str, runner: Runner) -> None:
     running = start(runner, "--workers", "2", *options.split())
-    with at(runner, running, 1) as events:
+    with paused_at(runner, running, 1) as events:
         assert runner.paceline("scale", "--workers", "4").code == 0
-        events.until("worker 2 trains with the others")
-        events.until("worker 3 trains with the others")
-    with at(runner, running, 3):
+        events.wait_for_output("worker 2 trains with the others")
+        events.wait_for_output("worker 3 trains with the others")
+    with paused_at(runner, running, 3):
         assert runner.paceline("scale", "--workers", "1").code == 0
-    with at(runner, running, 5) as events:
+    with paused_at(runner, running, 5) as events:
         for worker in (1, 2, 3):
-            events.until(f"worker {worker} has left")
+            events.wait_for_output(f"worker {worker} has left")
     ended = running.end()
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
-    told = [(event["kind"], event["rank"]) for event in ended.events if event.get("kind") in ("join", "leave", "died")]
-    assert sorted(told[:2]) == [("join", 2), ("join", 3)]
-    assert sorted(told[2:5]) == [("leave", 1), ("leave", 2), ("leave", 3)]
-    assert told[5:] == [("leave", 0)]
-    assert ended.answer["workers"] == 1
+    membership_events = [
+        (event["kind"], event["rank"]) for event in ended.events if event.get("kind") in ("join", "leave", "died")
+    ]
+    assert sorted(membership_events[:2]) == [("join", 2), ("join", 3)]
+    assert sorted(membership_events[2:5]) == [("leave", 1), ("leave", 2), ("leave", 3)]
+    assert membership_events[5:] == [("leave", 0)]
+    assert ended.json_output["workers"] == 1
     assert "workers = 1\n" in (ended.directory / "config.toml").read_text()
     assert f"epoch {EPOCHS - 1} of 1" in ended.log(0)
 
 
 @pytest.mark.long
-def test_wishes_that_cannot_be_are_refused_in_words(runner: Runner) -> None:
+def test_impossible_scale_requests_are_rejected(runner: Runner) -> None:
     """Also where the socket's path is longer than the kernel takes."""
     folder = Path("a-long-name-" * 12) / "runs"
-    (runner.folder / folder.parent).mkdir()
+    (runner.cwd / folder.parent).mkdir()
     given = ["--workers", "2", "--min-workers", "2", "--max-workers", "3", "--pace", "quorum:2"]
     running = runner.start_run(ENDLESS, "--run-dir", str(folder), *given)
-    running.until("it goes")
-    (directory,) = (runner.folder / folder).iterdir()
+    running.wait_for_output("it goes")
+    (directory,) = (runner.cwd / folder).iterdir()
     mode = os.stat(directory / "control").st_mode
     assert stat.S_ISSOCK(mode)
     assert stat.S_IMODE(mode) == 0o600
@@ -133,7 +135,9 @@ def test_wishes_that_cannot_be_are_refused_in_words(runner: Runner) -> None:
     assert (code, text.splitlines()[0]) == (2, "error: workers is 1; the run was started with --min-workers 2")
     code, text = scale("--servers", "1")
     assert (code, text.splitlines()[0]) == (2, "error: no servers can be added to this run")
-    ask(directory, messages.Failed("HostError", "server 1 cannot be started", fix="another node"))
+    send_control_request(
+        directory, messages.ProcessFailed("HostError", "server 1 cannot be started", fix="another node")
+    )
     ended = running.end()  # who starts remote servers has said so
     assert (ended.code, ended.error.splitlines()[0]) == (4, "server 1 cannot be started")
     assert "another node" in ended.error

@@ -11,8 +11,8 @@ import signal
 import pytest
 
 from tests.support.processes import kills
-from tests.support.processes.runner import Ended, Runner
-from tests.support.processes.standing import at, prepare
+from tests.support.processes.pause_points import paused_at, prepare
+from tests.support.processes.runner import CommandResult, Runner
 
 SAMPLES, EPOCHS, KILLS = 1200, 7, 6
 LONG = pytest.mark.long
@@ -66,14 +66,14 @@ def scale(runner: Runner, servers: int) -> str:
 
 def kill_server(runner: Runner, rank: int) -> None:
     """Its newest process, which may be about to end."""
-    (path,) = (runner.folder / "runs").glob("*/run.json")
+    (path,) = (runner.cwd / "runs").glob("*/run.json")
     processes = json.loads(path.read_text())["processes"]
     pid = [process["pid"] for process in processes if (process["role"], process["rank"]) == ("server", rank)][-1]
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
 
 
-def of_servers(ended: Ended, kind: str) -> list[int]:
+def server_event_ranks(ended: CommandResult, kind: str) -> list[int]:
     return [event["rank"] for event in ended.events if (event.get("kind"), event.get("role")) == (kind, "server")]
 
 
@@ -87,48 +87,48 @@ def of_servers(ended: Ended, kind: str) -> list[int]:
         pytest.param("--pace bounded:1", marks=LONG),
     ],
 )
-def test_with_one_server_then_three_then_one_each_sample_counts_once_an_epoch(options: str, runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
+def test_scaling_servers_up_and_down_counts_each_sample_once(options: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
     prepare(runner)
     given = ["--workers", "2", "--servers", "1", "--max-servers", "3", "--restarts", "100", *options.split()]
     arguments = [str(SAMPLES), str(EPOCHS), str(KILLS), "0.03", "3"]
     running = runner.start_run(SCRIPT, *given, args=arguments)
-    with at(runner, running, 1) as events:
+    with paused_at(runner, running, 1) as events:
         assert scale(runner, 3).splitlines()[0] == "3 servers instead of 1"
-        events.until("server 1 has joined")
-        events.until("server 2 has joined")
+        events.wait_for_output("server 1 has joined")
+        events.wait_for_output("server 2 has joined")
         kill_server(runner, 1)
-    with at(runner, running, 3):
+    with paused_at(runner, running, 3):
         scale(runner, 1)
         kill_server(runner, 2)
-    with at(runner, running, 5) as events:
-        events.until("server 1 has left")
-        events.until("server 2 has left")
+    with paused_at(runner, running, 5) as events:
+        events.wait_for_output("server 1 has left")
+        events.wait_for_output("server 2 has left")
     ended = running.end()
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
-    assert sorted(of_servers(ended, "join")) == sorted(of_servers(ended, "leave")) == [1, 2]
-    assert 1 in of_servers(ended, "died")
-    assert ended.answer["servers"] == 1
+    assert sorted(server_event_ranks(ended, "join")) == sorted(server_event_ranks(ended, "leave")) == [1, 2]
+    assert 1 in server_event_ranks(ended, "died")
+    assert ended.json_output["servers"] == 1
     assert "servers = 1\n" in (ended.directory / "config.toml").read_text()
     assert "3 servers instead of 1" in ended.err + ended.out
 
 
 @pytest.mark.long
-def test_at_sync_the_number_of_servers_changes_no_bit(runner: Runner) -> None:
+def test_server_count_changes_no_bit_at_sync(runner: Runner) -> None:
     prepare(runner)
     given = ["--workers", "2", "--servers", "2"]
     whole = runner.run(SAME, *given)
     expected = (whole.directory / "numbers.json").read_text()
-    (runner.folder / "runs").rename(runner.folder / "before")
+    (runner.cwd / "runs").rename(runner.cwd / "before")
     running = runner.start_run(SAME, *given, args=["stands"])
-    with at(runner, running, 1) as events:
+    with paused_at(runner, running, 1) as events:
         scale(runner, 4)
-        events.until("server 3 has joined")
-    with at(runner, running, 3):
+        events.wait_for_output("server 3 has joined")
+    with paused_at(runner, running, 3):
         scale(runner, 1)
-    with at(runner, running, 5) as events:
-        events.until("server 1 has left")
+    with paused_at(runner, running, 5) as events:
+        events.wait_for_output("server 1 has left")
     ended = running.end()
     assert ended.code == 0, ended.err
     assert (ended.directory / "numbers.json").read_text() == expected
@@ -136,19 +136,19 @@ def test_at_sync_the_number_of_servers_changes_no_bit(runner: Runner) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["async", "sync"])
-def test_a_run_with_more_servers_is_resumed_with_as_many(pace: str, runner: Runner) -> None:
-    runner.write("counting.py", kills.COUNTING)
+def test_resume_keeps_scaled_server_count(pace: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
     prepare(runner)
     arguments = [str(SAMPLES), "5", "0", "0", "1"]
     running = runner.start_run(SCRIPT, "--pace", pace, "--servers", "2", args=arguments)
-    with at(runner, running, 1) as events:
+    with paused_at(runner, running, 1) as events:
         scale(runner, 3)
-        events.until("server 2 has joined")
-    with at(runner, running, 3):
+        events.wait_for_output("server 2 has joined")
+    with paused_at(runner, running, 3):
         running.signal(signal.SIGINT)
     first = running.end()
     assert first.code == 130, first.err
     ended = runner.paceline("resume", "--json", str(first.directory))
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [5] * SAMPLES
-    assert ended.answer["servers"] == 3
+    assert ended.json_output["servers"] == 3

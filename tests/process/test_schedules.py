@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import optim
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 LENGTH = 41  # steps; one more than a worker takes
 
@@ -46,7 +46,7 @@ for epoch in range(4):
 """
 
 
-def of_one_process() -> list[float]:
+def single_process_rates() -> list[float]:
     optimizer = optim.SGD([torch.nn.Parameter(torch.zeros(()))], lr=0.1, momentum=0.9)
     schedule = optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=LENGTH)
     rates = []
@@ -57,37 +57,37 @@ def of_one_process() -> list[float]:
     return rates
 
 
-def assert_as_in_one_process(ended: Ended) -> None:
+def assert_rates_match(ended: CommandResult) -> None:
     assert ended.code == 0, ended.err + ended.log(0)
     assert "anew" not in ended.err
-    for file in ended.folder.glob("rates-*"):
+    for file in ended.cwd.glob("rates-*"):
         batches, rates = zip(*map(str.split, file.read_text().splitlines()), strict=True)
         assert [int(batch) for batch in batches] == list(range(LENGTH - 1))
-        assert [float(rate) for rate in rates] == pytest.approx(of_one_process(), rel=1e-9)
+        assert [float(rate) for rate in rates] == pytest.approx(single_process_rates(), rel=1e-9)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapped", ["", pytest.param("wrapped", marks=pytest.mark.long)])
-def test_rates_stay_those_of_one_process_when_worker_0_is_killed(wrapped: str, runner: Runner) -> None:
+def test_lr_matches_single_process_after_worker_0_is_killed(wrapped: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, args=["dies", wrapped])
-    assert_as_in_one_process(ended)
-    assert (ended.folder / "died").exists()
+    assert_rates_match(ended)
+    assert (ended.cwd / "died").exists()
 
 
 @pytest.mark.long
-def test_rates_stay_those_of_one_process_when_all_workers_are_killed(runner: Runner) -> None:
+def test_lr_matches_single_process_after_all_workers_are_killed(runner: Runner) -> None:
     script = SCRIPT.replace("run.rank == 0 and ", "").replace('"died"', 'f"died-{run.rank}"')
     ended = runner.run(script, args=["dies"])
-    assert_as_in_one_process(ended)
-    assert len(list(ended.folder.glob("died-*"))) == 2
+    assert_rates_match(ended)
+    assert len(list(ended.cwd.glob("died-*"))) == 2
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("wrapped", ["", "wrapped"])
-def test_rates_stay_those_of_one_process_when_a_run_is_resumed(wrapped: str, runner: Runner) -> None:
+def test_lr_matches_single_process_after_resume(wrapped: str, runner: Runner) -> None:
     first = runner.run(SCRIPT, "--checkpoint-every", "25", "--steps", "25", args=[wrapped])
     assert first.code == 0, first.err
-    assert_as_in_one_process(runner.paceline("resume", "--json", "--steps", "40", str(first.directory)))
+    assert_rates_match(runner.paceline("resume", "--json", "--steps", "40", str(first.directory)))
 
 
 EVALUATES = """
@@ -127,11 +127,9 @@ print("rate", optimizer.param_groups[0]["lr"])
     ("workers", "place", "then"),
     [("2", "0", "evaluates"), pytest.param("2", "1", "evaluates", marks=pytest.mark.long), ("1", "0", "")],
 )
-def test_a_schedule_that_steps_after_each_epoch_stays_right_when_worker_0_is_killed(
-    runner: Runner, workers: str, place: str, then: str
-) -> None:
+def test_per_epoch_schedule_survives_killed_worker_0(runner: Runner, workers: str, place: str, then: str) -> None:
     ended = runner.run(EVALUATES, "--workers", workers, args=[place, then])
     assert ended.code == 0, ended.err
-    assert (ended.folder / "died").exists()
+    assert (ended.cwd / "died").exists()
     assert ended.log(0).splitlines()[-1] == f"rate {0.1 / 2**4}"
     assert ended.out.count("evaluated 1") == 1

@@ -24,7 +24,7 @@ run.barrier()
 """
 
 
-def test_a_log_and_a_folder_of_all_workers_are_explained(runner: Runner) -> None:
+def test_log_and_directory_shared_by_workers_are_explained(runner: Runner) -> None:
     ended = runner.run(SCRIPT)
     assert ended.code == 1
     assert "workers 0 and 1 both write train.log" in ended.err
@@ -49,7 +49,7 @@ for numbers in loader:
 
 
 @pytest.mark.slow
-def test_files_of_a_run_follow_the_umask(runner: Runner) -> None:
+def test_run_files_follow_umask(runner: Runner) -> None:
     """So a colleague of the same group can resume the run."""
     before = os.umask(0o002)
     try:

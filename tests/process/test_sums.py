@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from tests.support.processes.resumes import interrupted, resumed
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.resumes import interrupt_run, resume_run
+from tests.support.processes.runner import CommandResult, Runner
 
 # Each worker's loss is best in another epoch. Ends with what the script has decided by.
 SCRIPT = """
@@ -68,7 +68,7 @@ print("decided", seen, flush=True)
 EPOCHS = [(190.0, 190.0, abs(epoch - 4.0) + 1) for epoch in range(7)]
 
 
-def decided(ended: Ended) -> list[str]:
+def decisions(ended: CommandResult) -> list[str]:
     assert ended.code == 0, ended.err
     return [ended.log(rank).splitlines()[-1] for rank in range(2)]
 
@@ -82,18 +82,18 @@ def decided(ended: Ended) -> list[str]:
         for where in ("training", "evaluating", "deciding")
     ],
 )
-def test_a_worker_that_comes_back_decides_as_the_others_do(pace: str, where: str, runner: Runner) -> None:
+def test_restarted_worker_decides_like_other_workers(pace: str, where: str, runner: Runner) -> None:
     runner.write("standing.py", "def stand(step): pass")
     ended = runner.run(SCRIPT, "--pace", pace, args=[where, "0"])
-    assert decided(ended) == [f"decided {EPOCHS}"] * 2
-    assert (ended.folder / "died").exists()
+    assert decisions(ended) == [f"decided {EPOCHS}"] * 2
+    assert (ended.cwd / "died").exists()
 
 
 @pytest.mark.long
-def test_a_run_that_has_lost_a_worker_and_is_resumed_decides_as_it_did(runner: Runner) -> None:
-    first = interrupted(runner, SCRIPT, args=["evaluating", "45"], place=45)
-    assert (first.folder / "died").exists()
-    assert decided(resumed(runner, first)) == [f"decided {EPOCHS}"] * 2
+def test_resume_after_worker_loss_repeats_decisions(runner: Runner) -> None:
+    first = interrupt_run(runner, SCRIPT, args=["evaluating", "45"], place=45)
+    assert (first.cwd / "died").exists()
+    assert decisions(resume_run(runner, first)) == [f"decided {EPOCHS}"] * 2
 
 
 # Processes of 60 epochs die up to two milliseconds after they drew their lot: in a sum, a step, or where they wait.
@@ -150,17 +150,17 @@ print("decided", seen, flush=True)
 
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "async", "quorum:2", "local:4"])
-def test_whoever_dies_whenever_all_get_the_same(pace: str, runner: Runner) -> None:
-    (runner.folder / "lots").mkdir()
+def test_sums_agree_under_random_kills(pace: str, runner: Runner) -> None:
+    (runner.cwd / "lots").mkdir()
     for lot in range(10):
-        (runner.folder / "lots" / str(lot)).touch()
+        (runner.cwd / "lots" / str(lot)).touch()
     ended = runner.run(DYING, "--workers", "3", "--restarts", "99", "--pace", pace)
     assert sum("another takes its place" in event.get("text", "") for event in ended.events) > 5
     expected = [(66.0, 3 * epoch, 0.1 + 0.2) for epoch in range(60)]
-    assert decided(ended) == [f"decided {expected}"] * 2
+    assert decisions(ended) == [f"decided {expected}"] * 2
 
 
-APART = """
+DIFFERENT_EPOCHS = """
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -181,8 +181,8 @@ print("epochs of all", run.sum(epoch))
 
 
 @pytest.mark.long
-def test_workers_that_leave_in_different_epochs_are_told_where_each_stands(runner: Runner) -> None:
-    ended = runner.run(APART)
+def test_workers_exiting_in_different_epochs_report_positions(runner: Runner) -> None:
+    ended = runner.run(DIFFERENT_EPOCHS)
     assert ended.code == 3
     assert "worker 0: run.sum at train.py:17; worker 1: optimizer.step at train.py:14\n" in ended.error
 
@@ -208,10 +208,10 @@ print("seen", seen)
 
 @pytest.mark.long
 @pytest.mark.parametrize("end", [("--epochs", "2"), ("--steps", "6")])
-def test_a_run_that_is_resumed_after_its_end_has_new_sums(end: tuple[str, str], runner: Runner) -> None:
+def test_resume_after_end_computes_new_sums(end: tuple[str, str], runner: Runner) -> None:
     """The script has gone on to its own end, and has called ``run.sum`` for epochs that were not trained."""
     first = runner.run(AFTER_EACH_EPOCH, "--workers", "2", "--checkpoint-every", "2", *end)
-    ended = resumed(runner, first, end[0], "99")
+    ended = resume_run(runner, first, end[0], "99")
     assert ended.code == 0, ended.err
     assert ended.log(0).splitlines()[-1] == "seen [8.0, 16.0, 24.0, 32.0]"
 
@@ -239,10 +239,10 @@ for epoch in range(3):
 """
 
 
-def test_worker_that_is_added_during_an_evaluation_waits_for_its_sum(runner: Runner) -> None:
-    os.mkfifo(runner.folder / "has-come")
+def test_worker_added_during_evaluation_waits_for_sum(runner: Runner) -> None:
+    os.mkfifo(runner.cwd / "has-come")
     ended = runner.run(ADDED_IN_EVALUATION, "--workers", "1")
     assert ended.code == 0, ended.err
-    first, added = ((runner.folder / f"sums-{rank}").read_text() for rank in range(2))
+    first, added = ((runner.cwd / f"sums-{rank}").read_text() for rank in range(2))
     assert first.startswith("sum 0: 10\n")
     assert added == first

@@ -9,7 +9,7 @@ from textwrap import indent
 
 import pytest
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 WRITES = """
 import os, shutil, sqlite3, subprocess
@@ -57,10 +57,10 @@ for (x,) in loader:
 """
 TRIAL = """
 import subprocess, sys
-from paceline.core.process.sandboxed_run import trial
-with trial():
-    enter = "from paceline.core.process.sandboxed_run import enter; enter(); "
-    sys.exit(subprocess.run([sys.executable, "-c", enter + "exec(open('train.py').read())"]).returncode)
+from paceline.core.process.sandboxed_run import sandboxed
+with sandboxed():
+    enter_sandbox = "from paceline.core.process.sandboxed_run import enter_sandbox; enter_sandbox(); "
+    sys.exit(subprocess.run([sys.executable, "-c", enter_sandbox + "exec(open('train.py').read())"]).returncode)
 """
 MEASURED = """
 from pathlib import Path
@@ -69,12 +69,12 @@ from paceline.cli.planning.plan_candidates import CandidateConfig
 from paceline.config import Job
 from paceline.core.launcher.run_local import run_local
 from paceline.core.process.entrypoint import Script
-benchmark.TRIAL_S = 0.1  # ends amid the training
-way = benchmark.measured(CandidateConfig("x", Job("train", workers=2)), Script(Path("train.py")), run_local)
+benchmark.TRIAL_DURATION_S = 0.1  # ends amid the training
+way = benchmark.benchmark_candidate(CandidateConfig("x", Job("train", workers=2)), Script(Path("train.py")), run_local)
 if way.failure: raise way.failure
 print(way.samples_per_s, way.memory_bytes)
 """
-SOON = "from paceline.cli.commands import run; run.MEASURED_S = 3.0"
+SOON = "from paceline.cli.commands import run; run.BENCHMARK_TIMEOUT_S = 3.0"
 # In a user namespace that allows neither mounts nor namespaces, as most containers do.
 IN_CONTAINER = (
     "unshare", "--user", "--map-root-user", "sh", "-c",
@@ -84,20 +84,20 @@ IN_CONTAINER = (
 
 
 @pytest.fixture(params=["here", pytest.param("in a container", marks=pytest.mark.long)])
-def place(request: pytest.FixtureRequest) -> tuple[str, ...]:
+def sandbox_prefix(request: pytest.FixtureRequest) -> tuple[str, ...]:
     is_container = subprocess.run([*IN_CONTAINER, "true"], capture_output=True, check=False).returncode != 0
     return () if request.param == "here" or is_container else IN_CONTAINER
 
 
-def test_script_on_trial_sees_its_changes_and_nobody_else_does(runner: Runner, place: tuple[str, ...]) -> None:
-    ended = leaves_all_as_it_was(runner, place, WRITES, "-c", TRIAL)
+def test_trial_file_changes_are_visible_only_to_script(runner: Runner, sandbox_prefix: tuple[str, ...]) -> None:
+    ended = assert_no_side_effects(runner, sandbox_prefix, WRITES, "-c", TRIAL)
     assert ended.code == 0, ended.err
 
 
 @pytest.mark.long
-def test_trial_of_a_plan_leaves_no_file_no_process_and_no_tracker(runner: Runner, place: tuple[str, ...]) -> None:
+def test_plan_trial_leaves_no_file_process_or_tracker(runner: Runner, sandbox_prefix: tuple[str, ...]) -> None:
     script = f"{TRAINS.partition('model =')[0]}if run.rank == 0:{indent(WRITES, '    ')}{TRAINS}"
-    ended = leaves_all_as_it_was(runner, place, script, "-c", MEASURED)
+    ended = assert_no_side_effects(runner, sandbox_prefix, script, "-c", MEASURED)
     assert ended.code == 0, ended.err
     speed, memory_bytes = map(float, ended.out.split())
     assert speed > 0
@@ -105,8 +105,8 @@ def test_trial_of_a_plan_leaves_no_file_no_process_and_no_tracker(runner: Runner
 
 
 @pytest.mark.long
-def test_trial_of_a_script_that_never_trains_ends(runner: Runner) -> None:
-    ended = leaves_all_as_it_was(runner, (), "import time; time.sleep(1000)", "-c", f"{SOON}{MEASURED}")
+def test_trial_ends_if_script_never_trains(runner: Runner) -> None:
+    ended = assert_no_side_effects(runner, (), "import time; time.sleep(1000)", "-c", f"{SOON}{MEASURED}")
     assert "ConfigError: the script has not begun to train" in ended.err
 
 
@@ -114,25 +114,25 @@ def test_trial_of_a_script_that_never_trains_ends(runner: Runner) -> None:
 def test_dry_run_changes_no_file_and_starts_no_tracker(runner: Runner) -> None:
     command = ("run", "--workers", "2", "--layout", "pipeline:2", "--dry-run", "train.py")
     script = WRITES + TRAINS.replace("Linear(10, 1)", "Sequential(nn.Linear(10, 10), nn.Linear(10, 1))")
-    ended = leaves_all_as_it_was(runner, (), script, "-m", "paceline", *command)
+    ended = assert_no_side_effects(runner, (), script, "-m", "paceline", *command)
     assert "2 workers together: " in ended.out, ended.out + ended.err
 
 
-def leaves_all_as_it_was(runner: Runner, place: tuple[str, ...], script: str, *arguments: str) -> Ended:
+def assert_no_side_effects(runner: Runner, place: tuple[str, ...], script: str, *arguments: str) -> CommandResult:
     """Runs a command, waits until all processes that came from it have ended, and compares all files, also temporary
     ones."""
     for name, text in {"train.py": script, "best.pt": "trained for a week", "log.txt": "old"}.items():
         runner.write(name, text)
-    (runner.folder / "out").mkdir()
+    (runner.cwd / "out").mkdir()
     runner.write("out/curve.png", "a plot")
-    before = files_of(runner.folder)
-    variables = {"FOLDER": str(runner.folder), "MLFLOW_TRACKING_URI": "databricks", "PYTHONDONTWRITEBYTECODE": "1"}
+    before = snapshot_files(runner.cwd)
+    variables = {"FOLDER": str(runner.cwd), "MLFLOW_TRACKING_URI": "databricks", "PYTHONDONTWRITEBYTECODE": "1"}
     with tempfile.TemporaryDirectory() as temporary:
         ended = runner.start_in(place, *arguments, TMPDIR=temporary, **variables).end()
-        assert not files_of(Path(temporary))
-    assert files_of(runner.folder) == before
+        assert not snapshot_files(Path(temporary))
+    assert snapshot_files(runner.cwd) == before
     return ended
 
 
-def files_of(directory: Path) -> dict[str, bytes | None]:
+def snapshot_files(directory: Path) -> dict[str, bytes | None]:
     return {str(path): path.read_bytes() if path.is_file() else None for path in sorted(directory.rglob("*"))}

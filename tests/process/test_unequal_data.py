@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 SHUFFLES = """
 import random
@@ -130,7 +130,7 @@ print("whole mean:", torch.allclose(mean, x.mean(0)))
 """
 
 
-def warnings_of(ended: Ended) -> list[str]:
+def warning_texts(ended: CommandResult) -> list[str]:
     assert ended.code == 0
     return [event["text"] for event in ended.events if event.get("kind") == "alarm"]
 
@@ -144,9 +144,9 @@ def long(*cases: str) -> list[object]:
     "kind",
     ["list", *long("long list", "tensor", "subset", "batches", "global order", "indices", "new loader")],
 )
-def test_workers_that_shuffle_on_their_own_are_told(kind: str, runner: Runner) -> None:
+def test_independent_shuffles_warn(kind: str, runner: Runner) -> None:
     ended = runner.run(SHUFFLES, "--workers", "2", args=[kind])
-    (text,) = warnings_of(ended)
+    (text,) = warning_texts(ended)
     assert "each has shuffled" in text
     assert "each once: False" in ended.out
 
@@ -155,7 +155,7 @@ def test_workers_that_shuffle_on_their_own_are_told(kind: str, runner: Runner) -
 @pytest.mark.parametrize("kind", ["negatives", *long("one seed")])
 def test_data_with_each_sample_once_gets_no_warning(kind: str, runner: Runner) -> None:
     ended = runner.run(SHUFFLES, "--workers", "2", args=[kind])
-    assert (warnings_of(ended), "each once: True" in ended.out) == ([], True)
+    assert (warning_texts(ended), "each once: True" in ended.out) == ([], True)
 
 
 @pytest.mark.slow
@@ -170,9 +170,9 @@ def test_data_with_each_sample_once_gets_no_warning(kind: str, runner: Runner) -
         *[pytest.param("plain", pace, marks=pytest.mark.long) for pace in ("async", "local:2")],
     ],
 )
-def test_only_warning_names_the_loop_that_reads_a_part(kind: str, pace: str, runner: Runner) -> None:
+def test_only_warning_names_loop_over_data_shard(kind: str, pace: str, runner: Runner) -> None:
     ended = runner.run(STATISTICS, "--workers", "2", "--pace", pace, args=[kind])
-    (text,) = warnings_of(ended)
+    (text,) = warning_texts(ended)
     line = STATISTICS.partition("# reads a part")[0].count("\n") + 1
     assert f".py:{line} does not train" in text
 
@@ -181,4 +181,4 @@ def test_only_warning_names_the_loop_that_reads_a_part(kind: str, pace: str, run
 @pytest.mark.parametrize("kind", ["summed", "not wrapped", "counts", "looks"])
 def test_statistics_of_all_data_get_no_warning(kind: str, runner: Runner) -> None:
     ended = runner.run(STATISTICS, "--workers", "2", args=[kind])
-    assert (warnings_of(ended), "whole mean: True" in ended.out) == ([], True)
+    assert (warning_texts(ended), "whole mean: True" in ended.out) == ([], True)

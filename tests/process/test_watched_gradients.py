@@ -24,7 +24,7 @@ for step in range(14):
 
 
 @pytest.mark.long
-def test_norms_of_all_workers_are_recorded_and_growth_is_told_with_the_layer(runner: Runner) -> None:
+def test_gradient_norms_are_recorded_and_growth_names_layer(runner: Runner) -> None:
     ended = runner.run(GROWS, "--watch-gradients", "2")
     assert ended.code == 0, ended.err
     norms = {metric["step"]: metric["gradients"] for metric in ended.metrics if metric["gradients"]}

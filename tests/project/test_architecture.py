@@ -64,7 +64,7 @@ NAMED_IN_STRINGS = {
     # loaded when a worker reports embedding servers
     "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.server_manager",),
     # never loaded: only compared with the module names of stack frames
-    "extensions/first_step/detach_files.py": ("extensions.embeddings.servers.server_sockets",),
+    "extensions/first_step/fork_isolation.py": ("extensions.embeddings.servers.server_sockets",),
 }
 
 
@@ -196,13 +196,13 @@ def test_exceptions_for_strings_exist_and_are_used(file: str) -> None:
         assert any(f"{name}.".startswith(f"paceline.{module}.") for name in names)
 
 
-def test_no_file_name_is_used_twice() -> None:
+def test_file_names_are_unique() -> None:
     paths = set(PACKAGE.rglob("*.py")) - set((PACKAGE / "compat").rglob("*.py"))
     names = Counter(path.name for path in paths if path.name != "__init__.py")
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_no_class_name_is_defined_twice() -> None:
+def test_class_names_are_unique() -> None:
     trees = (ast.parse(path.read_text(encoding="utf-8")) for path in PACKAGE.rglob("*.py"))
     names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1] == []
@@ -260,7 +260,7 @@ def test_a_forbidden_import_is_found(tmp_path: Path, file: str, name: str) -> No
     ],
 )
 def test_each_form_of_import_counts(tmp_path: Path, source: str) -> None:
-    file = "core/data/loader.py"
+    file = "core/data/loader_wrapper.py"
     assert violations(plant(tmp_path, {file: source})) == [f"{file} imports paceline.core.worker"]
 
 
@@ -285,7 +285,7 @@ def test_legal_imports_pass(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("module", ["paceline", "paceline.cli.main"])
-def test_import_leaves_torch_alone(module: str) -> None:
+def test_import_does_not_load_torch(module: str) -> None:
     code = f"import sys, {module}; print([name for name in ('torch', 'matplotlib', 'ray') if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=PACKAGE.parent)
     assert done.returncode == 0, done.stderr

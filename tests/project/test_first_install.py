@@ -16,7 +16,7 @@ COMMANDS = {
 }
 
 
-def test_files_that_pip_removes_do_not_end_the_install(tmp_path: Path) -> None:
+def test_install_survives_files_removed_by_pip(tmp_path: Path) -> None:
     for name, does in COMMANDS.items():
         (tmp_path / name).write_text(f"#!/bin/bash\n{does}\n")
         (tmp_path / name).chmod(0o755)

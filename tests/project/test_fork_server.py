@@ -57,7 +57,7 @@ def outcome(program: str, directory: Path, **variables: str) -> tuple[int, str, 
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_fork_behaves_as_a_new_interpreter(name: str, tmp_path: Path) -> None:
+def test_fork_behaves_like_new_interpreter(name: str, tmp_path: Path) -> None:
     with fork_server.bypassed():
         expected = outcome(PROGRAMS[name], tmp_path)
     assert outcome(PROGRAMS[name], tmp_path) == expected
@@ -67,11 +67,11 @@ def test_a_fork_behaves_as_a_new_interpreter(name: str, tmp_path: Path) -> None:
     ("variables", "is_fork"),
     [({}, True), ({"ANY": "1"}, True), ({"PYTHONHASHSEED": "7"}, False), ({"PYTHONWARNINGS": "error"}, False)],
 )
-def test_variables_of_start_up_need_a_new_interpreter(variables: dict[str, str], is_fork: bool, tmp_path: Path) -> None:
+def test_startup_variables_force_new_interpreter(variables: dict[str, str], is_fork: bool, tmp_path: Path) -> None:
     assert outcome("import sys; print('torch' in sys.modules)", tmp_path, **variables) == (0, f"{is_fork}\n", "")
 
 
-def test_a_signal_that_the_caller_ignores_is_ignored_by_the_program(tmp_path: Path) -> None:
+def test_ignored_signal_is_inherited(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     try:
         assert outcome("import signal; signal.raise_signal(signal.SIGUSR1)", tmp_path)[0] == 0

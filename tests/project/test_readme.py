@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.cli.main import answer
-from paceline.cli.parsing.command_line import parse
-from paceline.cli.parsing.options import notes_of_variables, resolve
+from paceline.cli.main import run_command_line
+from paceline.cli.parsing.command_line import parse_command_line
+from paceline.cli.parsing.options import resolve_options, unknown_env_var_warnings
 from paceline.config import Job, parse_layout
 from tests.support import readme
 
@@ -38,7 +38,7 @@ FIRST_SHOWN_ON = {
 
 
 @pages
-def test_every_command_that_is_shown_is_understood(
+def test_documented_commands_parse(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = page.read_text(encoding="utf-8")
@@ -52,11 +52,11 @@ def test_every_command_that_is_shown_is_understood(
             continue
         with monkeypatch.context() as environment:
             for command in session:
-                _understand(command, environment)
+                _parse_command(command, environment)
     capsys.readouterr()
 
 
-def _understand(command: str, environment: pytest.MonkeyPatch) -> None:
+def _parse_command(command: str, environment: pytest.MonkeyPatch) -> None:
     """Fails for a command, an option or a value that does not exist. Starts nothing."""
     words = shlex.split(command)
     if words[0] == "export":
@@ -64,7 +64,7 @@ def _understand(command: str, environment: pytest.MonkeyPatch) -> None:
     while words and (variable := VARIABLE.fullmatch(words[0])):
         environment.setenv(variable[1], variable[2])
         del words[0]
-    assert not notes_of_variables(os.environ), command
+    assert not unknown_env_var_warnings(os.environ), command
     match words:
         case ["paceline", ("run" | "demo") as name, _, *_]:
             options = [word for word in words[2:] if word != "--dry-run"]
@@ -72,20 +72,20 @@ def _understand(command: str, environment: pytest.MonkeyPatch) -> None:
                 place = options.index("--layout")
                 parse_layout(options[place + 1])
                 del options[place : place + 2]
-            assert answer([name, "--dry-run", *options]) == 0, command
+            assert run_command_line([name, "--dry-run", *options]) == 0, command
         case ["paceline", "export", _, _, *_]:
-            assert answer(words[1:]) == 0, command
+            assert run_command_line(words[1:]) == 0, command
         case ["paceline", *names] if all(map(str.isalnum, names)):
-            assert answer([*names, "--help"]) == 0, command
+            assert run_command_line([*names, "--help"]) == 0, command
         case ["paceline", *options]:
-            parse(options)
+            parse_command_line(options)
         case ["torchrun", *options]:
             from torch.distributed.run import get_args_parser
 
             assert Path(get_args_parser().parse_args(options).training_script).exists(), command
-            Job("train", **{"workers": 8, **resolve({}, os.environ).values, "engine": "torchrun"})
+            Job("train", **{"workers": 8, **resolve_options({}, os.environ).values, "engine": "torchrun"})
         case ["ray", "job", "submit", *options]:
-            _understand(shlex.join(options[options.index("--") + 1 :]), environment)
+            _parse_command(shlex.join(options[options.index("--") + 1 :]), environment)
         case ["python" | "python3", "-m", module, *_]:
             assert find_spec(module), command
         case ["python", script, *_]:
@@ -97,7 +97,7 @@ def _understand(command: str, environment: pytest.MonkeyPatch) -> None:
 
 
 @pages
-def test_python_that_is_shown_parses_and_uses_what_paceline_has(page: Path) -> None:
+def test_documented_python_parses_and_uses_existing_api(page: Path) -> None:
     known: dict[str, Any] = {"paceline": paceline, "run": paceline.Run, "store": paceline.Store}
     text = page.read_text(encoding="utf-8")
     for code in [*readme.blocks(text, "python"), *readme.files(text).values()]:
@@ -106,7 +106,7 @@ def test_python_that_is_shown_parses_and_uses_what_paceline_has(page: Path) -> N
                 assert hasattr(known[node.value.id], node.attr), f"{node.value.id}.{node.attr}"
 
 
-def test_without_the_marked_lines_the_example_is_plain_pytorch() -> None:
+def test_example_without_marked_lines_is_plain_pytorch() -> None:
     mark = "  # <--"
     lines = readme.files(ENGLISH)["train.py"].splitlines()
     assert [line.removesuffix(mark).strip() for line in lines if line.endswith(mark)] == [
@@ -119,7 +119,7 @@ def test_without_the_marked_lines_the_example_is_plain_pytorch() -> None:
     assert not {"paceline", "run"} & {node.id for node in ast.walk(others) if isinstance(node, ast.Name)}
 
 
-def test_both_languages_show_the_same_scripts() -> None:
+def test_both_languages_show_same_scripts() -> None:
     english, chinese = (
         {
             (name, ast.dump(ast.parse(code)))
@@ -133,7 +133,7 @@ def test_both_languages_show_the_same_scripts() -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_what_is_linked_and_named_exists(document: Path) -> None:
+def test_links_and_named_paths_exist(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
     for target, heading in LINK.findall(text):
         if "://" in target:
@@ -156,19 +156,19 @@ def _headings(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("manual", [readme.MANUAL, readme.CHINESE_MANUAL], ids=["english", "chinese"])
-def test_every_page_of_the_manual_is_in_its_list(manual: list[Path]) -> None:
+def test_index_lists_every_page(manual: list[Path]) -> None:
     index = manual[1].parent / "index.md"
     listed = {target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
     assert {page.name for page in manual[1:]} - {"index.md"} <= listed
 
 
-def test_every_page_is_in_the_sites_navigation() -> None:
+def test_site_navigation_lists_every_page() -> None:
     sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
     listed = [page for section in sections for pages in section.values() for page in pages]
     assert sorted(listed) == sorted(str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md"))
 
 
-def test_the_index_has_the_order_of_the_sites_navigation() -> None:
+def test_index_order_matches_site_navigation() -> None:
     sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
     menu = [page for section in sections for pages in section.values() for page in pages]
     rows = re.findall(
@@ -178,13 +178,13 @@ def test_the_index_has_the_order_of_the_sites_navigation() -> None:
 
 
 @pytest.mark.parametrize("page", readme.CHINESE_MANUAL[1:], ids=lambda path: path.name)
-def test_a_chinese_page_links_to_its_english_one_and_else_to_chinese_pages(page: Path) -> None:
+def test_chinese_page_links_to_english_original_and_chinese_pages(page: Path) -> None:
     targets = [target for target, _ in LINK.findall(page.read_text(encoding="utf-8"))]
     translated = {f"../{other.name}" for other in readme.CHINESE_MANUAL[1:]}
     assert translated & set(targets) == {f"../{page.name}"}
 
 
-def test_the_diff_beside_ddp_is_in_the_two_examples() -> None:
+def test_ddp_diff_matches_examples() -> None:
     text = (ROOT / "docs" / "from-ddp.md").read_text(encoding="utf-8")
     (diff,) = readme.blocks(text, "diff")
     for sign, name in (("-", "mlp_ddp.py"), ("+", "mlp.py")):

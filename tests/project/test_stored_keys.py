@@ -10,46 +10,46 @@ from typing import Any
 import msgspec
 import pytest
 
-from paceline.cli.planning.auto_config import SavedChoice
-from paceline.core.checkpoint.checkpoints import _CheckpointFile, _Manifest
-from paceline.core.checkpoint.embedding_manifest import SavedRows
-from paceline.core.checkpoint.hyper_parameters import InitialValues
-from paceline.core.checkpoint.safetensors import _Entry
+from paceline.cli.planning.auto_config import CachedAutoConfig
+from paceline.core.checkpoint.checkpoints import _Manifest, _ManifestEntry
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
+from paceline.core.checkpoint.hyper_parameters import InitialHyperparameters
+from paceline.core.checkpoint.safetensors import _HeaderEntry
 from paceline.core.checkpoint.script_setup import SetupRecord
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
-from paceline.extensions.embeddings.export_file import ExportContents, ExportedTable, LookupOptions
-from paceline.extensions.embeddings.row_records import RecordLayout, StateColumn, TableHead
+from paceline.extensions.embeddings.export_file import ExportedTableMetadata, ExportMetadata, LookupOptions
+from paceline.extensions.embeddings.row_records import OptimizerStateColumn, RecordLayout, TableMetadata
 from paceline.extensions.embeddings.row_table import TableState
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
-from paceline.starters.ssh.agent_messages import AgentConfig, Machine
+from paceline.starters.ssh.agent_messages import AgentConfig, RunHost
 
 KEYS: dict[Any, str] = {
     TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order",
     SetupRecord: "rank workers source optimizers loaders lenient epoch_shape",
-    InitialValues: "kind constructed assigned schedulers is_loaded is_finished",
+    InitialHyperparameters: "kind constructed assigned schedulers is_loaded is_finished",
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state",
-    SavedRows: "tables servers size_bytes",
+    EmbeddingManifest: "tables servers size_bytes",
     _Manifest: "format step time files",
-    _CheckpointFile: "size_bytes sha256",
-    _Entry: "dtype shape data_offsets",
+    _ManifestEntry: "size_bytes sha256",
+    _HeaderEntry: "dtype shape data_offsets",
     TableSpec: "width dtype seed scale admit expire_steps expire_s distinct_ids",
     TableState: "head applied dropped_at restored_at records_file index_file entries redo",
-    StateColumn: "name width start",
+    OptimizerStateColumn: "name width start",
     RecordLayout: "width dtype state optimizer",
-    TableHead: "spec layout rows steps time_s scalars",
-    ExportContents: "format salt tables",
-    ExportedTable: "spec options steps time_s",
+    TableMetadata: "spec layout rows steps time_s scalars",
+    ExportMetadata: "format salt tables",
+    ExportedTableMetadata: "spec options steps time_s",
     LookupOptions: "padding_idx mode include_last_offset",
     _Owner: "pid host began_s",
     AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
-    Machine: "name host cores script args directory",
-    SavedChoice: "asked options why measured",
+    RunHost: "name host cores script args directory",
+    CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code",
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "

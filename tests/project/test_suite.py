@@ -14,17 +14,17 @@ TESTS = ROOT / "tests"
 _IMPORT_OF_A_TEST = re.compile(r"^ *(?:from|import) tests\b.*\b(?:test_\w+|conftest)\b.*", re.MULTILINE)
 
 
-def test_no_file_imports_a_test_file() -> None:
+def test_files_are_never_imported() -> None:
     files = [*TESTS.rglob("*.py"), *(ROOT / "benchmarks").rglob("*.py")]
     assert [(path.name, line) for path in files for line in _IMPORT_OF_A_TEST.findall(path.read_text("utf-8"))] == []
 
 
-def test_unit_tests_are_in_the_folders_of_the_package() -> None:
+def test_unit_tests_mirror_package_directories() -> None:
     directories = {path.parent.relative_to(TESTS / "unit") for path in (TESTS / "unit").rglob("*.py")}
     assert [directory for directory in directories if not (ROOT / "paceline" / directory).is_dir()] == []
 
 
-def test_shared_code_and_tests_have_different_folders() -> None:
+def test_support_code_and_tests_are_in_separate_directories() -> None:
     assert list((TESTS / "support").rglob("test_*.py")) == []
     files = [path for name in ("unit", "jobs", "process", "starters", "hosts") for path in (TESTS / name).rglob("*.py")]
     others = [path for path in files if not path.name.startswith(("test_", "conftest"))]
@@ -33,7 +33,7 @@ def test_shared_code_and_tests_have_different_folders() -> None:
 
 @pytest.mark.parametrize("share", [TEST_SHARE, CI_SAMPLED_SHARE, CI_LONG_SHARE])
 @pytest.mark.parametrize("count", [1, 2, 9, 100])
-def test_every_case_has_its_turn_equally_often(count: int, share: float) -> None:
+def test_rotation_selects_every_case_equally_often(count: int, share: float) -> None:
     names = [f"case {number}" for number in range(count)]
     taken = [name for start in range(count) for name in window(names, share, start)]
     assert set(taken) == set(names)
@@ -41,7 +41,7 @@ def test_every_case_has_its_turn_equally_often(count: int, share: float) -> None
 
 
 @pytest.mark.parametrize(("heading", "markers"), [("What `make test` proves", set()), ("What CI adds", {"slow"})])
-def test_the_tests_that_the_manual_names_run_every_time(heading: str, markers: set[str]) -> None:
+def test_documented_tests_always_run(heading: str, markers: set[str]) -> None:
     page = (ROOT / "docs" / "design" / "tests.md").read_text(encoding="utf-8")
     named = re.findall(r"`(tests/\S+\.py)::(\w+)`", page.partition(f"## {heading}")[2].partition("\n## ")[0])
     assert named

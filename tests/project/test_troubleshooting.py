@@ -13,17 +13,17 @@ from tests.support import readme
 _TABLE = re.compile(r"^\| (?:The message contains|消息) \|.*\n\|[-|]+\|\n((?:\|.*\n)+)", re.MULTILINE)
 
 
-def quoted(page: str) -> list[str]:
+def quoted_messages(page: str) -> list[str]:
     """Returns the messages in the first column of the page's tables."""
     text = (readme.ROOT / "docs" / page).read_text(encoding="utf-8")
     return [row.split("`")[1] for table in _TABLE.findall(text) for row in table.splitlines()]
 
 
-QUOTED, QUOTED_IN_CHINESE = quoted("troubleshooting.md"), quoted("zh/troubleshooting.md")
+QUOTED, QUOTED_IN_CHINESE = quoted_messages("troubleshooting.md"), quoted_messages("zh/troubleshooting.md")
 
 
 @cache
-def texts() -> list[str]:
+def source_strings() -> list[str]:
     """Every string in the package's source, with ``...`` for what is filled in."""
     found = []
     for path in sorted((readme.ROOT / "paceline").rglob("*.py")):
@@ -46,5 +46,5 @@ def test_both_pages_quote_messages_once() -> None:
 
 
 @pytest.mark.parametrize("message", sorted({*QUOTED, *QUOTED_IN_CHINESE}))
-def test_a_quoted_message_is_one_of_the_packages(message: str) -> None:
-    assert any(message in text for text in texts())
+def test_quoted_message_exists_in_package(message: str) -> None:
+    assert any(message in text for text in source_strings())

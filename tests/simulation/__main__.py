@@ -16,7 +16,7 @@ from tests.simulation.plans import GROUPS, WORLDS
 from tests.simulation.world import World
 
 
-def replay(world: str, seed: int) -> str:
+def replay_command(world: str, seed: int) -> str:
     return f"python -m tests.simulation 1 --seed {seed} --world {world} --trace"
 
 
@@ -26,16 +26,16 @@ def schedule(world: str, seed: int, trace: Callable[[str], None] | None = None) 
 
 def run(world: str, seed: int) -> World | BatchWorld:
     """One schedule. Raises AssertionError, with a note on how to replay it."""
-    one = schedule(world, seed)
+    simulation = schedule(world, seed)
     try:
-        one.run()
+        simulation.run()
     except BaseException as error:
-        error.add_note(f"seed {seed} of world {world}; replay: {replay(world, seed)}")
+        error.add_note(f"seed {seed} of world {world}; replay: {replay_command(world, seed)}")
         raise
-    return one
+    return simulation
 
 
-def try_one(which: tuple[str, int]) -> tuple[str, int, str] | None:
+def try_schedule(which: tuple[str, int]) -> tuple[str, int, str] | None:
     world, seed = which
     try:
         run(world, seed)
@@ -52,28 +52,28 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--keep-going", action="store_true")
-    asked = parser.parse_args()
-    worlds = [asked.world] if asked.world else [*WORLDS, GROUPS, BATCHES] if asked.schedules > 1 else list(WORLDS)
-    seeds = range(asked.seed, asked.seed + asked.schedules)
-    if asked.trace:
+    args = parser.parse_args()
+    worlds = [args.world] if args.world else [*WORLDS, GROUPS, BATCHES] if args.schedules > 1 else list(WORLDS)
+    seeds = range(args.seed, args.seed + args.schedules)
+    if args.trace:
         for seed in seeds:
             for world in worlds:
                 schedule(world, seed, print).run()
         return 0
     begun = time.monotonic()
     failures = 0
-    with multiprocessing.Pool(asked.processes) as pool:
+    with multiprocessing.Pool(args.processes) as pool:
         jobs = ((worlds[seed % len(worlds)], seed) for seed in seeds)
-        for failure in pool.imap_unordered(try_one, jobs, chunksize=20):
+        for failure in pool.imap_unordered(try_schedule, jobs, chunksize=20):
             if failure is not None:
-                world, seed, told = failure
+                world, seed, failure_text = failure
                 failures += 1
-                print(f"seed {seed} of world {world} fails:\n{told}")
-                print(f"replay: {replay(world, seed)}", flush=True)
-                if not asked.keep_going:
+                print(f"seed {seed} of world {world} fails:\n{failure_text}")
+                print(f"replay: {replay_command(world, seed)}", flush=True)
+                if not args.keep_going:
                     pool.terminate()
                     return 1
-    print(f"{asked.schedules} schedules in {time.monotonic() - begun:.0f} s, {failures} failed")
+    print(f"{args.schedules} schedules in {time.monotonic() - begun:.0f} s, {failures} failed")
     return 1 if failures else 0
 
 

@@ -1,4 +1,5 @@
-"""Plays the steps of ``--batches-per-step``: the real ``BatchGradients``, ``BatchClaims``, audit and ``RunState.wait``.
+"""Plays the steps of ``--batches-per-step``: the real ``BatchGradients``, ``BatchClaims``, audit and
+``RunState.wait_until``.
 
 A gradient is a number that tells its step, its batch and the buffers that it was computed with. The round that follows
 a seal is simplified: the last member to push applies the step under the lock. ``world.py`` plays the real rounds.
@@ -19,17 +20,17 @@ import torch
 
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.data_position import make_epoch_id
-from paceline.core.exchange.average_buffers import Buffers
+from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.memory import run_state as run_state_module
 from paceline.protocol import audit
-from paceline.protocol.batch_claims import MAX_FINDINGS, BatchClaim, BatchClaims, words_needed
+from paceline.protocol.batch_claims import MAX_MISMATCHES, BatchClaim, BatchClaims, words_needed
 from paceline.protocol.messages import UserNotice
-from paceline.protocol.sync_steps import AWAY, LEFT, Waiting
+from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting
 from tests.simulation.memory import Cells, Futexes, Host, Segment, SimulatedLock, SimulatedRunState
 from tests.simulation.scheduler import Scheduler, Task
 
 BATCHES = "batches"
-PLACES = 5
+MAX_WORKERS = 5
 
 
 class BatchWorld:
@@ -60,7 +61,7 @@ class BatchWorld:
         return 0 if (number, batch) in self.not_finite else hash((number, batch, buffers))
 
     def audited(self, number: int) -> int | None:
-        return audit.audited_batch(self.seed, number, self.counts[number - 1], self.audit)
+        return audit.pick_audited_batch(self.seed, number, self.counts[number - 1], self.audit)
 
 
 class _Run:
@@ -70,15 +71,15 @@ class _Run:
         self.world, self.last, luck = world, last, world.random
         self.first, self._workers = len(world.buffers) - 1, luck.choice((1, 2, 2, 3, 3, 3, 4, 5))
         self.scheduler = Scheduler(luck, world.trace, luck if luck.random() < 0.5 else None)
-        self.host = Host(self.scheduler, PLACES, PLACES, 0, 0, 0)
-        gone, _ = self.host.run_state.place("gone")
-        out, _ = self.host.run_state.place("out")
+        self.host = Host(self.scheduler, MAX_WORKERS, MAX_WORKERS, 0, 0, 0)
+        gone, _ = self.host.run_state.place("worker_state")
+        out, _ = self.host.run_state.place("excluded")
         for column in (gone, out):
-            self.host.run_state.stored |= {column + place: LEFT for place in range(self._workers, PLACES)}
+            self.host.run_state.stored |= {column + place: EXITED for place in range(self._workers, MAX_WORKERS)}
         members = 2 * (world.per_step + 1)
-        columns = {"claims": words_needed(PLACES, world.per_step), "gradients": 2 * world.per_step}
+        columns = {"claims": words_needed(MAX_WORKERS, world.per_step), "gradients": 2 * world.per_step}
         columns |= {"weights": world.per_step, "buffer weights": members, "buffers": members}
-        self.memory = Segment(self.scheduler, columns | {"applied": 1, "pushed": PLACES})
+        self.memory = Segment(self.scheduler, columns | {"applied": 1, "pushed": MAX_WORKERS})
         self.memory.stored[self.memory.place("applied")[0]] = self.first
         self.tasks: dict[int, Task] = {}
         self.leaving: set[int] = set()
@@ -92,7 +93,7 @@ class _Run:
     def play(self) -> None:
         for rank in range(self._workers):
             self._start(rank, is_new=False)
-        self.scheduler.on_kill = self._happen
+        self.scheduler.on_kill = self._inject_event
         self._plan_next()
         # Greenlets share torch's gradient mode, and take turns within ``no_grad``. The block restores the mode.
         with patch.object(run_state_module, "futex", Futexes(self.host)), torch.no_grad():
@@ -103,7 +104,7 @@ class _Run:
 
     def _start(self, rank: int, *, is_new: bool) -> None:
         weight = self.world.random.choice((1, 1, 1, 5, 25))
-        self.host.run_state.stored[self.host.run_state.place("deaths")[0] + rank] = int(is_new)
+        self.host.run_state.stored[self.host.run_state.place("num_deaths")[0] + rank] = int(is_new)
         self.tasks[rank] = self.scheduler.start(f"worker {rank}", lambda: _Worker(self, rank).live(is_new), weight)
 
     def _plan_next(self) -> None:
@@ -120,14 +121,14 @@ class _Run:
             self.scheduler.next_kill = self.scheduler.turns + world.random.randint(1, 12)
             self.scheduler.look_out()
 
-    def _happen(self) -> None:
+    def _inject_event(self) -> None:
         """Kills a worker, adds one, or asks one to leave. One worker always stays or is replaced."""
         luck, met, scheduler = self.world.random, self.world.met, self.scheduler
         self._plan_next()
         self.is_calm = False
         alive = [rank for rank, task in self.tasks.items() if not task.killed and not task.ended]
         what = luck.choice(("replaced", "replaced", "replaced", "given up", "leaves", "added"))
-        if what == "added" and (free := [rank for rank in range(PLACES) if rank not in self.tasks]):
+        if what == "added" and (free := [rank for rank in range(MAX_WORKERS) if rank not in self.tasks]):
             self._start(free[0], is_new=True)
         elif what != "added" and alive:
             current = [rank for rank in alive if self.tasks[rank] is scheduler.current]
@@ -139,20 +140,20 @@ class _Run:
             if what != "leaves":
                 met["killed under the lock"] += scheduler.holds_lock(self.tasks[rank])
                 scheduler.kill(self.tasks[rank])
-                scheduler.start("launcher", partial(self._bury, rank))
+                scheduler.start("launcher", partial(self._exclude_dead, rank))
         met[what] += 1
 
-    def _bury(self, rank: int) -> None:
+    def _exclude_dead(self, rank: int) -> None:
         run_state = SimulatedRunState(self.host)
-        run_state.gone[rank], run_state.out[rank] = LEFT if rank in self.leaving else AWAY, 1
-        for member in range(run_state.common + 1):  # as the alarm of a death does
+        run_state.worker_state[rank], run_state.excluded[rank] = EXITED if rank in self.leaving else RESTARTING, 1
+        for member in range(run_state.any_rank + 1):  # as the alarm of a death does
             run_state.notify(member)
         if rank not in self.leaving:
             self._start(rank, is_new=True)
 
     # --- claims ---
 
-    def hear(self, alarm: UserNotice) -> None:
+    def on_notice(self, alarm: UserNotice) -> None:
         if found := re.search(r"worker (\d+) computes wrongly.* in step (\d+)", alarm.text):
             named = int(found[2]), int(found[1])
             assert named in self.wrong, f"worker {named[1]} is named in step {named[0]}, and was right"
@@ -163,11 +164,11 @@ class _Run:
             assert "compute different gradients" in alarm.text, alarm.text
             assert self.wrong, "right gradients are disputed"
 
-    def check_step(self, number: int, claims: BatchClaims, votes: Sequence[audit.Vote]) -> int:
+    def check_step(self, number: int, claims: BatchClaims, votes: Sequence[audit.AuditVote]) -> int:
         """Checks what step ``number`` applies. Returns the buffers after it."""
         world, before = self.world, self.world.buffers[number - 1]
         assert self.sealed == number, f"step {number} is applied without a seal"
-        assert claims.sealed_count == world.counts[number - 1]
+        assert claims.num_completed_batches == world.counts[number - 1]
         gradients, weights, counted = self.memory.raw("gradients"), self.memory.raw("weights"), []
         for batch in range(world.counts[number - 1]):
             right, found, is_audited = world.gradient(number, batch, before), gradients[2 * batch], False
@@ -194,7 +195,7 @@ class _Run:
         return _mean(counted) if counted else before
 
     def _is_found(self, worker: int, number: int) -> bool:
-        return (number, worker) in self.named or sum(one == worker for _, one in self.named) >= MAX_FINDINGS
+        return (number, worker) in self.named or sum(one == worker for _, one in self.named) >= MAX_MISMATCHES
 
     def check_work(self, number: int, batch: int, rank: int) -> None:
         """Without faults, a batch is computed once, or twice for an audit; with read-ahead by the expected worker."""
@@ -220,73 +221,73 @@ class _Worker:
         self._weights, words = column("weights"), column("claims")
         self._slots.on_write = self._weights.on_write = self._check_open
         words.on_write = self._note_seal
-        self._gradient, self._claims = 0, BatchClaims(words, PLACES)
+        self._gradient, self._claims = 0, BatchClaims(words, MAX_WORKERS)
         slots = [_Slot(self._weights, batch) for batch in range(world.per_step)]
         slot = SimpleNamespace(parts=lambda: [torch.tensor([self._gradient])], settings=b"")
         self._dist_optimizer: Any = SimpleNamespace(
             number=run.first,
             optimizer=None,
-            memory=SimpleNamespace(claims=self._claims, since=[0] * PLACES, batch_slots=slots),
+            memory=SimpleNamespace(claims=self._claims, since=[0] * MAX_WORKERS, batch_slots=slots),
             pushing=SimpleNamespace(measure=lambda: bool(self._gradient), write_batch=self._write_batch),
             replica=SimpleNamespace(check_unchanged=lambda: None, write_settings=lambda _: None, slot=slot),
         )
         job = SimpleNamespace(
             batches_per_step=world.per_step, audit=world.audit, seed=world.seed, until_loss=None, patience=None
         )
-        channel = SimpleNamespace(send=run.hear)
+        channel = SimpleNamespace(send=run.on_notice)
         context: Any = SimpleNamespace(board=self._run_state, lock=self._lock, rank=rank, job=job, channel=channel)
         self._gradients = BatchGradients(context, [self._dist_optimizer])
         self._buffers = _Buffers(column("buffer weights"), column("buffers"), world)
         self._buffers.value = world.buffers[run.first]
-        self._gradients.buffers.append(self._buffers)
+        self._gradients.model_buffers.append(self._buffers)
 
     def live(self, is_new: bool) -> None:
         run, gradients, dist_optimizer = self._run, self._gradients, self._dist_optimizer
-        self._claims.withdraw(self._rank)
+        self._claims.release_claim(self._rank)
         if is_new:
             with self._lock:
                 dist_optimizer.step = self._pushed[self._rank] = self._applied[0]
-                self._run_state.gone[self._rank] = self._run_state.out[self._rank] = 0
+                self._run_state.worker_state[self._rank] = self._run_state.excluded[self._rank] = 0
             self._ring()
         while dist_optimizer.step < run.last and self._rank not in run.leaving:
-            gradients.open(
-                make_epoch_id(0, 0), self._world.counts[dist_optimizer.step], reads_ahead=self._world.reads_ahead
+            gradients.start_step(
+                make_epoch_id(0, 0), self._world.counts[dist_optimizer.step], prefetches=self._world.reads_ahead
             )
             if is_new:
                 is_new = False
-                gradients.await_others()
-                gradients.take_last_buffers()
-            turn: BatchClaim | None = gradients.claim()
+                gradients.wait_for_peers()
+                gradients.load_latest_buffers()
+            turn: BatchClaim | None = gradients.claim_first_batch()
             while turn is not None and self._rank not in run.leaving:
                 self._compute(dist_optimizer.step + 1, turn)
-                turn = gradients.store(turn.batch + 1, void=False)
+                turn = gradients.store_gradient(turn.batch_index + 1, skip_gradient=False)
             if turn is None:
-                self._meet(dist_optimizer.step + 1)
-        gradients.withdraw()
+                self._sync(dist_optimizer.step + 1)
+        gradients.release_claim()
         with self._lock:
-            self._run_state.gone[self._rank], self._run_state.out[self._rank] = LEFT, 1
+            self._run_state.worker_state[self._rank], self._run_state.excluded[self._rank] = EXITED, 1
         self._ring()
 
     def _ring(self) -> None:
         self._run_state.notify(self._rank)
         with self._lock:
-            self._run_state.notify(self._run_state.common)
+            self._run_state.notify(self._run_state.any_rank)
 
     def _compute(self, number: int, turn: BatchClaim) -> None:
         run, world = self._run, self._world
-        assert turn.batch < world.counts[number - 1]
-        assert turn.place < turn.members
-        self._gradient = world.gradient(number, turn.batch, self._buffers.value)
-        self._buffers.value = hash((self._buffers.value, number, turn.batch))
+        assert turn.batch_index < world.counts[number - 1]
+        assert turn.worker_index < turn.num_workers
+        self._gradient = world.gradient(number, turn.batch_index, self._buffers.value)
+        self._buffers.value = hash((self._buffers.value, number, turn.batch_index))
         if turn.is_spare:
             world.met["spare"] += 1
             return
-        run.check_work(number, turn.batch, self._rank)
+        run.check_work(number, turn.batch_index, self._rank)
         if self._rank in world.faulty and world.random.random() < world.fault_rate:
             self._gradient = hash((self._gradient, self._rank, 0 if world.repeats_faults else run.scheduler.turns))
-            if turn.batch == world.audited(number):
+            if turn.batch_index == world.audited(number):
                 run.wrong.add((number, self._rank))
-        run.computed.setdefault((number, turn.batch), []).append((self._rank, self._gradient))
+        run.computed.setdefault((number, turn.batch_index), []).append((self._rank, self._gradient))
 
     def _write_batch(self, batch: int) -> bool:
         self._run.writes(self._dist_optimizer.step + 1, batch)
@@ -301,20 +302,22 @@ class _Worker:
         if place == 0:
             self._run.sealed = self._dist_optimizer.step + 1
 
-    def _meet(self, number: int) -> None:
+    def _sync(self, number: int) -> None:
         run, run_state = self._run, self._run_state
         self._pushed[self._rank] = number
         run_state.notify(self._rank)
 
         def late() -> Waiting | None:
-            found = next((w for w in range(PLACES) if not run_state.gone[w] and self._pushed[w] < number), None)
+            found = next(
+                (w for w in range(MAX_WORKERS) if not run_state.worker_state[w] and self._pushed[w] < number), None
+            )
             return None if found is None or self._applied[0] >= number else Waiting(found, "it has not pushed")
 
         while self._applied[0] < number:
-            run_state.wait(late)
+            run_state.wait_until(late)
             with self._lock:
                 if self._applied[0] < number and late() is None:
-                    after = run.check_step(number, self._claims, self._claims.votes(self._gradients._step))
+                    after = run.check_step(number, self._claims, self._claims.audit_votes(self._gradients._open_step))
                     self._applied[0] = number
                     self._world.buffers.append(after)
         assert self._buffers.value == self._world.buffers[number], f"worker {self._rank} has other buffers"
@@ -332,24 +335,24 @@ class _Slot:
         self._weights[self._batch] = weight
 
 
-class _Buffers(Buffers):
+class _Buffers(BufferAverager):
     """A model's buffers as one number, ``value``. ``publish_buffers`` is the real one."""
 
     def __init__(self, weights: Cells, values: Cells, world: BatchWorld) -> None:
-        self._weights, self._values, self._workers = weights, values, world.per_step + 1  # type: ignore[assignment]
+        self._weights, self._values, self._num_workers = weights, values, world.per_step + 1  # type: ignore[assignment]
         views = [[SimpleNamespace(copy_=partial(values.__setitem__, place))] for place in range(len(values))]
-        self._views = views  # type: ignore[assignment]
+        self._shared_views = views  # type: ignore[assignment]
         self.value = 0
 
     @property
-    def _named(self) -> Any:  # type: ignore[override]
+    def _named_buffers(self) -> Any:  # type: ignore[override]
         return [("buffer", self.value)]
 
-    def equal(self, number: int, member: int) -> bool:
-        return bool(self._values[self._place(number, member)] == self.value)
+    def matches_published(self, step: int, member: int) -> bool:
+        return bool(self._values[self._slot_index(step, member)] == self.value)
 
-    def average(self, number: int, members: Sequence[int]) -> None:
-        places = [self._place(number, member) for member in members]
+    def average(self, step: int, members: Sequence[int]) -> None:
+        places = [self._slot_index(step, member) for member in members]
         if values := [self._values[place] for place in places if self._weights[place] > 0]:
             self.value = _mean(values)
 

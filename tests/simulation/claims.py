@@ -6,12 +6,21 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from paceline.core.data.lease_table import RING
+from paceline.core.data.lease_table import RING_SIZE
 from paceline.paces import Async, Bounded, Local, Quorum
 from paceline.protocol.sharding import ShardAssignment
-from paceline.protocol.step_completion import steppers
-from paceline.protocol.sync_steps import AWAY, EMPTY, LEFT, SHARDING, TAIL, parked_at, place_of, sharding_parked_at
-from paceline.protocol.update_log import Entry, Log
+from paceline.protocol.step_completion import choose_updaters
+from paceline.protocol.sync_steps import (
+    AWAITS_LEASES,
+    AWAITS_RESHARD,
+    EXITED,
+    GOT_NO_BATCH,
+    RESTARTING,
+    barrier_loader,
+    barrier_sharding_id,
+    epoch_slot,
+)
+from paceline.protocol.update_log import LogEntry, UpdateLog
 from tests.simulation import known
 from tests.simulation.memory import LOADERS, Host
 from tests.simulation.plans import Plan
@@ -23,7 +32,7 @@ Averaged: TypeAlias = "dict[int, tuple[Batch, ...]]"  # worker -> what its gradi
 _COMPUTING = 3  # turns
 
 
-class Claims:
+class Invariants:
     """``before``: the batches that count in the run that this one continues, ``number``: its last round, or version;
     ``loads``: how many checkpoints its scripts had loaded."""
 
@@ -79,12 +88,12 @@ class Claims:
         assert known == (contributors, shares), f"round {number} was closed with {known[0]} and with {contributors}"
         self.met["a round without some"] += len(contributors) < self._plan.workers
         if not self._plan.servers:
-            agents = steppers(contributors, [worker in self._plan.mirrored for worker in contributors])
+            agents = choose_updaters(contributors, [worker in self._plan.mirrored for worker in contributors])
             assert shares == len(agents), f"round {number}: {agents} step it in {shares} shares"
             self.met["a share stepped for another"] += self._task != f"worker {agents[share]}"
             self.met["stepped by some of its contributors"] += len(agents) < len(contributors)
         for worker in contributors:
-            pushed = self._host.dist_optimizer.raw("pushed")[worker]
+            pushed = self._host.step_optimizer.raw("pushed")[worker]
             assert pushed == number, f"round {number} is averaged while worker {worker} is at {pushed}"
 
     def may_push(self, rank: int) -> None:
@@ -130,8 +139,8 @@ class Claims:
         if not self._plan.parts and self._steppers:
             last = max(self._steppers)
             assert self._is_complete(last), f"worker {rank} puts a checkpoint in place before round {last} is stepped"
-        passes, gone = self._passes(0), self._host.run_state.raw("gone")
-        behind = [w for w in range(self._plan.places) if gone[w] != LEFT and passes[w] < passes[rank]]
+        passes, gone = self._passes(0), self._host.run_state.raw("worker_state")
+        behind = [w for w in range(self._plan.places) if gone[w] != EXITED and passes[w] < passes[rank]]
         assert not gone[rank] or not behind, f"worker {rank}, which nobody waits for, puts a checkpoint before {behind}"
         self._putting.add(self._task)
         self.puts_so_far += 1
@@ -146,7 +155,7 @@ class Claims:
         self._loads[rank] = loads
         assert self._loaded >= loads, f"worker {rank} has loaded checkpoint {loads}, which nobody has put in place"
 
-    def closes(self, entry: Entry) -> None:
+    def closes(self, entry: LogEntry) -> None:
         """Under the lock: a quorum is as many as it takes, or all who are there."""
         pace = self._plan.pace
         if isinstance(pace, Quorum):
@@ -155,15 +164,15 @@ class Claims:
             missed = self._computing - members
             assert len(members) == pace.count or not missed, f"a quorum is closed with {members}, without {missed}"
 
-    def applies(self, part: int, entry: Entry) -> None:
+    def applies(self, part: int, entry: LogEntry) -> None:
         """A STEP is about to be applied to a part, or what another has left of it."""
-        if self._entries.get(part, [0])[-1] == entry.number:
+        if self._entries.get(part, [0])[-1] == entry.seq:
             return
         version = self.version(part)
-        assert entry.version == version + 1, f"entry {entry.number} makes version {entry.version} of {version}"
+        assert entry.param_version == version + 1, f"entry {entry.seq} makes version {entry.param_version} of {version}"
         for member in entry.members:
-            stale = version - self._host.slots[member].copy.get(part, self._number)
-            assert entry.staleness == stale, f"entry {entry.number}: worker {member} is stale by {stale}: {entry}"
+            stale = version - self._host.slots[member].param_copy.get(part, self._number)
+            assert entry.staleness == stale, f"entry {entry.seq}: worker {member} is stale by {stale}: {entry}"
 
     def version(self, part: int) -> int:
         """How many STEPs the part has had."""
@@ -176,57 +185,59 @@ class Claims:
         self.fallen_then = self.fallen | fell
 
     def may_copy(self, copy: dict[int, int]) -> None:
-        rank = next(rank for rank, slot in enumerate(self._host.slots) if slot.copy is copy)
+        rank = next(rank for rank, slot in enumerate(self._host.slots) if slot.param_copy is copy)
         assert rank not in self._computing, f"the copy of worker {rank} changes while it computes on it"
 
     def norm(self, rank: int, value: float) -> None:
         """Worker ``rank`` has asked for a norm. All who do in a round are told the same, but who takes no part (1)."""
         if value != 1.0:
-            number = self._host.dist_optimizer.raw("asked")[rank]
-            told = self._norms.setdefault(number, {})
-            told[rank] = value
+            number = self._host.step_optimizer.raw("asked")[rank]
+            norms = self._norms.setdefault(number, {})
+            norms[rank] = value
             again = self._plan.grouped or not known.NORMS_OF_THE_DEAD  # a round may come again
-            same = set(told.values()) == {value} or (self.kills and again)
-            assert same, f"norm {number} is told differently: {told}"
+            same = set(norms.values()) == {value} or (self.kills and again)
+            assert same, f"norm {number} is told differently: {norms}"
 
     def _parks(self, rank: int, before: int, now: int) -> None:
         """Nobody passes the end of a pass before all who are not gone for good have finished it; who had nothing to
         read may where others evaluate, or where everybody stands. Nobody goes on at a tail for nothing."""
         assert rank not in self._leaving or self._task != f"worker {rank}", f"worker {rank} has not left"
         run_state = self._host.run_state
-        if not before or now or self._task != f"worker {rank}" or parked_at(before) >= LOADERS:
+        if not before or now or self._task != f"worker {rank}" or barrier_loader(before) >= LOADERS:
             return
-        if run_state.raw("settled")[rank] < run_state.raw("deaths")[rank]:
+        if run_state.raw("reconciled_deaths")[rank] < run_state.raw("num_deaths")[rank]:
             return  # a newcomer draws the consequences of the death of its own predecessor
-        loader, workers = parked_at(before), range(self._plan.places)
-        passes, gone, parked = self._passes(loader), run_state.raw("gone"), run_state.raw("parked")
-        if before & (TAIL | SHARDING):
-            may = run_state.raw("drained")[loader] > passes[rank] or (
-                run_state.raw("returned")[loader]
-                if before & TAIL
-                else run_state.raw("deals")[place_of(loader, passes[rank])] > sharding_parked_at(before)
+        loader, workers = barrier_loader(before), range(self._plan.places)
+        passes, gone, parked = self._passes(loader), run_state.raw("worker_state"), run_state.raw("wait_state")
+        if before & (AWAITS_LEASES | AWAITS_RESHARD):
+            may = run_state.raw("drained_epochs")[loader] > passes[rank] or (
+                run_state.raw("returned_batches")[loader]
+                if before & AWAITS_LEASES
+                else run_state.raw("sharding_ids")[epoch_slot(loader, passes[rank])] > barrier_sharding_id(before)
             )
-            if before & EMPTY and not may:
-                dead = run_state.raw("deaths")
+            if before & GOT_NO_BATCH and not may:
+                dead = run_state.raw("num_deaths")
                 stand = all(parked[w] or gone[w] or dead[w] or w in self._killed for w in workers if w != rank)
-                may = run_state.raw("evaluated")[loader] or stand
+                may = run_state.raw("loader_evaluated")[loader] or stand
             assert may, f"worker {rank} goes on from the tail of loader {loader}"
             return
-        late = [other for other in workers if passes[other] < passes[rank] and gone[other] != LEFT]
-        if late and before & EMPTY and not run_state.raw("evaluated")[loader]:
+        late = [other for other in workers if passes[other] < passes[rank] and gone[other] != EXITED]
+        if late and before & GOT_NO_BATCH and not run_state.raw("loader_evaluated")[loader]:
             # Who stood there and has been killed since is no longer parked.
-            dead = run_state.raw("deaths")
+            dead = run_state.raw("num_deaths")
             late = [other for other in late if not parked[other] and not dead[other] and other not in self._killed]
-        elif before & EMPTY:
+        elif before & GOT_NO_BATCH:
             late = []  # an evaluation
         assert not late, f"worker {rank} passes the end of pass {passes[rank]} over loader {loader} before {late}"
 
     def _drains(self, loader: int, before: int, now: int) -> None:
         """A pass is drained when nothing has come back, and everybody is at its tail, has finished it, or leaves."""
         run_state, passes = self._host.run_state, self._passes(loader)
-        assert not run_state.raw("returned")[loader], f"pass {now} is drained while batches lie on the table"
-        for worker, (gone, parked) in enumerate(zip(run_state.raw("gone"), run_state.raw("parked"), strict=False)):
-            at_tail = parked_at(parked) == loader and bool(parked & (TAIL | SHARDING))
+        assert not run_state.raw("returned_batches")[loader], f"pass {now} is drained while batches lie on the table"
+        for worker, (gone, parked) in enumerate(
+            zip(run_state.raw("worker_state"), run_state.raw("wait_state"), strict=False)
+        ):
+            at_tail = barrier_loader(parked) == loader and bool(parked & (AWAITS_LEASES | AWAITS_RESHARD))
             is_own = self._task == f"worker {worker}"
             there = worker >= self._plan.places or gone or passes[worker] + (at_tail or is_own) >= now
             if not there and is_own:
@@ -238,38 +249,42 @@ class Claims:
         """From here on rounds are closed without worker ``rank``, and without who stands at a tail that is not said to
         be drained: nobody may be held there by that worker alone."""
         run_state, places = self._host.run_state, range(self._plan.places)
-        gone, parked = run_state.raw("gone"), run_state.raw("parked")
-        if not now or gone[rank] != LEFT:
+        gone, parked = run_state.raw("worker_state"), run_state.raw("wait_state")
+        if not now or gone[rank] != EXITED:
             return
         self._leaving.discard(rank)
         for worker in places:
-            loader = parked_at(parked[worker])
+            loader = barrier_loader(parked[worker])
             if (
                 gone[worker]
                 or worker == rank
-                or not parked[worker] & (TAIL | SHARDING)
-                or run_state.raw("returned")[loader]
+                or not parked[worker] & (AWAITS_LEASES | AWAITS_RESHARD)
+                or run_state.raw("returned_batches")[loader]
             ):
                 continue
             passes = self._passes(loader)
-            done = [one for one in places if one == rank or gone[one] == LEFT or passes[one] > passes[worker]]
-            stand = [one for one in places if not gone[one] and parked[one] & ~EMPTY == parked[worker] & ~EMPTY]
+            done = [one for one in places if one == rank or gone[one] == EXITED or passes[one] > passes[worker]]
+            stand = [
+                one for one in places if not gone[one] and parked[one] & ~GOT_NO_BATCH == parked[worker] & ~GOT_NO_BATCH
+            ]
             stand = [one for one in stand if passes[one] == passes[worker]]
-            place = place_of(loader, passes[worker])
-            is_due = not run_state.raw("lost")[place] and {*done, *stand} == set(places)
-            newest = run_state.raw("deals")[place]
-            may = run_state.raw("drained")[loader] > passes[worker] or newest > sharding_parked_at(parked[worker])
+            place = epoch_slot(loader, passes[worker])
+            is_due = not run_state.raw("needs_reshard")[place] and {*done, *stand} == set(places)
+            newest = run_state.raw("sharding_ids")[place]
+            may = run_state.raw("drained_epochs")[loader] > passes[worker] or newest > barrier_sharding_id(
+                parked[worker]
+            )
             assert may or not is_due, f"worker {rank} has left, and worker {worker} is not told that a pass is drained"
 
     def _passes(self, loader: int) -> list[int]:
-        first = self._host.run_state.place("_passes")[0] + loader * self._plan.places
+        first = self._host.run_state.place("_finished_epochs")[0] + loader * self._plan.places
         return [self._host.run_state.stored.get(first + worker, 0) for worker in range(self._plan.places)]
 
     def shardings(self, rank: int, number: int, sharding: ShardAssignment) -> None:
         """A worker reads a part of pass ``number``."""
         self._shard_owners.setdefault(number, set()).add(rank)
-        self.met["another deal"] += bool(sharding.before)
-        self.met["a third deal"] += len(sharding.before) > 1
+        self.met["another deal"] += bool(sharding.earlier_progress)
+        self.met["a third deal"] += len(sharding.earlier_progress) > 1
 
     @property
     def _has_periods(self) -> bool:
@@ -291,12 +306,12 @@ class Claims:
 
     def compute(self, rank: int) -> None:
         """Worker ``rank`` computes on its copy of the parameters, which takes a few turns of its own."""
-        copy = self._host.slots[rank].copy
+        copy = self._host.slots[rank].param_copy
         assert len(set(copy.values())) <= 1, f"worker {rank} computes on parts of different versions: {copy}"
         self._computing.add(rank)
         self._busy.add(rank)
         if isinstance(self._plan.pace, Bounded) and (not self.kills or known.JOINERS_JOIN_WITHIN_THE_BOUND):
-            clocks = self._host.dist_optimizer.raw("clocks")
+            clocks = self._host.step_optimizer.raw("clocks")
             slowest = min(self._busy, key=lambda other: clocks[other])
             ahead = clocks[rank] - clocks[slowest]
             assert ahead <= self._plan.pace.staleness, f"worker {rank} is {ahead} steps ahead of worker {slowest}"
@@ -318,9 +333,11 @@ class Claims:
         self.kills += 1
         self._killed.add(rank)
         self._leaving.discard(rank)
-        before = self._host.run_state.raw("deaths")[rank]
+        before = self._host.run_state.raw("num_deaths")[rank]
         self.met["killed again"] += before > 0
-        self.met["killed before it joined"] += before > 0 and self._host.run_state.raw("gone")[rank] == AWAY
+        self.met["killed before it joined"] += (
+            before > 0 and self._host.run_state.raw("worker_state")[rank] == RESTARTING
+        )
         self.met["killed in a step"] += f"worker {rank}" in self.stepping
         self.stepping.discard(f"worker {rank}")
         self._putting.discard(f"worker {rank}")
@@ -369,8 +386,10 @@ class Claims:
     def check(self) -> None:
         """When all have ended."""
         self._check_steps()
-        failures = self._host.dist_optimizer.raw("versions")[0]
-        assert not failures or self.kills or self._plan.wishes, f"{failures} all-reduces failed, and nobody had died"
+        failures = self._host.step_optimizer.raw("versions")[0]
+        assert not failures or self.kills or self._plan.worker_scalings, (
+            f"{failures} all-reduces failed, and nobody had died"
+        )
         counted, read, current_batch = Counter(self.counted), Counter(self.read_batches), Counter(self.current_batch)
         assert counted <= read, f"counted, but not read: {counted - read}"
         if not self.kills and not isinstance(self._plan.pace, Quorum | Local):  # may drop pushes, or local steps
@@ -397,7 +416,7 @@ class Claims:
         if self._plan.leased and words.get(0) and not self.given_up:
             epoch, committed = words[0] - 1, words.get(2, 0)
             truly = sum(1 for number, _ in counted if number == epoch)
-            if self._plan.ring < RING and (self.kills or self._before):
+            if self._plan.ring < RING_SIZE and (self.kills or self._before):
                 return  # it counts what is in hand where the ring is full, and some may have been killed before
             assert committed == truly, f"of epoch {epoch} {truly} batches count, the ledger says {committed}"
 
@@ -411,7 +430,7 @@ class Claims:
         given up, behind all that the others have."""
         plan = self._plan
         if not plan.parts:
-            pushed = dict(enumerate(self._host.dist_optimizer.raw("pushed")[: plan.places]))
+            pushed = dict(enumerate(self._host.step_optimizer.raw("pushed")[: plan.places]))
             last = max((number for rank, number in pushed.items() if rank not in self.given_up), default=0)
             empty = set(range(self._number + 1, max(self._steppers, default=0))) - set(self._steppers)
             # Those in which only the dead had asked for a norm.
@@ -419,12 +438,12 @@ class Claims:
             for number in self._steppers:
                 assert self._is_complete(number) or number > last, f"round {number} is not stepped whole"
             return
-        applied = self._host.dist_optimizer.raw("applied")
-        start, stop = self._host.dist_optimizer.place("log")
-        log = Log([self._host.dist_optimizer.stored.get(place, 0) for place in range(start, stop)], plan.places)
-        left = range(min(applied) + 1, log.appended + 1)
-        of_others = [number for number in left if log.entry(number).by not in self.given_up]
-        assert not of_others, f"entries {of_others} of {log.appended} are not applied everywhere: {applied}"
+        applied = self._host.step_optimizer.raw("applied")
+        start, stop = self._host.step_optimizer.place("log")
+        log = UpdateLog([self._host.step_optimizer.stored.get(place, 0) for place in range(start, stop)], plan.places)
+        left = range(min(applied) + 1, log.last_appended_seq + 1)
+        of_others = [number for number in left if log.read_entry(number).author_rank not in self.given_up]
+        assert not of_others, f"entries {of_others} of {log.last_appended_seq} are not applied everywhere: {applied}"
         self.met["never applied"] += len(left)
         chunks = {chunk for by_chunk in self._stepped.values() for chunk in by_chunk}
         for number, by_chunk in self._stepped.items():

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tests.simulation.claims import Averaged, Claims
+from tests.simulation.claims import Averaged, Invariants
 from tests.simulation.memory import Host
 from tests.simulation.scheduler import Task
 
@@ -54,36 +54,38 @@ class SimulatedGroups:
 
     def __init__(self, host: Host, backend: str, path: Any, rank: int) -> None:
         self._host, self._rank = host, rank
-        self._mine: dict[str, list[Any]] = {}  # with the number of collectives begun, and of those waited for
+        self._joined_groups: dict[str, list[Any]] = {}  # with the number of collectives begun, and of those waited for
 
-    def get(self, members: tuple[int, ...], name: str, meet: Callable[[], bool]) -> list[Any]:
-        if name not in self._mine:
-            if not meet():
+    def get_or_create(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> list[Any]:
+        if name not in self._joined_groups:
+            if not barrier():
                 raise RuntimeError("a member has died")
             group = self._host.groups.setdefault(name, SimulatedGroup(self._host, len(members)))
             assert self._host.scheduler.current is not None
             group.members[self._rank] = self._host.scheduler.current
-            self._mine[name] = [group, 0, 0]
-        return self._mine[name]
+            self._joined_groups[name] = [group, 0, 0]
+        return self._joined_groups[name]
 
-    def has(self, name: str) -> bool:
-        return name in self._mine
+    def has_group(self, name: str) -> bool:
+        return name in self._joined_groups
 
-    def start(self, name: str, values: Any) -> None:
-        group = self._mine[name]
+    def start_all_reduce(self, name: str, values: Any) -> None:
+        group = self._joined_groups[name]
         group[0].give(self._rank, group[1], values)
         group[1] += 1
 
-    def sum(self, group: list[Any], values: Sequence[Any], has_failed: Callable[[], bool]) -> list[dict[int, Any]]:
+    def all_reduce(
+        self, group: list[Any], values: Sequence[Any], has_failed: Callable[[], bool]
+    ) -> list[dict[int, Any]]:
         for value in values:
             group[0].give(self._rank, group[1], value)
             group[1] += 1
         first, group[2] = group[2], group[1]
         return [group[0].take(number) for number in range(first, group[1])]
 
-    def drop(self, name: str = "") -> None:
-        for known in [known for known in self._mine if name in ("", known)]:
-            group, *_ = self._mine.pop(known)
+    def close_groups(self, name: str = "") -> None:
+        for known in [known for known in self._joined_groups if name in ("", known)]:
+            group, *_ = self._joined_groups.pop(known)
             group.is_closed = True
             self._host.scheduler.wake(group)
 
@@ -111,13 +113,13 @@ class SimulatedBackward:
             self._start(values)
             self._started += 1
 
-    def is_final(self) -> bool:
+    def are_gradients_final(self) -> bool:
         return self._is_final
 
-    def has_started(self) -> bool:
+    def has_started_all(self) -> bool:
         return self._started == 2
 
-    def start_rest(self) -> None:
+    def start_remaining(self) -> None:
         while self._start is not None and self._started < 2:
             self._begin(None)
         self._start, self._started = None, 0
@@ -131,17 +133,19 @@ class SimulatedDevice:
 
     own_step: Callable[[], Any]
 
-    def __init__(self, claims: Claims, parameters: Any, optimizer: Any, replica: Any, memory: Any, rank: int) -> None:
+    def __init__(
+        self, claims: Invariants, parameters: Any, optimizer: Any, replica: Any, memory: Any, rank: int
+    ) -> None:
         self._claims, self._parameter, self._memory, self._rank = claims, parameters[0], memory, rank
         self._host: Host = claims._host
         self._steps: dict[int, Averaged] = {}
         self._average: Averaged = {}
         self._norms = 0
-        self.early = SimulatedBackward(self._host, rank)
+        self.overlap = SimulatedBackward(self._host, rank)
 
     def is_finite(self) -> bool:
         if not self._norms:
-            self.early.run(self._parameter.batches)
+            self.overlap.run(self._parameter.batches)
         return True
 
     def write_edits(self, number: int) -> None:
@@ -155,39 +159,41 @@ class SimulatedDevice:
         norms, self._norms = self._norms, 0
         return 1.0 if norms == 1 else None
 
-    def read_masks(self, round_: int, members: tuple[int, ...]) -> None:
+    def read_masks(self, step: int, members: tuple[int, ...]) -> None:
         """These scripts have one parameter."""
 
-    def average(self, round_: int, members: tuple[int, ...], share: float | None, add_up: Callable[[Any], Any]) -> None:
+    def average(
+        self, step: int, members: tuple[int, ...], weight: float | None, all_reduce: Callable[[Any], Any]
+    ) -> None:
         own = self._parameter.batches
         if len(members) == 1:
             self._average = {self._rank: own}
         else:
-            self._average, again = add_up([] if share is None else [own, own])
+            self._average, again = all_reduce([] if weight is None else [own, own])
             assert self._average == again, "the buckets have different averages"
 
-    def expect(self, share: float, start: Callable[[Any], None]) -> None:
-        self.early.expect(start)
+    def arm_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
+        self.overlap.expect(start_all_reduce)
 
-    def drop(self) -> None:
-        self.early.reset_buckets()
+    def discard_buckets(self) -> None:
+        self.overlap.reset_buckets()
 
-    def apply_average(self, round_: int, contributors: tuple[int, ...]) -> None:
-        self._claims.steps_own(self._rank, round_, contributors, self._average)
-        self._steps[round_] = self._average
-        self.early.reset_buckets()
+    def step_with_average(self, step: int, contributors: tuple[int, ...]) -> None:
+        self._claims.steps_own(self._rank, step, contributors, self._average)
+        self._steps[step] = self._average
+        self.overlap.reset_buckets()
         self._tell()
 
-    def norm_of_average(self, order: float) -> float:
+    def norm_of_average(self, norm_type: float) -> float:
         self._norms += 1
         return float(sum(map(len, self._average.values())))
 
-    def store(self) -> None:
+    def publish_to_shared_memory(self) -> None:
         self._claims.turn()
         self._host.stored_steps = dict(self._steps)
         self._claims.turn()
 
-    def load_stored(self) -> None:
+    def load_from_shared_memory(self) -> None:
         self._claims.turn()
         self._steps = dict(self._host.stored_steps)
         self._tell()

@@ -9,10 +9,10 @@ from collections import deque
 from collections.abc import Callable
 from itertools import permutations
 
-from paceline.protocol.hosts.leader_election import LOST_TICKS, NO_COPY, ElectionHeartbeat, LeaderElection
+from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS, NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
 
 MAX_DELAY_TICKS = 4
-CALM_TICKS = 3 * LOST_TICKS  # after so long without a fault, a run must have settled
+CALM_TICKS = 3 * HOST_TIMEOUT_TICKS  # after so long without a fault, a run must have settled
 _SAVE_TICKS = 7
 
 
@@ -20,9 +20,9 @@ class Machines:
     """Machines with one worker each. ``fault`` is called before each beat arrives. Broken laws raise AssertionError."""
 
     def __init__(
-        self, count: int, seed: int = 0, kind: type[LeaderElection] = LeaderElection, fewest: int | None = 1
+        self, count: int, seed: int = 0, kind: type[LeaderElection] = LeaderElection, min_workers: int | None = 1
     ) -> None:
-        self._new: Callable[..., LeaderElection] = lambda me, **more: kind(me, [1] * count, fewest, **more)
+        self._new: Callable[..., LeaderElection] = lambda me, **more: kind(me, [1] * count, min_workers, **more)
         self.agents = {me: self._new(me, leads=me == 0) for me in range(count)}
         self.random, self.now, self.beats, self.takeovers = random.Random(seed), 0, 0, 0
         self.cuts: set[frozenset[int]] = set()
@@ -33,7 +33,7 @@ class Machines:
 
     @property
     def leaders(self) -> list[int]:
-        return [me for me, agent in self.agents.items() if agent.leads]
+        return [me for me, agent in self.agents.items() if agent.is_leader]
 
     def lose(self, machine: int) -> None:
         self.agents.pop(machine, None)
@@ -61,51 +61,55 @@ class Machines:
     def _tick(self, me: int) -> None:
         if (agent := self.agents.get(me)) is None:
             return
-        if agent.leads:
+        if agent.is_leader:
             self._train(me, agent)
         self._checked(me, agent.tick)
         for (sender, _), wire in self._wires.items():
             if sender == me:
-                wire.append((self.now + self.random.choice(self.delays), agent.beat))
-        if agent.is_over:
+                wire.append((self.now + self.random.choice(self.delays), agent.heartbeat))
+        if agent.should_exit:
             self.lose(me)
 
     def _train(self, me: int, agent: LeaderElection) -> None:
-        self.trained[me] += len(agent.present)
-        agent.trained(self.trained[me])
-        standby = agent.standby
+        self.trained[me] += len(agent.member_hosts)
+        agent.record_trained_samples(self.trained[me])
+        standby = agent.standby_host
         if self.now % _SAVE_TICKS == 0:
-            agent.saved = agent.samples
+            agent.checkpoint_samples = agent.trained_samples
         if standby is not None and frozenset((me, standby)) not in self.cuts and (other := self.agents.get(standby)):
-            other.saved = agent.saved if other.hears and other.obeys(agent.term) else other.saved
+            other.checkpoint_samples = (
+                agent.checkpoint_samples
+                if other.has_leader and other.accepts_coordinator(agent.term)
+                else other.checkpoint_samples
+            )
 
     def _deliver(self) -> None:
         for (sender, me), wire in self._wires.items():
             while wire and wire[0][0] <= self.now:
                 if frozenset((sender, me)) in self.cuts or me not in self.agents:
-                    while len(wire) > LOST_TICKS:  # a link repeats the beats of a short cut
+                    while len(wire) > HOST_TIMEOUT_TICKS:  # a link repeats the beats of a short cut
                         wire.popleft()
                     break
                 beat = wire.popleft()[1]
                 self.beats += 1
                 self.fault()
                 if me in self.agents and frozenset((sender, me)) not in self.cuts:
-                    self._checked(me, self.agents[me].hear, sender, beat)
+                    self._checked(me, self.agents[me].on_heartbeat, sender, beat)
 
     def _checked(self, me: int, call: Callable[..., None], *arguments: object) -> None:
         agent = self.agents[me]
-        term, led, heard = agent.term, agent.leads, agent.hears
+        term, led, heard = agent.term, agent.is_leader, agent.has_leader
         call(*arguments)
         assert agent.term >= term, "a hand's term has decreased"
-        if agent.term.coordinator != term.coordinator:
-            assert not agent.obeys(term), "a hand obeys an old coordinator"
+        if agent.term.coordinator_id != term.coordinator_id:
+            assert not agent.accepts_coordinator(term), "a hand obeys an old coordinator"
             assert led or not heard or not arguments, "a hand has left a leader that it hears"
-        if agent.leads and not led:
-            assert agent.saved != NO_COPY, "a hand has taken over without a copy"
-            self.trained[me], self.takeovers = agent.saved, self.takeovers + 1
-        if led and not agent.leads:
+        if agent.is_leader and not led:
+            assert agent.checkpoint_samples != NO_CHECKPOINT, "a hand has taken over without a copy"
+            self.trained[me], self.takeovers = agent.checkpoint_samples, self.takeovers + 1
+        if led and not agent.is_leader:
             assert isinstance(rival := arguments[1], ElectionHeartbeat)
-            assert rival.samples >= agent.saved, "a leader has yielded to one with fewer samples"
+            assert rival.trained_samples >= agent.checkpoint_samples, "a leader has yielded to one with fewer samples"
             del self.trained[me]
 
     def settle(self) -> None:
@@ -113,11 +117,11 @@ class Machines:
         self.fault = lambda: None
         self.cuts.clear()
         self.run(CALM_TICKS)
-        if any(agent.saved != NO_COPY for agent in self.agents.values()):
+        if any(agent.checkpoint_samples != NO_CHECKPOINT for agent in self.agents.values()):
             assert len(self.leaders) == 1, f"the leaders are {self.leaders}"
-            assert self.agents[self.leaders[0]].present == sorted(self.agents), "a hand has not joined"
+            assert self.agents[self.leaders[0]].member_hosts == sorted(self.agents), "a hand has not joined"
             takeovers = self.takeovers
-            self.run(LOST_TICKS + MAX_DELAY_TICKS)
+            self.run(HOST_TIMEOUT_TICKS + MAX_DELAY_TICKS)
             assert self.takeovers == takeovers, "a takeover without a fault"
 
 
@@ -146,7 +150,7 @@ def random_schedule(seed: int, kind: type[LeaderElection] = LeaderElection) -> N
 
     world.fault = fault
     for _ in range(6):
-        world.run(chance.randrange(2 * LOST_TICKS))
+        world.run(chance.randrange(2 * HOST_TIMEOUT_TICKS))
         happen()
     world.settle()
 

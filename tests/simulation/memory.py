@@ -1,7 +1,8 @@
 """Shared memory of which every read and write is a turn, and paceline's own views of it: board, exchange, leases.
 
 What the classes here replace is only how memory is got and laid out. What is done with it is paceline's code:
-``RunState``, ``Journal``, ``Log``, ``Slot``, ``Undo``, ``LeaseTable`` and ``Leases`` are the real ones.
+``RunState``, ``UndoJournal``, ``UpdateLog``, ``WorkerSlot``, ``UndoBuffer``, ``LeaseTable`` and ``WorkerLeases`` are
+the real ones.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ from types import TracebackType
 from typing import Any
 
 from paceline.core.data import lease_table
-from paceline.core.data.lease_table import _BEGUN, _END, _EPOCH, LeaseTable
+from paceline.core.data.lease_table import _EPOCH, _FIRST_UNSTARTED, _RING_END, LeaseTable
 from paceline.core.data.lease_table import words_needed as lease_table_words
-from paceline.core.epochs.leases import Leases
-from paceline.core.memory.atomics import FixedWords
-from paceline.core.memory.journal import Journal
+from paceline.core.epochs.leases import WorkerLeases
+from paceline.core.memory.atomics import FixedLengthWords
+from paceline.core.memory.journal import UndoJournal
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.memory.run_state import COLLECTIVES, RunState, layout
-from paceline.core.memory.sharding_state import PASSES, ShardingState
-from paceline.core.memory.worker_slot import Slot
-from paceline.core.params.undo import HEADER_WORDS, Undo
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunState, array_layout
+from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState
+from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
 from paceline.protocol import update_log
-from paceline.protocol.sync_steps import LEFT
+from paceline.protocol.sync_steps import EXITED
 from tests.simulation.scheduler import Scheduler, Task
 
 _MOST = 64
@@ -62,7 +63,7 @@ class Segment:
         return str(place)
 
 
-class Cells(FixedWords):
+class Cells(FixedLengthWords):
     """A range of a segment; ``alone`` as the segment's, or for these cells only."""
 
     def __init__(self, segment: Segment, start: int, stop: int, *, alone: bool = False) -> None:
@@ -90,7 +91,7 @@ class Cells(FixedWords):
         self._scheduler.turn(alone=self._alone)
         value = self._stored.get(self._start + index, 0)
         if self._scheduler.trace is not None and not self._alone:
-            self._tell("reads", index, value)
+            self._trace_access("reads", index, value)
         return value
 
     def __setitem__(self, index: Any, value: Any) -> None:
@@ -101,9 +102,9 @@ class Cells(FixedWords):
             self.on_write(index, self._stored.get(self._start + index, 0), value)
         self._stored[self._start + index] = value
         if self._scheduler.trace is not None and not self._alone:
-            self._tell("writes", index, value)
+            self._trace_access("writes", index, value)
 
-    def _tell(self, verb: str, index: int, value: object) -> None:
+    def _trace_access(self, verb: str, index: int, value: object) -> None:
         scheduler = self._scheduler
         assert scheduler.trace is not None
         where = self._segment.label(self._start + index)
@@ -118,7 +119,7 @@ class Host:
     ) -> None:
         """``begin`` workers, with places for ``workers``; servers likewise."""
         self.scheduler, self.workers, self.servers, self.parts = scheduler, workers, servers, parts
-        places = layout(workers, servers)
+        places = array_layout(workers, servers)
         starts = [place.start for place in places.values()]
         stops = [*starts[1:], max(place.stop for place in places.values())]
         columns = {"header": starts[0]}
@@ -127,11 +128,11 @@ class Host:
         self.over = False  # has the launcher told the servers so?
         self.resumed: Any = None  # the checkpoint that the run goes on from
         self.run_state.stored |= {13: begin, 10: begin, 12: begin_servers, 14: begin_servers}
-        self.run_state.stored |= {places["gone"].start + place: LEFT for place in range(begin, workers)}
-        self.run_state.stored |= {places["out"].start + place: 1 for place in range(begin, workers)}
+        self.run_state.stored |= {places["worker_state"].start + place: EXITED for place in range(begin, workers)}
+        self.run_state.stored |= {places["excluded"].start + place: 1 for place in range(begin, workers)}
         self.run_state_floats = Segment(scheduler, columns)
         members, runtimes = workers + servers, parts or servers or workers
-        self.dist_optimizer = Segment(
+        self.step_optimizer = Segment(
             scheduler,
             {
                 "pushed": workers,
@@ -177,32 +178,35 @@ class SimulatedRunState(RunState):
         assert host.scheduler.current is not None
         host.boards[host.scheduler.current] = self
         words: Any = host.run_state.words
-        self._journal = host.run_state.column("_journal").private()  # type: ignore[assignment]
-        self._view(words, host.run_state_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
-        self.cores = 0
-        start = self.layout["deals"].start
-        self.shardings = self.journal.watch(0, start, start + LOADERS * PASSES)
-        self.shares = ShardingState(self.shardings, self.lost, self._shares, self._outs, host.workers)
+        self._journal_words = host.run_state.column("_journal_words").private()  # type: ignore[assignment]
+        self._bind_memory(words, host.run_state_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
+        self.usable_cores = 0
+        start = self.layout["sharding_ids"].start
+        self.sharding_ids = self.journal.journaled_view(0, start, start + LOADERS * NUM_STORED_EPOCHS)
+        self.sharding_state = ShardingState(
+            self.sharding_ids, self.needs_reshard, self._shard_owners, self._lost_worker_progress, host.workers
+        )
         # For the launcher's watch alone, which is not played; when they are written depends on a clock.
-        self.current_batch, self.longest_ns = [0] * host.workers, [0] * host.workers
-        self.parked.on_write = host.on_park  # type: ignore[attr-defined]
-        self.out.on_write = host.on_leave  # type: ignore[attr-defined]
-        self.drained._memory.on_write = host.on_drain  # type: ignore[attr-defined]
+        self.current_batch, self.longest_step_ns = [0] * host.workers, [0] * host.workers
+        self.wait_state.on_write = host.on_park  # type: ignore[attr-defined]
+        self.excluded.on_write = host.on_leave  # type: ignore[attr-defined]
+        self.drained_epochs._memory.on_write = host.on_drain  # type: ignore[attr-defined]
         self._known = {
-            loader: super(SimulatedRunState, self).passes(loader) for loader in (*range(LOADERS), COLLECTIVES)
+            loader: super(SimulatedRunState, self).finished_epochs(loader)
+            for loader in (*range(LOADERS), COLLECTIVES_LOADER_ID)
         }
         self._unknown: Any = (0,) * host.workers
 
     def may_sleep_through(self, host: Host, task: Task) -> bool:
         """A sleeper looks again within half a second. Does it have to? For the simulation: no turn."""
-        if sum(host.run_state.stored.get(place, 0) for place in _ALARMS) != self._heard:
+        if sum(host.run_state.stored.get(place, 0) for place in _ALARMS) != self._handled_wakeups:
             return True  # the launcher's call came between its last look and its sleep
         if host.over:
             return True  # the launcher's message to a server came then
         if task.name.startswith("server") and host.run_state.stored[14] <= int(task.name.split()[1]):
             return True  # so did the word that it is to leave
-        deaths = host.run_state.raw("deaths")[: host.workers]
-        servers = range(host.workers, self.members)
+        deaths = host.run_state.raw("num_deaths")[: host.workers]
+        servers = range(host.workers, self.max_members)
         if any(deaths) and task.name.startswith("worker") and task.asleep_on in map(self._event_of, servers):
             return True  # it is parked and waits for a round, to settle a death in it; others free it in the meantime
         for worker, died in enumerate(deaths):
@@ -213,9 +217,9 @@ class SimulatedRunState(RunState):
 
     def _event_of(self, member: int) -> int:
         """The address that who waits for this member sleeps on."""
-        return (self._events + member * 8) * 8
+        return (self._futex_counters_start + member * 8) * 8
 
-    def passes(self, loader: int) -> Any:
+    def finished_epochs(self, loader: int) -> Any:
         assert loader >= 0, "who is not parked waits at no loader's end"
         return self._known.get(loader, self._unknown)
 
@@ -237,14 +241,14 @@ class Futexes:
 
 
 class SimulatedLock:
-    """The run's lock, as core/memory/lock.py uses the journal around what the kernel does."""
+    """The run's lock, as core/memory/process_lock.py uses the journal around what the kernel does."""
 
-    def __init__(self, scheduler: Scheduler, journal: Journal) -> None:
+    def __init__(self, scheduler: Scheduler, journal: UndoJournal) -> None:
         self._scheduler, self.journal = scheduler, journal
 
     def __enter__(self) -> None:
         self._scheduler.take_lock()
-        while not self.journal.is_known:
+        while not self.journal.can_roll_back:
             self._scheduler.give_lock()
             self._scheduler.sleep("mended")
             self._scheduler.take_lock()
@@ -258,43 +262,47 @@ class SimulatedLock:
         self.journal.commit()
         self._scheduler.give_lock()
 
-    def try_to_mend(self) -> None:
+    def try_recover(self) -> None:
         self._scheduler.take_lock()  # the launcher tries again and again
         self.journal.roll_back()
         self._scheduler.give_lock()
         self._scheduler.wake("mended")
 
 
-class SimulatedSlot(Slot):
+class SimulatedSlot(WorkerSlot):
     """``gradient`` is the batches that it was computed on; None while it is being written."""
 
     def __init__(self, header: Segment) -> None:
         self._words = self._floats = header.words  # no word of it is read both as an integer and as a float
-        self.mask, self.chosen = memoryview(bytearray(1)), memoryview(bytearray(1))
-        self.rows = {}
+        self.gradient_mask, self.norm_mask = memoryview(bytearray(1)), memoryview(bytearray(1))
+        self.sparse_indices = {}
         self.gradient: Any = ()
-        self.copy: Any = {}  # part -> the version that it is of
-        self.edits = self.edits_at_end = None  # type: ignore[assignment]
+        self.param_copy: Any = {}  # part -> the version that it is of
+        self.param_edits = self.epoch_end_edits = None  # type: ignore[assignment]
 
     @property
-    def settings_version(self) -> int:
+    def hyperparameters_version(self) -> int:
         return 0
 
-    def lies_in(self, number: int) -> None:
+    def aggregator_rank(self, step: int) -> None:
         """All is here."""
 
 
 class SimulatedMemory:
     """A process's view of an exchange's segment, as core/memory/optimizer_memory.py's ``OptimizerMemory``."""
 
-    data_position, losses, requests = OptimizerMemory.data_position, OptimizerMemory.losses, OptimizerMemory.requests
+    data_position, losses, requests = (
+        OptimizerMemory.data_position,
+        OptimizerMemory.worker_losses,
+        OptimizerMemory.requested_action,
+    )
 
     def __init__(self, host: Host) -> None:
-        segment = self._segment = host.dist_optimizer
-        self.pushed, self.stepped = segment.column("pushed"), segment.column("stepped")
-        self.asked, self.answered = segment.column("asked"), segment.column("answered")
+        segment = self._segment = host.step_optimizer
+        self.last_pushed_step, self.stepped = segment.column("pushed"), segment.column("stepped")
+        self.last_norm_request, self.last_norm_response = segment.column("asked"), segment.column("answered")
         self.loads: Any = segment.column("loads")
-        self.since, self.attached = segment.column("since"), segment.column("attached")
+        self.first_step, self.attached = segment.column("since"), segment.column("attached")
         self.server_group = segment.column("crew")
         self.stages, self.held = segment.column("stages"), segment.column("held")
         self.early = segment.column("early")
@@ -302,19 +310,19 @@ class SimulatedMemory:
         self.applied, self.clocks = segment.column("applied"), segment.column("clocks")
         undo = segment.column("undo")
         self.undo = [
-            Undo(undo[start : start + HEADER_WORDS], None)  # type: ignore[arg-type]  # nothing is torn, nothing saved
+            UndoBuffer(undo[start : start + HEADER_WORDS], None)  # type: ignore[arg-type]  # nothing is torn, nothing saved
             for start in range(0, len(undo), HEADER_WORDS)
         ]
-        self.log = update_log.Log(segment.column("log"), host.workers)
+        self.log = update_log.UpdateLog(segment.column("log"), host.workers)
         self.slots = host.slots
         self.batch_slots = ()  # batches.py plays --batches-per-step
-        self.offered = [0] * host.workers  # nobody is on another host
+        self.ready_for_aggregation = [0] * host.workers  # nobody is on another host
 
-    def keep_journal(self, journal: Journal, number: int) -> None:
-        journal.map(number, self._segment.words)
-        self.loads = journal.watch(number, *self._segment.place("loads"))
-        kept = journal.watch(number, *self._segment.place("log"))
-        self.log = update_log.Log(self.log.words, len(self.slots), kept)
+    def keep_journal(self, journal: UndoJournal, number: int) -> None:
+        journal.register_segment(number, self._segment.words)
+        self.loads = journal.journaled_view(number, *self._segment.place("loads"))
+        kept = journal.journaled_view(number, *self._segment.place("log"))
+        self.log = update_log.UpdateLog(self.log.words, len(self.slots), kept)
 
 
 class WatchedLeaseTable(LeaseTable):
@@ -322,26 +330,26 @@ class WatchedLeaseTable(LeaseTable):
 
     on_draw: Callable[[int, tuple[int, int]], None] | None
 
-    def _append(self, worker: int, lease: int) -> None:
-        super()._append(worker, lease)
+    def _append_lease(self, worker: int, lease: int) -> None:
+        super()._append_lease(worker, lease)
         if self.on_draw is not None:
             self.on_draw(worker, (self._words[_EPOCH] - 1, lease >> 2))
 
 
-class SimulatedLeases(Leases):
+class SimulatedLeases(WorkerLeases):
     def __init__(
-        self, host: Host, loader: int, journal: Journal, lock: Any, rank: int, tell: Callable[[int], None]
+        self, host: Host, loader: int, journal: UndoJournal, lock: Any, rank: int, tell: Callable[[int], None]
     ) -> None:
         segment, words = 100 + loader, host.ledgers[loader].words
-        journal.map(segment, words)
-        self.lease_table = WatchedLeaseTable(journal.watch(segment, 0, len(words)), host.workers)
+        journal.register_segment(segment, words)
+        self.lease_table = WatchedLeaseTable(journal.journaled_view(segment, 0, len(words)), host.workers)
         self.lease_table.on_draw = host.on_draw if loader == 0 else None
-        self._lock, self._rank, self._workers, self._tell = lock, rank, host.workers, tell
-        self._begun, self._total, self._secured, self._is_exhausted = 0, None, None, False
+        self._lock, self._rank, self._max_workers, self._on_returned = lock, rank, host.workers, tell
+        self._num_read, self._num_batches, self._reserved_batch, self._is_exhausted = 0, None, None, False
         self._stored = host.ledgers[loader].stored
 
-    def draw(self, total: int | None, at_least: int = 0) -> int | None:
-        drawn = super().draw(total, at_least)
+    def acquire(self, total: int | None, min_index: int = 0) -> int | None:
+        drawn = super().acquire(total, min_index)
         if drawn is None and total is not None:
             waiting = [lease >> 2 for lease in self._unbegun() if not lease & 3]
             assert not waiting, f"worker {self._rank} has nothing to draw while others have not begun {waiting}"
@@ -349,7 +357,7 @@ class SimulatedLeases(Leases):
 
     def _unbegun(self) -> Iterator[int]:
         """What others have drawn and not begun: no turn."""
-        for other in set(range(self._workers)) - {self._rank}:
-            start = self.lease_table._start(other)
-            for place in range(self._stored.get(start + _BEGUN, 0), self._stored.get(start + _END, 0)):
-                yield self._stored.get(start + 4 + place % lease_table.RING, 0)
+        for other in set(range(self._max_workers)) - {self._rank}:
+            start = self.lease_table._worker_offset(other)
+            for place in range(self._stored.get(start + _FIRST_UNSTARTED, 0), self._stored.get(start + _RING_END, 0)):
+                yield self._stored.get(start + 4 + place % lease_table.RING_SIZE, 0)

@@ -58,25 +58,25 @@ MODULES = (
     batch_claims,
     audit,
 )
-UNPLAYED = (host_aggregation_rules,)  # no schedule has remote workers: by unit tests alone
+NOT_SIMULATED = (host_aggregation_rules,)  # no schedule has remote workers: by unit tests alone
 SEEDS = 1000
 _TESTS = Path(__file__).parents[1] / "unit"
 UNIT_TESTS = {
     audit: _TESTS / "protocol" / "test_batch_claims.py",
     batch_claims: _TESTS / "protocol" / "test_batch_claims.py",
-    allreduce_commit: _TESTS / "protocol" / "test_attempts.py",
-    overlap_rules: _TESTS / "protocol" / "test_early_averages.py",
-    sync_steps: _TESTS / "protocol" / "test_rounds.py",
-    exclusion: _TESTS / "protocol" / "test_rounds.py",
-    participants: _TESTS / "memory" / "test_roll.py",
-    step_completion: _TESTS / "protocol" / "test_rounds.py",
-    sharding: _TESTS / "protocol" / "test_deals.py",
-    host_aggregation_rules: _TESTS / "protocol" / "test_host_pushes.py",
-    update_log: _TESTS / "protocol" / "test_log.py",
-    lease_table: _TESTS / "data" / "test_ledger.py",
+    allreduce_commit: _TESTS / "protocol" / "test_allreduce_commit.py",
+    overlap_rules: _TESTS / "protocol" / "test_overlap_rules.py",
+    sync_steps: _TESTS / "protocol" / "test_sync_steps.py",
+    exclusion: _TESTS / "protocol" / "test_sync_steps.py",
+    participants: _TESTS / "core/memory" / "test_participants.py",
+    step_completion: _TESTS / "protocol" / "test_sync_steps.py",
+    sharding: _TESTS / "protocol" / "test_sharding.py",
+    host_aggregation_rules: _TESTS / "protocol" / "hosts/test_host_aggregation_rules.py",
+    update_log: _TESTS / "protocol" / "test_update_log.py",
+    lease_table: _TESTS / "core/data" / "test_lease_table.py",
 }
 _LIMIT_S = 120.0
-_ROOM_BYTES = 3 << 30  # a loop that never ends may fill memory
+_MEMORY_HEADROOM_BYTES = 3 << 30  # a loop that never ends may fill memory
 
 _FLIPPED: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Lt: ast.GtE,
@@ -98,12 +98,12 @@ class Mutant:
     module: ModuleType
     function: str  # dotted, within the module
     line: int
-    what: str
+    description: str
     make: Callable[[], ast.Module]
 
     @property
     def name(self) -> str:
-        return f"{self.module.__name__.rpartition('.')[2]}.{self.function}: {self.what}"
+        return f"{self.module.__name__.rpartition('.')[2]}.{self.function}: {self.description}"
 
     @property
     def worlds(self) -> tuple[str, ...]:
@@ -122,17 +122,17 @@ class Mutant:
         )
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         return f"{Path(self.module.__file__ or '').name}:{self.line}"
 
-    def put_in_place(self) -> None:
+    def install(self) -> None:
         """The functions keep their identity, so that whoever has imported them calls the mutant."""
         code = compile(self.make(), self.module.__file__ or "", "exec")
         _function(self.module, self.function).__code__ = _code(code, self.function)
 
 
 def mutants() -> Iterator[Mutant]:
-    for module in (*MODULES, *UNPLAYED):
+    for module in (*MODULES, *NOT_SIMULATED):
         source = Path(module.__file__ or "").read_text()
         tree = ast.parse(source)
         for path, function in _functions(tree):
@@ -147,31 +147,34 @@ _Change = Callable[[ast.AST, Any], None]  # the function, and the node in it tha
 
 def _make(tree: ast.Module, path: str, number: int, change: _Change) -> ast.Module:
     changed = copy.deepcopy(tree)
-    twin = dict(_functions(changed))[path]
-    change(twin, list(ast.walk(twin))[number])
+    function_copy = dict(_functions(changed))[path]
+    change(function_copy, list(ast.walk(function_copy))[number])
     return ast.fix_missing_locations(changed)
 
 
 def _changes(node: ast.AST) -> Iterator[tuple[str, _Change]]:
-    told = ast.unparse(node).partition("\n")[0] if isinstance(node, ast.expr | ast.stmt) else ""
+    text = ast.unparse(node).partition("\n")[0] if isinstance(node, ast.expr | ast.stmt) else ""
     match node:
         case ast.Compare(ops=[op]):
-            yield f"{told} is flipped", lambda _, twin: _set_op(twin, _FLIPPED[type(op)]())
+            yield f"{text} is flipped", lambda _, node_copy: _set_op(node_copy, _FLIPPED[type(op)]())
             if type(op) in _MOVED:
-                yield f"{told} has its bound moved", lambda _, twin: _set_op(twin, _MOVED[type(op)]())
+                yield f"{text} has its bound moved", lambda _, node_copy: _set_op(node_copy, _MOVED[type(op)]())
         case ast.BoolOp(op=op):
             other = ast.Or() if isinstance(op, ast.And) else ast.And()
-            yield f"{told} has and and or swapped", lambda _, twin: setattr(twin, "op", other)
+            yield f"{text} has and and or swapped", lambda _, node_copy: setattr(node_copy, "op", other)
         case ast.UnaryOp(op=ast.Not()):
-            yield f"{told} loses its not", lambda _, twin: _replace(twin, ast.Call(_name("bool"), [twin.operand], []))
+            yield (
+                f"{text} loses its not",
+                lambda _, node_copy: _replace(node_copy, ast.Call(_name("bool"), [node_copy.operand], [])),
+            )
         case ast.If(body=[*_, ast.Return() | ast.Continue()], orelse=[]):
-            yield f"{told} is dropped", _drop
+            yield f"{text} is dropped", _drop
         case ast.AugAssign() | ast.Expr(value=ast.Call()):
-            yield f"{told} is dropped", _drop
+            yield f"{text} is dropped", _drop
         case ast.Assign(targets=targets) if any(_is_effect(target) for target in targets):
-            yield f"{told} is dropped", _drop
+            yield f"{text} is dropped", _drop
         case ast.BinOp(op=ast.Add() | ast.Sub(), right=ast.Constant(value=1)):
-            yield f"{told} is one off", lambda _, twin: setattr(twin, "right", ast.Constant(2))
+            yield f"{text} is one off", lambda _, node_copy: setattr(node_copy, "right", ast.Constant(2))
 
 
 def _is_effect(target: ast.expr) -> bool:
@@ -179,25 +182,25 @@ def _is_effect(target: ast.expr) -> bool:
     return all(isinstance(one, ast.Subscript | ast.Attribute) for one in targets)
 
 
-def _set_op(twin: ast.Compare, op: ast.cmpop) -> None:
-    twin.ops = [op]
+def _set_op(node_copy: ast.Compare, op: ast.cmpop) -> None:
+    node_copy.ops = [op]
 
 
 def _name(name: str) -> ast.Name:
     return ast.Name(name, ast.Load())
 
 
-def _replace(twin: Any, new: ast.expr) -> None:
+def _replace(node_copy: Any, new: ast.expr) -> None:
     """Make an expression another in place: its parent is not known."""
-    twin.op, twin.operand = ast.UAdd(), new
+    node_copy.op, node_copy.operand = ast.UAdd(), new
 
 
-def _drop(function: ast.AST, twin: ast.stmt) -> None:
+def _drop(function: ast.AST, node_copy: ast.stmt) -> None:
     for node in ast.walk(function):
         for field in ("body", "orelse"):
             statements = getattr(node, field, None)
-            if isinstance(statements, list) and twin in statements:
-                statements[statements.index(twin)] = ast.Pass()
+            if isinstance(statements, list) and node_copy in statements:
+                statements[statements.index(node_copy)] = ast.Pass()
 
 
 def _functions(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
@@ -227,76 +230,76 @@ def _code(code: CodeType, path: str) -> CodeType:
     return code
 
 
-def try_out(mutant: Mutant, seeds: int = SEEDS) -> str:
+def try_on_schedules(mutant: Mutant, seeds: int = SEEDS) -> str:
     """How it was caught by schedules, or "" if it survives."""
-    return _told(_live, mutant, seeds)
+    return _run_in_child(_run_schedules, mutant, seeds)
 
 
-def try_on_units(mutant: Mutant) -> str:
+def try_on_unit_tests(mutant: Mutant) -> str:
     """How it was caught by the unit tests of its module, or "" if it survives."""
-    return _told(_live_through_units, mutant)
+    return _run_in_child(_run_unit_tests, mutant)
 
 
-def _told(live: Callable[..., None], *given: Any) -> str:
-    """What ``live`` has to tell, in a process of its own; None from it says that it is getting on."""
-    mine, its = multiprocessing.Pipe(duplex=False)
-    child = multiprocessing.get_context("fork").Process(target=live, args=(*given, its), daemon=True)
+def _run_in_child(target: Callable[..., None], *args: Any) -> str:
+    """What ``target`` has to tell, in a process of its own; None from it says that it is getting on."""
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    child = multiprocessing.get_context("fork").Process(target=target, args=(*args, writer), daemon=True)
     child.start()
-    told = None
-    while told is None:
-        told = mine.recv() if mine.poll(_LIMIT_S) else "hangs"
+    verdict = None
+    while verdict is None:
+        verdict = reader.recv() if reader.poll(_LIMIT_S) else "hangs"
     child.kill()
     child.join()
-    return str(told)
+    return str(verdict)
 
 
-def _live(mutant: Mutant, seeds: int, told: Connection) -> None:
+def _run_schedules(mutant: Mutant, seeds: int, pipe: Connection) -> None:
     used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-    resource.setrlimit(resource.RLIMIT_AS, (used + _ROOM_BYTES, used + _ROOM_BYTES))
-    mutant.put_in_place()
+    resource.setrlimit(resource.RLIMIT_AS, (used + _MEMORY_HEADROOM_BYTES, used + _MEMORY_HEADROOM_BYTES))
+    mutant.install()
     for seed in range(seeds):
-        told.send(None)
+        pipe.send(None)
         try:
             worlds = mutant.worlds if seed > 20 or BATCHES in mutant.worlds else WORLDS
             schedule(worlds[seed % len(worlds)], seed).run()
         except BaseException as error:  # noqa: BLE001  whatever goes wrong, somebody would have seen it
             text = str(error).partition("\n")[0][:80]
-            told.send(f"seed {seed}: {type(error).__name__} {text}")
+            pipe.send(f"seed {seed}: {type(error).__name__} {text}")
             return
-    told.send("")
+    pipe.send("")
 
 
-def _live_through_units(mutant: Mutant, told: Connection) -> None:
-    mutant.put_in_place()
+def _run_unit_tests(mutant: Mutant, pipe: Connection) -> None:
+    mutant.install()
     options = ["-q", "-x", "-p", "no:xdist", "-p", "no:cacheprovider", "-o", "addopts=--import-mode=importlib"]
     with Path(os.devnull).open("w") as nowhere, contextlib.redirect_stdout(nowhere):
         failed = pytest.main([*options, "--hypothesis-seed=0", str(UNIT_TESTS[mutant.module])])
-    told.send("a unit test" if failed else "")
+    pipe.send("a unit test" if failed else "")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.mutants")
     parser.add_argument("--only", default="", help="those whose name contains this")
     parser.add_argument("--seeds", type=int, default=SEEDS)
-    asked = parser.parse_args()
+    args = parser.parse_args()
     begun = time.monotonic()
     survivors, count, by_units = [], 0, 0
     for mutant in mutants():
-        if asked.only not in mutant.name:
+        if args.only not in mutant.name:
             continue
         count += 1
-        caught = "" if mutant.module in UNPLAYED else try_out(mutant, asked.seeds)
+        caught = "" if mutant.module in NOT_SIMULATED else try_on_schedules(mutant, args.seeds)
         if not caught:
-            caught = try_on_units(mutant)
+            caught = try_on_unit_tests(mutant)
             by_units += bool(caught)
-        print(f"{'killed  ' if caught else 'SURVIVED'} {mutant.place:14} {mutant.name}  {caught}", flush=True)
+        print(f"{'killed  ' if caught else 'SURVIVED'} {mutant.location:14} {mutant.name}  {caught}", flush=True)
         if not caught:
             survivors.append(mutant)
     seconds = time.monotonic() - begun
     killed = count - len(survivors) - by_units
     print(f"{killed} of {count} mutants killed in {seconds:.0f} s, {by_units} more by unit tests; survivors:")
     for mutant in survivors:
-        print(f"  {mutant.place:14} {mutant.name}")
+        print(f"  {mutant.location:14} {mutant.name}")
     return 0
 
 

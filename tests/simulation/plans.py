@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from paceline.core.data.lease_table import RING
+from paceline.core.data.lease_table import RING_SIZE
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
 from tests.simulation import known
 
@@ -47,9 +47,9 @@ class Plan:
     gives_up: float  # how often nobody takes the place of one that has died
     weights: tuple[int, ...]  # how fast each worker is
     places: int  # how many workers there may be
-    wishes: tuple[tuple[int, int], ...]  # turns to wait, then so many workers are wished for
+    worker_scalings: tuple[tuple[int, int], ...]  # turns to wait, then so many workers are wished for
     server_places: int  # how many servers there may be
-    server_wishes: tuple[tuple[int, int], ...]  # as ``wishes``
+    server_scalings: tuple[tuple[int, int], ...]  # as ``worker_scalings``
     kills_servers: bool
     naps: bool  # does who has just had a turn get none for a while, now and then?
     ring: int  # leases of one worker's that are not committed
@@ -57,7 +57,7 @@ class Plan:
     asks_length: bool  # does the script ask at every batch whether it is the last of its pass?
     checkpoint_every: int | None  # steps
     stops_after: int  # turns, from the first checkpoint on: then the run is stopped, and another goes on from there
-    goes_on_with: int  # workers
+    resume_workers: int  # workers
     grouped: bool = False  # each worker steps its own parameters
     mirrored: tuple[int, ...] = ()  # workers whose hosts step by themselves what all share
 
@@ -66,8 +66,8 @@ class Plan:
 
     def resumed(self) -> Plan:
         """Of the run that goes on. Nobody is wished for there, who was in the other."""
-        workers = self.goes_on_with
-        return replace(self, workers=workers, places=workers, wishes=(), checkpoint_every=None)
+        workers = self.resume_workers
+        return replace(self, workers=workers, places=workers, worker_scalings=(), checkpoint_every=None)
 
     @property
     def trains_on_all(self) -> bool:
@@ -136,37 +136,37 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
         gives_up=random_.choice((0.0, 0.0, 0.5)),
         weights=tuple(random_.choice((1, 1, 1, 20)) for _ in range(workers)),
         places=workers,
-        wishes=(),
+        worker_scalings=(),
         server_places=servers,
-        server_wishes=(),
+        server_scalings=(),
         kills_servers=False,
         naps=False,
-        ring=RING,
+        ring=RING_SIZE,
         loads=(False,) * passes,
         asks_length=False,
         checkpoint_every=None,
         stops_after=0,
-        goes_on_with=workers,
+        resume_workers=workers,
     )
-    plan = _with_server_wishes(_with_wishes(plan, random_), random_)
-    plan = _with_rarities(_with_steps_outside(_with_more(plan, more), more), rare)
+    plan = _with_server_scaling(_with_worker_scaling(plan, random_), random_)
+    plan = _with_rare_script_actions(_with_steps_outside(_with_more(plan, more), more), rare)
     if world == GROUPS:
         loads = (False,) * passes
         plan = replace(
-            plan, grouped=True, pace=Sync(), servers=0, server_places=0, server_wishes=(), mirrored=(), loads=loads
+            plan, grouped=True, pace=Sync(), servers=0, server_places=0, server_scalings=(), mirrored=(), loads=loads
         )
         plan = replace(plan, kills_servers=False, clips=plan.clips or _norms(rare))
-    return _without_what_is_known(plan)
+    return _without_known_failures(plan)
 
 
-def _with_rarities(plan: Plan, rare: random.Random) -> Plan:
+def _with_rare_script_actions(plan: Plan, rare: random.Random) -> Plan:
     """Some scripts load checkpoints of their own, or ask how long their pass is; some rings of the ledger are as short
     as can be, where workers push for several batches at once."""
     if rare.random() < 0.15:
         plan = replace(plan, loads=tuple(rare.random() < 0.6 for _ in plan.batches))
     if rare.random() < 0.15:
         plan = replace(plan, asks_length=True)
-    others = plan.checkpoint_every is not None and plan.goes_on_with < plan.places  # whose rings do not hold it all
+    others = plan.checkpoint_every is not None and plan.resume_workers < plan.places  # whose rings do not hold it all
     often = 0.15 if plan.checkpoint_every is None else 0.5 if plan.workers > 1 else 0.9
     if plan.leased and not others and rare.random() < often:
         every, ahead = rare.randint(2, 4), max(script.ahead for script in plan.scripts)
@@ -241,54 +241,56 @@ def _with_more(plan: Plan, more: random.Random) -> Plan:
             scripts=scripts,
             checkpoint_every=more.randint(1, 3),
             stops_after=int(more.expovariate(1 / 200)),
-            goes_on_with=more.randint(least, max(least, 4)) if with_others else plan.workers,
-            wishes=plan.wishes if plan.leased else (),
+            resume_workers=more.randint(least, max(least, 4)) if with_others else plan.workers,
+            worker_scalings=plan.worker_scalings if plan.leased else (),
         )
     return plan
 
 
-def _with_wishes(plan: Plan, random_: random.Random) -> Plan:
+def _with_worker_scaling(plan: Plan, random_: random.Random) -> Plan:
     """In a third of the plans workers are added and leave; nothing else differs from what the seed had drawn."""
     if random_.random() < 2 / 3:
         return plan
     places = plan.workers + random_.randint(0, 2)
     least = plan.pace.count if isinstance(plan.pace, Quorum) else 1
-    wishes = tuple(
+    scalings = tuple(
         (int(random_.expovariate(1 / 150)), random_.randint(least, places)) for _ in range(random_.randint(1, 4))
     )
     # A gradient that waits for its step when a worker leaves is gone with it.
     scripts = tuple(replace(script, accumulate=(1,) * len(plan.batches)) for script in plan.scripts)
-    return replace(plan, places=places, wishes=wishes, scripts=scripts)
+    return replace(plan, places=places, worker_scalings=scalings, scripts=scripts)
 
 
-def _with_server_wishes(plan: Plan, random_: random.Random) -> Plan:
+def _with_server_scaling(plan: Plan, random_: random.Random) -> Plan:
     """In half of the plans with servers these come and leave, too, and are killed where workers are."""
     if not plan.servers or random_.random() < 1 / 2:
         return plan
     places = plan.servers + random_.randint(0, 2)
-    wishes = tuple(
+    scalings = tuple(
         (int(random_.expovariate(1 / 150)), random_.randint(1, places)) for _ in range(random_.randint(1, 5))
     )
     parts = plan.parts and max(plan.parts, places)
-    return replace(plan, server_places=places, parts=parts, server_wishes=wishes, kills_servers=random_.random() < 0.7)
+    return replace(
+        plan, server_places=places, parts=parts, server_scalings=scalings, kills_servers=random_.random() < 0.7
+    )
 
 
-def _without_what_is_known(plan: Plan) -> Plan:
+def _without_known_failures(plan: Plan) -> Plan:
     if plan.streamed and not (plan.leased and known.STREAMS_ARE_LEASED):
         plan = replace(plan, streamed=False)
     if isinstance(plan.pace, Quorum) and not known.QUORUMS_EVALUATE_WITHIN_PASSES:
         plan = replace(plan, evaluates_every=None)
-    if plan.kill_every is not None or plan.wishes or plan.checkpoint_every is not None:
-        plan = _without_what_joiners_cannot(plan)
+    if plan.kill_every is not None or plan.worker_scalings or plan.checkpoint_every is not None:
+        plan = _without_known_join_failures(plan)
     if plan.leased and not known.FEWER_LEASES_THAN_WORKERS:
         reducers = tuple(one if len(one) >= plan.places else tuple(range(plan.places)) for one in plan.reducers)
         plan = replace(plan, batches=tuple(map(len, reducers)), reducers=reducers, to_evaluate=plan.places)
     return plan
 
 
-def _without_what_joiners_cannot(plan: Plan) -> Plan:
-    looks_like_training = not plan.says_eval or plan.to_evaluate < plan.workers
-    if looks_like_training and not known.JOINERS_EVALUATE_WITHIN_PASSES:
+def _without_known_join_failures(plan: Plan) -> Plan:
+    resembles_training = not plan.says_eval or plan.to_evaluate < plan.workers
+    if resembles_training and not known.JOINERS_EVALUATE_WITHIN_PASSES:
         plan = replace(plan, evaluates_every=None)
     if not known.JOINERS_EVALUATE_IN_TRAINING_MODE:
         plan = replace(plan, says_eval=True)

@@ -39,7 +39,7 @@ class Task:
 
     @property
     def ended(self) -> bool:
-        return self.flow.dead
+        return self.flow.dead_variables
 
 
 class Scheduler:
@@ -108,7 +108,7 @@ class Scheduler:
             raise Killed
         task.asleep_on = on
         self._ready.remove(task)
-        self._prepare_to_leave(task, self._next())
+        self._switch_task(task, self._next())
 
     def wake(self, on: Hashable) -> None:
         for task in self._tasks:
@@ -173,7 +173,7 @@ class Scheduler:
                 task.naps_until = self.turns + int(self._naps.expovariate(1 / _NAP))
             other = self._choose()
             if other is not task:
-                self._prepare_to_leave(task, other)
+                self._switch_task(task, other)
         self._next_event = min(self._next_switch, self.next_kill, TURNS + 1)
 
     def look_out(self) -> None:
@@ -196,7 +196,7 @@ class Scheduler:
                 return task
         return ready[-1]
 
-    def _prepare_to_leave(self, task: Task, to: Task | None) -> None:
+    def _switch_task(self, task: Task, to: Task | None) -> None:
         """``task`` stops here until it has a turn again."""
         self.current = to
         (self._main if to is None else to.flow).switch()
@@ -206,8 +206,8 @@ class Scheduler:
     def _next(self) -> Task | None:
         """Who goes on where the current task cannot. None: the schedule is over."""
         if self.failure is None and not self._ready and not self.on_idle() and self.asleep:
-            told = "; ".join(f"{task} sleeps on {task.asleep_on}" for task in self.asleep)
-            self.failure = Stuck(f"deadlock: {told}")
+            sleepers = "; ".join(f"{task} sleeps on {task.asleep_on}" for task in self.asleep)
+            self.failure = Stuck(f"deadlock: {sleepers}")
         return None if self.failure is not None or not self._ready else self._choose()
 
     def _live(self, task: Task, body: Callable[[], None]) -> None:

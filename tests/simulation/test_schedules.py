@@ -8,14 +8,14 @@ import pytest
 
 from tests.simulation.__main__ import run
 from tests.simulation.batches import BATCHES
-from tests.simulation.mutants import mutants, try_out
+from tests.simulation.mutants import mutants, try_on_schedules
 from tests.simulation.plans import GROUPS, WORLDS
 from tests.simulation.world import World
 
 SEEDS = 1200  # ``make simulate`` plays more
-USUAL = 200  # of these; ``make long`` plays the others
+DEFAULT_SEEDS = 200  # of these; ``make long`` plays the others
 BLOCK = 100
-REACHED = (
+EXPECTED_EVENTS = (
     "killed under the lock",
     "killed asleep",
     "killed in a step",
@@ -44,23 +44,26 @@ REACHED = (
 
 @pytest.mark.parametrize(
     "first",
-    [*range(0, USUAL, BLOCK), *(pytest.param(first, marks=pytest.mark.long) for first in range(USUAL, SEEDS, BLOCK))],
+    [
+        *range(0, DEFAULT_SEEDS, BLOCK),
+        *(pytest.param(first, marks=pytest.mark.long) for first in range(DEFAULT_SEEDS, SEEDS, BLOCK)),
+    ],
 )
-def test_what_is_claimed_holds_under_any_schedule(first: int) -> None:
+def test_invariants_hold_under_any_schedule(first: int) -> None:
     for seed in range(first, first + BLOCK):
         run(WORLDS[seed % len(WORLDS)], seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [0, pytest.param(BLOCK, marks=pytest.mark.long)])
-def test_it_also_holds_where_each_worker_steps_its_own_parameters(first: int) -> None:
+def test_invariants_hold_with_process_groups(first: int) -> None:
     for seed in range(first, first + BLOCK):
         run(GROUPS, seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [0, *(pytest.param(n * 2 * BLOCK, marks=pytest.mark.long) for n in range(1, 5))])
-def test_each_step_applies_the_right_gradients_of_its_batches_under_any_schedule(first: int) -> None:
+def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> None:
     met = sum((run(BATCHES, seed).met for seed in range(first, first + 2 * BLOCK)), Counter[str]())
     for what in ("replaced", "killed under the lock", "given up", "added", "leaves", "resumed", "named", "disputed"):
         assert met[what] > 10, what
@@ -94,12 +97,12 @@ def test_each_step_applies_the_right_gradients_of_its_batches_under_any_schedule
         *(("batches", seed) for seed in (47, 275, 642, 722, 1126, 3736)),
     ],
 )
-def test_what_once_failed_holds(world: str, seed: int) -> None:
+def test_regression_seeds_hold(world: str, seed: int) -> None:
     run(world, seed)
 
 
 @pytest.mark.long
-def test_schedules_reach_what_the_claims_are_about() -> None:
+def test_schedules_cover_rare_events() -> None:
     """Kills in all states, several at once, of newcomers; workers given up; rounds without some; all paces."""
     met: Counter[str] = Counter()
     for seed in range(SEEDS):
@@ -107,9 +110,9 @@ def test_schedules_reach_what_the_claims_are_about() -> None:
         assert isinstance(world, World)
         met.update(world.met)
         met.update([str(world.plan.pace).partition(":")[0]])
-        if min(met[what] for what in REACHED) >= 2:
+        if min(met[what] for what in EXPECTED_EVENTS) >= 2:
             return
-    raise AssertionError({what: met[what] for what in REACHED})
+    raise AssertionError({what: met[what] for what in EXPECTED_EVENTS})
 
 
 @pytest.mark.slow
@@ -128,6 +131,6 @@ def test_schedules_reach_what_the_claims_are_about() -> None:
         "ledger.Ledger.commit: words[start + _FIRST] = stop is dropped",
     ],
 )
-def test_a_mutant_of_the_protocol_is_caught(name: str) -> None:
+def test_protocol_mutant_is_caught(name: str) -> None:
     mutant = next(one for one in mutants() if one.name == name)
-    assert try_out(mutant, seeds=300), f"{name}: nothing was seen in 300 schedules"
+    assert try_on_schedules(mutant, seeds=300), f"{name}: nothing was seen in 300 schedules"

@@ -1,7 +1,7 @@
 """A worker's and a server's process: paceline's own code from ``Worker`` and ``DistOptimizer`` down, without tensors.
 
 Replaced are only the ends of it: a gradient is the batches it was computed on, a share's step is recorded, and the
-script is played from a plan. ``in_place`` puts these in
+script is played from a plan. ``simulated_backend`` puts these in
 their places for as long as a schedule runs.
 """
 
@@ -22,30 +22,30 @@ import msgspec
 from paceline.config import Job
 from paceline.core.checkpoint import worker_checkpointer
 from paceline.core.data import lease_table
-from paceline.core.data.batch_sharder import streamed
+from paceline.core.data.batch_sharder import shard_stream_with_counts
 from paceline.core.data.data_shard import DataShard
-from paceline.core.data.loader_iterator import LeaseCalls, WorkerLoader
+from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
 from paceline.core.epochs import fast_forward, state_transfer
-from paceline.core.epochs.data_position import trained_before
+from paceline.core.epochs.data_position import load_trained_batches
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
-from paceline.core.exchange.shards import Shards
+from paceline.core.exchange.shards import ShardCache
 from paceline.core.memory import run_state as run_state_module
-from paceline.core.memory.run_state import COLLECTIVES
-from paceline.core.params.undo import Undo
-from paceline.core.process.context import Context
-from paceline.core.steps.termination import Leave
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
+from paceline.core.params.undo_buffer import UndoBuffer
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker import local_runtime
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.paces import Local
 from paceline.protocol import messages
 from paceline.protocol.sharding import ShardAssignment
-from paceline.protocol.update_log import Entry
-from tests.simulation.claims import Batch, Claims
+from paceline.protocol.update_log import LogEntry
+from tests.simulation.claims import Batch, Invariants
 from tests.simulation.groups import SimulatedDevice, SimulatedGroups
 from tests.simulation.memory import (
     LOADERS,
@@ -62,16 +62,16 @@ TRAIN, EVALUATE = 0, 1  # the loaders
 CHUNKS = 2  # of a share's step; between them its stepper may be killed
 
 
-class Life:
+class SimulatedWorkerProcess:
     """One process that is worker ``rank``: the first, or one that takes the place of those that have died. ``tell``
     sends the launcher a message, ``receive`` waits for its answer."""
 
     def __init__(
-        self, host: Host, plan: Plan, claims: Claims, rank: int, tell: Callable[[messages.AnyMessage], None]
+        self, host: Host, plan: Plan, claims: Invariants, rank: int, tell: Callable[[messages.AnyMessage], None]
     ) -> None:
         self._host, self._plan, self._claims, self._rank, self._tell = host, plan, claims, rank, tell
         self.given: set[int] = set()  # the collectives' memory that the launcher has sent
-        self.kept: list[messages.Kept] = []
+        self.kept: list[messages.ScriptStateSent] = []
 
     def run(self) -> None:
         host, plan, rank = self._host, self._plan, self._rank
@@ -80,103 +80,105 @@ class Life:
         channel: Any = SimpleNamespace(send=self._send, receive=self._receive)
         job = job_of(plan)
         resume = None if host.resumed is None else Path()
-        trained = () if host.resumed is None else trained_before(host.resumed, job)
-        context = Context(job, "worker", rank, Path(), channel, run_state, lock, resume, trained)
+        trained = () if host.resumed is None else load_trained_batches(host.resumed, job)
+        context = ProcessContext(job, "worker", rank, Path(), channel, run_state, lock, resume, trained)
         runtime = LocalRuntime(context)
         worker = Worker(runtime)
         # Simulated scripts have no counters to restore after a death.
-        record: Any = runtime.own_record
+        record: Any = runtime.script_counters
         record.write_record = lambda *_: None
         record.restore = lambda load: load and load()
         model: Any = SimpleNamespace(training=True)
         worker.register_models([model])
         dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
         self._open(runtime, dist_optimizer, run_state)
-        runtime.passes.sizes = [0] * LOADERS
+        runtime.epoch_tracker.batch_sizes = [0] * LOADERS
         for loader in range(LOADERS):  # as ``LocalRuntime.add_loader``
-            runtime.data_shard = runtime.data_shard.cut_by(loader, 0)
+            runtime.data_shard = runtime.data_shard.with_batch_size(loader, 0)
         # None of these scripts loads a checkpoint of its own.
-        worker._first_gradients = SimpleNamespace(look=lambda _: None)
-        runtime.passes._past = SimpleNamespace(
+        worker._duplicate_gradient_check = SimpleNamespace(look=lambda _: None)
+        runtime.epoch_tracker._epoch_hashes = SimpleNamespace(
             record_epoch=lambda *_: None, write_sums=lambda: None, find=lambda _: None
         )
         if plan.leased:
             for loader in range(LOADERS):
                 self._ask(runtime, run_state)
-                tell = partial(runtime.passes.tell_returned, loader)
+                tell = partial(runtime.epoch_tracker.publish_returned_batches, loader)
                 runtime.leases[loader] = SimulatedLeases(host, loader, run_state.journal, lock, rank, tell)
-                resumed = runtime._checkpoint() if runtime.leases[loader].is_new else None
+                resumed = runtime._resume_state() if runtime.leases[loader].is_unused else None
                 if resumed is not None:  # as ``LocalRuntime._share_leases``
-                    runtime.leases[loader].refill(*resumed.state["loaders"][loader]["ledger"])
+                    runtime.leases[loader].restore_from_checkpoint(*resumed.training_state["loaders"][loader]["ledger"])
         loaders = [Loader(index, worker, plan, rank, self._claims) for index in range(LOADERS)]
         try:
-            Played(self._plan, self._claims, rank, worker, dist_optimizer, loaders, model).play(plan.script(rank))
-        except Leave:
+            SimulatedScript(self._plan, self._claims, rank, worker, dist_optimizer, loaders, model).play(
+                plan.script(rank)
+            )
+        except WorkerExit:
             self._claims.leave(rank)
             self._claims.met["left when asked to"] += 1
         worker.finish()
 
     def _open(self, runtime: LocalRuntime, dist_optimizer: SimulatedExchange, run_state: SimulatedRunState) -> None:
-        """As ``LocalRuntime.register_optimizer`` and ``Collectives.open``."""
+        """As ``LocalRuntime.register_optimizer`` and ``Collectives.open_optimizer_memory``."""
         collectives = runtime.collectives
         self._ask(runtime, run_state)
         self._claims.starts(self._rank)
 
-        def close(entry: Entry) -> None:
+        def close(entry: LogEntry) -> None:
             self._claims.closes(entry)
-            runtime._count_entry(dist_optimizer, 0, entry)
+            runtime._on_log_entry(dist_optimizer, 0, entry)
 
-        dist_optimizer.attach(dist_optimizer.memory, 1, close)
+        dist_optimizer.attach_memory(dist_optimizer.memory, 1, close)
         if dist_optimizer.step_synchronizer is not None:
-            dist_optimizer.pushing.is_mirrored = self._rank in self._plan.mirrored
+            dist_optimizer.pusher.is_mirrored = self._rank in self._plan.mirrored
         runtime.dist_optimizers.append(dist_optimizer)
-        if not collectives._is_filled():
+        if not collectives._wait_for_initial_values():
             if isinstance(dist_optimizer, ProcessGroupOptimizer):
-                dist_optimizer.rounds.published()
-            resumed = runtime._checkpoint()
+                dist_optimizer.group_synchronizer.on_initial_state_published()
+            resumed = runtime._resume_state()
             if resumed is not None:
-                dist_optimizer.load_counters(resumed.state["exchanges"][0])
-            collectives._publish()
+                dist_optimizer.load_counters(resumed.training_state["exchanges"][0])
+            collectives._mark_initialized()
         dist_optimizer.pull_initial_parameters(-1)
-        runtime.progress.weights.register_optimizer()
+        runtime.progress.sample_counter.register_optimizer()
 
     def _ask(self, runtime: LocalRuntime, run_state: SimulatedRunState) -> None:
-        """As ``Collectives.ask``."""
+        """As ``Collectives.allocate_shared``."""
         collectives, rank = runtime.collectives, self._rank
-        collectives.number += 1
-        passes = run_state.passes(COLLECTIVES)
-        passes[rank] = max(passes[rank], collectives.number)
-        self._send(messages.Wrap(collectives.number, "simulated", b"", 1, ""))
-        if collectives.takes_part:
+        collectives.collective_id += 1
+        passes = run_state.finished_epochs(COLLECTIVES_LOADER_ID)
+        passes[rank] = max(passes[rank], collectives.collective_id)
+        self._send(messages.RequestMemory(collectives.collective_id, "simulated", b"", 1, ""))
+        if collectives.is_participating:
             with runtime.context.lock:
-                run_state.roll.enter_barrier(rank, COLLECTIVES + 1)
-        while collectives.number not in self.given:
+                run_state.participants.enter_barrier(rank, COLLECTIVES_LOADER_ID + 1)
+        while collectives.collective_id not in self.given:
             self._host.scheduler.sleep(f"worker {rank}'s channel")
-        if collectives.takes_part:
+        if collectives.is_participating:
             with runtime.context.lock:
-                run_state.roll.unpark(rank)
+                run_state.participants.leave_barrier(rank)
 
-    def _receive(self) -> tuple[messages.Kept, tuple[int, ...]]:
+    def _receive(self) -> tuple[messages.ScriptStateSent, tuple[int, ...]]:
         while not self.kept:
             self._host.scheduler.sleep(f"worker {self._rank}'s channel")
         return self.kept.pop(0), (os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC),)
 
     def _send(self, message: messages.AnyMessage, descriptors: Sequence[int] = ()) -> None:
         if isinstance(message, messages.CheckpointPart):
-            self._claims.saves(message.number)
+            self._claims.saves(message.checkpoint_id)
         # What is sent when some time has passed says nothing here: a schedule must not depend on a clock.
-        if not isinstance(message, messages.Steps):
+        if not isinstance(message, messages.StepMetrics):
             self._host.scheduler.turn()
             self._tell(message)
 
 
-class Played:
+class SimulatedScript:
     """A training script."""
 
     def __init__(
         self,
         plan: Plan,
-        claims: Claims,
+        claims: Invariants,
         rank: int,
         worker: Worker,
         dist_optimizer: SimulatedExchange,
@@ -212,7 +214,7 @@ class Played:
                     last = loader.length() <= seen
                 # Nothing is trained on by who catches up, nor behind the end of training: by one that was added when
                 # all others had left.
-                if not (self._worker.runtime.catching_up.is_muted or self._worker.runtime.finished):
+                if not (self._worker.runtime.fast_forward.are_steps_ignored or self._worker.runtime.finished):
                     self._claims.read(self._rank, batch)
                     self._claims.compute(self._rank)
                 self._parameter.backward(batch)
@@ -234,19 +236,19 @@ class Played:
 
     def _load(self) -> None:
         """A checkpoint of the script's own."""
-        self._worker.loaded([self._parameter])
-        self._dist_optimizer.loads.share_parameters()
-        self._claims.has_loaded(self._rank, self._dist_optimizer.loads.count)
-        self._worker.runtime.loaded_state(0)
-        self._claims.has_loaded(self._rank, self._dist_optimizer.loads.count)
+        self._worker.after_load([self._parameter])
+        self._dist_optimizer.load_broadcaster.broadcast_pending_load()
+        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_loads)
+        self._worker.runtime.after_state_load(0)
+        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_loads)
 
     def _step(self) -> None:
         for _ in range(self._plan.clips):
-            self._claims.norm(self._rank, self._worker.norm(self._dist_optimizer, b"\1", 1.0))
-        before = dict(self._dist_optimizer.memory.slots[self._rank].copy)
-        self._worker.dist_optimizer(0)
-        if self._worker.runtime.progress.batch_dropped and not self._worker.runtime.catching_up.is_muted:
-            after = self._dist_optimizer.memory.slots[self._rank].copy
+            self._claims.norm(self._rank, self._worker.grad_norm(self._dist_optimizer, b"\1", 1.0))
+        before = dict(self._dist_optimizer.memory.worker_slots[self._rank].copy)
+        self._worker.step_optimizer(0)
+        if self._worker.runtime.progress.batch_dropped and not self._worker.runtime.fast_forward.are_steps_ignored:
+            after = self._dist_optimizer.memory.worker_slots[self._rank].copy
             assert after != before, f"a push of worker {self._rank} is dropped though it is not late"
         self._claims.step(self._rank)
         self._parameter.clear()
@@ -263,10 +265,10 @@ class Played:
 
 
 class Loader(WorkerLoader):
-    """A wrapped loader, as ``core/data/loader.py`` makes one of a DataLoader with processes that draw ahead."""
+    """A wrapped loader, as ``core/data/loader_wrapper.py`` makes one of a DataLoader with processes that draw ahead."""
 
-    def __init__(self, index: int, worker: Worker, plan: Plan, rank: int, claims: Claims) -> None:
-        super().__init__(index, worker.loops)
+    def __init__(self, index: int, worker: Worker, plan: Plan, rank: int, claims: Invariants) -> None:
+        super().__init__(index, worker.script_loops)
         self._worker, self._plan, self._rank = worker, plan, rank
         self._claims, self._ahead = claims, plan.script(rank).ahead
 
@@ -277,55 +279,67 @@ class Loader(WorkerLoader):
         """Of the pass in progress, as the loader's ``len`` tells it."""
         return super().__len__()
 
-    def usual_length(self) -> int:
+    def nominal_length(self) -> int:
         return 0
 
-    def dealt(self) -> int:
-        return len(self._dealt()[2])
+    def exact_length(self) -> int:
+        return len(self._assigned_batches()[2])
 
-    def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[tuple[Batch, int]]:
-        self._passes.fetching()
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Batch, int]]:
+        self._epoch_tracker.before_fetch()
         if leases is None:
-            number, sharding, mine = self._dealt()
-            is_trained = self._index == TRAIN and sharding.rank >= 0 and not self._worker.runtime.passes.over
-            if is_trained and not self._worker.runtime.catching_up.is_muted:
+            number, sharding, assigned = self._assigned_batches()
+            is_trained = (
+                self._loader_id == TRAIN
+                and sharding.shard_index >= 0
+                and not self._worker.runtime.epoch_tracker.finished
+            )
+            if is_trained and not self._worker.runtime.fast_forward.are_steps_ignored:
                 self._claims.shardings(self._rank, number, sharding)
-            yield from ((batch, 1) for batch in mine[skip:])
+            yield from ((batch, 1) for batch in assigned[skip:])
             return
         number, _, named = self._named()
         if self._plan.streamed:
-            yield from streamed(named, DataShard(0, 1, "round_robin", 0), number, None, lambda _: 1, leases)
+            yield from shard_stream_with_counts(
+                named, DataShard(0, 1, "round_robin", 0), number, None, lambda _: 1, leases
+            )
         else:
-            yield from self._drawn_ahead(named, leases)
+            yield from self._prefetched(named, leases)
 
     def _named(self) -> tuple[int, int, list[Batch]]:
         """The pass in progress, the one that is planned for it, and its batches."""
-        plan, train, number = self._plan, self._index == TRAIN, self._worker.runtime.passes.epoch(self._index)
+        plan, train, number = (
+            self._plan,
+            self._loader_id == TRAIN,
+            self._worker.runtime.epoch_tracker.epoch(self._loader_id),
+        )
         # A script that passes oftener than planned, as a newcomer's may, finds the last pass again.
         planned = min(number, len(plan.batches) - 1)
         total = plan.batches[planned] if train else plan.to_evaluate
         return number, planned, [(number if train else -1, ordinal) for ordinal in range(total)]
 
-    def _dealt(self) -> tuple[int, ShardAssignment, list[Batch]]:
+    def _assigned_batches(self) -> tuple[int, ShardAssignment, list[Batch]]:
         """The pass in progress, its deal, and what of it is this worker's part."""
         number, planned, named = self._named()
-        sharding = self._worker.runtime.passes.deal(self._index)
+        sharding = self._worker.runtime.epoch_tracker.shard_assignment(self._loader_id)
         assert sharding is not None
         owned = dict(
-            zip(named, self._plan.reducers[planned] if self._index == TRAIN else range(len(named)), strict=True)
+            zip(named, self._plan.reducers[planned] if self._loader_id == TRAIN else range(len(named)), strict=True)
         )
         before = [
-            trained.done
-            for trained in self._worker.runtime.data_shard.for_sharding(sharding).trained_in(self._index, number)
+            trained.batches_per_worker
+            for trained in self._worker.runtime.data_shard.for_sharding(sharding).trained_records(
+                self._loader_id, number
+            )
         ]
-        return number, sharding, _part(owned, sharding, before)
+        return number, sharding, _data_shard(owned, sharding, before)
 
-    def _drawn_ahead(self, named: list[Batch], leases: LeaseCalls) -> Iterator[tuple[Batch, int]]:
+    def _prefetched(self, named: list[Batch], leases: LeaseSource) -> Iterator[tuple[Batch, int]]:
         drawn: deque[int] = deque()
         exhausted = False
         while True:
             while not exhausted and len(drawn) <= self._ahead:
-                ordinal = leases.draw(len(named))
+                ordinal = leases.acquire(len(named))
                 if ordinal is None:
                     exhausted = True
                 else:
@@ -333,18 +347,18 @@ class Loader(WorkerLoader):
             if not drawn:
                 return
             ordinal = drawn.popleft()
-            if leases.begin_lease():
+            if leases.start_lease():
                 yield named[ordinal], 1
 
 
-def _part(owned: dict[Batch, int], sharding: ShardAssignment, before: Sequence[Sequence[int]]) -> list[Batch]:
+def _data_shard(owned: dict[Batch, int], sharding: ShardAssignment, before: Sequence[Sequence[int]]) -> list[Batch]:
     """As ``core/data/epoch_plan.py``: of what the deals before this one have left. ``owned``: whose batch is which."""
     left = list(owned)
     for done in before:
         parts = [[batch for batch in left if owned[batch] % len(done) == which] for which in range(len(done))]
         trained = {batch for part, count in zip(parts, done, strict=True) for batch in part[:count]}
         left = [batch for batch in left if batch not in trained]
-    return [batch for batch in left if owned[batch] % sharding.workers == sharding.rank]
+    return [batch for batch in left if owned[batch] % sharding.num_shards == sharding.shard_index]
 
 
 class Parameter:
@@ -371,47 +385,47 @@ class Parameter:
 
 
 class SimulatedExchange(DistOptimizer):
-    def __init__(self, context: Context, host: Host) -> None:
+    def __init__(self, context: ProcessContext, host: Host) -> None:
         self.parameter = Parameter()
         self.parameters: Any = [self.parameter]
-        self.with_windows = self.parameters
+        self.params_with_active_rows = self.parameters
         self.optimizer: Any = SimpleNamespace(
             parameter=self.parameter, state={}, param_groups=[], register_state_dict_pre_hook=lambda _: None
         )
-        self._context, self._pace, self._share, self.lock = context, context.job.pace, True, context.lock
-        self.stepped_by: Any = SimpleNamespace() if isinstance(self._pace, Local) else self.optimizer
+        self._context, self._pace, self._use_shared_views, self.lock = context, context.job.pace, True, context.lock
+        self.global_optimizer: Any = SimpleNamespace() if isinstance(self._pace, Local) else self.optimizer
         self.memory: Any = SimulatedMemory(host)
         self.spec: Any = spec_of(host)
         self.spec.groups = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
-        self.inner = None
-        self.was_finite = True
-        self._stepped_to, self._pulled, self._has_warned = 0, None, False
+        self.inner_optimizer = None
+        self.was_gradient_finite = True
+        self._version_after_step, self._pulled_version, self._has_warned = 0, None, False
 
-    def _map_privately(self, fd: int) -> None:
+    def _map_copy_on_write(self, fd: int) -> None:
         return None
 
-    def end_pass(self) -> None:
+    def on_epoch_end(self) -> None:
         pass
 
-    def refresh(self, others: Any = ()) -> None:
+    def refresh_parameters(self, peer_ranks: Any = ()) -> None:
         self.replica.wait_for_device()
-        self.synchronizer.refresh()
-        self._pull()
+        self.synchronizer.refresh_parameters()
+        self._pull_if_outdated()
 
     @property
-    def settings(self) -> Any:
+    def hyperparameters(self) -> Any:
         return []
 
-    def load_settings(self, groups: Any) -> None:
+    def load_hyperparameters(self, groups: Any) -> None:
         pass
 
-    def own_state(self) -> Any:
+    def local_state(self) -> Any:
         return {}
 
-    def attach(self, memory: Any, segment: int, close: Any) -> None:
-        super().attach(memory, segment, close)
-        if self.inner is not None:
-            self.inner.own_step = self.replica.own_step  # type: ignore[attr-defined]
+    def attach_memory(self, memory: Any, segment_id: int, on_step_entry: Any) -> None:
+        super().attach_memory(memory, segment_id, on_step_entry)
+        if self.inner_optimizer is not None:
+            self.inner_optimizer.original_step = self.replica.own_step  # type: ignore[attr-defined]
 
 
 class SimulatedGroupExchange(ProcessGroupOptimizer, SimulatedExchange):
@@ -426,7 +440,7 @@ class SimulatedReplica:
 
     def __init__(
         self,
-        claims: Claims,
+        claims: Invariants,
         optimizer: Any,
         parameters: Any,
         spec: Any,
@@ -499,30 +513,35 @@ class SimulatedReplica:
         self._slot.gradient = batches
 
 
-class SimulatedShards(Shards):
+class SimulatedShards(ShardCache):
     """The real one's choice of the slots that count; its shards only record."""
 
-    def __init__(self, claims: Claims, spec: Any, memory: SimulatedMemory, optimizer_class: type, source: Any) -> None:
+    def __init__(
+        self, claims: Invariants, spec: Any, memory: SimulatedMemory, optimizer_class: type, source: Any
+    ) -> None:
         self._claims, self._memory = claims, memory  # type: ignore[assignment]
         self._made: dict[tuple[int, int], SimulatedShard] = {}
 
-    def get(self, part: int, parts: int) -> Any:
-        made = self._made.get((part, parts))
+    def get_shard(self, shard_index: int, num_shards: int) -> Any:
+        made = self._made.get((shard_index, num_shards))
         if made is None:
-            made = self._made[part, parts] = SimulatedShard(self._claims, self._memory, part, parts)
+            made = self._made[shard_index, num_shards] = SimulatedShard(
+                self._claims, self._memory, shard_index, num_shards
+            )
         return made
 
-    def new_settings(self, shard: Any, worker: int) -> None:
+    def changed_hyperparameters(self, shard: Any, worker: int) -> None:
         return None
 
-    def union(self, masks: Sequence[memoryview[int]]) -> None:
+    def union_masks(self, masks: Sequence[memoryview[int]]) -> None:
         return None
 
 
 class SimulatedShard:
-    """A share of the parameters, as core/params/shard.py: two chunks. It holds on to the state that it has found."""
+    """A share of the parameters, as core/params/param_shard.py: two chunks. It holds on to the state that it has
+    found."""
 
-    def __init__(self, claims: Claims, memory: Any, part: int, parts: int) -> None:
+    def __init__(self, claims: Invariants, memory: Any, part: int, parts: int) -> None:
         self._claims, self._memory, self._part, self._parts = claims, memory, part, parts
         self._averaged: dict[int, tuple[Batch, ...]] = {}
         self._found: int | None = None  # how often a script had loaded the state that it holds
@@ -540,19 +559,21 @@ class SimulatedShard:
         self._averaged = {}
         for slot in slots:
             self._claims.turn()
-            rank = self._memory.slots.index(slot)
+            rank = self._memory.worker_slots.index(slot)
             assert slot.gradient is not None, f"the slot of worker {rank} is averaged while it is being written"
             self._averaged[rank] = slot.gradient
 
-    def update_shard(self, settings: None, has_gradient: None, *, rate: float = 1.0, undo: Undo, number: int) -> None:
+    def update_shard(
+        self, settings: None, has_gradient: None, *, rate: float = 1.0, undo: UndoBuffer, number: int
+    ) -> None:
         self._claims.begin_step(self._found)
-        done = undo.begin_update(number)
+        done = undo.start_update(number)
         for chunk in range(CHUNKS):
             if done >= 2 * chunk + 2:
                 continue
             if done != 2 * chunk + 1:
-                undo.advance(2 * chunk + 1)
-            undo.advance(2 * chunk + 2)
+                undo.set_progress(2 * chunk + 1)
+            undo.set_progress(2 * chunk + 2)
             self._claims.stepped(number, (self._part, self._parts, chunk), self._averaged)
         self._claims.end_step()
 
@@ -566,7 +587,7 @@ class SimulatedShard:
 
 
 class Resumed:
-    """A checkpoint, as core/checkpoint/snapshot.py: of what is the scripts' own nothing is in it."""
+    """A checkpoint, as core/checkpoint/checkpoint_tensors.py: of what is the scripts' own nothing is in it."""
 
     def __init__(self, state: dict[str, Any]) -> None:
         self.state = state
@@ -599,25 +620,25 @@ class Snapshots:
 class RecordingStepper(ShardUpdater):
     """The real one; who steps a round tells with whom it thinks that it was closed."""
 
-    def __init__(self, claims: Claims, shards: Shards, memory: Any, **how: Any) -> None:
+    def __init__(self, claims: Invariants, shards: ShardCache, memory: Any, **how: Any) -> None:
         super().__init__(shards, memory, **how)
         self._claims = claims
 
-    def update_share(self, number: int, contributors: tuple[int, ...], share: int, shares: int) -> None:
-        self._claims.agrees(number, contributors, share, shares)
-        super().update_share(number, contributors, share, shares)
+    def average_and_update(self, step: int, contributors: tuple[int, ...], shard_index: int, num_shards: int) -> None:
+        self._claims.agrees(step, contributors, shard_index, num_shards)
+        super().average_and_update(step, contributors, shard_index, num_shards)
 
 
 class RecordingApplier(LogApplier):
     """The real one, which tells what it is about to do."""
 
-    def __init__(self, claims: Claims, spec: Any, shards: Shards, memory: Any) -> None:
+    def __init__(self, claims: Invariants, spec: Any, shards: ShardCache, memory: Any) -> None:
         super().__init__(spec, shards, memory)
         self._claims = claims
 
-    def _step(self, shard: Any, part: int, entry: Entry) -> None:
-        self._claims.applies(part, entry)
-        super()._step(shard, part, entry)
+    def _apply_step_entry(self, shard: Any, shard_index: int, entry: LogEntry) -> None:
+        self._claims.applies(shard_index, entry)
+        super()._apply_step_entry(shard, shard_index, entry)
 
 
 def job_of(plan: Plan) -> Job:
@@ -639,41 +660,41 @@ def spec_of(host: Host) -> Any:
     )
 
 
-def serve(host: Host, claims: Claims, rank: int, channel: int) -> None:
+def serve(host: Host, claims: Invariants, rank: int, channel: int) -> None:
     """core/exchange/parameter_server.py's ``serve`` with one exchange, which is there from the beginning."""
     run_state, memory, spec = SimulatedRunState(host), SimulatedMemory(host), spec_of(host)
     shards = SimulatedShards(claims, spec, memory, type(None), {})
     stepper, applier = RecordingStepper(claims, shards, memory), RecordingApplier(claims, spec, shards, memory)
     one: Any = parameter_server.ServerShard(spec, memory, 1, stepper, applier)  # type: ignore[arg-type]
-    run_state.notify(run_state.workers + rank)
+    run_state.notify(run_state.max_workers + rank)
     while True:
-        answer: Any = run_state.wait(lambda: parameter_server.next_turn(run_state, [one], rank, channel))
+        answer: Any = run_state.wait_until(lambda: parameter_server.next_server_task(run_state, [one], rank, channel))
         if answer in ("message", "leave"):
             claims.met["a server has left"] += answer == "leave"
             return
         _, number, what = answer
         if isinstance(what, tuple):
-            one.serve_round(run_state, number, what, rank)
+            one.apply_sync_step(run_state, number, what, rank)
         else:
-            applier.apply(number, what)
-            run_state.notify(run_state.workers + rank)
+            applier.apply_entry(number, what)
+            run_state.notify(run_state.max_workers + rank)
 
 
 @contextmanager
-def in_place(host: Host, claims: Claims, ring: int) -> Iterator[None]:
+def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[None]:
     """The kernel and the tensors are the simulation's, until the block is left; rings of leases are so long."""
     with (
         patch.object(run_state_module, "futex", Futexes(host)),
-        patch.object(state_transfer, "snapshot", Snapshots),
-        patch.object(worker_checkpointer, "snapshot", Snapshots),
-        patch.object(fast_forward, "ResumeState", lambda *_: Resumed(host.resumed)),
-        patch.object(local_runtime, "ResumeState", lambda *_: Resumed(host.resumed)),
-        patch.object(lease_table, "RING", ring),
-        patch.object(lease_table, "_WORKER", lease_table._WORKER - lease_table.RING + ring),
+        patch.object(state_transfer, "checkpoint_tensors", Snapshots),
+        patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),
+        patch.object(fast_forward, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
+        patch.object(local_runtime, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
+        patch.object(lease_table, "RING_SIZE", ring),
+        patch.object(lease_table, "_WORDS_PER_WORKER", lease_table._WORDS_PER_WORKER - lease_table.RING_SIZE + ring),
         patch.object(process_group_optimizer, "DeviceGradients", partial(SimulatedDevice, claims)),
         patch.object(process_group_optimizer, "ProcessGroups", partial(SimulatedGroups, host)),
-        patch.object(exchange_module, "Replica", partial(SimulatedReplica, claims)),
-        patch.object(exchange_module, "Shards", partial(SimulatedShards, claims)),
+        patch.object(exchange_module, "ParameterReplica", partial(SimulatedReplica, claims)),
+        patch.object(exchange_module, "ShardCache", partial(SimulatedShards, claims)),
         patch.object(exchange_module, "LogApplier", partial(RecordingApplier, claims)),
         patch.object(exchange_module, "ShardUpdater", partial(RecordingStepper, claims)),
     ):

@@ -11,35 +11,35 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.data.lease_table import RING
-from paceline.core.launcher import resume_from
+from paceline.core.data.lease_table import RING_SIZE
+from paceline.core.launcher import resume_progress
 from paceline.core.memory.channel import Channel
 from paceline.errors import HostError
 from paceline.paces import Quorum
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import (
-    Abort,
+    AbortRun,
     AddProcess,
-    Allocate,
-    AskToLeave,
+    AllocateMemory,
     CoordinatorEvent,
-    GiveMemory,
-    GiveUp,
+    DropDeadWorker,
     MessageReceived,
-    Replace,
-    SetServers,
+    RemoveWorker,
+    ReplaceProcess,
+    SendMemory,
+    SetServerGroup,
     StopServers,
 )
-from paceline.protocol.sync_steps import LEFT
+from paceline.protocol.sync_steps import EXITED
 from tests.simulation import known, plans
-from tests.simulation.claims import Batch, Claims
+from tests.simulation.claims import Batch, Invariants
 from tests.simulation.memory import Host, SimulatedLock, SimulatedRunState
 from tests.simulation.scheduler import Scheduler, Task
-from tests.simulation.worker import Life, in_place, job_of, serve
+from tests.simulation.worker import SimulatedWorkerProcess, job_of, serve, simulated_backend
 
 _INBOX = "inbox"
-_LATE_LOOKS = 2  # for each that is killed
+_LATE_POLLS_PER_KILL = 2  # for each that is killed
 _RESTARTS = 1 << 20
 
 
@@ -57,7 +57,7 @@ class World:
         self.plan = plan = plans.draw(random_, world, more, rare) if before is None else before.plan.resumed()
         self.scheduler = Scheduler(random_, trace, more if plan.naps else None)
         self.host = Host(self.scheduler, plan.workers, plan.places, plan.servers, plan.server_places, plan.parts)
-        self.claims = Claims(self.host, plan)
+        self.claims = Invariants(self.host, plan)
         self.saved: dict[str, Any] | None = None  # the checkpoint's state
         self.counted: Sequence[Batch] = ()  # the batches that count in it
         self._before = before
@@ -66,21 +66,21 @@ class World:
             self.host.resumed = before.saved
             number, loads = (before.saved["exchanges"][0][what] for what in ("number", "loads"))
             pushes_a_step = plan.workers if plan.parts and not isinstance(plan.pace, Quorum) else 1
-            self.claims = Claims(self.host, plan, before.counted, number * pushes_a_step, loads)
+            self.claims = Invariants(self.host, plan, before.counted, number * pushes_a_step, loads)
             self.claims.fallen |= before.claims.fallen_then
         self._seed, self._world, self._random, self._trace = seed, world, random_, trace
-        self._lives: dict[int, Life] = {}  # by rank, the newest
+        self._lives: dict[int, SimulatedWorkerProcess] = {}  # by rank, the newest
         self._tasks: dict[int, Task] = {}
         self._serving: dict[int, Task] = {}  # by rank, the newest
         self._aimed: int | None = None  # the server that is to be killed next
         self.claims.on_step = self._aim
         self._opened = 0
         self._inbox: list[CoordinatorEvent] = []
-        self.late_looks = 0
+        self.late_polls = 0
         if trace:
             trace(str(plan))
 
-    def run(self) -> Claims:
+    def run(self) -> Invariants:
         """Raises AssertionError where a claim does not hold."""
         try:
             is_over = self._is_played()
@@ -109,26 +109,29 @@ class World:
 
     def _play(self) -> None:
         plan, scheduler = self.plan, self.scheduler
-        scheduler.on_kill, scheduler.on_idle = self._kill, self._look_again
-        mine, its = Channel.pair()  # the launcher's way to the servers
+        scheduler.on_kill, scheduler.on_idle = self._kill, self._poll_again
+        launcher_end, server_end = Channel.pair()  # the launcher's way to the servers
         try:
-            with in_place(self.host, self.claims, plan.ring):
+            with simulated_backend(self.host, self.claims, plan.ring):
                 if self._before is None:
-                    self._start(its)
-                scheduler.start("launcher", lambda: self._launch(mine, its))
-                if plan.wishes:
-                    scheduler.start("user", lambda: self._wish(plan.wishes, messages.Scale))
-                if plan.server_wishes:
-                    scheduler.start("another", lambda: self._wish(plan.server_wishes, partial(messages.Scale, None)))
+                    self._start(server_end)
+                scheduler.start("launcher", lambda: self._launch(launcher_end, server_end))
+                if plan.worker_scalings:
+                    scheduler.start("user", lambda: self._request_scalings(plan.worker_scalings, messages.ScaleRequest))
+                if plan.server_scalings:
+                    scheduler.start(
+                        "another",
+                        lambda: self._request_scalings(plan.server_scalings, partial(messages.ScaleRequest, None)),
+                    )
                 self._plan_kill()
                 scheduler.run()
         finally:
-            mine.close()
-            its.close()
+            launcher_end.close()
+            server_end.close()
 
-    def _start(self, its: Channel) -> None:
+    def _start(self, server_end: Channel) -> None:
         for rank in range(self.plan.servers):
-            self._start_server(rank, its)
+            self._start_server(rank, server_end)
         for rank in range(self.plan.workers):
             self._start_worker(rank)
 
@@ -137,20 +140,20 @@ class World:
         """What there was to be seen in this schedule."""
         plan, met = self.plan, Counter(self.claims.met)
         met.update({"leased": plan.leased, "servers": plan.servers, "naps": plan.naps})
-        met["rings that are soon full"] = plan.leased and plan.ring < RING
+        met["rings that are soon full"] = plan.leased and plan.ring < RING_SIZE
         met["a checkpoint of the script's own"] = any(plan.loads)
         return met
 
     def _start_server(self, rank: int, channel: Channel) -> None:
         def live() -> None:
-            self._tell(MessageReceived("server", rank, messages.Joined(0)))
+            self._tell(MessageReceived("server", rank, messages.ProcessJoined(0)))
             serve(self.host, self.claims, rank, channel.fileno())
-            self._tell(messages.Exited("server", rank, 0, 0))
+            self._tell(messages.ProcessExited("server", rank, 0, 0))
 
         self._serving[rank] = self.scheduler.start(f"server {rank}", live)
 
     def _start_worker(self, rank: int) -> None:
-        life = Life(
+        life = SimulatedWorkerProcess(
             self.host,
             self.plan,
             self.claims,
@@ -160,16 +163,18 @@ class World:
 
         def live() -> None:
             life.run()
-            self._tell(messages.Exited("worker", rank, 0, 0))
+            self._tell(messages.ProcessExited("worker", rank, 0, 0))
 
         weight = self.plan.weights[rank % len(self.plan.weights)]
         self._lives[rank], self._tasks[rank] = life, self.scheduler.start(f"worker {rank}", live, weight)
 
-    def _wish(self, wishes: Sequence[tuple[int, int]], wished: Callable[[int], messages.Scale]) -> None:
-        for turns, number in wishes:
+    def _request_scalings(
+        self, scalings: Sequence[tuple[int, int]], make_request: Callable[[int], messages.ScaleRequest]
+    ) -> None:
+        for turns, number in scalings:
             for _ in range(turns):
                 self.scheduler.turn()
-            self._tell(wished(number))
+            self._tell(make_request(number))
 
     def _tell(self, event: CoordinatorEvent) -> None:
         self._inbox.append(event)
@@ -177,87 +182,91 @@ class World:
 
     # --- the launcher, as core/launcher/launcher.py: the real coordinator decides ---
 
-    def _launch(self, to_servers: Channel, its: Channel) -> None:
+    def _launch(self, to_servers: Channel, server_end: Channel) -> None:
         run_state = SimulatedRunState(self.host)
         if self._before is not None:
-            resume_from.fill_run_state(self.host.resumed, run_state, job_of(self.plan))
-            self._start(its)
-        run_state.journal.map(1, self.host.dist_optimizer.words)
+            resume_progress.restore_run_state(self.host.resumed, run_state, job_of(self.plan))
+            self._start(server_end)
+        run_state.journal.register_segment(1, self.host.step_optimizer.words)
         for loader, segment in enumerate(self.host.ledgers):
-            run_state.journal.map(100 + loader, segment.words)
+            run_state.journal.register_segment(100 + loader, segment.words)
         lock = SimulatedLock(self.scheduler, run_state.journal)
         coordinator = Coordinator(self.plan.workers, self.plan.servers, restarts=0, min_workers=1)
-        coordinator._servers._restarts = _RESTARTS
+        coordinator._servers._max_restarts = _RESTARTS
         over, given = False, 0
         while not over:
             while not self._inbox:
                 self.scheduler.sleep(_INBOX)
             self.scheduler.turn()
             event = self._inbox.pop(0)
-            if isinstance(event, MessageReceived) and isinstance(event.message, messages.Kept):
+            if isinstance(event, MessageReceived) and isinstance(event.message, messages.ScriptStateSent):
                 self._lives[event.message.rank].kept.append(event.message)
                 self.scheduler.wake(f"worker {event.message.rank}'s channel")
                 continue
             if isinstance(event, MessageReceived) and isinstance(event.message, messages.CheckpointPart):
                 self._stop(event.message)
                 continue
-            if isinstance(event, messages.Exited) and event.role == "worker" and event.status:
-                coordinator._restarts = 0 if self._gives_up(event.rank) else _RESTARTS
-            if isinstance(event, messages.Exited):
-                lock.try_to_mend()  # it may have been killed while it was leaving
-            if isinstance(event, messages.Scale):
+            if isinstance(event, messages.ProcessExited) and event.role == "worker" and event.status:
+                coordinator._max_restarts = 0 if self._gives_up(event.rank) else _RESTARTS
+            if isinstance(event, messages.ProcessExited):
+                lock.try_recover()  # it may have been killed while it was leaving
+            if isinstance(event, messages.ScaleRequest):
                 if coordinator.is_ending:
                     continue
                 if event.workers is not None:
-                    run_state.wanted = event.workers
+                    run_state.desired_workers = event.workers
             died = (
-                isinstance(event, messages.Exited) and event.role == "worker" and event.rank not in coordinator.coming
+                isinstance(event, messages.ProcessExited)
+                and event.role == "worker"
+                and event.rank not in coordinator.joining_workers
             )
-            left = died and run_state.gone[event.rank] == LEFT
+            left = died and run_state.worker_state[event.rank] == EXITED
             if left:
                 run_state.wake_all()
-            told = coordinator.handle(MessageReceived("worker", event.rank, messages.Finished())) if left else []
-            for effect in (*told, *coordinator.handle(event)):
+            finish_effects = (
+                coordinator.handle(MessageReceived("worker", event.rank, messages.ScriptFinished())) if left else []
+            )
+            for effect in (*finish_effects, *coordinator.handle(event)):
                 match effect:
-                    case Allocate(request=request, workers=workers):
-                        given = request.number
+                    case AllocateMemory(request=request, workers=workers):
+                        given = request.collective_id
                         for rank in workers:
-                            self._give(rank, request.number)
-                    case AddProcess(rank=rank, role="server") | Replace(rank=rank, role="server"):
+                            self._give(rank, request.collective_id)
+                    case AddProcess(rank=rank, role="server") | ReplaceProcess(rank=rank, role="server"):
                         self._opened += 1
-                        self._start_server(rank, its)
-                    case SetServers(server_group=server_group, kept=kept):
+                        self._start_server(rank, server_end)
+                    case SetServerGroup(server_group=server_group, server_rank_limit=kept):
                         self.claims.met["another crew"] += 1
-                        run_state.server_group, run_state.kept_servers = server_group, kept
+                        run_state.server_group, run_state.desired_servers = server_group, kept
                         run_state.wake_all()
                     case AddProcess(rank=rank):
                         self._opened += 1
                         self.claims.met["added"] += 1
                         run_state.mark_joining(rank, given)
                         self._start_worker(rank)
-                    case AskToLeave(rank=rank):
+                    case RemoveWorker(rank=rank):
                         run_state.leaving[rank] = 1
-                    case GiveMemory(rank=rank, number=number):
+                    case SendMemory(rank=rank, collective_id=number):
                         self._give(rank, number)
-                    case Replace(rank=rank):
-                        lock.try_to_mend()
-                        run_state.mark_dead(rank, for_good=False)
+                    case ReplaceProcess(rank=rank):
+                        lock.try_recover()
+                        run_state.mark_dead(rank, permanent=False)
                         self._start_worker(rank)
-                    case GiveUp(rank=rank):
+                    case DropDeadWorker(rank=rank):
                         self.claims.gives_up(rank)
-                        lock.try_to_mend()
-                        run_state.mark_dead(rank, for_good=True)
-                    case Abort(failure=failure):
+                        lock.try_recover()
+                        run_state.mark_dead(rank, permanent=True)
+                    case AbortRun(failure=failure):
                         raise AssertionError(failure.what)
                     case StopServers():
                         over = True
         self.host.over = True
-        to_servers.send(messages.Stop("all workers have finished"))
+        to_servers.send(messages.StopProcess("all workers have finished"))
         run_state.wake_all()
 
     def _stop(self, part: messages.CheckpointPart) -> None:
         """There is a checkpoint; some time later the run is stopped."""
-        self.saved, self.counted = msgspec.json.decode(part.layout), self.claims.saved[part.number]
+        self.saved, self.counted = msgspec.json.decode(part.layout), self.claims.saved[part.checkpoint_id]
         for _ in range(self.plan.stops_after):
             self.scheduler.turn()
         raise Saved
@@ -269,8 +278,8 @@ class World:
 
     def _gives_up(self, rank: int) -> bool:
         others = set(self._lives) - {rank} - self.claims.given_up
-        coming, leaving = self.host.run_state.raw("coming"), self.host.run_state.raw("leaving")
-        others = {other for other in others if not (coming[other] or leaving[other])}
+        joining, leaving = self.host.run_state.raw("joining"), self.host.run_state.raw("leaving")
+        others = {other for other in others if not (joining[other] or leaving[other])}
         if not known.LAST_IS_GIVEN_UP:
             others = {other for other in others if self._is_alive(other)}
         if rank == 0 and not self.host.run_state.stored.get(5) and not known.FIRST_IS_GIVEN_UP_EARLY:
@@ -309,7 +318,7 @@ class World:
                 self.scheduler.kill(self._tasks[rank])
                 self.claims.dies(rank)
                 self.host.break_groups()
-                self._tell(messages.Exited("worker", rank, 0, -signal.SIGKILL))
+                self._tell(messages.ProcessExited("worker", rank, 0, -signal.SIGKILL))
         serving = [rank for rank, task in sorted(self._serving.items()) if not (task.killed or task.ended)]
         if self.plan.kills_servers and serving and self._random.random() < 0.5:
             self._kill_server(self._random.choice(serving))
@@ -334,10 +343,10 @@ class World:
         self.claims.stepping.discard(f"server {rank}")
         self.scheduler.kill(task)
         self.claims.kills += 1
-        self._tell(messages.Exited("server", rank, 0, -signal.SIGKILL))
+        self._tell(messages.ProcessExited("server", rank, 0, -signal.SIGKILL))
 
     def _is_alive(self, rank: int) -> bool:
-        if self.host.run_state.raw("gone")[rank] == LEFT and not known.LEFT_ARE_KILLED:
+        if self.host.run_state.raw("worker_state")[rank] == EXITED and not known.LEFT_ARE_KILLED:
             return False
         return not (self._tasks[rank].killed or self._tasks[rank].ended)
 
@@ -348,17 +357,17 @@ class World:
         taken_up = self.host.run_state.stored.get(5) and all(lease_table.stored for lease_table in ledgers)
         return self._before is None or known.RESUMED_ARE_KILLED_AT_ONCE or bool(taken_up)
 
-    def _look_again(self) -> bool:
+    def _poll_again(self) -> bool:
         """All are asleep, of whom some may look again without being woken: after a death, and only then."""
-        self.late_looks += 1
+        self.late_polls += 1
         if sum(group.time_out() for group in self.host.groups.values()):
             return True
         asleep = [task for task in self.scheduler.asleep if task in self.host.boards]
         asleep = [task for task in asleep if self.host.boards[task].may_sleep_through(self.host, task)]
         asked = 20 if self.plan.grouped else 0  # parameters, by workers that lack them
-        if self.late_looks > _LATE_LOOKS * (self.claims.kills + self._opened) + self.plan.server_places + asked + len(
-            self.plan.server_wishes
-        ):
+        if self.late_polls > _LATE_POLLS_PER_KILL * (
+            self.claims.kills + self._opened
+        ) + self.plan.server_places + asked + len(self.plan.server_scalings):
             return False
         for task in asleep:
             self.scheduler.rouse(task)

@@ -11,39 +11,41 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.hosts.machines import Machines, some_machines
-from tests.support.patience import patience
+from tests.support.hosts.machines import Machines, start_machines
+from tests.support.timeouts import scaled_timeout
 
 _ALL = (0, 1, 2)
 
 
-def leader_of_all(machines: Machines) -> int:
+def wait_for_common_leader(machines: Machines) -> int:
     """Waits until all machines train with one coordinator, whose standby has a new copy."""
-    machines.wait(lambda: len({machines.coordinator(one) for one in _ALL}) == 1, "one coordinator")
+    machines.wait(lambda: len({machines.coordinator(host) for host in _ALL}) == 1, "one coordinator")
     machines.await_steps(*_ALL)
     leader = machines.coordinator(0)
     assert leader is not None
-    machines.await_copy(min(set(_ALL) - {leader}))
+    machines.await_checkpoint_copy(min(set(_ALL) - {leader}))
     return leader
 
 
 def longest_pause_s(machines: Machines, others: list[int], since_s: float) -> float:
-    times = sorted(at for one in others for at, _ in machines.steps(one) if at > since_s)
+    times = sorted(at for host in others for at, _ in machines.steps(host) if at > since_s)
     return max(later - earlier for earlier, later in zip([since_s, *times], times, strict=False))
 
 
-def fault(machines: Machines, chance: random.Random) -> str:
+def inject_fault(machines: Machines, chance: random.Random) -> str:
     """Makes one fault, waits until the others train without that machine, and mends it. Returns what has happened."""
-    leader = leader_of_all(machines)
+    leader = wait_for_common_leader(machines)
     victim, how = chance.choice((leader, *_ALL)), chance.choice(("lost", "shut down", "cut off", "cut off"))
-    others = [one for one in _ALL if one != victim]
+    others = [host for host in _ALL if host != victim]
     time.sleep(chance.uniform(0, 3))  # any moment of an epoch, and of a checkpoint
     began_s = time.time()
-    {"lost": machines.lose, "shut down": machines.shut_down}.get(how, lambda one: machines.hosts[one].unplug())(victim)
+    {"lost": machines.lose, "shut down": machines.shut_down}.get(how, lambda host: machines.hosts[host].unplug())(
+        victim
+    )
     machines.await_coordinator(others[0] if victim == leader else leader, *others)
     machines.await_steps(*others, count=100)
     pause_s = longest_pause_s(machines, others, began_s)
-    assert pause_s < patience(60.0), machines.report()
+    assert pause_s < scaled_timeout(60.0), machines.report()
     machines.hosts[victim].plug()
     if how != "cut off":
         machines.paceline(victim, "attach")
@@ -53,13 +55,13 @@ def fault(machines: Machines, chance: random.Random) -> str:
 
 def main(minutes: str, pace: str = "sync", seed: str = "0") -> None:
     chance, began_s, faults = random.Random(seed), time.monotonic(), 0
-    with tempfile.TemporaryDirectory() as directory, some_machines(3, Path(directory)) as machines:
+    with tempfile.TemporaryDirectory() as directory, start_machines(3, Path(directory)) as machines:
         machines.reads_output = False
         machines.run("--pace", pace)
         while time.monotonic() < began_s + 60 * float(minutes):
-            print(fault(machines, chance), flush=True)
+            print(inject_fault(machines, chance), flush=True)
             faults += 1
-        leader_of_all(machines)
+        wait_for_common_leader(machines)
         machines.finish()
     print(f"{faults} faults in {(time.monotonic() - began_s) / 60:.0f} minutes; each sample counted once per epoch")
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from tests.support.processes import hashes, kills
 from tests.support.processes.runner import Runner
 
-WAYS = (
+CONFIGS = (
     "--pace sync",
     "--pace sync --servers 2 --max-servers 4",
     "--pace sync --assign lease",
@@ -33,7 +33,7 @@ WAYS = (
     "--pace bounded:1 --servers 1 --max-servers 4",
     "--pace async --servers 2 --max-servers 4",
 )
-SAMPLES, EPOCHS, KILLS_A_JOB = 2000, 4, 8
+SAMPLES, EPOCHS, KILLS_PER_JOB = 2000, 4, 8
 ENOUGH = 10  # so many wrong jobs of one way need no more
 
 
@@ -44,7 +44,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the seed of the first job with --batches-per-step")
     given = parser.parse_args()
     bad = 0
-    for way in WAYS:
+    for way in CONFIGS:
         if given.pace is not None and not way.startswith(f"--pace {given.pace}"):
             continue
         died: Counter[str] = Counter()
@@ -53,7 +53,7 @@ def main() -> int:
         begun_s = time.monotonic()
         while any(died[role] < given.kills for role in roles) and wrong < ENOUGH:
             jobs += 1
-            found, deaths = one(way, seed=jobs)
+            found, deaths = run_with_kills(way, seed=jobs)
             died += deaths
             if found:
                 wrong += 1
@@ -69,10 +69,10 @@ def main() -> int:
 
 def compare_hashes(seeds: range) -> int:
     """Returns how many of the jobs with these seeds fail, or end with another hash than an undisturbed one."""
-    right: dict[hashes.Disturbed, set[str]] = {}
+    right: dict[hashes.Disturbance, set[str]] = {}
     total, wrong, begun_s = Counter[str](), 0, time.monotonic()
     for seed in seeds:
-        way = hashes.Disturbed.drawn(seed)
+        way = hashes.Disturbance.from_seed(seed)
         with tempfile.TemporaryDirectory() as directory:
             if way.undisturbed not in right:
                 right[way.undisturbed], _ = hashes.train(Path(directory, "undisturbed"), way.undisturbed)
@@ -92,7 +92,7 @@ def compare_hashes(seeds: range) -> int:
     return wrong
 
 
-def one(way: str, seed: int) -> tuple[str, Counter[str]]:
+def run_with_kills(way: str, seed: int) -> tuple[str, Counter[str]]:
     """What is wrong with a job, if anything; how many of its processes died, by role."""
     with tempfile.TemporaryDirectory() as directory:
         runner = Runner(Path(directory))
@@ -104,11 +104,11 @@ def one(way: str, seed: int) -> tuple[str, Counter[str]]:
                 *given,
                 samples=SAMPLES,
                 epochs=EPOCHS,
-                kills=KILLS_A_JOB,
+                kills=KILLS_PER_JOB,
                 chance=0.02,
                 seed=seed,
                 launcher=True,
-                wishes="--servers" in way,
+                scale_servers="--servers" in way,
             )
             while ended.code == -signal.SIGKILL:
                 launchers += 1

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.hosts.ray_nodes import COUNT, a_third_worker_joins, node
-from tests.support.hosts.scripts import TRAIN
-from tests.support.hosts.stage_scripts import KILLING, parameters
+from tests.support.hosts.ray_nodes import RAY_COUNT_SCRIPT, assert_third_worker_joins, node_options
+from tests.support.hosts.scripts import TRAIN_SCRIPT
+from tests.support.hosts.stage_scripts import STAGE_KILLING_SCRIPT, parameters
 from tests.support.processes.edited_script import write_project
-from tests.support.processes.habit_scripts import BATCH_SIZE, EPOCHS, SAMPLES, Case, result_in
-from tests.support.processes.kills import COUNTING, FOREVER
+from tests.support.processes.generated_scripts import BATCH_SIZE, EPOCHS, SAMPLES, Case, parse_result
+from tests.support.processes.kills import COUNTING_MODULE, ENDLESS_COUNT_SCRIPT
 from tests.support.processes.runner import Runner
 
 pytestmark = pytest.mark.timeout(300)  # raylets, and two processes that import torch
@@ -42,48 +42,48 @@ sys.exit(3)
 
 
 # Each process leaves word of its node.
-SPREAD = TRAIN.replace("sys.argv[1]", '"parameters.json"').replace(
+PIPELINED = TRAIN_SCRIPT.replace("sys.argv[1]", '"parameters.json"').replace(
     "run = paceline.init()",
     "run = paceline.init()\nimport os\nopen('node-' + os.environ.get('RAY_RAYLET_PID', 'none'), 'w').close()",
 )
 
 
 @pytest.mark.slow
-def test_one_of_three_nodes_is_lost_and_another_comes_and_each_sample_counts_once(runner: Runner, cluster: Any) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
-    os.mkfifo(runner.folder / "gone")
-    lost, _ = [cluster.add_node(**node(1)) for _ in range(2)]
+def test_lost_and_added_nodes_count_each_sample_once(runner: Runner, cluster: Any) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", RAY_COUNT_SCRIPT)
+    os.mkfifo(runner.cwd / "gone")
+    lost, _ = [cluster.add_node(**node_options(1)) for _ in range(2)]
     running = runner.start_run("count.py", "--engine", "ray", "--ray-address", cluster.address, "--workers", "3")
-    with open(runner.folder / "gone", "r+b", buffering=0) as pipe:
-        running.until("it trains")
+    with open(runner.cwd / "gone", "r+b", buffering=0) as pipe:
+        running.wait_for_output("it trains")
         cluster.remove_node(lost, allow_graceful=False)
-        running.until("is lost")  # its processes outlive their node for a moment
+        running.wait_for_output("is lost")  # its processes outlive their node for a moment
         pipe.write(bytes(9))  # one for each process that comes there, now or later
-        cluster.add_node(**node(1))
+        cluster.add_node(**node_options(1))
         ended = running.end()
     assert ended.code == 0, ended.err
-    assert json.loads((runner.folder / "counts.json").read_text()) == [3.0] * 64
-    assert (ended.answer["status"], ended.answer["workers"]) == ("done", 3)
+    assert json.loads((runner.cwd / "counts.json").read_text()) == [3.0] * 64
+    assert (ended.json_output["status"], ended.json_output["workers"]) == ("done", 3)
     assert "all is counted\n" in ended.out
-    schedules = [json.loads((runner.folder / f"schedule-{rank}.json").read_text()) for rank in range(3)]
+    schedules = [json.loads((runner.cwd / f"schedule-{rank}.json").read_text()) for rank in range(3)]
     # Passes of 6 steps and of 5; the newcomer's was another's when it joined, which may have been further.
     assert sum(steps in (15, 18) for steps in schedules) >= 2, schedules
 
 
 @pytest.mark.long
-def test_a_node_that_comes_is_used_until_control_c_ends_all(runner: Runner, cluster: Any) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("forever.py", FOREVER)
-    cluster.add_node(**node(1))
+def test_added_node_is_used_until_ctrl_c(runner: Runner, cluster: Any) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("forever.py", ENDLESS_COUNT_SCRIPT)
+    cluster.add_node(**node_options(1))
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "2", "--max-workers", "3")
     running = runner.start_run("forever.py", *options, "--pace", "bounded:2")
-    running.until("it trains")
-    a_third_worker_joins(running, cluster)
+    running.wait_for_output("it trains")
+    assert_third_worker_joins(running, cluster)
 
 
 @pytest.mark.long
-def test_a_script_that_exits_ends_the_run_in_words(runner: Runner, cluster: Any) -> None:
+def test_script_exit_ends_run_with_message(runner: Runner, cluster: Any) -> None:
     runner.write("refused.py", REFUSED)
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "1")
     ended = runner.start_run("refused.py", *options).end()
@@ -93,46 +93,46 @@ def test_a_script_that_exits_ends_the_run_in_words(runner: Runner, cluster: Any)
 
 
 @pytest.mark.long
-def test_workers_that_ask_for_gpus_have_their_own_and_sets_of_strings_have_one_order(
-    runner: Runner, cluster: Any
-) -> None:
+def test_gpu_workers_get_distinct_gpus_and_same_hash_seed(runner: Runner, cluster: Any) -> None:
     runner.write("shown.py", SHOWN)
-    cluster.add_node(**node(2), num_gpus=2)
+    cluster.add_node(**node_options(2), num_gpus=2)
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "2", "--gpus", "1")
     ended = runner.start_run("shown.py", *options).end()
     assert ended.code == 0, ended.err
-    gpus, hashes = zip(*((runner.folder / f"gpus-{rank}").read_text().split() for rank in range(2)), strict=True)
+    gpus, hashes = zip(*((runner.cwd / f"gpus-{rank}").read_text().split() for rank in range(2)), strict=True)
     assert set(gpus) == {"0", "1"}
     assert len(set(hashes)) == 1
 
 
 @pytest.mark.long
-def test_what_is_left_goes_on_with_fewer_workers_until_a_node_comes(runner: Runner, cluster: Any) -> None:
+def test_run_continues_with_fewer_workers_until_node_is_added(runner: Runner, cluster: Any) -> None:
     """The lost node had a server: all go back to the newest checkpoint, of which there is room for two."""
-    runner.write("counting.py", COUNTING)
-    runner.write("forever.py", FOREVER)
-    lost, _ = [cluster.add_node(**node(1)) for _ in range(2)]
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("forever.py", ENDLESS_COUNT_SCRIPT)
+    lost, _ = [cluster.add_node(**node_options(1)) for _ in range(2)]
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "3", "--servers", "3")
     running = runner.start_run("forever.py", *options, "--min-workers", "2", "--checkpoint-every", "9")
-    running.until(" saved in ")
+    running.wait_for_output(" saved in ")
     cluster.remove_node(lost, allow_graceful=False)
-    running.until("the run continues from step")
-    running.until("with 2 workers")
-    a_third_worker_joins(running, cluster)
+    running.wait_for_output("the run continues from step")
+    running.wait_for_output("with 2 workers")
+    assert_third_worker_joins(running, cluster)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_model_whose_layers_several_nodes_have_trains_as_in_one_process(
-    workers: int, runner: Runner, cluster: Any
-) -> None:
-    runner.write("train.py", SPREAD)
-    cluster.add_node(**node(2 * workers - 1))
+def test_multi_node_pipeline_matches_single_process(workers: int, runner: Runner, cluster: Any) -> None:
+    runner.write("train.py", PIPELINED)
+    cluster.add_node(**node_options(2 * workers - 1))
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", str(workers))
     ended = runner.start_run("train.py", *options, "--layout", "pipeline:2").end()
     assert ended.code == 0, ended.err
-    assert (ended.answer["status"], ended.answer["workers"], ended.answer["steps"]) == ("done", workers, 24)
-    assert len([*runner.folder.glob("node-*")]) == 2
+    assert (ended.json_output["status"], ended.json_output["workers"], ended.json_output["steps"]) == (
+        "done",
+        workers,
+        24,
+    )
+    assert len([*runner.cwd.glob("node-*")]) == 2
     spread = parameters(runner)
     runner.python("train.py")
     for a, b in zip(spread, parameters(runner), strict=True):
@@ -140,9 +140,9 @@ def test_a_model_whose_layers_several_nodes_have_trains_as_in_one_process(
 
 
 @pytest.mark.long
-def test_a_run_that_loses_a_stage_returns_to_its_checkpoint_by_itself(runner: Runner, cluster: Any) -> None:
-    runner.write("train.py", KILLING)
-    cluster.add_node(**node(1))
+def test_lost_stage_resumes_from_checkpoint_automatically(runner: Runner, cluster: Any) -> None:
+    runner.write("train.py", STAGE_KILLING_SCRIPT)
+    cluster.add_node(**node_options(1))
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "1", "--layout", "pipeline:2")
     ended = runner.start_run("train.py", *options, "--checkpoint-every", "5").end()
     assert ended.code == 0, ended.err
@@ -155,20 +155,22 @@ def test_a_run_that_loses_a_stage_returns_to_its_checkpoint_by_itself(runner: Ru
 
 
 @pytest.mark.long
-def test_a_new_actor_trains_the_program_of_the_start(runner: Runner, cluster: Any) -> None:
+def test_new_actor_runs_original_script(runner: Runner, cluster: Any) -> None:
     write_project(runner)
-    cluster.add_node(**node(1))
+    cluster.add_node(**node_options(1))
     ended = runner.run("train.py", "--engine", "ray", "--ray-address", cluster.address, "--workers", "2")
-    said = ended.out + ended.err
-    assert (ended.code, "learnt 1.00" in said, "note: settings.json is different" in said) == (0, True, True), said
+    output = ended.out + ended.err
+    assert (ended.code, "learnt 1.00" in output, "note: settings.json is different" in output) == (0, True, True), (
+        output
+    )
 
 
 @pytest.mark.long
-def test_a_killed_worker_gets_its_variables_back(runner: Runner, cluster: Any) -> None:
+def test_killed_worker_restores_variables(runner: Runner, cluster: Any) -> None:
     case = Case("module", ("counter", "closure", "best_weights"), rank=1, step=15, place="after")
-    cluster.add_node(**node(1))
+    cluster.add_node(**node_options(1))
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "2", "--check-first-step", "off")
     ended = runner.run(case.script, *options, args=case.arguments("kill"))
-    assert (ended.code, (runner.folder / "struck").exists()) == (0, True), ended.err
-    result, batches = result_in(ended.out), EPOCHS * SAMPLES // BATCH_SIZE
+    assert (ended.code, (runner.cwd / "struck").exists()) == (0, True), ended.err
+    result, batches = parse_result(ended.out), EPOCHS * SAMPLES // BATCH_SIZE
     assert (result["counter"], result["closure"], result["best_weights"]) == (batches, batches // 2 + 1, True)

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.hosts.ray_nodes import COUNT, TRAINS, a_third_worker_joins, node
-from tests.support.hosts.scripts import TRAIN
-from tests.support.processes.kills import COUNTING, FOREVER
+from tests.support.hosts.ray_nodes import RAY_COUNT_SCRIPT, RAY_TRAIN_SCRIPT, assert_third_worker_joins, node_options
+from tests.support.hosts.scripts import TRAIN_SCRIPT
+from tests.support.processes.kills import COUNTING_MODULE, ENDLESS_COUNT_SCRIPT
 from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
@@ -27,94 +27,94 @@ def raylet(there: Any) -> str:
     return str(found.process.pid)
 
 
-def test_workers_are_on_none_of_the_servers_nodes_and_train_to_the_same_numbers(runner: Runner, cluster: Any) -> None:
-    small, *large = [cluster.add_node(**node(count)) for count in (1, 2, 2)]
-    runner.write("train.py", TRAINS)
+def test_dedicated_server_nodes_have_no_workers_and_same_result(runner: Runner, cluster: Any) -> None:
+    small, *large = [cluster.add_node(**node_options(count)) for count in (1, 2, 2)]
+    runner.write("train.py", RAY_TRAIN_SCRIPT)
     ended = runner.start_run("train.py", *options(cluster), args=["apart.json"]).end()
     assert ended.code == 0, ended.err
-    assert (ended.answer["status"], ended.answer["workers"], ended.answer["steps"]) == ("done", 2, 24)
-    on = {(runner.folder / f"node-{rank}").read_text() for rank in range(2)}
+    assert (ended.json_output["status"], ended.json_output["workers"], ended.json_output["steps"]) == ("done", 2, 24)
+    on = {(runner.cwd / f"node-{rank}").read_text() for rank in range(2)}
     assert on <= {raylet(there) for there in large}
     assert raylet(small) not in on  # where server 1 is
-    runner.write("train.py", TRAIN.replace("nn.utils.clip_grad_norm_(model.parameters(), 1.0)", "pass"))
+    runner.write("train.py", TRAIN_SCRIPT.replace("nn.utils.clip_grad_norm_(model.parameters(), 1.0)", "pass"))
     here = runner.start_run("train.py", "--servers", "3", "--run-dir", "local", args=["local.json"]).end()
     assert here.code == 0, here.err
-    theirs, ours = (json.loads((runner.folder / name).read_text()) for name in ("apart.json", "local.json"))
-    assert theirs == ours
+    actual, expected = (json.loads((runner.cwd / name).read_text()) for name in ("apart.json", "local.json"))
+    assert actual == expected
 
 
 @pytest.mark.parametrize("pace", ["sync", "async"])
-def test_a_run_whose_server_s_node_is_lost_ends_in_words_and_goes_on(runner: Runner, cluster: Any, pace: str) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
-    os.mkfifo(runner.folder / "gone")
-    small, *_ = [cluster.add_node(**node(count)) for count in (1, 2)]
+def test_lost_server_node_fails_run_and_resume_works(runner: Runner, cluster: Any, pace: str) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", RAY_COUNT_SCRIPT)
+    os.mkfifo(runner.cwd / "gone")
+    small, *_ = [cluster.add_node(**node_options(count)) for count in (1, 2)]
     more = ("--pace", pace, "--checkpoint-every", "5", "--threads", "1")
     running = runner.start_run("count.py", *options(cluster, *more, servers=2))
-    with open(runner.folder / "gone", "r+b", buffering=0) as pipe:
-        running.until("it trains")
+    with open(runner.cwd / "gone", "r+b", buffering=0) as pipe:
+        running.wait_for_output("it trains")
         cluster.remove_node(small, allow_graceful=False)
         ended = running.end()
         assert (ended.code, ended.summary["status"]) == (5, "failed")
         assert "server 1 is lost" in ended.error
         assert "paceline resume" in ended.err
         pipe.write(bytes(9))
-        cluster.add_node(**node(1))
-        told = runner.paceline("resume", "--json", ended.directory.name)
-    assert told.code == 0, told.err
-    assert told.answer["status"] == "done"
-    assert json.loads((runner.folder / "counts.json").read_text()) == [3.0] * 64
+        cluster.add_node(**node_options(1))
+        resumed = runner.paceline("resume", "--json", ended.directory.name)
+    assert resumed.code == 0, resumed.err
+    assert resumed.json_output["status"] == "done"
+    assert json.loads((runner.cwd / "counts.json").read_text()) == [3.0] * 64
 
 
-def test_a_node_that_comes_is_used_for_a_worker(runner: Runner, cluster: Any) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("forever.py", FOREVER)
+def test_added_node_gets_worker(runner: Runner, cluster: Any) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("forever.py", ENDLESS_COUNT_SCRIPT)
     for count in (1, 2):
-        cluster.add_node(**node(count))
+        cluster.add_node(**node_options(count))
     more = ("--max-workers", "3", "--pace", "bounded:2")
     running = runner.start_run("forever.py", *options(cluster, *more, servers=2))
-    running.until("it trains")
-    a_third_worker_joins(running, cluster)
+    running.wait_for_output("it trains")
+    assert_third_worker_joins(running, cluster)
 
 
-def test_where_there_are_too_few_nodes_that_is_said(runner: Runner, cluster: Any) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("forever.py", FOREVER)
-    cluster.add_node(**node(2))
+def test_too_few_nodes_is_reported(runner: Runner, cluster: Any) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("forever.py", ENDLESS_COUNT_SCRIPT)
+    cluster.add_node(**node_options(2))
     ended = runner.start_run("forever.py", *options(cluster)).end()
     assert ended.code == 3
     assert "--server-hosts own:2 needs more nodes: the Ray cluster has 1 node beside this one" in ended.error
-    cluster.add_node(**node(2))
+    cluster.add_node(**node_options(2))
     ended = runner.start_run("forever.py", *options(cluster, servers=6)).end()
     assert ended.code == 3
     assert "servers need one for themselves, with 3 CPUs" in ended.error
-    assert not (runner.folder / "runs").exists()
+    assert not (runner.cwd / "runs").exists()
 
 
 @pytest.mark.parametrize(
-    ("pace", "every", "told"),
+    ("pace", "every", "message"),
     [
         ("sync", "3", "the run continues from step "),
         ("async", "3", "the run continues from step "),
         ("sync", "5m", "no checkpoint yet: the run starts again"),
     ],
 )
-def test_servers_are_spread_beside_workers_and_a_lost_one_sets_the_run_back(
-    runner: Runner, cluster: Any, pace: str, every: str, told: str
+def test_colocated_servers_spread_and_server_loss_rolls_back(
+    runner: Runner, cluster: Any, pace: str, every: str, message: str
 ) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
-    os.mkfifo(runner.folder / "gone")
-    nodes = [cluster.add_node(**node(1)) for _ in range(2)]
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", RAY_COUNT_SCRIPT)
+    os.mkfifo(runner.cwd / "gone")
+    nodes = [cluster.add_node(**node_options(1)) for _ in range(2)]
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "3", "--servers", "3")
     running = runner.start_run("count.py", *options, "--checkpoint-every", every, "--pace", pace)
-    with open(runner.folder / "gone", "r+b", buffering=0) as pipe:
-        running.until("servers run on 3 nodes")
-        running.until("it trains")
+    with open(runner.cwd / "gone", "r+b", buffering=0) as pipe:
+        running.wait_for_output("servers run on 3 nodes")
+        running.wait_for_output("it trains")
         cluster.remove_node(nodes[0], allow_graceful=False)
-        running.until(told)
+        running.wait_for_output(message)
         pipe.write(bytes(9))
         ended = running.end()
     assert ended.code == 0, ended.err
-    assert json.loads((runner.folder / "counts.json").read_text()) == [3.0] * 64
-    assert (ended.answer["status"], ended.answer["workers"]) == ("done", 3)
+    assert json.loads((runner.cwd / "counts.json").read_text()) == [3.0] * 64
+    assert (ended.json_output["status"], ended.json_output["workers"]) == ("done", 3)

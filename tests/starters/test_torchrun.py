@@ -11,13 +11,13 @@ import socket
 
 import pytest
 
-from tests.support.hosts.scripts import COUNT, FOREVER, TRAIN, counts
-from tests.support.processes import standing
+from tests.support.hosts.scripts import COUNT_SCRIPT, ENDLESS_TRAIN_SCRIPT, TRAIN_SCRIPT, counts
+from tests.support.processes import pause_points
 from tests.support.processes.edited_script import write_project
-from tests.support.processes.kills import COUNTING
-from tests.support.processes.left_out_script import SCRIPT as LEAVING_OUT
-from tests.support.processes.runner import Runner, Running
-from tests.support.processes.training import TRAINING, numbers
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.runner import Runner, RunningCommand
+from tests.support.processes.training import TRAINING, final_values
+from tests.support.processes.unwrapped_script import SCRIPT as LEAVING_OUT
 
 pytestmark = pytest.mark.timeout(300)  # five processes import torch, one after the other
 
@@ -43,7 +43,7 @@ for _ in range(10**9):
 """
 
 
-def torchrun(runner: Runner, *arguments: str, **variables: str) -> Running:
+def torchrun(runner: Runner, *arguments: str, **variables: str) -> RunningCommand:
     """``torchrun --standalone --nproc-per-node 2 ARGUMENTS``."""
     return runner.start("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", *arguments, **variables)
 
@@ -55,7 +55,7 @@ def two_ranks() -> dict[str, str]:
     return {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
 
 
-def manually(runner: Runner, script: str, *arguments: str, **variables: str) -> list[Running]:
+def start_manually(runner: Runner, script: str, *arguments: str, **variables: str) -> list[RunningCommand]:
     """The same without an agent, which would end all processes of its host as soon as one of them has died."""
     variables = two_ranks() | variables
     return [runner.start(script, *arguments, RANK=str(rank), **variables) for rank in range(2)]
@@ -63,13 +63,13 @@ def manually(runner: Runner, script: str, *arguments: str, **variables: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.no_fork_server
-def test_two_workers_of_torchrun_are_one_process_on_the_whole_batch(runner: Runner) -> None:
-    runner.write("train.py", TRAIN)
+def test_two_workers_match_single_process_on_whole_batch(runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
     ended = torchrun(runner, "train.py", "two.json").end()
     assert ended.code == 0, ended.err
     assert "paceline: worker" not in ended.err  # nobody was told to stop, or has lost the coordinator
     runner.python("train.py", "one.json")
-    two, one = (json.loads((runner.folder / name).read_text()) for name in ("two.json", "one.json"))
+    two, one = (json.loads((runner.cwd / name).read_text()) for name in ("two.json", "one.json"))
     for a, b in zip(two, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", 2, 24)
@@ -77,38 +77,38 @@ def test_two_workers_of_torchrun_are_one_process_on_the_whole_batch(runner: Runn
 
 
 @pytest.mark.long
-def test_one_process_of_torchrun_has_options_and_checkpoints(runner: Runner) -> None:
-    runner.write("train.py", TRAIN)
+def test_single_process_supports_options_and_checkpoints(runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
     command = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "1", "train.py", "resumed.json")
     ended = runner.start(*command, PACELINE_STEPS="5", PACELINE_CHECKPOINT_EVERY="5").end()
     assert ended.code == 0, ended.err
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", 1, 5)
     assert runner.start(*command, PACELINE_RESUME="last", PACELINE_STEPS="24").end().code == 0
     runner.python("train.py", "one.json")
-    resumed, one = (json.loads((runner.folder / name).read_text()) for name in ("resumed.json", "one.json"))
+    resumed, one = (json.loads((runner.cwd / name).read_text()) for name in ("resumed.json", "one.json"))
     for a, b in zip(resumed, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_model_whose_layers_two_ranks_have_trains_as_in_one_process(workers: int, runner: Runner) -> None:
-    runner.write("train.py", TRAIN)
+def test_two_rank_pipeline_matches_single_process(workers: int, runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
     ranks = ["--standalone", "--nproc-per-node", str(2 * workers)]
     ended = runner.start(
         "-m", "torch.distributed.run", *ranks, "train.py", "a.json", PACELINE_LAYOUT="pipeline:2:4"
     ).end()
     assert ended.code == 0, ended.err
     runner.python("train.py", "one.json")
-    spread, one = (json.loads((runner.folder / name).read_text()) for name in ("a.json", "one.json"))
+    spread, one = (json.loads((runner.cwd / name).read_text()) for name in ("a.json", "one.json"))
     for a, b in zip(spread, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", workers, 24)
 
 
 @pytest.mark.long
-def test_a_model_over_two_ranks_continues_in_the_midst_of_its_first_epoch(runner: Runner) -> None:
-    killed = TRAIN.replace("import json", "import json, os", 1).replace(
+def test_two_rank_pipeline_resumes_within_first_epoch(runner: Runner) -> None:
+    killed = TRAIN_SCRIPT.replace("import json", "import json, os", 1).replace(
         "        schedule.step()",
         "        schedule.step()\n        if run.step == 7:\n            os.kill(os.getpid(), 9)",
     )
@@ -116,22 +116,22 @@ def test_a_model_over_two_ranks_continues_in_the_midst_of_its_first_epoch(runner
     command = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "train.py", "a.json")
     runner.write("train.py", killed)
     assert runner.start(*command, **variables).end().code != 0
-    runner.write("train.py", TRAIN)
+    runner.write("train.py", TRAIN_SCRIPT)
     ended = runner.start(*command, PACELINE_RESUME="last", **variables).end()
     assert ended.code == 0, ended.err
     runner.python("train.py", "one.json")
-    spread, one = (json.loads((runner.folder / name).read_text()) for name in ("a.json", "one.json"))
+    spread, one = (json.loads((runner.cwd / name).read_text()) for name in ("a.json", "one.json"))
     for a, b in zip(spread, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
 
 
 @pytest.mark.long
-def test_what_is_left_out_is_told(runner: Runner) -> None:
+def test_unwrapped_objects_warn(runner: Runner) -> None:
     runner.write("train.py", LEAVING_OUT)
     ended = torchrun(runner, "train.py", "optimizer,all").end()
     assert ended.code == 0, ended.err
-    (told,) = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
-    assert told.startswith("warning: no data loader is wrapped")
+    (warning,) = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
+    assert warning.startswith("warning: no data loader is wrapped")
     ended = torchrun(runner, "train.py", "loader", PACELINE_RUN_DIR="others").end()
     assert ended.code == 0, ended.err
     assert (
@@ -141,9 +141,9 @@ def test_what_is_left_out_is_told(runner: Runner) -> None:
 
 
 @pytest.mark.long
-def test_workers_that_torchrun_starts_again_go_on_where_they_were(runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_restarted_workers_continue_from_same_position(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     ended = torchrun(runner, "--max-restarts", "1", "count.py", "die").end()
     assert ended.code == 0, ended.err
     assert counts(ended) == [3.0] * 64
@@ -154,11 +154,11 @@ def test_workers_that_torchrun_starts_again_go_on_where_they_were(runner: Runner
 
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "quorum:1", "bounded:1", "async:2"])
-def test_a_worker_that_is_started_again_by_hand_takes_its_place(runner: Runner, pace: str) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_manually_restarted_worker_rejoins(runner: Runner, pace: str) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     variables = two_ranks() | {"PACELINE_PACE": pace}
-    first, second = manually(runner, "count.py", "die", **variables)
+    first, second = start_manually(runner, "count.py", "die", **variables)
     assert second.end().code == -signal.SIGKILL
     again = runner.start("count.py", "die", RANK="1", **variables)
     ended = first.end()
@@ -169,11 +169,11 @@ def test_a_worker_that_is_started_again_by_hand_takes_its_place(runner: Runner, 
 
 @pytest.mark.no_fork_server  # the message would name the worker's own fork server as its child
 @pytest.mark.long
-def test_a_worker_that_does_nothing_loses_its_place(runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_hung_worker_is_killed_and_replaced(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     variables = two_ranks() | {"PACELINE_HANG_TIMEOUT": "1"}
-    first, second = manually(runner, "count.py", "hang", **variables)
+    first, second = start_manually(runner, "count.py", "hang", **variables)
     assert second.end().code == -signal.SIGKILL  # it had the coordinator's memory in use
     again = runner.start("count.py", "hang", RANK="1", **variables)
     ended = first.end()
@@ -185,11 +185,11 @@ def test_a_worker_that_does_nothing_loses_its_place(runner: Runner) -> None:
 
 
 @pytest.mark.long
-def test_who_has_coordinator_s_memory_in_use_dies_with_the_process_that_guards_it(runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_worker_mapping_coordinator_memory_dies_with_monitor(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     variables = two_ranks()
-    first, second = manually(runner, "count.py", "guard", **variables)
+    first, second = start_manually(runner, "count.py", "guard", **variables)
     assert second.end().code == -signal.SIGKILL
     again = runner.start("count.py", "guard", RANK="1", **variables)
     ended = first.end()
@@ -198,9 +198,9 @@ def test_who_has_coordinator_s_memory_in_use_dies_with_the_process_that_guards_i
 
 
 @pytest.mark.long
-def test_a_killed_worker_ends_the_run_with_exit_code_5(runner: Runner) -> None:
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+def test_killed_worker_ends_run_with_exit_code_5(runner: Runner) -> None:
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     ended = torchrun(runner, "count.py", "die").end()
     assert ended.code != 0
     assert (ended.summary["status"], ended.summary["exit_code"]) == ("failed", 5)
@@ -209,12 +209,12 @@ def test_a_killed_worker_ends_the_run_with_exit_code_5(runner: Runner) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "bounded:2"])
-def test_the_others_go_on_where_that_many_are_enough(runner: Runner, pace: str) -> None:
+def test_survivors_continue_if_min_workers_remain(runner: Runner, pace: str) -> None:
     """At sync batches are dealt by number: what the lost one had left of its part of the epoch is dealt anew."""
-    runner.write("counting.py", COUNTING)
-    runner.write("count.py", COUNT)
+    runner.write("counting.py", COUNTING_MODULE)
+    runner.write("count.py", COUNT_SCRIPT)
     variables = {"PACELINE_MIN_WORKERS": "1", "PACELINE_PACE": pace, "PACELINE_RECONNECT_TIMEOUT": "1"}
-    first, second = manually(runner, "count.py", "die", **variables)
+    first, second = start_manually(runner, "count.py", "die", **variables)
     assert second.end().code == -signal.SIGKILL
     ended = first.end()
     assert ended.code == 0, ended.err
@@ -225,10 +225,10 @@ def test_the_others_go_on_where_that_many_are_enough(runner: Runner, pace: str) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_run_is_saved_though_its_loaders_get_the_signal_too(number: signal.Signals, runner: Runner) -> None:
+def test_checkpoint_is_saved_when_loaders_also_get_signal(number: signal.Signals, runner: Runner) -> None:
     runner.write("loading.py", LOADING)
     running = torchrun(runner, "loading.py")
-    running.until("it trains")
+    running.wait_for_output("it trains")
     running.signal(number)
     ended = running.end()
     assert ended.code != 0
@@ -237,79 +237,80 @@ def test_a_run_is_saved_though_its_loaders_get_the_signal_too(number: signal.Sig
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("goes_on", "restarts"), [(False, 0), (True, 0), (True, 1)])
-def test_a_termination_is_saved_and_the_run_goes_on_from_there(goes_on: bool, restarts: int, runner: Runner) -> None:
+@pytest.mark.parametrize(("resumes", "restarts"), [(False, 0), (True, 0), (True, 1)])
+def test_sigterm_saves_checkpoint_and_run_resumes(resumes: bool, restarts: int, runner: Runner) -> None:
     """As of a job that SLURM or Kubernetes takes from its hosts: torchrun hears it, and tells its processes. Where it
     may restart it tells them the same to do so."""
-    stands = "run.is_main and (epoch, steps) == (1, 3) and stand(1)"
-    runner.write("counting.py", COUNTING)
+    pause_code = "run.is_main and (epoch, steps) == (1, 3) and stand(1)"
+    runner.write("counting.py", COUNTING_MODULE)
     runner.write(
-        "count.py", f"from standing import stand\n{COUNT}".replace("mark(counts", f"{stands}\n        mark(counts")
+        "count.py",
+        f"from standing import stand\n{COUNT_SCRIPT}".replace("mark(counts", f"{pause_code}\n        mark(counts"),
     )
-    standing.prepare(runner, [1])
+    pause_points.prepare(runner, [1])
     running = torchrun(runner, "--max-restarts", str(restarts), "count.py")
-    with standing.at(runner, running, 1) as events:
+    with pause_points.paused_at(runner, running, 1) as events:
         running.signal(signal.SIGTERM)
-        events.until("stopping after this step")
-        for pid in running.others():  # SLURM tells every process
+        events.wait_for_output("stopping after this step")
+        for pid in running.descendant_pids():  # SLURM tells every process
             os.kill(pid, signal.SIGTERM)
     ended = running.end()
     assert ended.code != 0
     assert (ended.summary["status"], ended.summary["exit_code"]) == ("interrupted", 130)
     assert [event["text"] for event in ended.events if event.get("kind") == "checkpoint"]
-    if goes_on:
+    if resumes:
         again = torchrun(runner, "count.py", PACELINE_RESUME="last").end()
         assert again.code == 0, again.err
         assert counts(again) == [3.0] * 64
 
 
 @pytest.mark.long
-def test_what_coordinator_refuses_ends_all(runner: Runner) -> None:
-    runner.write("forever.py", FOREVER)
-    first, second = manually(runner, "forever.py", PACELINE_PACE="fast")
-    ended, theirs = first.end(), second.end()
-    assert (ended.code, theirs.code) == (1, 1)
+def test_coordinator_rejection_ends_all_processes(runner: Runner) -> None:
+    runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
+    first, second = start_manually(runner, "forever.py", PACELINE_PACE="fast")
+    ended, peer_result = first.end(), second.end()
+    assert (ended.code, peer_result.code) == (1, 1)
     assert "unknown pace 'fast'" in ended.err
-    assert "rank 0 could not start the run: the run's coordinator ended with exit code 2" in theirs.err
+    assert "rank 0 could not start the run: the run's coordinator ended with exit code 2" in peer_result.err
 
 
 @pytest.mark.long
-def test_a_run_that_is_resumed_goes_on_to_the_bit(runner: Runner) -> None:
+def test_resume_is_bit_exact(runner: Runner) -> None:
     """From the middle of a pass: random numbers, buffers and what the script keeps are those of either process."""
-    standing.prepare(runner, [])
+    pause_points.prepare(runner, [])
     runner.write("train.py", TRAINING)
     arguments = ("train.py", "3", "0")
-    for running in manually(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9"):
+    for running in start_manually(runner, *arguments, PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9"):
         ended = running.end()
         assert ended.code == 0, ended.err
-    expected = numbers(ended)
+    expected = final_values(ended)
     (ended.directory / "numbers.json").unlink()
     for late in sorted((ended.directory / "checkpoints").iterdir())[3:]:
         shutil.rmtree(late)
     # By its name: ``last`` begins a new run where the newest is done.
-    coordinator, other = manually(runner, *arguments, PACELINE_RESUME=ended.directory.name, PACELINE_JSON="1")
-    told = coordinator.end()
-    assert (told.code, other.end().code) == (0, 0), told.err
-    assert "continues after step 15" in told.err
-    assert numbers(told) == expected
+    coordinator, other = start_manually(runner, *arguments, PACELINE_RESUME=ended.directory.name, PACELINE_JSON="1")
+    resumed = coordinator.end()
+    assert (resumed.code, other.end().code) == (0, 0), resumed.err
+    assert "continues after step 15" in resumed.err
+    assert final_values(resumed) == expected
 
 
 @pytest.mark.slow
-def test_restarted_ranks_name_the_files_that_were_edited(runner: Runner) -> None:
+def test_restarted_ranks_report_edited_files(runner: Runner) -> None:
     write_project(runner)
     ended = torchrun(runner, "--max-restarts", "1", "train.py").end()
-    said = ended.out + ended.err
-    assert said.count("has another version of train.py, src/common.py, settings.json than rank 0 had") == 1, said
+    output = ended.out + ended.err
+    assert output.count("has another version of train.py, src/common.py, settings.json than rank 0 had") == 1, output
 
 
 @pytest.mark.slow
-def test_last_continues_only_a_run_with_the_same_arguments(runner: Runner) -> None:
+def test_resume_last_requires_same_arguments(runner: Runner) -> None:
     write_project(runner)
     variables = {"PACELINE_RESUME": "last", "PACELINE_CHECKPOINT_EVERY": "5"}
     assert torchrun(runner, "train.py", "first", **variables).end().code != 0
     other = torchrun(runner, "train.py", "second", PACELINE_STEPS="1", **variables).end()
     assert "with these arguments has a checkpoint" in other.err
     assert "continues after step" not in other.out + other.err
-    shutil.rmtree(max((runner.folder / "runs").iterdir()))
+    shutil.rmtree(max((runner.cwd / "runs").iterdir()))
     allowed = torchrun(runner, "train.py", "second", PACELINE_ALLOW_CHANGES="1", **variables).end()
     assert "(edited); the arguments (were: first; now: second)" in allowed.out + allowed.err

@@ -6,13 +6,13 @@ import mmap
 import os
 import struct
 
-from paceline.core.memory.lock import Lock
+from paceline.core.memory.process_lock import InterProcessLock
 
 TIMES = 2000
 _COUNT = struct.Struct("q")
 
 
-def count_up(memory: mmap.mmap, lock: Lock) -> None:
+def count_up(memory: mmap.mmap, lock: InterProcessLock) -> None:
     """Read, and write one more: updates are lost where two do it at once."""
     for _ in range(TIMES):
         with lock:

@@ -24,10 +24,10 @@ def blocks(text: str, language: str) -> list[str]:
 
 def sessions(text: str) -> list[list[str]]:
     """Commands in the order to type them: a list for each `sh` block, and one for each table cell that is a command."""
-    found = [_COMMENT.sub("", body.replace("\\\n", " ")).splitlines() for body in blocks(text, "sh")]
+    groups = [_COMMENT.sub("", body.replace("\\\n", " ")).splitlines() for body in blocks(text, "sh")]
     cells = [cell for row in _IN_TABLE.findall(_without_code(text)) for cell in row.split("|")]
-    found += [[match[1]] for match in map(_COMMAND.fullmatch, map(str.strip, cells)) if match]
-    return [[" ".join(line.split()) for line in lines if line.strip()] for lines in found]
+    groups += [[match[1]] for match in map(_COMMAND.fullmatch, map(str.strip, cells)) if match]
+    return [[" ".join(line.split()) for line in lines if line.strip()] for lines in groups]
 
 
 def commands(text: str) -> list[str]:

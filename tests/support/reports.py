@@ -11,14 +11,14 @@ import msgspec
 from paceline.events import Metric
 
 
-def size(path: Path) -> tuple[int, int]:
+def png_size(path: Path) -> tuple[int, int]:
     header = path.read_bytes()[:24]
     assert header.startswith(b"\x89PNG")
     width, height = struct.unpack(">II", header[16:])
     return width, height
 
 
-def written(directory: Path, losses: Sequence[float | None]) -> Path:
+def write_metrics(directory: Path, losses: Sequence[float | None]) -> Path:
     path = directory / "metrics.jsonl"
     lines = [
         msgspec.json.encode(Metric(step, 1, float(step), loss, 8, 0.08, 0.015, 0.005))

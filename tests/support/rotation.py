@@ -17,7 +17,7 @@ import pytest
 from tests.support.paths import ROOT
 
 VARIABLE = "TEST_ROTATION"
-TEST_SHARE = 1 / 8  # of the cases of a test that is ``sampled``, or that trains a whole run
+TEST_SHARE = 1 / 8  # of the cases of a test that is ``loader_with_sampler``, or that trains a whole run
 CI_SAMPLED_SHARE = 1 / 4
 CI_LONG_SHARE = 1 / 40
 _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
@@ -25,10 +25,10 @@ _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
 
 def rotation() -> int:
     """Returns the number in TEST_ROTATION, or else one made of the commit's hash. 0 without git."""
-    if given := os.environ.get(VARIABLE):
-        if not given.isdecimal():
-            raise pytest.UsageError(f"{VARIABLE} must be a number, not {given!r}")
-        return int(given)
+    if value := os.environ.get(VARIABLE):
+        if not value.isdecimal():
+            raise pytest.UsageError(f"{VARIABLE} must be a number, not {value!r}")
+        return int(value)
     try:
         commit = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=True)
     except (OSError, subprocess.CalledProcessError):
@@ -63,8 +63,8 @@ def mark(items: Sequence[pytest.Item], start: int) -> None:
 
 def _is_long(item: pytest.Item) -> bool:
     """True if the case, its test or its module is marked ``long``. A test marked ``slow`` overrides its module."""
-    own = {marker.name for marker in item.own_markers}
-    return "long" in own or ("slow" not in own and item.get_closest_marker("long") is not None)
+    markers = {marker.name for marker in item.own_markers}
+    return "long" in markers or ("slow" not in markers and item.get_closest_marker("long") is not None)
 
 
 def _shares(item: pytest.Item) -> tuple[float, float]:

@@ -7,8 +7,8 @@ import torch
 
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params.flat_layout import FlatLayout, ParameterEntry
-from paceline.core.params.optimizers import StateItem
-from paceline.protocol.partition import padded
+from paceline.core.params.optimizers import OptimizerStateItem
+from paceline.protocol.partition import padded_size
 
 
 def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> FlatLayout:
@@ -21,14 +21,14 @@ def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool
         entry = ParameterEntry(
             f"p{number}", shape, stride, dtype, 0, 0, size, shape[1] if with_rows and size and len(shape) == 2 else 0
         )
-        entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector, 0)))
-        sizes[entry.vector] = entries[-1].offset + padded(size)
+        entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector_name, 0)))
+        sizes[entry.vector_name] = entries[-1].offset + padded_size(size)
     return FlatLayout(tuple(entries), sizes)
 
 
 def make_spec(
     table: FlatLayout,
-    items: list[StateItem],
+    items: list[OptimizerStateItem],
     workers: int,
     servers: int,
     settings_bytes: int,

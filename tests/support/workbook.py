@@ -46,10 +46,10 @@ def workbook(*, hidden: str = "", calculates: bool = False, **sheets: list[list[
     return data.getvalue()
 
 
-def _cell(place: str, cell: str | float) -> str:
+def _cell(reference: str, cell: str | float) -> str:
     if not isinstance(cell, str):
-        return f'<c r="{place}"><v>{cell}</v></c>'
+        return f'<c r="{reference}"><v>{cell}</v></c>'
     if cell.startswith("="):
         formula, _, result = cell[1:].partition(" -> ")
-        return f'<c r="{place}"><f>{formula}</f>{f"<v>{result}</v>" * bool(result)}</c>'
-    return f'<c r="{place}" t="inlineStr"><is><t>{cell}</t></is></c>'
+        return f'<c r="{reference}"><f>{formula}</f>{f"<v>{result}</v>" * bool(result)}</c>'
+    return f'<c r="{reference}" t="inlineStr"><is><t>{cell}</t></is></c>'

@@ -11,20 +11,20 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from paceline.config import ASSIGNMENTS, CODECS, DATA, MAX_SERVERS, Job, parse_layout, seconds_of
+from paceline.config import ASSIGN_MODES, CODECS, DATA_MODES, MAX_SERVERS, Job, parse_duration_s, parse_layout
 from paceline.errors import UsageError
-from paceline.paces import MAX_WORKERS, PACES, Async, Bounded, Local, Pace, Quorum, Sync, parse_pace
+from paceline.paces import MAX_WORKERS, PACE_FORMATS, Async, Bounded, Local, Pace, Quorum, Sync, parse_pace
 
-APART = {"engine": "ray", "servers_apart": True}
-WHOLE = st.integers(1, 2**53)
+DEDICATED_SERVERS = {"engine": "ray", "servers_apart": True}
+POSITIVE_INTS = st.integers(1, 2**53)
 PACE: st.SearchStrategy[Pace] = st.one_of(
     st.just(Sync()),
     st.integers(1, MAX_WORKERS).map(Quorum),
     st.integers(0, 2**53).map(Bounded),
-    WHOLE.map(Async),
+    POSITIVE_INTS.map(Async),
     st.builds(
         Local,
-        WHOLE,
+        POSITIVE_INTS,
         st.floats(0, allow_nan=False, allow_infinity=False),
         st.floats(0, 1, exclude_max=True),
     ),
@@ -38,7 +38,7 @@ PACE: st.SearchStrategy[Pace] = st.one_of(
 @example(Local(8, 0.7, 0.9))
 @example(Local(8, 1.0, 0.0))
 @example(Local(8, 1e-7, 0.1 + 0.2))
-def test_the_word_of_a_pace_is_that_pace(pace: Pace) -> None:
+def test_pace_round_trips_through_text(pace: Pace) -> None:
     assert parse_pace(str(pace)) == pace
     assert parse_pace(f" {str(pace).upper()} ") == pace
 
@@ -61,40 +61,40 @@ def test_the_word_of_a_pace_is_that_pace(pace: Pace) -> None:
         ("local:8:1:0", Local(8)),
     ],
 )
-def test_words_are_read_as_they_are_documented(text: str, pace: Pace) -> None:
+def test_parse_pace_reads_documented_forms(text: str, pace: Pace) -> None:
     assert parse_pace(text) == pace
 
 
-def test_the_shortest_word_is_shown() -> None:
+def test_pace_str_is_shortest_form() -> None:
     shown = [str(p) for p in (Sync(), Quorum(2), Bounded(), Async(), Async(4), Local(), Local(4, 0.7, 0.9))]
     assert shown == ["sync", "quorum:2", "bounded:3", "async", "async:4", "local:32", "local:4:nesterov"]
     assert str(Local(4, 0.5, 0.25)) == "local:4:0.5:0.25"
 
 
-def test_every_pace_that_errors_name_is_one() -> None:
-    for word in PACES:
+def test_paces_listed_in_errors_are_valid() -> None:
+    for word in PACE_FORMATS:
         numbered = word.replace(":LR:MOMENTUM", ":0.5:0.5").replace("K", "2").replace("S", "2").replace("H", "2")
         assert str(parse_pace(numbered)) == numbered
 
 
 @pytest.mark.parametrize("text", ["", "synk", "sync:2", "async:2:3", "local:2:fast", "ssp:3", "fast"])
-def test_an_unknown_pace_is_answered_with_all_there_are(text: str) -> None:
+def test_unknown_pace_error_lists_all_paces(text: str) -> None:
     with pytest.raises(UsageError) as raised:
         parse_pace(text)
     assert repr(text) in raised.value.what
-    assert all(word in raised.value.why for word in PACES)
+    assert all(word in raised.value.why for word in PACE_FORMATS)
     assert raised.value.fix
 
 
 @pytest.mark.parametrize(("text", "fix"), [("asinc", "async"), ("quorm:2", "quorum:2"), ("locale:8", "local:8")])
-def test_a_slip_is_answered_with_the_nearest_word(text: str, fix: str) -> None:
+def test_misspelled_pace_suggests_nearest(text: str, fix: str) -> None:
     with pytest.raises(UsageError) as raised:
         parse_pace(text)
     assert raised.value.options == {"pace": fix}
 
 
 @pytest.mark.parametrize("text", ["quorum", "quorum:1:2"])
-def test_quorum_without_its_number_is_answered_with_one(text: str) -> None:
+def test_quorum_requires_exactly_one_count(text: str) -> None:
     with pytest.raises(UsageError, match="needs one number") as raised:
         parse_pace(text)
     assert raised.value.options == {"pace": "quorum:2"}
@@ -102,20 +102,20 @@ def test_quorum_without_its_number_is_answered_with_one(text: str) -> None:
 
 @pytest.mark.parametrize("number", ["", "x", "1.5", "-1", "+1", "1_0", "٣", " 2 3"])
 @pytest.mark.parametrize("word", ["quorum", "bounded", "async", "local"])
-def test_what_is_no_whole_number_is_named(word: str, number: str) -> None:
+def test_parse_pace_rejects_non_integer(word: str, number: str) -> None:
     with pytest.raises(UsageError, match="where a whole number belongs") as raised:
         parse_pace(f"{word}:{number}")
     assert f"has {number!r} where" in raised.value.what
 
 
 @pytest.mark.parametrize("numbers", ["fast:0.9", "0.7:", "0,7:0.9"])
-def test_what_is_no_number_is_named(numbers: str) -> None:
+def test_parse_pace_rejects_non_number(numbers: str) -> None:
     with pytest.raises(UsageError, match="where a number belongs"):
         parse_pace(f"local:8:{numbers}")
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("quorum:0", "quorum is 0; it must be 1 or more"),
         ("quorum:257", "quorum is 257; it must be 256 or less"),
@@ -129,21 +129,21 @@ def test_what_is_no_number_is_named(numbers: str) -> None:
         ("local:8:1:-0.1", "outer_momentum is -0.1; it must be 0 or more and below 1"),
     ],
 )
-def test_numbers_out_of_range_are_answered_with_the_range(text: str, says: str) -> None:
+def test_pace_out_of_range_error_gives_range(text: str, message: str) -> None:
     with pytest.raises(UsageError) as raised:
         parse_pace(text)
-    assert raised.value.what == f"pace {text!r}: {says}"
+    assert raised.value.what == f"pace {text!r}: {message}"
 
 
 @pytest.mark.parametrize("value", [True, 2.0, "2", None])
 @pytest.mark.parametrize("kind", [Quorum, Bounded, Async, Local])
-def test_counts_are_whole_numbers(kind: Any, value: Any) -> None:
+def test_pace_counts_must_be_integers(kind: Any, value: Any) -> None:
     with pytest.raises(UsageError, match=f"is {value!r}; it must be a whole number"):
         kind(value)
 
 
 @pytest.mark.parametrize("value", [True, "0.5", None])
-def test_the_outer_step_takes_numbers(value: Any) -> None:
+def test_outer_lr_must_be_number(value: Any) -> None:
     with pytest.raises(UsageError, match=r"outer_lr is .*; it must be a number, 0 or more"):
         Local(8, value)
 
@@ -152,7 +152,7 @@ def test_the_outer_step_takes_numbers(value: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({"workers": 0}, "workers is 0; it must be 1 or more"),
         ({"workers": MAX_WORKERS + 1}, "workers is 257; it must be 256 or less"),
@@ -198,43 +198,41 @@ def test_the_outer_step_takes_numbers(value: Any) -> None:
             "server-hosts is 2; under torchrun it must be own:2",
         ),
         (
-            {**APART, "servers": 2, "server_hosts": 3},
+            {**DEDICATED_SERVERS, "servers": 2, "server_hosts": 3},
             "server-hosts is own:3, and there are 2 servers: each host needs one",
         ),
         (
-            {**APART, "servers": 1, "server_hosts": 2},
+            {**DEDICATED_SERVERS, "servers": 1, "server_hosts": 2},
             "server-hosts is own:2, and there is 1 server: each host needs one",
         ),
         (
-            {**APART, "servers": 2, "server_hosts": 2, "max_servers": 3},
+            {**DEDICATED_SERVERS, "servers": 2, "server_hosts": 2, "max_servers": 3},
             "max-servers is 3, and servers are on 2 hosts",
         ),
     ],
 )
-def test_each_field_is_answered_with_its_range(options: dict[str, Any], says: str) -> None:
+def test_invalid_job_field_error_gives_range(options: dict[str, Any], message: str) -> None:
     with pytest.raises(UsageError) as raised:
         Job("test", **options)
-    assert raised.value.what == says
+    assert raised.value.what == message
 
 
 @pytest.mark.parametrize("pace", [Sync(), Quorum(2), Bounded(), Async(), Async(4), Local()], ids=str)
-def test_servers_on_several_hosts_are_for_paces_that_bring_gradients(
-    pace: Pace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_multi_host_servers_need_pace_that_sends_gradients(pace: Pace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS")
-    options: dict[str, Any] = {**APART, "servers": 5, "pace": pace}
-    assert Job("test", **options).server_places == 10
+    options: dict[str, Any] = {**DEDICATED_SERVERS, "servers": 5, "pace": pace}
+    assert Job("test", **options).server_limit == 10
     if isinstance(pace, Async | Local) and pace.every > 1:
         with pytest.raises(UsageError, match=f"pace {pace} does not work with servers on 2 hosts"):
             Job("test", **options, server_hosts=2)
         return
     job = Job("test", **options, server_hosts=2)
-    assert (job.server_places, list(job.servers_on(0)), job.servers_elsewhere) == (5, [0, 2, 4], [1, 3])
+    assert (job.server_limit, list(job.servers_on(0)), job.servers_elsewhere) == (5, [0, 2, 4], [1, 3])
     assert job.threads_at_home(12, workers=2) == 4
-    assert Job("test", **options, server_hosts=2, max_servers=5).server_places == 5
+    assert Job("test", **options, server_hosts=2, max_servers=5).server_limit == 5
 
 
-def test_a_quorum_is_of_the_workers_there_are() -> None:
+def test_quorum_cannot_exceed_workers() -> None:
     assert Job("test", workers=3, pace=Quorum(3)).pace == Quorum(3)
     with pytest.raises(UsageError, match="pace quorum:4 needs 4 workers, and there are 3 workers") as raised:
         Job("test", workers=3, pace=Quorum(4))
@@ -243,7 +241,7 @@ def test_a_quorum_is_of_the_workers_there_are() -> None:
 
 @pytest.mark.parametrize("options", [{"staleness_damping": True}, {"compensate": 0.04}, {"compensate": 0.0}])
 @pytest.mark.parametrize("pace", [Sync(), Quorum(1), Bounded(), Async(), Async(4), Local()], ids=str)
-def test_what_mends_staleness_is_for_paces_that_have_it(pace: Pace, options: dict[str, Any]) -> None:
+def test_staleness_options_need_bounded_or_async(pace: Pace, options: dict[str, Any]) -> None:
     if isinstance(pace, Bounded | Async):
         job = Job("test", pace=pace, **options)
         assert {name: getattr(job, name) for name in options} == options
@@ -254,9 +252,9 @@ def test_what_mends_staleness_is_for_paces_that_have_it(pace: Pace, options: dic
     assert raised.value.what == f"{name} is for paces bounded and async; the pace is {pace}"
 
 
-@pytest.mark.parametrize("data", DATA)
+@pytest.mark.parametrize("data", DATA_MODES)
 @pytest.mark.parametrize("pace", [Sync(), Quorum(1), Bounded(), Async(), Async(4), Local()], ids=str)
-def test_samples_are_leased_where_each_push_counts_alone_and_all_have_the_data(pace: Pace, data: str) -> None:
+def test_assign_defaults_to_lease_for_async_paces_with_shared_data(pace: Pace, data: str) -> None:
     leased = isinstance(pace, Bounded | Async) and data != "own"
     assert Job("test", pace=pace, data=data).assign == ("lease" if leased else "round_robin")
     if data != "own":
@@ -267,36 +265,37 @@ def test_samples_are_leased_where_each_push_counts_alone_and_all_have_the_data(p
 
 
 @pytest.mark.parametrize(
-    ("name", "known"), [("assign", ASSIGNMENTS), ("data", DATA), ("engine", ("local", "ray")), ("codec", CODECS)]
+    ("name", "choices"),
+    [("assign", ASSIGN_MODES), ("data", DATA_MODES), ("engine", ("local", "ray")), ("codec", CODECS)],
 )
-def test_words_are_answered_with_all_there_are(name: str, known: tuple[str, ...]) -> None:
-    for word in known:
+def test_invalid_choice_error_lists_all_choices(name: str, choices: tuple[str, ...]) -> None:
+    for word in choices:
         assert getattr(Job("test", **{name: word}), name) == word  # type: ignore[arg-type]
     with pytest.raises(UsageError) as raised:
-        Job("test", **{name: known[0][:-1]})  # type: ignore[arg-type]
-    assert raised.value.what == f"{name} is {known[0][:-1]!r}; it must be one of: {', '.join(known)}"
-    assert raised.value.fix == f"{name}={known[0]!r}"
+        Job("test", **{name: choices[0][:-1]})  # type: ignore[arg-type]
+    assert raised.value.what == f"{name} is {choices[0][:-1]!r}; it must be one of: {', '.join(choices)}"
+    assert raised.value.fix == f"{name}={choices[0]!r}"
 
 
-def test_the_old_name_of_a_field_still_works() -> None:
+def test_runs_is_alias_of_run_dir() -> None:
     job = Job("test", runs="elsewhere")  # type: ignore[call-arg]
     assert (job.run_dir, job.runs) == (Path("elsewhere"), Path("elsewhere"))
     assert replace(job, run_dir=Path("other")).runs == Path("other")
 
 
-def test_a_pace_may_be_given_as_text() -> None:
+def test_job_accepts_pace_as_text() -> None:
     assert Job("test", pace="bounded:4").pace == Bounded(4)  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="unknown pace 'fast'"):
         Job("test", pace="fast")  # type: ignore[arg-type]
 
 
-def test_an_unknown_field_is_answered_with_the_nearest() -> None:
+def test_unknown_job_field_suggests_nearest() -> None:
     with pytest.raises(UsageError, match="a run has no option 'worker'") as raised:
         Job("test", worker=3)  # type: ignore[call-arg]
     assert raised.value.fix == "workers=3"
 
 
-def test_ray_spreads_servers_that_can_be_spread() -> None:
+def test_ray_spreads_servers_over_hosts_when_possible() -> None:
     assert Job("test", servers=3, engine="ray").server_hosts == 0  # as many as there are
     others: list[dict[str, Any]] = [{"pace": Local()}, {"max_servers": 4}, {"servers_apart": True}, {"server_hosts": 1}]
     for options in others:
@@ -314,9 +313,7 @@ def test_ray_spreads_servers_that_can_be_spread() -> None:
     ],
 )
 @pytest.mark.parametrize("engine", ["ray", "torchrun"])
-def test_servers_on_own_hosts_are_the_same_job_in_both_spellings(
-    engine: str, new: dict[str, Any], old: dict[str, Any]
-) -> None:
+def test_server_hosts_own_equals_servers_apart(engine: str, new: dict[str, Any], old: dict[str, Any]) -> None:
     job = Job("test", servers=3, engine=engine, **new)
     assert job == Job("test", servers=3, engine=engine, **old)
     assert Job("test", servers=3, engine=engine, server_hosts=job.server_hosts_text) == job  # type: ignore[arg-type]
@@ -326,7 +323,7 @@ def test_servers_on_own_hosts_are_the_same_job_in_both_spellings(
     ("typed", "meant"),
     [("2", 2), ("own:0", "own"), ("own:65", "own"), ("own:", "own"), ("own:two", "own"), ("apart", "own"), ("", "own")],
 )
-def test_another_word_for_server_hosts_is_refused(typed: str, meant: int | str) -> None:
+def test_invalid_server_hosts_is_rejected(typed: str, meant: int | str) -> None:
     with pytest.raises(UsageError) as raised:
         Job("test", servers=3, engine="ray", server_hosts=typed)  # type: ignore[arg-type]
     assert raised.value.what == f"server-hosts is {typed!r}; it must be a whole number, own or own:N"
@@ -343,19 +340,19 @@ def test_another_word_for_server_hosts_is_refused(typed: str, meant: int | str) 
         ({"keep": 1}, True),
     ],
 )
-def test_checkpoints_stay_after_the_run_if_the_user_asked_for_some(options: dict[str, Any], stay: bool) -> None:
+def test_checkpoints_are_kept_only_if_requested(options: dict[str, Any], stay: bool) -> None:
     assert Job("test", **options).keeps_checkpoints == stay
 
 
 @pytest.mark.parametrize(
     ("text", "seconds"), [("30s", 30), ("5m", 300), ("2h", 7200), ("5", 0), ("m", 0), ("-1m", 0), ("1.5h", 0), ("", 0)]
 )
-def test_a_time_is_a_whole_number_and_its_unit(text: str, seconds: int) -> None:
-    assert seconds_of(text) == seconds
+def test_duration_is_integer_with_unit(text: str, seconds: int) -> None:
+    assert parse_duration_s(text) == seconds
 
 
 @pytest.mark.parametrize(("gpus", "workers", "needed"), [(0, 3, 0), (1, 3, 3), (2, 3, 6), (0.5, 3, 2), (0.6, 3, 3)])
-def test_a_worker_has_its_part_of_one_gpu(gpus: float, workers: int, needed: int) -> None:
+def test_gpu_count_supports_fractions(gpus: float, workers: int, needed: int) -> None:
     assert Job("test", gpus=gpus).gpus_of(workers) == needed
 
 
@@ -369,19 +366,19 @@ def test_a_worker_has_its_part_of_one_gpu(gpus: float, workers: int, needed: int
         ("pipeline:2:0", "1 to 64 micro-batches", "pipeline:2"),
     ],
 )
-def test_layouts_that_do_not_exist_are_refused(layout: str, words: str, fix: str) -> None:
+def test_unknown_layout_is_rejected(layout: str, words: str, fix: str) -> None:
     with pytest.raises(UsageError) as caught:
         Job("train", layout=layout)
     assert words in caught.value.what
     assert caught.value.options == {"layout": fix}
 
 
-def test_a_layout_tells_processes_and_micro_batches() -> None:
+def test_parse_layout_returns_stages_and_micro_batches() -> None:
     assert [parse_layout(layout) for layout in ("none", "pipeline:2", "pipeline:2:8")] == [(1, 1), (2, 0), (2, 8)]
 
 
 @pytest.mark.parametrize(("limit", "threads"), [("", 2), ("1", 1), ("16", 2), ("2,1", 2)])
-def test_the_processes_of_a_layout_share_the_cores(limit: str, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_layout_processes_share_cores(limit: str, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", limit)
     assert Job("train", workers=2, layout="pipeline:2:8").threads_at_home(8, 2) == threads
     assert Job("train", workers=2, threads=3).threads_at_home(8, 2) == 3
@@ -397,6 +394,6 @@ def test_the_processes_of_a_layout_share_the_cores(limit: str, threads: int, mon
         ("pace async does not work with layout pipeline:2 over several machines and 2 workers", {"pace": Async()}),
     ],
 )
-def test_what_does_not_work_with_a_layout_over_machines_is_refused(words: str, options: dict[str, Any]) -> None:
+def test_multi_host_layout_rejects_unsupported_options(words: str, options: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=words):
         Job("train", layout="pipeline:2", engine="torchrun", **options)

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.config import ASSIGNMENTS, DATA, ENGINES, Job
-from paceline.config_file import dump, load
+from paceline.config import ASSIGN_MODES, DATA_MODES, ENGINES, Job
+from paceline.config_file import dump_config, load_config
 from paceline.core.process.process_config import decode_job, encode_job
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import Async, Bounded, Local, Quorum, Sync
@@ -17,16 +17,16 @@ from paceline.paces import Async, Bounded, Local, Quorum, Sync
 counts = st.none() | st.integers(1, 2**53)
 paths = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1).map(Path)
 rates = st.floats(0, allow_nan=False, allow_infinity=False)
-in_rounds = st.one_of(
+synchronous_paces = st.one_of(
     st.just(Sync()),
     st.integers(1, 256).map(Quorum),
     st.builds(Local, st.integers(1, 2**53), rates, st.floats(0, 1, exclude_max=True)),
 )
-on_arrival = st.integers(0, 2**53).map(Bounded) | st.integers(1, 2**53).map(Async)
+asynchronous_paces = st.integers(0, 2**53).map(Bounded) | st.integers(1, 2**53).map(Async)
 paces = st.one_of(
-    st.fixed_dictionaries({"pace": in_rounds}),
+    st.fixed_dictionaries({"pace": synchronous_paces}),
     st.fixed_dictionaries(
-        {"pace": on_arrival, "staleness_damping": st.booleans(), "compensate": st.none() | st.floats(0, 1e38)}
+        {"pace": asynchronous_paces, "staleness_damping": st.booleans(), "compensate": st.none() | st.floats(0, 1e38)}
     ),
 )
 
@@ -58,8 +58,8 @@ jobs = st.builds(
     workers=st.integers(1, 256),
     servers=st.integers(0, 64),
     max_servers=st.none() | st.integers(1, 64),
-    assign=st.none() | st.sampled_from(ASSIGNMENTS),
-    data=st.sampled_from(DATA),
+    assign=st.none() | st.sampled_from(ASSIGN_MODES),
+    data=st.sampled_from(DATA_MODES),
     clip=st.none() | st.floats(1e-300, 1e300),
     restarts=st.integers(0, 2**53),
     min_workers=st.none() | st.just(1),
@@ -85,17 +85,17 @@ jobs = st.builds(
 )
 
 
-def written(directory: Path, text: str) -> Path:
+def write_config(directory: Path, text: str) -> Path:
     path = directory / "config.toml"
     path.write_text(text, encoding="utf-8")
     return path
 
 
 @given(job=jobs, script=st.none() | st.text(), args=st.lists(st.text()).map(tuple))
-def test_what_is_dumped_is_loaded_the_same(
+def test_dump_and_load_round_trip(
     tmp_path_factory: pytest.TempPathFactory, job: Job, script: str | None, args: tuple[str, ...]
 ) -> None:
-    loaded = load(written(tmp_path_factory.mktemp("job"), dump(job, script, args)))
+    loaded = load_config(write_config(tmp_path_factory.mktemp("job"), dump_config(job, script, args)))
 
     assert loaded.pop("script", None) == script
     assert loaded.pop("args", ()) == (args if script is not None else ())
@@ -109,14 +109,14 @@ def test_what_is_dumped_is_loaded_the_same(
 @pytest.mark.parametrize(
     "pace", [Quorum(2), Bounded(0), Async(), Async(8), Local(4), Local(4, 0.7, 0.9), Local(4, 0.5)]
 )
-def test_each_pace_is_one_word_in_the_file(tmp_path: Path, pace: Quorum | Bounded | Async | Local) -> None:
-    text = dump(Job("train", pace=pace), None, ())
+def test_pace_is_dumped_as_one_string(tmp_path: Path, pace: Quorum | Bounded | Async | Local) -> None:
+    text = dump_config(Job("train", pace=pace), None, ())
     assert f'pace = "{pace}"' in text.splitlines()
-    assert load(written(tmp_path, text))["pace"] == pace
+    assert load_config(write_config(tmp_path, text))["pace"] == pace
 
 
-def test_none_is_left_out_and_the_rest_is_plain_toml() -> None:
-    text = dump(Job("train", steps=30), "train.py", ("--lr", '0.1 "quoted"', "naïve\n\x7f"))
+def test_dump_writes_plain_toml_and_omits_none() -> None:
+    text = dump_config(Job("train", steps=30), "train.py", ("--lr", '0.1 "quoted"', "naïve\n\x7f"))
 
     assert text.splitlines() == [
         'script = "train.py"',
@@ -151,13 +151,13 @@ def test_none_is_left_out_and_the_rest_is_plain_toml() -> None:
     ]
 
 
-def test_a_file_by_hand_may_hold_a_few_keys(tmp_path: Path) -> None:
-    path = written(tmp_path, "# mine\nworkers = 4\npace = 'Sync'\nuntil_loss = 2\n")
-    assert load(path) == {"workers": 4, "pace": Sync(), "until_loss": 2.0}
+def test_load_accepts_partial_file(tmp_path: Path) -> None:
+    path = write_config(tmp_path, "# mine\nworkers = 4\npace = 'Sync'\nuntil_loss = 2\n")
+    assert load_config(path) == {"workers": 4, "pace": Sync(), "until_loss": 2.0}
 
 
 @pytest.mark.parametrize(
-    ("text", "error", "says"),
+    ("text", "error", "message"),
     [
         ("wrokers = 4", ConfigError, "fix:   workers = 4"),
         ("until-loss = 4", ConfigError, "fix:   until_loss = 4"),
@@ -179,47 +179,49 @@ def test_a_file_by_hand_may_hold_a_few_keys(tmp_path: Path) -> None:
         ("compensate = true", ConfigError, "compensate is True; it must be a number"),
     ],
 )
-def test_mistakes_in_a_file_are_named(tmp_path: Path, text: str, error: type[Exception], says: str) -> None:
+def test_load_explains_invalid_entries(tmp_path: Path, text: str, error: type[Exception], message: str) -> None:
     with pytest.raises(error) as raised:
-        load(written(tmp_path, text))
-    assert says in str(raised.value)
+        load_config(write_config(tmp_path, text))
+    assert message in str(raised.value)
 
 
-def test_files_that_cannot_be_read_are_named(tmp_path: Path) -> None:
+def test_load_explains_unreadable_file(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="No such file"):
-        load(tmp_path / "absent.toml")
+        load_config(tmp_path / "absent.toml")
     (tmp_path / "latin.toml").write_bytes(b'name = "caf\xe9"')
     with pytest.raises(ConfigError, match="not UTF-8 text: line 1 has the byte 0xe9") as raised:
-        load(tmp_path / "latin.toml")
+        load_config(tmp_path / "latin.toml")
     assert raised.value.fix.startswith("iconv -f WINDOWS-1252 -t UTF-8 ")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("title", ["", "[run]\n", "# Mine\n"])
-def test_files_are_read_as_editors_save_them(tmp_path: Path, encoding: str, line_end: str, title: str) -> None:
+def test_load_accepts_common_encodings_and_line_endings(
+    tmp_path: Path, encoding: str, line_end: str, title: str
+) -> None:
     text = f"{title}workers = 4\npace = 'async'\nruns = 'naïve'\n"
     (tmp_path / "a.toml").write_bytes(text.replace("\n", line_end).encode(encoding))
-    assert load(tmp_path / "a.toml") == {"workers": 4, "pace": Async(), "run_dir": Path("naïve")}
+    assert load_config(tmp_path / "a.toml") == {"workers": 4, "pace": Async(), "run_dir": Path("naïve")}
 
 
-def test_an_argument_that_is_no_text_is_refused() -> None:
+def test_dump_rejects_non_utf8_argument() -> None:
     with pytest.raises(ConfigError, match="args has bytes that are not UTF-8"):
-        dump(Job("train"), "train.py", ("\udcff",))
+        dump_config(Job("train"), "train.py", ("\udcff",))
 
 
 @pytest.mark.parametrize(("value", "why"), [("[" * 3000 + "]" * 3000, "nested"), ("1" + "0" * 5000, "digits")])
-def test_a_file_that_the_parser_cannot_take_is_an_error_of_the_file(tmp_path: Path, value: str, why: str) -> None:
+def test_parser_limits_raise_config_error(tmp_path: Path, value: str, why: str) -> None:
     path = tmp_path / "run.toml"
     path.write_text(f"workers = {value}")
     with pytest.raises(ConfigError, match=why):
-        load(path)
+        load_config(path)
 
 
 @pytest.mark.parametrize("options", [{}, {"keep": None}, {"checkpoint_every": "5m"}, {"keep": 2}])
-def test_keep_is_2_by_default_and_is_written_only_if_given(options: dict[str, Any]) -> None:
+def test_keep_defaults_to_2_and_is_dumped_only_if_set(options: dict[str, Any]) -> None:
     job = Job("x", **options)
     for same in (job, dataclasses.replace(job, workers=3), decode_job(encode_job(job))):
         assert same.keep == 2
         assert same.keeps_checkpoints == any(options.values())
-        assert ("keep = 2" in dump(same, None, ())) == (options == {"keep": 2})
+        assert ("keep = 2" in dump_config(same, None, ())) == (options == {"keep": 2})

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from paceline.errors import UsageError
-from paceline.run_lock import NAME, is_locked, locked
+from paceline.run_lock import LOCK_FILE, is_locked, lock_run_directory
 
 
 @pytest.fixture(params=["locks", "no locks"])
@@ -25,22 +25,22 @@ def directory(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytes
     return tmp_path
 
 
-def test_only_one_process_trains_in_a_directory(directory: Path) -> None:
+def test_run_lock_is_exclusive(directory: Path) -> None:
     assert not is_locked(directory)
-    with locked(directory):
+    with lock_run_directory(directory):
         assert is_locked(directory)
-        with pytest.raises(UsageError, match="still running") as caught, locked(directory):
+        with pytest.raises(UsageError, match="still running") as caught, lock_run_directory(directory):
             pytest.fail("two train there")
         assert caught.value.fix == f"kill -INT {os.getpid()}"
         assert is_locked(directory)
     assert not is_locked(directory)
 
 
-def test_a_killed_process_leaves_the_directory_to_others(directory: Path) -> None:
+def test_run_lock_is_released_when_process_is_killed(directory: Path) -> None:
     readable, writable = os.pipe()
     child = os.fork()
     if not child:
-        with locked(directory):
+        with lock_run_directory(directory):
             os.write(writable, b"x")
             signal.pause()
     os.read(readable, 1)
@@ -50,9 +50,9 @@ def test_a_killed_process_leaves_the_directory_to_others(directory: Path) -> Non
     assert not is_locked(directory)
 
 
-def test_another_process_with_the_same_id_is_not_the_run(directory: Path) -> None:
-    with locked(directory):
-        owner = msgspec.json.decode((directory / NAME).read_bytes())
-    (directory / NAME).write_bytes(msgspec.json.encode(owner | {"began_s": owner["began_s"] - 3600}))
-    with locked(directory):
+def test_run_lock_ignores_reused_pid(directory: Path) -> None:
+    with lock_run_directory(directory):
+        owner = msgspec.json.decode((directory / LOCK_FILE).read_bytes())
+    (directory / LOCK_FILE).write_bytes(msgspec.json.encode(owner | {"began_s": owner["began_s"] - 3600}))
+    with lock_run_directory(directory):
         pass

@@ -7,58 +7,68 @@ import os
 import signal
 from contextlib import suppress
 
-from paceline.cli.terminal.console import Console, stamped
-from paceline.cli.terminal.formatting import plural
+from paceline.cli.terminal.console import Console, with_timestamp
+from paceline.cli.terminal.formatting import pluralize
 from paceline.config import Job
 from paceline.events import Metric, Notice, Record, Started
 
-RANK = 1  # the worker to kill; not worker 0, which prints the script's output
+VICTIM_RANK = 1  # the worker to kill; not worker 0, which prints the script's output
 
 
 class DemoKiller:
     """Forwards a run's events to ``console``, and kills worker 1 once half of the ``samples`` have been trained on."""
 
     def __init__(self, job: Job, samples: int, console: Console) -> None:
-        self._job, self._samples, self._console = job, samples, console
-        self._pid: int | None = None
-        self._counted = 0
-        self._killed_at = 0  # the step after which the worker was killed; 0 if it was not killed
-        self._whole = 0  # number of samples in a step to which all workers contribute
-        self._without = 0  # number of steps taken while the killed worker was missing
-        self._is_back = False
+        self._job, self._total_samples, self._console = job, samples, console
+        self._victim_pid: int | None = None
+        self._trained_samples = 0
+        self._kill_step = 0  # the step after which the worker was killed; 0 if it was not killed
+        self._full_step_samples = 0  # number of samples in a step to which all workers contribute
+        self._steps_without_victim = 0  # number of steps taken while the killed worker was missing
+        self._is_victim_replaced = False
         self.samples_per_s: float | None = None  # mean speed until the kill
 
     def __call__(self, record: Record) -> None:
         self._console(record)
         match record:
             case Started(processes=processes):
-                self._pid = next((each.pid for each in processes if (each.role, each.rank) == ("worker", RANK)), None)
-            case Notice(kind="died", rank=rank) if rank == RANK:
-                self._pid = None  # the worker is dead, and its PID may be reused by another process
+                self._victim_pid = next(
+                    (process.pid for process in processes if (process.role, process.rank) == ("worker", VICTIM_RANK)),
+                    None,
+                )
+            case Notice(kind="died", rank=rank) if rank == VICTIM_RANK:
+                self._victim_pid = None  # the worker is dead, and its PID may be reused by another process
             case Metric():
-                self._counted += record.samples
-                if self._killed_at:
-                    self._is_back |= self._without > 0 and record.samples == self._whole
-                    self._without += not self._is_back and record.samples < self._whole
-                elif self._pid is not None and 2 * self._counted >= self._samples:
-                    self._whole = record.samples
-                    self._kill(self._pid, record)
+                self._trained_samples += record.samples
+                if self._kill_step:
+                    self._is_victim_replaced |= (
+                        self._steps_without_victim > 0 and record.samples == self._full_step_samples
+                    )
+                    self._steps_without_victim += (
+                        not self._is_victim_replaced and record.samples < self._full_step_samples
+                    )
+                elif self._victim_pid is not None and 2 * self._trained_samples >= self._total_samples:
+                    self._full_step_samples = record.samples
+                    self._kill_worker(self._victim_pid, record)
 
-    def _kill(self, pid: int, now: Metric) -> None:
-        self.samples_per_s, self._killed_at = self._console.progress.steady_samples_per_s, now.step
-        self._console.log(stamped(f"killing worker {RANK} (kill -9 {pid}), to show what happens then"))
+    def _kill_worker(self, pid: int, metric: Metric) -> None:
+        self.samples_per_s, self._kill_step = self._console.progress.steady_samples_per_s, metric.step
+        self._console.log(with_timestamp(f"killing worker {VICTIM_RANK} (kill -9 {pid}), to show what happens then"))
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
 
-    def told(self) -> list[str]:
+    def report_lines(self) -> list[str]:
         """Returns the lines to print after the run: how many steps ran without the killed worker, and how many samples
         were trained on."""
-        if not self._killed_at:
+        if not self._kill_step:
             return []
-        killed = f"worker {RANK} was killed after step {self._killed_at}"
+        kill_line = f"worker {VICTIM_RANK} was killed after step {self._kill_step}"
         if not self._job.pace.averages_gradients:
-            killed += ", and the others went on"
-        elif self._is_back:
-            killed += f"; the others made {plural(self._without, 'step')} until another process had taken its place"
-        right = ": none lost, none twice" if self._counted == self._samples else ""
-        return [killed, f"{self._samples:,} samples in the data, {self._counted:,} counted{right}"]
+            kill_line += ", and the others went on"
+        elif self._is_victim_replaced:
+            kill_line += (
+                f"; the others made {pluralize(self._steps_without_victim, 'step')} until another process had taken "
+                f"its place"
+            )
+        verdict = ": none lost, none twice" if self._trained_samples == self._total_samples else ""
+        return [kill_line, f"{self._total_samples:,} samples in the data, {self._trained_samples:,} counted{verdict}"]

@@ -19,38 +19,39 @@ from typing import Any
 import msgspec
 
 from paceline import __version__
-from paceline.cli.terminal.formatting import plural
-from paceline.core.memory.atomics import ordered
+from paceline.cli.terminal.formatting import pluralize
+from paceline.core.memory.atomics import atomic_view
 from paceline.errors import HostError, PacelineError
 from paceline.network import advertised_address
 from paceline.network.connect import connect
-from paceline.network.job_key import FILE_VARIABLE, job_key
-from paceline.network.link import Link, LinkClosed, LinkEnded, LinkSettings, PeerConnected, Received
-from paceline.network.listener import listening
-from paceline.network.tls import Credentials
+from paceline.network.job_key import KEY_FILE_ENV_VAR, job_key_from_env
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkSettings, PeerConnected, PeerMessage
+from paceline.network.listener import open_listening_socket
+from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import Peer
-from paceline.system import machine_limits, segment
+from paceline.system import host_limits, segment
 
-OK, ADVICE, TROUBLE = "ok", "advice", "trouble"
-_JOB = "doctor"
-_PIECE_BYTES = 2**20
-_PIECES = 64  # number of 1 MiB messages sent in each direction to measure the bandwidth
-_PINGS = 100
-_FAST_MB_S = 60.0  # below this bandwidth in MB/s (about 0.5 Gbit/s), users are advised to compress gradients
-_GRADIENTS_MB = 40.0  # gradient size in MB that the bandwidth advice assumes: 10 million float32 parameters
-_ANSWER_S = 30.0
-_BATCHES_BYTES = 10**9  # size of /dev/shm that is enough for most DataLoaders
+OK, ADVICE, FAILED = "ok", "advice", "trouble"
+_JOB_NAME = "doctor"
+_PAYLOAD_BYTES = 2**20
+_NUM_PAYLOADS = 64  # number of 1 MiB messages sent in each direction to measure the bandwidth
+_NUM_PINGS = 100
+_MIN_FAST_LINK_MB_S = 60.0  # below this bandwidth in MB/s (about 0.5 Gbit/s), users are advised to compress gradients
+_ASSUMED_GRADIENT_MB = 40.0  # gradient size in MB that the bandwidth advice assumes: 10 million float32 parameters
+_RESPONSE_TIMEOUT_S = 30.0
+_MIN_DEV_SHM_BYTES = 10**9  # size of /dev/shm that is enough for most DataLoaders
 
 
-class Probe(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
+class ProbeRequest(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
     """The request that ``paceline doctor --peer`` sends to measure the network. The other machine replies with one
-    empty ProbeAnswer, followed by ``pieces`` ProbeAnswers of 1 MiB each."""
+    empty ProbeResponse, followed by ``num_payloads`` ProbeResponses of 1 MiB each."""
 
-    pieces: int = 0
+    num_payloads: int = 0
 
 
-class ProbeAnswer(msgspec.Struct, frozen=True, tag_field="t", tag=2, array_like=True):
-    """A message of ``doctor --listen``, the reply to a Probe. ``version``: the version of paceline that sent it."""
+class ProbeResponse(msgspec.Struct, frozen=True, tag_field="t", tag=2, array_like=True):
+    """A message of ``doctor --listen``, the reply to a ProbeRequest. ``version``: the version of paceline that sent
+    it."""
 
     version: str
 
@@ -58,163 +59,169 @@ class ProbeAnswer(msgspec.Struct, frozen=True, tag_field="t", tag=2, array_like=
 @dataclass(frozen=True)
 class CheckResult:
     what: str
-    told: str
+    message: str
     state: str = OK
     fix: str = ""
 
 
-def examine(
+def run_host_checks(
     environment: Mapping[str, str], directory: Path, port: int = 0, interface: str | None = None
 ) -> list[CheckResult]:
     """Returns the results of all checks of this machine. Takes about two seconds, mostly to import torch."""
     checks: dict[str, Callable[[], tuple[str, str]]] = {
-        "versions": _versions,
-        "optimizers": _optimizers,
-        "cores": _cores,
-        "memory": _memory,
-        "shared memory": _shared_memory,
-        "files": _files,
-        "accelerators": _accelerators,
-        "address": lambda: _address(interface),
-        "port": lambda: _port(port),
-        "clock": _clock,
-        "disk": lambda: _disk(directory),
-        "job key": lambda: _key(environment),
+        "versions": _check_versions,
+        "optimizers": _check_compiled_optimizers,
+        "cores": _check_cores,
+        "memory": _check_memory,
+        "shared memory": _check_shared_memory,
+        "files": _check_open_file_limit,
+        "accelerators": _check_accelerators,
+        "address": lambda: _check_address(interface),
+        "port": lambda: _check_port(port),
+        "clock": _check_clock,
+        "disk": lambda: _check_disk(directory),
+        "job key": lambda: _check_job_key(environment),
     }
-    return [_checked(what, check) for what, check in checks.items()]
+    return [_run_check(what, check) for what, check in checks.items()]
 
 
-def _checked(what: str, check: Callable[[], tuple[str, str]]) -> CheckResult:
-    """Runs one check. ``check`` returns (finding, advice), where the advice is "" if all is well. If it raises
+def _run_check(what: str, check: Callable[[], tuple[str, str]]) -> CheckResult:
+    """Runs one check. ``check`` returns (message, advice), where the advice is "" if all is well. If it raises
     PacelineError, the result says that this machine cannot train."""
     try:
-        told, fix = check()
+        message, fix = check()
     except PacelineError as error:
-        return CheckResult(what, error.what, TROUBLE, error.fix)
-    return CheckResult(what, told, ADVICE if fix else OK, fix)
+        return CheckResult(what, error.what, FAILED, error.fix)
+    return CheckResult(what, message, ADVICE if fix else OK, fix)
 
 
-def _versions() -> tuple[str, str]:
-    found = {"paceline": __version__, "Python": platform.python_version()}
-    found |= {name: _version(name) for name in ("torch", "numpy", "msgspec", "cryptography")}
-    told = ", ".join(f"{name} {version}" for name, version in found.items())
-    if missing := [name for name, version in found.items() if version == "missing"]:
-        raise HostError(told, fix=f"pip install {' '.join(missing)}")
+def _check_versions() -> tuple[str, str]:
+    versions = {"paceline": __version__, "Python": platform.python_version()}
+    versions |= {name: _package_version(name) for name in ("torch", "numpy", "msgspec", "cryptography")}
+    message = ", ".join(f"{name} {version}" for name, version in versions.items())
+    if missing := [name for name, version in versions.items() if version == "missing"]:
+        raise HostError(message, fix=f"pip install {' '.join(missing)}")
     if platform.system() != "Linux":
-        raise HostError(f"{told}, {platform.system()}", fix="use Linux: several workers need it")
-    return told, ""
+        raise HostError(f"{message}, {platform.system()}", fix="use Linux: several workers need it")
+    return message, ""
 
 
-def _version(package: str) -> str:
+def _package_version(package: str) -> str:
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return "missing"
 
 
-def _optimizers() -> tuple[str, str]:
+def _check_compiled_optimizers() -> tuple[str, str]:
     from paceline.core.params import compiled
     from paceline.hosts.codecs import integers
 
-    if integers.native is not None and compiled.native is not None:
+    if integers.native is not None and compiled.c_library is not None:
         return "compiled (Adam, SGD, sparse rows)", ""
     fix = "apt-get install gcc libc6-dev; then, in paceline's source folder: pip install --force-reinstall ."
     return "not compiled: Adam steps take up to 1.5 times as long, sparse rows several times as long", fix
 
 
-def _cores() -> tuple[str, str]:
-    mine, load = machine_limits.usable_cores(), os.getloadavg()[0]
-    told = f"{mine} of {os.cpu_count()} usable, load {load:.1f}"
-    return (f"{told}: busy, runs will be slow", "stop other programs; top shows them") if load > mine else (told, "")
+def _check_cores() -> tuple[str, str]:
+    num_cores, load = host_limits.usable_cores(), os.getloadavg()[0]
+    message = f"{num_cores} of {os.cpu_count()} usable, load {load:.1f}"
+    return (
+        (f"{message}: busy, runs will be slow", "stop other programs; top shows them")
+        if load > num_cores
+        else (message, "")
+    )
 
 
-def _memory() -> tuple[str, str]:
-    free = machine_limits.available_bytes()
+def _check_memory() -> tuple[str, str]:
+    free = host_limits.available_memory_bytes()
     fix = "use few workers: each needs about 0.3 GB, and memory for its model" if free < 10**9 else ""
     return f"{free / 1e9:.1f} GB free", fix
 
 
-def _shared_memory() -> tuple[str, str]:
+def _check_shared_memory() -> tuple[str, str]:
     os.close(segment.create("doctor", 2**20))
-    ordered(memoryview(bytearray(8)).cast("Q"))  # on ARM, raises HostError if paceline's C code was not compiled
+    atomic_view(memoryview(bytearray(8)).cast("Q"))  # on ARM, raises HostError if paceline's C code was not compiled
     with suppress(OSError):
         files = os.statvfs("/dev/shm")  # a DataLoader's processes send batches through /dev/shm
-        if (size := files.f_blocks * files.f_frsize) < _BATCHES_BYTES:
-            told = f'/dev/shm has only {size / 1e6:.0f} MB: DataLoader(num_workers=...) may fail with "Bus error"'
-            return told, "docker run --shm-size 8g; in Kubernetes an emptyDir of memory"
+        if (size := files.f_blocks * files.f_frsize) < _MIN_DEV_SHM_BYTES:
+            message = f'/dev/shm has only {size / 1e6:.0f} MB: DataLoader(num_workers=...) may fail with "Bus error"'
+            return message, "docker run --shm-size 8g; in Kubernetes an emptyDir of memory"
     return "works", ""
 
 
-def _files() -> tuple[str, str]:
+def _check_open_file_limit() -> tuple[str, str]:
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     return f"a process may open {soft} files (limit {hard})", "ulimit -n 4096" if soft < 1024 else ""
 
 
-def _accelerators() -> tuple[str, str]:
+def _check_accelerators() -> tuple[str, str]:
     import torch
 
-    from paceline.core.exchange.process_groups import choose_way
+    from paceline.core.exchange.process_groups import choose_backend
 
-    names = [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
+    names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
     if names:
-        way = choose_way(len(names), len(names))
-        told = f"by {way.groups}" if way.groups else f"in shared memory ({way.reason})"
-        if way.groups == "nccl":
-            told += f" with at most {plural(len(names), 'worker')}, in shared memory with more"
-        return f"{', '.join(names)}; --pace sync averages gradients {told}", ""
+        backend = choose_backend(len(names), len(names))
+        message = (
+            f"by {backend.group_backend}" if backend.group_backend else f"in shared memory ({backend.fallback_reason})"
+        )
+        if backend.group_backend == "nccl":
+            message += f" with at most {pluralize(len(names), 'worker')}, in shared memory with more"
+        return f"{', '.join(names)}; --pace sync averages gradients {message}", ""
     if Path("/dev/nvidiactl").exists():
         fix = "install torch with CUDA, or a matching driver; python -m torch.utils.collect_env shows both"
         return f"torch {torch.__version__} does not see this machine's GPU", fix
     return f"none; the CPU has {torch.backends.cpu.get_cpu_capability()}", ""
 
 
-def _address(interface: str | None) -> tuple[str, str]:
+def _check_address(interface: str | None) -> tuple[str, str]:
     try:
-        route = advertised_address.default_route(Path("/proc/net/route").read_text())
+        route = advertised_address.default_route_interface(Path("/proc/net/route").read_text())
     except OSError:
         route = None
-    found = advertised_address.advertised(advertised_address.of_this_machine(), interface, route)
-    told = f"{found.address} on {found.interface}"
-    if found.interface != "lo":
-        return told, ""
+    advertised = advertised_address.choose_address(advertised_address.list_local_interfaces(), interface, route)
+    message = f"{advertised.address} on {advertised.interface}"
+    if advertised.interface != "lo":
+        return message, ""
     fix = "to train on several machines, connect this one to a network, or choose one with --interface"
-    return f"{told}, which only this machine can reach", fix
+    return f"{message}, which only this machine can reach", fix
 
 
-def _port(port: int) -> tuple[str, str]:
-    with listening("", port) as sock:
+def _check_port(port: int) -> tuple[str, str]:
+    with open_listening_socket("", port) as sock:
         return f"{sock.getsockname()[1]} is free", ""
 
 
-def _clock() -> tuple[str, str]:
+def _check_clock() -> tuple[str, str]:
     now = datetime.now(UTC)
-    told = f"{now:%Y-%m-%d %H:%M:%S} UTC"
+    message = f"{now:%Y-%m-%d %H:%M:%S} UTC"
     if not 2025 <= now.year < 2100:
-        raise HostError(told, fix="set the clock: certificates are valid from 2020 to 2100")
-    return told, ""
+        raise HostError(message, fix="set the clock: certificates are valid from 2020 to 2100")
+    return message, ""
 
 
-def _disk(directory: Path) -> tuple[str, str]:
-    there = next(path for path in (directory.absolute(), *directory.absolute().parents) if path.exists())
-    if not os.access(there, os.W_OK):
-        raise HostError(f"{there} is not writable", fix="choose another folder with --run-dir")
-    free = shutil.disk_usage(there).free
+def _check_disk(directory: Path) -> tuple[str, str]:
+    existing_parent = next(path for path in (directory.absolute(), *directory.absolute().parents) if path.exists())
+    if not os.access(existing_parent, os.W_OK):
+        raise HostError(f"{existing_parent} is not writable", fix="choose another folder with --run-dir")
+    free = shutil.disk_usage(existing_parent).free
     fix = "free some space, or choose another folder with --run-dir" if free < 10**9 else ""
     return f"{free / 1e9:.1f} GB free for {directory}", fix
 
 
-def _key(environment: Mapping[str, str]) -> tuple[str, str]:
-    key = job_key(environment)
+def _check_job_key(environment: Mapping[str, str]) -> tuple[str, str]:
+    key = job_key_from_env(environment)
     if key is None:
-        return f"none; torchrun on several machines needs one ({FILE_VARIABLE})", ""
-    Credentials.issue(key)
+        return f"none; torchrun on several machines needs one ({KEY_FILE_ENV_VAR})", ""
+    TlsCredentials.issue(key)
     return f"found, fingerprint {key.fingerprint}", ""
 
 
 @dataclass(frozen=True)
-class Speeds:
+class NetworkSpeeds:
     """The measured latency and bandwidth to another machine. ``version``: that machine's version of paceline.
     ``both_mb_s``: MB/s in each direction while both machines send at the same time."""
 
@@ -225,110 +232,113 @@ class Speeds:
     both_mb_s: float
 
 
-class Station:
-    """One end of a network measurement: ``answer`` runs in ``doctor --listen``, ``measure`` in ``doctor --peer``."""
+class NetworkProbe:
+    """One end of a network measurement: ``serve`` runs in ``doctor --listen``, ``check_network`` in ``doctor
+    --peer``."""
 
     def __init__(self, environment: Mapping[str, str], *, insecure: bool = False) -> None:
-        key = None if insecure else job_key(environment)
+        key = None if insecure else job_key_from_env(environment)
         self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        self._memory = memoryview(bytearray(_PIECE_BYTES))
-        self.end = LinkSettings(
-            me=Peer(os.getpid(), "doctor"),
-            job=_JOB,
-            messages=Probe | ProbeAnswer,
-            sink=self._events.put,
-            place=self._place,
-            credentials=None if key is None else Credentials.issue(key),
+        self._payload_buffer = memoryview(bytearray(_PAYLOAD_BYTES))
+        self.link_settings = LinkSettings(
+            identity=Peer(os.getpid(), "doctor"),
+            job_name=_JOB_NAME,
+            message_types=ProbeRequest | ProbeResponse,
+            on_event=self._events.put,
+            get_buffer=self._get_receive_buffer,
+            credentials=None if key is None else TlsCredentials.issue(key),
             insecure=insecure,
         )
 
-    def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        return self._memory[:size_bytes] if size_bytes <= _PIECE_BYTES else None
+    def _get_receive_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
+        return self._payload_buffer[:size_bytes] if size_bytes <= _PAYLOAD_BYTES else None
 
-    def answer(self, on_joined: Callable[[], None], links: int | None = None) -> None:
-        """Answers every machine that connects, until Ctrl-C or until ``links`` connections have ended."""
-        while links is None or links > 0:
+    def serve(self, on_connected: Callable[[], None], max_connections: int | None = None) -> None:
+        """Answers every machine that connects, until Ctrl-C or until ``max_connections`` connections have ended."""
+        while max_connections is None or max_connections > 0:
             match self._events.get():
                 case PeerConnected():
-                    on_joined()
-                case Received(link, Probe(pieces)):
-                    with suppress(LinkEnded):  # the other machine has disconnected: a ``LinkClosed`` event follows
-                        link.send(ProbeAnswer(__version__))
-                        for _ in range(min(pieces, _PIECES)):
-                            link.send(ProbeAnswer(__version__), self._memory)
+                    on_connected()
+                case PeerMessage(link, ProbeRequest(num_payloads)):
+                    with suppress(LinkEndedError):  # the other machine has disconnected: a ``LinkClosed`` event follows
+                        link.send(ProbeResponse(__version__))
+                        for _ in range(min(num_payloads, _NUM_PAYLOADS)):
+                            link.send(ProbeResponse(__version__), self._payload_buffer)
                 case LinkClosed():
-                    links = None if links is None else links - 1
+                    max_connections = None if max_connections is None else max_connections - 1
 
-    def speeds(self, host: str, port: int, timeout_s: float = 10.0) -> Speeds:
+    def measure_speeds(self, host: str, port: int, timeout_s: float = 10.0) -> NetworkSpeeds:
         """Measures round trip and bandwidth to a machine that runs `paceline doctor --listen`. Raises HostError."""
         fix = "run `paceline doctor --listen` there, and open its port in the firewall"
-        link = connect(self.end, (host, port), timeout_s, fix)
+        link = connect(self.link_settings, (host, port), timeout_s, fix)
         try:
-            version, trips_s = "", []
-            for _ in range(_PINGS):
-                began_s = time.perf_counter()
-                version = self._ask(link, Probe(), 0)
-                trips_s.append(time.perf_counter() - began_s)
-            began_s = time.perf_counter()
-            for _ in range(_PIECES):
-                link.send(Probe(), self._memory)
-            link.flush(_ANSWER_S)
-            there_s = time.perf_counter() - began_s
-            self._take(_PIECES)
-            began_s = time.perf_counter()
-            self._ask(link, Probe(_PIECES), _PIECES)
-            back_s = time.perf_counter() - began_s
-            began_s = time.perf_counter()
+            version, round_trips_s = "", []
+            for _ in range(_NUM_PINGS):
+                start_s = time.perf_counter()
+                version = self._request(link, ProbeRequest(), 0)
+                round_trips_s.append(time.perf_counter() - start_s)
+            start_s = time.perf_counter()
+            for _ in range(_NUM_PAYLOADS):
+                link.send(ProbeRequest(), self._payload_buffer)
+            link.flush(_RESPONSE_TIMEOUT_S)
+            upload_s = time.perf_counter() - start_s
+            self._wait_for_responses(_NUM_PAYLOADS)
+            start_s = time.perf_counter()
+            self._request(link, ProbeRequest(_NUM_PAYLOADS), _NUM_PAYLOADS)
+            download_s = time.perf_counter() - start_s
+            start_s = time.perf_counter()
             # Measures both directions at once, as in an all-reduce: the peer answers each 1 MiB message with 1 MiB
-            for _ in range(_PIECES):
-                link.send(Probe(1), self._memory)
-            self._take(2 * _PIECES)
-            both_s = time.perf_counter() - began_s
+            for _ in range(_NUM_PAYLOADS):
+                link.send(ProbeRequest(1), self._payload_buffer)
+            self._wait_for_responses(2 * _NUM_PAYLOADS)
+            duplex_s = time.perf_counter() - start_s
         finally:
             link.close()
-        size_mb = _PIECES * _PIECE_BYTES / 1e6
-        return Speeds(version, median(trips_s), size_mb / there_s, size_mb / back_s, size_mb / both_s)
+        size_mb = _NUM_PAYLOADS * _PAYLOAD_BYTES / 1e6
+        return NetworkSpeeds(
+            version, median(round_trips_s), size_mb / upload_s, size_mb / download_s, size_mb / duplex_s
+        )
 
-    def measure(self, host: str, port: int, timeout_s: float = 10.0) -> list[CheckResult]:
+    def check_network(self, host: str, port: int, timeout_s: float = 10.0) -> list[CheckResult]:
         """Measures latency and bandwidth to another machine, and returns the results as lines for the user."""
-        found = self.speeds(host, port, timeout_s)
-        version = found.version
-        how = "TLS 1.3, same job key" if self.end.credentials else "not encrypted"
+        speeds = self.measure_speeds(host, port, timeout_s)
+        version = speeds.version
+        encryption = "TLS 1.3, same job key" if self.link_settings.credentials else "not encrypted"
         fix = "" if version == __version__ else f"install the same version on all machines; this one has {__version__}"
         return [
-            CheckResult("link", f"{host}:{port} answers; {how}"),
+            CheckResult("link", f"{host}:{port} answers; {encryption}"),
             CheckResult("peer", f"paceline {version}", ADVICE if fix else OK, fix),
-            CheckResult("round trip", f"{found.round_trip_s * 1e3:.2f} ms (median of {_PINGS})"),
-            bandwidth(found),
+            CheckResult("round trip", f"{speeds.round_trip_s * 1e3:.2f} ms (median of {_NUM_PINGS})"),
+            check_bandwidth(speeds),
         ]
 
-    def _ask(self, link: Link, probe: Probe, pieces: int) -> str:
+    def _request(self, link: Link, probe: ProbeRequest, num_payloads: int) -> str:
         link.send(probe)
-        return self._take(1 + pieces)
+        return self._wait_for_responses(1 + num_payloads)
 
-    def _take(self, count: int) -> str:
+    def _wait_for_responses(self, count: int) -> str:
         """Waits for ``count`` answers, and returns the other machine's version of paceline."""
         version = ""
         while count:
             try:
-                event = self._events.get(timeout=_ANSWER_S)
+                event = self._events.get(timeout=_RESPONSE_TIMEOUT_S)
             except queue.Empty:
-                raise HostError(f"the other machine did not answer within {_ANSWER_S:g} s") from None
+                raise HostError(f"the other machine did not answer within {_RESPONSE_TIMEOUT_S:g} s") from None
             match event:
-                case Received(_, ProbeAnswer(version), _):
+                case PeerMessage(_, ProbeResponse(version), _):
                     count -= 1
                 case LinkClosed(_, reason):
                     raise HostError(f"the connection was lost: {reason}")
         return version
 
 
-def bandwidth(found: Speeds) -> CheckResult:
-    least = min(found.there_mb_s, found.back_mb_s)
-    told = f"{found.there_mb_s:,.0f} MB/s there, {found.back_mb_s:,.0f} MB/s back"
-    told += f", {found.both_mb_s:,.0f} MB/s each way at once"
-    if least >= _FAST_MB_S:
-        return CheckResult("bandwidth", told)
-    takes = f"{told}: the gradients of 10 million parameters take {_GRADIENTS_MB / least:.1f} s"
+def check_bandwidth(speeds: NetworkSpeeds) -> CheckResult:
+    min_mb_s = min(speeds.there_mb_s, speeds.back_mb_s)
+    message = f"{speeds.there_mb_s:,.0f} MB/s there, {speeds.back_mb_s:,.0f} MB/s back"
+    message += f", {speeds.both_mb_s:,.0f} MB/s each way at once"
+    if min_mb_s >= _MIN_FAST_LINK_MB_S:
+        return CheckResult("bandwidth", message)
+    slow_message = f"{message}: the gradients of 10 million parameters take {_ASSUMED_GRADIENT_MB / min_mb_s:.1f} s"
     return CheckResult(
-        "bandwidth", takes, ADVICE, "--codec int4 (PACELINE_CODEC=int4) compresses gradients to a seventh"
+        "bandwidth", slow_message, ADVICE, "--codec int4 (PACELINE_CODEC=int4) compresses gradients to a seventh"
     )

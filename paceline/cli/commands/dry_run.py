@@ -10,143 +10,147 @@ from typing import Any
 from rich.console import Console as Screen
 
 from paceline.cli.parsing.options import (
-    OPTIONS,
+    OPTION_FIELDS,
     Flags,
+    OutputFlags,
     RunOptions,
-    ShowFlags,
-    default_text,
-    notes_of_variables,
-    resolve,
+    default_value_text,
+    resolve_options,
+    unknown_env_var_warnings,
 )
-from paceline.cli.terminal.formatting import plural
-from paceline.cli.terminal.output import print_json, print_table, screen
-from paceline.config import FIELD_ALIASES, OLD_OPTION, Job, option_name
+from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.output import create_screen, print_json, print_table
+from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.sandboxed_run import what_a_trial_changes
-from paceline.starters.ssh.ssh_hosts import host_of_each, names_of_this_machine, threads_each
-from paceline.system.machine_limits import usable_cores
+from paceline.core.process.sandboxed_run import describe_sandbox
+from paceline.starters.ssh.ssh_hosts import local_host_names, parse_worker_hosts, threads_per_worker
+from paceline.system.host_limits import usable_cores
 
-ALWAYS = ("workers", "pace", "threads")  # options that are shown even if they have their default value
+ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown even if they have their default value
 
 
-def dry_run(job: Job, program: Script, settings: RunOptions, show: ShowFlags) -> int:
+def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) -> int:
     """Prints a run's options, processes and directory without training. With --layout, also prints a memory estimate.
     Returns the exit code."""
-    ours = _screen_with_notes(show)
-    answer: dict[str, Any] = {"status": "dry-run", "script": str(program.path), "args": program.args}
-    answer |= {"job": _with_old_names(_values(job)), "sources": _with_old_names(settings.sources)}
+    screen = _create_screen_and_warn(show)
+    json_result: dict[str, Any] = {"status": "dry-run", "script": str(program.path), "args": program.args}
+    json_result |= {"job": _add_legacy_names(_option_values(job)), "sources": _add_legacy_names(settings.sources)}
     if not show.json:
-        _print_settings(job, settings, ours, everything=show.all)
-        threads = effective(job, "threads")
-        processes = plural(job.workers, "worker") + f" of {job.stages} processes" * (job.stages > 1)
+        _print_settings(job, settings, screen, show_all=show.all)
+        threads = format_effective_value(job, "threads")
+        processes = pluralize(job.workers, "worker") + f" of {job.stages} processes" * (job.stages > 1)
         if threads.isdecimal():
-            processes += f" with {plural(int(threads), 'thread')}" + " each" * (job.processes > 1)
-        processes += f" and {plural(job.servers, 'server')}" if job.servers else ""
+            processes += f" with {pluralize(int(threads), 'thread')}" + " each" * (job.processes > 1)
+        processes += f" and {pluralize(job.servers, 'server')}" if job.servers else ""
         command = shlex.join(["python", str(program.path), *program.args])
-        starts = "would have Ray start" if job.engine == "ray" else "would start"
+        verb = "would have Ray start" if job.engine == "ray" else "would start"
         processes += " over SSH" * (job.engine == "ssh")
-        ours.print(f"\n{starts} {processes}: {command}", soft_wrap=True)
+        screen.print(f"\n{verb} {processes}: {command}", soft_wrap=True)
         if not threads.isdecimal():
-            ours.print(f"threads of each worker: {threads}", soft_wrap=True)
+            screen.print(f"threads of each worker: {threads}", soft_wrap=True)
         if job.batches_per_step:
-            batches = plural(job.batches_per_step, "batch", "es")
-            ours.print(f"a step would have {batches}, each with a gradient in shared memory", soft_wrap=True)
-        ours.print(f"would write {job.run_dir}/<time>-{job.name}-{job.pace}\nnothing was started", soft_wrap=True)
+            batches = pluralize(job.batches_per_step, "batch", "es")
+            screen.print(f"a step would have {batches}, each with a gradient in shared memory", soft_wrap=True)
+        screen.print(f"would write {job.run_dir}/<time>-{job.name}-{job.pace}\nnothing was started", soft_wrap=True)
     exit_code = 0
     if job.stages > 1:
         from paceline.cli.commands import dry_run_memory as memory  # not at the top: imports numpy, which is slow
 
         if not show.json:
             what = f"running {program.path} up to its first backward pass, without computing its model"
-            ours.print(f"\nmemory: {what} (at most {memory.LIMIT_S:.0f} s)", soft_wrap=True)
-        ours.print(what_a_trial_changes(), soft_wrap=True)
-        planned = memory.plan(job, program)
-        exit_code = planned.exit_code
-        answer["memory"] = memory.as_json(planned, job.workers)
+            screen.print(f"\nmemory: {what} (at most {memory.TIMEOUT_S:.0f} s)", soft_wrap=True)
+        screen.print(describe_sandbox(), soft_wrap=True)
+        estimate = memory.estimate_memory(job, program)
+        exit_code = estimate.exit_code
+        json_result["memory"] = memory.estimate_to_json(estimate, job.workers)
         if not show.json:
-            memory.print_needs(planned, job, ours)
+            memory.print_memory_estimate(estimate, job, screen)
     if show.json:
-        print_json(answer)
+        print_json(json_result)
     return exit_code
 
 
 def show_settings(arguments: Sequence[str], flags: Flags) -> int:
-    settings, show = resolve(flags, os.environ), ShowFlags(json="json" in flags, all="all" in flags)
-    job, ours = settings.job("-"), _screen_with_notes(show)
+    settings, show = resolve_options(flags, os.environ), OutputFlags(json="json" in flags, all="all" in flags)
+    job, screen = settings.to_job("-"), _create_screen_and_warn(show)
     if show.json:
-        values = _values(job)
+        values = _option_values(job)
         sources = settings.sources.items()
-        print_json(_with_old_names({key: {"value": values[key], "source": source} for key, source in sources}))
+        print_json(_add_legacy_names({key: {"value": values[key], "source": source} for key, source in sources}))
     else:
-        _print_settings(job, settings, ours, everything=show.all)
+        _print_settings(job, settings, screen, show_all=show.all)
     return 0
 
 
-def _screen_with_notes(show: ShowFlags) -> Screen:
+def _create_screen_and_warn(show: OutputFlags) -> Screen:
     """Prints a warning for each unknown PACELINE_ variable. Returns the ``rich`` console for further messages."""
-    ours = screen(is_stderr=show.json)
-    for note in notes_of_variables(os.environ):
-        ours.print(note, soft_wrap=True)
-    return ours
+    screen = create_screen(is_stderr=show.json)
+    for warning in unknown_env_var_warnings(os.environ):
+        screen.print(warning, soft_wrap=True)
+    return screen
 
 
-def _values(job: Job) -> dict[str, Any]:
+def _option_values(job: Job) -> dict[str, Any]:
     texts = {"pace": str(job.pace), "run_dir": str(job.run_dir)}
-    return {field: job.setting(field) for field in ("name", *OPTIONS)} | texts
+    return {field: job.setting(field) for field in ("name", *OPTION_FIELDS)} | texts
 
 
-def _with_old_names(values: Mapping[str, Any]) -> dict[str, Any]:
+def _add_legacy_names(values: Mapping[str, Any]) -> dict[str, Any]:
     """Lists each renamed option under both names, for programs that read ``--json``."""
     return dict(values) | {alias: values[field] for alias, field in FIELD_ALIASES.items()}
 
 
-def effective(job: Job, option: str) -> str:
+def format_effective_value(job: Job, option: str) -> str:
     """Returns an option's value as text. Computes default values that depend on the machine, such as ``threads``."""
     match option:
         case "threads" if job.engine == "ssh" and not job.threads:
-            return _threads_by_host(host_of_each(job.hosts or ""))
+            return _format_threads_by_host(parse_worker_hosts(job.hosts or ""))
         case "threads" if job.engine != "ray":
             return str(job.threads_at_home(usable_cores(), job.workers))
         case "threads":
             return str(job.threads or 1)
         case "max_workers":
-            return str(job.places)
+            return str(job.worker_limit)
         case "max_servers":
-            return str(job.server_places)
+            return str(job.server_limit)
         case "min_workers":
             return str(job.min_workers or job.workers)
         case "server_hosts":
             return job.server_hosts_text
     value = job.setting(option)
     if value is None or (option == "port" and not value):
-        return default_text(option)
+        return default_value_text(option)
     if isinstance(value, bool):
         return "on" if value else "off"
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _threads_by_host(hosts: Sequence[str]) -> str:
+def _format_threads_by_host(hosts: Sequence[str]) -> str:
     """Describes how many threads each worker gets: ``2 on localhost, 1/4 of its cores on desktop``.
 
     For remote hosts it gives a fraction, because it does not connect to them to count their cores.
     """
-    here, texts = names_of_this_machine(), []
+    local_names, texts = local_host_names(), []
     for host in dict.fromkeys(hosts):
         count = hosts.count(host)
-        share = "as many as it has cores" if count == 1 else f"1/{count} of its cores"
-        texts.append(f"{threads_each(None, usable_cores(), count) if host in here else share} on {host}")
+        remote_threads = "as many as it has cores" if count == 1 else f"1/{count} of its cores"
+        texts.append(
+            f"{threads_per_worker(None, usable_cores(), count) if host in local_names else remote_threads} on {host}"
+        )
     return ", ".join(texts)
 
 
-def _print_settings(job: Job, settings: RunOptions, screen: Screen, *, everything: bool) -> None:
+def _print_settings(job: Job, settings: RunOptions, screen: Screen, *, show_all: bool) -> None:
     sources = dict(settings.sources)
-    if (old := sources.pop(OLD_OPTION)) != "default" and sources["server_hosts"] == "default":
-        sources["server_hosts"] = old
-    shown = [name for name, source in sources.items() if everything or source != "default" or name in ALWAYS]
+    if (legacy_source := sources.pop(DEPRECATED_OPTION)) != "default" and sources["server_hosts"] == "default":
+        sources["server_hosts"] = legacy_source
+    shown_options = [
+        name for name, source in sources.items() if show_all or source != "default" or name in ALWAYS_SHOWN_OPTIONS
+    ]
     print_table(
         screen,
         ("option", "value", "from"),
-        [(option_name(name), effective(job, name), sources[name]) for name in shown],
+        [(option_name(name), format_effective_value(job, name), sources[name]) for name in shown_options],
     )
-    if left := len(sources) - len(shown):
-        screen.print(f"{left} more options have their default value; --all shows them", soft_wrap=True)
+    if num_hidden := len(sources) - len(shown_options):
+        screen.print(f"{num_hidden} more options have their default value; --all shows them", soft_wrap=True)

@@ -5,66 +5,67 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.cli.commands.runs import named
-from paceline.cli.parsing.command_line import nearest
-from paceline.cli.parsing.options import Flags, run_directory
+from paceline.cli.commands.runs import run_argument
+from paceline.cli.parsing.command_line import closest_match
+from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.output import print_json, print_table, screen
-from paceline.core.checkpoint.checkpoints import Checkpoints, LoadedCheckpoint
+from paceline.cli.terminal.output import create_screen, print_json, print_table
+from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
 from paceline.errors import ConfigError, UsageError
 from paceline.report.run_directories import RunFiles, find_run
 
-_HEADS = ("table", "rows", "width", "size", "occurrences", "last use, steps ago")
+_COLUMN_HEADERS = ("table", "rows", "width", "size", "occurrences", "last use, steps ago")
 
 
-def show_rows(arguments: Sequence[str], flags: Flags) -> int:
-    run = find_run(run_directory(flags), next(iter(arguments), None))
-    loaded = _newest_checkpoint(run)
+def show_embedding_tables(arguments: Sequence[str], flags: Flags) -> int:
+    run = find_run(runs_root_directory(flags), next(iter(arguments), None))
+    checkpoint = _load_latest_checkpoint(run)
     from paceline.extensions.embeddings.saved_tables import SavedTables  # imports torch, which takes time
 
-    tables = SavedTables(loaded)
+    tables = SavedTables(checkpoint)
     if not tables.names:
         raise ConfigError(
             f"the checkpoint of run {run.name!r} has no paceline.Embedding",
-            why=f"all its parameters are in {formatting.format_path(loaded.path / 'model.safetensors')}",
+            why=f"all its parameters are in {formatting.format_path(checkpoint.path / 'model.safetensors')}",
             fix="see other runs: paceline runs list",
         )
-    name = _chosen(arguments[1], tables.names, run) if len(arguments) > 1 else None
-    answer = {"run": run.name, "step": loaded.step, "time": loaded.time}
+    name = _resolve_table_name(arguments[1], tables.names, run) if len(arguments) > 1 else None
+    json_result = {"run": run.name, "step": checkpoint.step, "time": checkpoint.time}
     if "output" in flags:
         path = Path(str(flags["output"])).expanduser()
         rows = tables.export(path, name)
         if "json" in flags:
-            print_json({**answer, "output": str(path), "rows": rows})
+            print_json({**json_result, "output": str(path), "rows": rows})
         else:
-            what = formatting.plural(sum(rows.values()), "row") + (" and the dense weights" if name is None else "")
-            screen().print(
-                f"{path} has {what} of step {loaded.step:,}: {formatting.size(path.stat().st_size)}", soft_wrap=True
+            what = formatting.pluralize(sum(rows.values()), "row") + (" and the dense weights" if name is None else "")
+            create_screen().print(
+                f"{path} has {what} of step {checkpoint.step:,}: {formatting.format_bytes(path.stat().st_size)}",
+                soft_wrap=True,
             )
         return 0
-    found = [tables.figures(each) for each in (tables.names if name is None else [name])]
+    table_stats = [tables.compute_stats(table_name) for table_name in (tables.names if name is None else [name])]
     if "json" in flags:
-        print_json({**answer, "tables": found})
+        print_json({**json_result, "tables": table_stats})
         return 0
     cells = [
         (
-            one.table or "(the model)",
-            f"{one.rows:,}",
-            str(one.width),
-            formatting.size(one.size_bytes),
-            f"{one.occurrences:,}",
-            f"{one.newest_steps:,} to {one.oldest_steps:,}" if one.rows else "-",
+            stats.table or "(the model)",
+            f"{stats.rows:,}",
+            str(stats.width),
+            formatting.format_bytes(stats.size_bytes),
+            f"{stats.occurrences:,}",
+            f"{stats.newest_steps:,} to {stats.oldest_steps:,}" if stats.rows else "-",
         )
-        for one in found
+        for stats in table_stats
     ]
-    screen().print(f"{run.name}, checkpoint of step {loaded.step:,}", style="bold", soft_wrap=True)
-    print_table(screen(), _HEADS, cells, numbers=5)
+    create_screen().print(f"{run.name}, checkpoint of step {checkpoint.step:,}", style="bold", soft_wrap=True)
+    print_table(create_screen(), _COLUMN_HEADERS, cells, num_numeric=5)
     return 0
 
 
-def _newest_checkpoint(run: RunFiles) -> LoadedCheckpoint:
-    checkpoints = Checkpoints(run.directory)
-    if not checkpoints.paths():
+def _load_latest_checkpoint(run: RunFiles) -> LoadedCheckpoint:
+    checkpoints = CheckpointStore(run.directory)
+    if not checkpoints.list_paths():
         is_done = run.status == "done"
         raise ConfigError(
             f"run {run.name!r} has no checkpoint",
@@ -73,16 +74,18 @@ def _newest_checkpoint(run: RunFiles) -> LoadedCheckpoint:
             else "it has not saved one: see --checkpoint-every",
             fix="call table.export(path) at the end of the script, or paceline.export_model(model, path)",
         )
-    loaded = checkpoints.load()
-    for warning in loaded.warnings:
-        screen(is_stderr=True).print(f"warning: {warning}; the previous checkpoint is used instead", soft_wrap=True)
-    return loaded
+    checkpoint = checkpoints.load()
+    for warning in checkpoint.warnings:
+        create_screen(is_stderr=True).print(
+            f"warning: {warning}; the previous checkpoint is used instead", soft_wrap=True
+        )
+    return checkpoint
 
 
-def _chosen(typed: str, names: Sequence[str], run: RunFiles) -> str:
-    if (name := typed if typed in names else typed.removesuffix(".weight")) in names:
+def _resolve_table_name(requested: str, names: Sequence[str], run: RunFiles) -> str:
+    if (name := requested if requested in names else requested.removesuffix(".weight")) in names:
         return name
-    what, why = f"run {run.name!r} has no table {typed!r}", f"its tables are {', '.join(names)}"
-    if close := nearest(typed, names):
-        raise UsageError(what, why=why, meant=(typed, close))
-    raise UsageError(what, why=why, fix=f"paceline embeddings {named(run.directory)}")
+    what, why = f"run {run.name!r} has no table {requested!r}", f"its tables are {', '.join(names)}"
+    if suggestion := closest_match(requested, names):
+        raise UsageError(what, why=why, meant=(requested, suggestion))
+    raise UsageError(what, why=why, fix=f"paceline embeddings {run_argument(run.directory)}")

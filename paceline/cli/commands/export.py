@@ -19,63 +19,80 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from paceline.cli.parsing.options import TRUTHS, Flags, RunOptions, flag, resolve, variable, whole_number
+from paceline.cli.parsing.options import (
+    BOOLEAN_OPTIONS,
+    Flags,
+    RunOptions,
+    env_var_name,
+    flag_name,
+    int_option,
+    resolve_options,
+)
 from paceline.cli.parsing.script import resolve_script
-from paceline.config import OLD_OPTION, Job
-from paceline.core.process.entrypoint import MODULE, Script
+from paceline.config import DEPRECATED_OPTION, Job
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.errors import UsageError
-from paceline.network.job_key import FILE_VARIABLE, KEY_BYTES, VARIABLE
-from paceline.starters.percent_encoded import entrypoint
+from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
+from paceline.starters.percent_encoded import encode_shell_safe_command
 
-KINDS = ("trainjob", "rayjob")
-_PORT = 29500  # torchrun's port in Kubernetes
+K8S_JOB_KINDS = ("trainjob", "rayjob")
+_K8S_TORCHRUN_PORT = 29500  # torchrun's port in Kubernetes
 _SLURM_PORTS = range(20000, 30000)  # the job's ID selects torchrun's port from this range: jobs may share a node
-_SAVES_S = 120  # a SLURM job saves a checkpoint this many seconds before its time limit
-_LONGEST_NAME = 40  # limit on the length of a job's name; Kubernetes operators for Ray and torchrun accept 47
-_RAY_TOKENS = (2, 52)  # the first version of Ray that supports access tokens; Ray 2.61 requires them by default
-_KEY = "job.key"  # file name of the encryption key, also its entry's name in the Kubernetes Secret
-_SET_BY_LAUNCHER = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
-_ONLY_RAY = ("max_workers", "gpus")  # options that only a RayJob uses: torchrun ignores them
+_GRACE_S = 120  # a SLURM job saves a checkpoint this many seconds before its time limit
+_MAX_NAME_LENGTH = 40  # limit on the length of a job's name; Kubernetes operators for Ray and torchrun accept 47
+# The first version of Ray that supports access tokens; Ray 2.61 requires them by default.
+_MIN_RAY_TOKEN_VERSION = (2, 52)
+_KEY_FILE = "job.key"  # file name of the encryption key, also its entry's name in the Kubernetes Secret
+_LAUNCHER_OPTIONS = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
+_RAY_ONLY_OPTIONS = ("max_workers", "gpus")  # options that only a RayJob uses: torchrun ignores them
 _RUNS = "/runs"  # path at which a TrainJob's pods mount the volume that holds the run directories
 # Wrapper that runs torchrun in a pod, and exits if the first pod, which hosts the rendezvous, was replaced
-_POD = ("python3", "-m", "paceline.starters.torchrun.pod")
-_GPU = "nvidia.com/gpu"
-_CONTROL = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
+_POD_WRAPPER_COMMAND = ("python3", "-m", "paceline.starters.torchrun.pod")
+_GPU_RESOURCE_NAME = "nvidia.com/gpu"
+_CONTROL_CHARS = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
 
 
-def _export(target: str, arguments: Sequence[str], flags: Flags) -> int:
-    """Writes a job for ``slurm`` or ``k8s``, and returns the exit code. Raises UsageError."""
-    image, kind, output = flags.get("image"), flags.get("kind", KINDS[0]), flags.get("output")
-    nodes = whole_number(flags, "nodes", 1)
-    if kind not in KINDS:
-        raise UsageError(f"--kind is {kind!r}; it must be one of: {', '.join(KINDS)}", options={"kind": KINDS[0]})
-    settings = resolve(flags, os.environ)
+def _export_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
+    """Writes a job for ``render_slurm_script`` or ``k8s``, and returns the exit code. Raises UsageError."""
+    image, kind, output = flags.get("image"), flags.get("kind", K8S_JOB_KINDS[0]), flags.get("output")
+    nodes = int_option(flags, "nodes", 1)
+    if kind not in K8S_JOB_KINDS:
+        raise UsageError(
+            f"--kind is {kind!r}; it must be one of: {', '.join(K8S_JOB_KINDS)}", options={"kind": K8S_JOB_KINDS[0]}
+        )
+    settings = resolve_options(flags, os.environ)
     if target == "slurm":
         resolve_script(arguments, settings)  # raises UsageError if the script does not exist
     engine = "ray" if (target, kind) == ("k8s", "rayjob") else "torchrun"
     job = Job(name=Script(Path(arguments[0]), tuple(arguments[1:])).name, **{**settings.values, "engine": engine})
     if nodes < 1 or job.processes % nodes:
-        equal = next(count for count in itertools.count(job.workers) if count * job.stages % max(nodes, 1) == 0)
+        divisible_workers = next(
+            count for count in itertools.count(job.workers) if count * job.stages % max(nodes, 1) == 0
+        )
         what = f"{job.workers} workers" + f" of {job.stages} processes" * (job.stages > 1)
-        options = {"workers": equal, "nodes": max(nodes, 1)}
+        options = {"workers": divisible_workers, "nodes": max(nodes, 1)}
         raise UsageError(f"{what} cannot be divided equally among {nodes} nodes", options=options)
     if engine == "ray" and job.stages > 1:
         why = "worker 0 must run beside the coordinator, and the head node of a RayJob has no workers"
         raise UsageError(f"a RayJob does not work with layout {job.layout}", why=why, options={"kind": "trainjob"})
-    _check_typed(settings, engine)
+    _reject_ignored_flags(settings, engine)
     if engine == "torchrun" and job.port:
-        _check_port(job, _SLURM_PORTS if target == "slurm" else range(_PORT, _PORT + 1))
-    given = [option for option, source in settings.sources.items() if source != "default"]
-    given = list(dict.fromkeys("server_hosts" if option == OLD_OPTION else option for option in given))
+        _check_port_collision(
+            job, _SLURM_PORTS if target == "slurm" else range(_K8S_TORCHRUN_PORT, _K8S_TORCHRUN_PORT + 1)
+        )
+    user_options = [option for option, source in settings.sources.items() if source != "default"]
+    user_options = list(
+        dict.fromkeys("server_hosts" if option == DEPRECATED_OPTION else option for option in user_options)
+    )
     if target == "slurm":
-        text = slurm(job, arguments, given, nodes)
+        text = render_slurm_script(job, arguments, user_options, nodes)
     elif image is None:
         why = "the cluster needs an image with paceline, the script and its data"
         raise UsageError("no image is given", why=why, options={"image": "registry/train:1"})
     elif engine == "ray":
-        text = ray_job(job, arguments, given, nodes, image)
+        text = render_ray_job(job, arguments, user_options, nodes, image)
     else:
-        text = train_job(job, arguments, given, nodes, image)
+        text = render_train_job(job, arguments, user_options, nodes, image)
     if output is None:
         sys.stdout.write(text)
     else:
@@ -86,55 +103,66 @@ def _export(target: str, arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-export_slurm, export_k8s = partial(_export, "slurm"), partial(_export, "k8s")
+export_slurm, export_k8s = partial(_export_job, "slurm"), partial(_export_job, "k8s")
 
 
-def _check_typed(settings: RunOptions, engine: str) -> None:
+def _reject_ignored_flags(settings: RunOptions, engine: str) -> None:
     """Raises UsageError for flags that the exported job would ignore."""
     ignored = ["ray_address"] if settings.values.get("engine") == engine else ["engine", "ray_address"]
     for option in ["hosts", *ignored] if engine == "ray" else ["hosts", *ignored, "max_workers"]:
-        if settings.sources[option] == flag(option):
-            starts = "Ray in the cluster of the job" if engine == "ray" else "torchrun"
-            raise UsageError(f"{flag(option)} is given, and {starts} starts the workers", options={option: None})
+        if settings.sources[option] == flag_name(option):
+            launcher = "Ray in the cluster of the job" if engine == "ray" else "torchrun"
+            raise UsageError(f"{flag_name(option)} is given, and {launcher} starts the workers", options={option: None})
 
 
-def _check_port(job: Job, taken: range) -> None:
+def _check_port_collision(job: Job, torchrun_ports: range) -> None:
     """Raises UsageError if the workers' ports may collide with torchrun's own."""
-    if job.port < taken.stop and taken.start < job.port + job.places:
-        own = f"is {taken.start}" if len(taken) == 1 else f"is between {taken.start} and {taken.stop - 1}"
-        raise UsageError(f"port is {job.port}, and torchrun's own {own}", options={"port": taken.stop})
+    if job.port < torchrun_ports.stop and torchrun_ports.start < job.port + job.worker_limit:
+        ports_text = (
+            f"is {torchrun_ports.start}"
+            if len(torchrun_ports) == 1
+            else f"is between {torchrun_ports.start} and {torchrun_ports.stop - 1}"
+        )
+        raise UsageError(f"port is {job.port}, and torchrun's own {ports_text}", options={"port": torchrun_ports.stop})
 
 
-def slurm(job: Job, command: Sequence[str], given: Sequence[str], nodes: int) -> str:
-    """Returns a batch script that runs torchrun on every node. ``given``: names of the options that the user has set.
+def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int) -> str:
+    """Returns a batch script that runs torchrun on every node. ``user_options``: names of the options that the user has
+    set.
 
     With ``--server-hosts own``, the job has additional nodes for parameter servers, before the workers' nodes.
     """
-    ranks, apart = job.processes // nodes, _server_only_nodes(job)
-    processes = f"$((SLURM_NODEID < {apart} ? {_processes_for_servers(job)} : {ranks}))" if apart else str(ranks)
-    options = "".join(f"export {name}={bash_word(value)}\n" for name, value in _environment(job, given).items())
-    words = " ".join(map(bash_word, _for_torchrun(command)))
-    gpus = f"\n#SBATCH --gpus-per-node={job.gpus_of(ranks)}" if job.gpus else ""
+    ranks_per_node, num_server_nodes = job.processes // nodes, _num_server_only_nodes(job)
+    processes = (
+        f"$((SLURM_NODEID < {num_server_nodes} ? {_processes_per_server_node(job)} : {ranks_per_node}))"
+        if num_server_nodes
+        else str(ranks_per_node)
+    )
+    options = "".join(
+        f"export {name}={quote_for_bash(value)}\n" for name, value in _options_to_env(job, user_options).items()
+    )
+    words = " ".join(map(quote_for_bash, _torchrun_script_args(command)))
+    gpus = f"\n#SBATCH --gpus-per-node={job.gpus_of(ranks_per_node)}" if job.gpus else ""
     return f"""#!/bin/bash
-#SBATCH --job-name={name_of(job.name)}
-#SBATCH --nodes={nodes + apart}
+#SBATCH --job-name={safe_job_name(job.name)}
+#SBATCH --nodes={nodes + num_server_nodes}
 #SBATCH --ntasks-per-node=1
-#SBATCH --cpus-per-task={_cpus(job, nodes)}{gpus}
+#SBATCH --cpus-per-task={_cpus_per_node(job, nodes)}{gpus}
 #SBATCH --output=%x-%j.log
 #SBATCH --open-mode=append
 #SBATCH --requeue
-#SBATCH --signal=TERM@{_SAVES_S}
+#SBATCH --signal=TERM@{_GRACE_S}
 # Add what your cluster needs: --time, --partition, --account, --mem.
 #
 # Submit it in a folder that has the script on every node: a shared folder, or the same path on each node's own disk.
 # Without a shared folder the second node gets copies of the checkpoints, and the next job needs one of the two nodes.
-# The job saves a checkpoint {_SAVES_S} s before its time limit, and when it is cancelled. To continue from there,
+# The job saves a checkpoint {_GRACE_S} s before its time limit, and when it is cancelled. To continue from there,
 # submit it with PACELINE_RESUME=last. SLURM kills a job 30 s after it was cancelled (KillWait), which is too short for
 # a large model.
 
 set -euo pipefail
 cd "${{SLURM_SUBMIT_DIR:-.}}"
-{"" if job.insecure else _NEW_KEY}{options}
+{"" if job.insecure else _KEY_SNIPPET}{options}
 # After a node failure or preemption SLURM requeues the job, which then continues the newest run of the script.
 # So give each job its own PACELINE_RUN_DIR if other jobs run the same script.
 if ((${{SLURM_RESTART_COUNT:-0}})); then export PACELINE_RESUME="${{PACELINE_RESUME:-last}}"; fi
@@ -142,7 +170,7 @@ if ((${{SLURM_RESTART_COUNT:-0}})); then export PACELINE_RESUME="${{PACELINE_RES
 first=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
 export MASTER_ADDR=${{first%%$'\\n'*}} MASTER_PORT=$(({_SLURM_PORTS.start} + SLURM_JOB_ID % {len(_SLURM_PORTS)}))
 # Time that torchrun gives its workers to save a checkpoint. Before torch 2.13 it is always 30 s.
-export TORCH_ELASTIC_SHUTDOWN_TIMEOUT={_SAVES_S - 10}
+export TORCH_ELASTIC_SHUTDOWN_TIMEOUT={_GRACE_S - 10}
 
 # SLURM 22.05 to 23.02 give srun only one core of a node without --cpus-per-task.
 srun --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec torchrun \\
@@ -151,18 +179,18 @@ srun --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec t
 """
 
 
-_NEW_KEY = f"""# Creates a job key, which srun hands to all nodes. SLURM does not encrypt its own connections.
-# If others can read the network, set {FILE_VARIABLE} to a file of `paceline key` that every node has.
-if [[ -z ${{{FILE_VARIABLE}:-}}${{{VARIABLE}:-}} ]]; then
-  {VARIABLE}=$(od -An -v -N{KEY_BYTES} -tx1 /dev/urandom | tr -d ' \\n')
-  export {VARIABLE}
+_KEY_SNIPPET = f"""# Creates a job key, which srun hands to all nodes. SLURM does not encrypt its own connections.
+# If others can read the network, set {KEY_FILE_ENV_VAR} to a file of `paceline key` that every node has.
+if [[ -z ${{{KEY_FILE_ENV_VAR}:-}}${{{KEY_ENV_VAR}:-}} ]]; then
+  {KEY_ENV_VAR}=$(od -An -v -N{KEY_BYTES} -tx1 /dev/urandom | tr -d ' \\n')
+  export {KEY_ENV_VAR}
 fi
 """
 
 
 # Text that explains restarts in the exported manifest. A Kubeflow TrainJob cannot set its restart policy, so the
 # defaults apply: OnFailure (from JobSet) and a backoffLimit of 6 (from Job).
-_RESTARTS = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
+_RESTART_TEXT = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
 # checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 6th restart, counted over
 # all containers. For more restarts, set backoffLimit in the runtime torch-distributed.
 # A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model.
@@ -170,7 +198,7 @@ _RESTARTS = f"""Kubernetes replaces a lost pod and restarts containers that fail
 
 # The part of a TrainJob manifest that mounts volumes. It uses the fields of Kubeflow Trainer 2.2 and 2.3; earlier
 # versions have ``podTemplateOverrides`` instead.
-_VOLUMES = f"""
+_VOLUMES_YAML = f"""
   runtimePatches: # needs Kubeflow Trainer 2.2 or later
     - manager: paceline
       trainingRuntimeSpec:
@@ -194,57 +222,60 @@ _VOLUMES = f"""
 """
 
 
-def train_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int, image: str) -> str:
+def render_train_job(job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str) -> str:
     """Returns the manifest of a TrainJob for Kubeflow's Trainer, which runs torchrun on every node. Raises UsageError.
 
     With ``--server-hosts own:N``, N additional nodes run parameter servers. Kubeflow starts the same number of
     processes on every node, so the surplus processes on these nodes stay idle.
     """
-    ranks = job.processes // nodes
-    if job.server_hosts > 1 and ranks < _processes_for_servers(job):
-        has = "1 process" if ranks == 1 else f"{ranks} processes"
-        what = f"each node has {has}, but one needs {_processes_for_servers(job)} for its servers"
+    ranks_per_node = job.processes // nodes
+    if job.server_hosts > 1 and ranks_per_node < _processes_per_server_node(job):
+        processes_text = "1 process" if ranks_per_node == 1 else f"{ranks_per_node} processes"
+        what = f"each node has {processes_text}, but one needs {_processes_per_server_node(job)} for its servers"
         raise UsageError(what, options={"kind": "rayjob"})
-    resumes = {"PACELINE_RESUME": "last", variable("run_dir"): f"{_RUNS}/{name_of(job.name)}"}
-    values = resumes | _environment(job, given)
+    resume_env = {
+        "PACELINE_RESUME": "last",
+        env_var_name("run_dir"): f"{_RUNS}/{safe_job_name(job.name)}",
+    }
+    values = resume_env | _options_to_env(job, user_options)
     variables = [{"name": name, "value": _escape_dollars(value)} for name, value in values.items()]
-    words = [*_POD, "torchrun", "--max-restarts", str(job.restarts), *_for_torchrun(command)]
-    comment = _RESTARTS
-    if "run_dir" in given and not job.run_dir.is_relative_to(_RUNS):
+    words = [*_POD_WRAPPER_COMMAND, "torchrun", "--max-restarts", str(job.restarts), *_torchrun_script_args(command)]
+    comment = _RESTART_TEXT
+    if "run_dir" in user_options and not job.run_dir.is_relative_to(_RUNS):
         comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
-    return f"""{_comments(job, comment)}
+    return f"""{_manifest_header(job, comment)}
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
-  name: {quoted(name_of(job.name))}
+  name: {to_json(safe_job_name(job.name))}
 spec:
   runtimeRef:
     name: torch-distributed
   trainer:
-    image: {quoted(image)}
-    command: {quoted([*map(_escape_dollars, words)])}
-    numNodes: {nodes + _server_only_nodes(job)}
-    numProcPerNode: {ranks}
-    env: {quoted([*variables, *_key_variable(job)])}
-    resourcesPerNode: {quoted(_resources(_cpus(job, nodes), job.gpus_of(ranks)))}{_VOLUMES}"""
+    image: {to_json(image)}
+    command: {to_json([*map(_escape_dollars, words)])}
+    numNodes: {nodes + _num_server_only_nodes(job)}
+    numProcPerNode: {ranks_per_node}
+    env: {to_json([*variables, *_job_key_env(job)])}
+    resourcesPerNode: {to_json(_resources(_cpus_per_node(job, nodes), job.gpus_of(ranks_per_node)))}{_VOLUMES_YAML}"""
 
 
-def ray_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int, image: str) -> str:
+def render_ray_job(job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str) -> str:
     """Returns the manifest of a RayJob for KubeRay. The coordinator runs on Ray's head node, the workers in other pods.
 
     Parameter servers run on the head node, or also in the workers' pods if ``job.server_hosts`` is above 1.
     """
-    pods = nodes + max(_server_only_nodes(job) - 1, 0)
-    cpus = job.workers // nodes * (job.threads or 1) if pods == nodes else _cpus(job, nodes)
-    servers_here = len(job.spread(min(job.server_hosts or job.servers, 1 + pods)).servers_on(0))
-    options = flags_of(job, [option for option in given if option not in _SET_BY_LAUNCHER])
+    pods = nodes + max(_num_server_only_nodes(job) - 1, 0)
+    cpus = job.workers // nodes * (job.threads or 1) if pods == nodes else _cpus_per_node(job, nodes)
+    num_head_servers = len(job.spread(min(job.server_hosts or job.servers, 1 + pods)).servers_on(0))
+    options = options_to_flags(job, [option for option in user_options if option not in _LAUNCHER_OPTIONS])
     entry = ["paceline", "run", "--engine=ray", f"--workers={job.workers}", *options, "--", *command]
-    ray = ""
+    ray_settings = ""
     with suppress(metadata.PackageNotFoundError):
         version = metadata.version("ray")
-        ray = f"\n    rayVersion: {quoted(version)}"
-        if tuple(map(int, version.split(".")[:2])) >= _RAY_TOKENS:
-            ray += "\n    authOptions: {mode: token} # KubeRay creates a token for all pods"
+        ray_settings = f"\n    rayVersion: {to_json(version)}"
+        if tuple(map(int, version.split(".")[:2])) >= _MIN_RAY_TOKEN_VERSION:
+            ray_settings += "\n    authOptions: {mode: token} # KubeRay creates a token for all pods"
 
     def template(role: str, cpus: int, gpus: int = 0) -> str:
         return f"""
@@ -252,21 +283,21 @@ def ray_job(job: Job, command: Sequence[str], given: Sequence[str], nodes: int, 
         spec:
           containers:
           - name: {role}
-            image: {quoted(image)}
-            env: {quoted(_key_variable(job))}
-            resources: {quoted(_resources(cpus, gpus))}"""
+            image: {to_json(image)}
+            env: {to_json(_job_key_env(job))}
+            resources: {to_json(_resources(cpus, gpus))}"""
 
-    head = template("ray-head", 2 + servers_here)
+    head = template("ray-head", 2 + num_head_servers)
     worker = template("ray-worker", cpus, job.gpus_of(job.workers // nodes))
-    return f"""{_comments(job, "KubeRay kills the pods of a deleted job at once, so they save no checkpoint.")}
+    return f"""{_manifest_header(job, "KubeRay kills the pods of a deleted job at once, so they save no checkpoint.")}
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
-  name: {quoted(name_of(job.name))}
+  name: {to_json(safe_job_name(job.name))}
 spec:
-  entrypoint: {quoted(entrypoint(entry))}
+  entrypoint: {to_json(encode_shell_safe_command(entry))}
   shutdownAfterJobFinishes: true
-  rayClusterSpec:{ray}
+  rayClusterSpec:{ray_settings}
     headGroupSpec:
       rayStartParams: {{num-cpus: "0"}} # keeps workers away: the coordinator needs the CPUs{head}
     workerGroupSpecs:
@@ -278,11 +309,11 @@ spec:
 """
 
 
-def _for_torchrun(command: Sequence[str]) -> list[str]:
+def _torchrun_script_args(command: Sequence[str]) -> list[str]:
     """Returns the words with which torchrun starts a script or module with exactly these arguments."""
     words = [*map(_escape_dollars, command)]
     # Without "--", torchrun refuses a script's flag that abbreviates several of its own, such as --n or --log.
-    return [MODULE, "--", *words[1:]] if words[0] == MODULE else ["--", *words]
+    return [MODULE_FLAG, "--", *words[1:]] if words[0] == MODULE_FLAG else ["--", *words]
 
 
 def _escape_dollars(text: str) -> str:
@@ -291,74 +322,85 @@ def _escape_dollars(text: str) -> str:
     return text.replace("$", "$$")
 
 
-def bash_word(text: str) -> str:
+def quote_for_bash(text: str) -> str:
     """Quotes a word for bash, and escapes its control characters: ``sbatch`` rejects a script with Windows line
     endings, for example."""
     if text.isprintable():
         return shlex.quote(text)
-    escaped = (char if char.isprintable() and char not in "'\\" else _escaped(char) for char in text)
+    escaped = (char if char.isprintable() and char not in "'\\" else _hex_escape(char) for char in text)
     return f"$'{''.join(escaped)}'"
 
 
-def _escaped(char: str) -> str:
+def _hex_escape(char: str) -> str:
     return "".join(f"\\x{byte:02x}" for byte in os.fsencode(char))
 
 
 def _resources(cpus: int, gpus: int) -> dict[str, Any]:
     """Returns the ``resources`` of a Kubernetes container. GPUs appear only under ``limits``, which Kubernetes also
     uses as the request."""
-    return {"requests": {"cpu": str(cpus)}} | ({"limits": {_GPU: str(gpus)}} if gpus else {})
+    return {"requests": {"cpu": str(cpus)}} | ({"limits": {_GPU_RESOURCE_NAME: str(gpus)}} if gpus else {})
 
 
-def _cpus(job: Job, nodes: int) -> int:
+def _cpus_per_node(job: Job, nodes: int) -> int:
     for_workers = job.processes // nodes * (job.threads or 1)
     return max(for_workers, len(job.servers_on(0)) * (job.threads or 1)) if job.servers_apart else for_workers
 
 
-def _server_only_nodes(job: Job) -> int:
+def _num_server_only_nodes(job: Job) -> int:
     return job.server_hosts if job.servers_apart else 0
 
 
-def _processes_for_servers(job: Job) -> int:
+def _processes_per_server_node(job: Job) -> int:
     """Returns how many processes torchrun must start on a node that has parameter servers but no workers."""
     return len(job.servers_on(1)) if job.server_hosts > 1 else 1
 
 
-def _environment(job: Job, given: Sequence[str]) -> dict[str, str]:
-    left_out = (*_SET_BY_LAUNCHER, *_ONLY_RAY)
-    return {variable(option): _text(job, option) for option in given if option not in left_out}
+def _options_to_env(job: Job, user_options: Sequence[str]) -> dict[str, str]:
+    excluded = (*_LAUNCHER_OPTIONS, *_RAY_ONLY_OPTIONS)
+    return {
+        env_var_name(option): _format_option_value(job, option) for option in user_options if option not in excluded
+    }
 
 
-def flags_of(job: Job, options: Sequence[str]) -> list[str]:
-    return [flag(option) if option in TRUTHS else f"{flag(option)}={_text(job, option)}" for option in options]
+def options_to_flags(job: Job, options: Sequence[str]) -> list[str]:
+    return [
+        flag_name(option) if option in BOOLEAN_OPTIONS else f"{flag_name(option)}={_format_option_value(job, option)}"
+        for option in options
+    ]
 
 
-def _text(job: Job, option: str) -> str:
+def _format_option_value(job: Job, option: str) -> str:
     value = job.server_hosts_text if option == "server_hosts" else getattr(job, option)
-    return str(int(value)) if option in TRUTHS else str(value)
+    return str(int(value)) if option in BOOLEAN_OPTIONS else str(value)
 
 
-def name_of(text: str) -> str:
+def safe_job_name(text: str) -> str:
     """Returns a name that SLURM and Kubernetes accept: lower-case letters, digits and hyphens, a letter first."""
-    name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:_LONGEST_NAME].strip("-")
+    name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:_MAX_NAME_LENGTH].strip("-")
     return name if name[:1].isalpha() else f"job-{name}".strip("-")
 
 
-def _key_variable(job: Job) -> list[dict[str, Any]]:
+def _job_key_env(job: Job) -> list[dict[str, Any]]:
     if job.insecure:
         return []
-    return [{"name": VARIABLE, "valueFrom": {"secretKeyRef": {"name": f"{name_of(job.name)}-key", "key": _KEY}}}]
+    return [
+        {
+            "name": KEY_ENV_VAR,
+            "valueFrom": {"secretKeyRef": {"name": f"{safe_job_name(job.name)}-key", "key": _KEY_FILE}},
+        }
+    ]
 
 
-def _comments(job: Job, saves: str) -> str:
-    """Returns the first lines of a Kubernetes manifest. ``saves``: a sentence on when the job saves a checkpoint."""
-    before = f"""# Before you apply it the first time, create a Secret with the job key in the same namespace:
-#   paceline key {_KEY} && kubectl create secret generic {name_of(job.name)}-key --from-file={_KEY}
+def _manifest_header(job: Job, checkpoint_note: str) -> str:
+    """Returns the first lines of a Kubernetes manifest. ``checkpoint_note``: a sentence on when the job saves a
+    checkpoint."""
+    secret_note = f"""# Before you apply it the first time, create a Secret with the job key in the same namespace:
+#   paceline key {_KEY_FILE} && kubectl create secret generic {safe_job_name(job.name)}-key --from-file={_KEY_FILE}
 """
-    return f"{'' if job.insecure else before}# {saves}"
+    return f"{'' if job.insecure else secret_note}# {checkpoint_note}"
 
 
-def quoted(value: object) -> str:
+def to_json(value: object) -> str:
     """Returns a value as one line of JSON that is also valid YAML and TOML. Escapes the control characters that YAML or
     TOML rejects."""
-    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", json.dumps(value, ensure_ascii=False))
+    return _CONTROL_CHARS.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(value, ensure_ascii=False))

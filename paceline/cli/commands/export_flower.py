@@ -8,58 +8,63 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.cli.commands.export import flags_of, name_of, quoted
-from paceline.cli.parsing.options import Flags, resolve, whole_number
+from paceline.cli.commands.export import options_to_flags, safe_job_name, to_json
+from paceline.cli.parsing.options import Flags, int_option, resolve_options
 from paceline.cli.parsing.script import resolve_script
 from paceline.config import Job
 from paceline.errors import HostError, UsageError
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
-_LONGEST_NAME = 32  # Flower refuses longer names of apps
-_TEMPLATES = PACKAGE_DIRECTORY / "extensions" / "federated" / "flower"
-_SET_BY_APP = ("begin_with", "leave", "epochs", "steps", "run_dir")  # the Flower app sets these options itself
+_MAX_APP_NAME_LENGTH = 32  # Flower refuses longer names of apps
+_TEMPLATE_DIRECTORY = PACKAGE_DIRECTORY / "extensions" / "federated" / "flower"
+_APP_MANAGED_OPTIONS = ("begin_with", "leave", "epochs", "steps", "run_dir")  # the Flower app sets these options itself
 
 
 def export_flower(arguments: Sequence[str], flags: Flags) -> int:
-    """Writes a folder with a Flower app, and returns the exit code. Raises UsageError, HostError."""
-    settings = resolve(flags, os.environ)
+    """Writes a directory with a Flower app, and returns the exit code. Raises UsageError, HostError."""
+    settings = resolve_options(flags, os.environ)
     program = resolve_script(arguments, settings)
     if program.path.suffix != ".py":
         raise UsageError(f"{str(program.path)!r} is not a Python file", why="Flower runs a copy of the script")
-    clients, rounds = whole_number(flags, "clients", 2), whole_number(flags, "rounds", 3)
+    clients, rounds = int_option(flags, "clients", 2), int_option(flags, "rounds", 3)
     for name, value in (("clients", clients), ("rounds", rounds)):
         if value < 1:
             raise UsageError(f"{name} is {value}; it must be 1 or more", options={name: 3})
-    least = whole_number(flags, "clients_at_least", clients)
-    if not 1 <= least <= clients:
+    min_clients = int_option(flags, "clients_at_least", clients)
+    if not 1 <= min_clients <= clients:
         raise UsageError(
-            f"--clients-at-least is {least}, and there are {clients} clients", options={"clients_at_least": clients}
+            f"--clients-at-least is {min_clients}, and there are {clients} clients",
+            options={"clients_at_least": clients},
         )
     job = Job(name=program.name, **settings.values)
     if job.steps is not None:
         what = "--steps does not work with Flower: in each round, a client trains for a number of epochs"
         raise UsageError(what, options={"steps": None, "epochs": 1})
-    directory = Path(flags.get("output") or f"{name_of(job.name)}-flower").absolute()
-    given = [option for option, source in settings.sources.items() if source != "default" and option not in _SET_BY_APP]
-    leave = Path(job.leave).absolute() if job.leave else directory / "trained.safetensors"
+    directory = Path(flags.get("output") or f"{safe_job_name(job.name)}-flower").absolute()
+    user_options = [
+        option
+        for option, source in settings.sources.items()
+        if source != "default" and option not in _APP_MANAGED_OPTIONS
+    ]
+    output_weights = Path(job.leave).absolute() if job.leave else directory / "trained.safetensors"
     values: dict[str, object] = {
         "arguments": shlex.join(program.args),
-        "options": shlex.join(flags_of(job, given)),
+        "options": shlex.join(options_to_flags(job, user_options)),
         "clients": clients,
-        "clients-at-least": least,
+        "clients-at-least": min_clients,
         "rounds": rounds,
         "epochs": job.epochs or 1,
         "begin-with": str(Path(job.begin_with).absolute()) if job.begin_with else "",
-        "leave": str(leave),
+        "leave": str(output_weights),
     }
-    readme = (_TEMPLATES / "README.md").read_text(encoding="utf-8").replace("CLIENTS", str(clients))
-    readme = readme.replace("LEAVE", leave.name if leave.parent == directory else str(leave))
+    readme = (_TEMPLATE_DIRECTORY / "README.md").read_text(encoding="utf-8").replace("CLIENTS", str(clients))
+    readme = readme.replace("LEAVE", output_weights.name if output_weights.parent == directory else str(output_weights))
     try:
         directory.mkdir(parents=True)
-        (directory / "pyproject.toml").write_text(_project(name_of(job.name), values), encoding="utf-8")
+        (directory / "pyproject.toml").write_text(_render_pyproject(safe_job_name(job.name), values), encoding="utf-8")
         (directory / "README.md").write_text(readme, encoding="utf-8")
         for name in ("client_app.py", "server_app.py"):
-            shutil.copyfile(_TEMPLATES / name, directory / name)
+            shutil.copyfile(_TEMPLATE_DIRECTORY / name, directory / name)
         shutil.copyfile(program.path, directory / "train.py")
     except FileExistsError:
         raise UsageError(
@@ -71,12 +76,11 @@ def export_flower(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def _project(name: str, values: dict[str, object]) -> str:
-    """Returns the text of pyproject.toml."""
-    toml = {key: quoted(value) for key, value in values.items()}
-    short = name[: _LONGEST_NAME - len("-flower")].rstrip("-")
+def _render_pyproject(name: str, values: dict[str, object]) -> str:
+    toml = {key: to_json(value) for key, value in values.items()}
+    short_name = name[: _MAX_APP_NAME_LENGTH - len("-flower")].rstrip("-")
     return f"""[project]
-name = "{short}-flower"
+name = "{short_name}-flower"
 version = "1.0.0"
 description = "Federated training of {name}"
 # Flower would install these packages on every node. Install paceline there yourself.

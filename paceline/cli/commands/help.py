@@ -11,59 +11,72 @@ from collections.abc import Mapping
 
 from rich.text import Text
 
-from paceline.cli.parsing.command_table import COMMANDS, GROUPS, subcommands
-from paceline.cli.parsing.options import flag_and_value
-from paceline.cli.terminal.output import screen
-from paceline.cli.terminal.terminal_text import folded
+from paceline.cli.parsing.command_table import COMMAND_GROUPS, COMMANDS, subcommands
+from paceline.cli.parsing.options import parse_option_label
+from paceline.cli.terminal.output import create_screen
+from paceline.cli.terminal.terminal_text import wrap_text
 
-MAX_CELLS = 100  # length of the longest line, even if the terminal is wider
-_LABEL_CELLS = 22
+MAX_LINE_WIDTH = 100  # length of the longest line, even if the terminal is wider
+_LABEL_WIDTH = 22
 # Groups of options for which ``--help`` lists only the names, without explanations
-_RARE = ("Restarted scripts", "Stopping", "Data", "Tuning", "Servers and scaling", "Several machines", "Output")
+_RARE_OPTION_GROUPS = (
+    "Restarted scripts",
+    "Stopping",
+    "Data",
+    "Tuning",
+    "Servers and scaling",
+    "Several machines",
+    "Output",
+)
 
 
-def print_help(name: str, *, everything: bool) -> None:
-    command, ours = COMMANDS[name], screen()
-    width = min(ours.width, MAX_CELLS)
-    cells = max(map(len, subcommands(name)), default=_LABEL_CELLS)
+def print_help(name: str, *, show_all: bool) -> None:
+    command, screen = COMMANDS[name], create_screen()
+    width = min(screen.width, MAX_LINE_WIDTH)
+    label_width = max(map(len, subcommands(name)), default=_LABEL_WIDTH)
 
-    def section(title: str, rows: Mapping[str, str]) -> None:
+    def print_section(title: str, rows: Mapping[str, str]) -> None:
         if rows:
-            ours.print(f"\n{title}:", style="bold")
-            ours.print(
-                "\n".join(_two_columns(label, text, cells, width) for label, text in rows.items()), soft_wrap=True
+            screen.print(f"\n{title}:", style="bold")
+            screen.print(
+                "\n".join(_format_two_columns(label, text, label_width, width) for label, text in rows.items()),
+                soft_wrap=True,
             )
 
     usage = "\n       ".join(" ".join(filter(None, ["paceline", name, line])) for line in command.usage.splitlines())
-    ours.print(f"Usage: {usage}\n\n{textwrap.fill(command.summary, width)}", soft_wrap=True)
-    for title, commands in (GROUPS if not name else {"Commands": subcommands(name)}).items():
-        section(title, {last: COMMANDS[f"{name} {last}".strip()].summary for last in commands})
-    section("Arguments", command.arguments)
-    rare = {}
+    screen.print(f"Usage: {usage}\n\n{textwrap.fill(command.summary, width)}", soft_wrap=True)
+    for title, commands in (COMMAND_GROUPS if not name else {"Commands": subcommands(name)}).items():
+        print_section(title, {subcommand: COMMANDS[f"{name} {subcommand}".strip()].summary for subcommand in commands})
+    print_section("Arguments", command.arguments)
+    rare_groups = {}
     for title, options in command.options.items():
-        flags = {typed: flag_and_value(typed)[0] for typed in options}
-        if everything or not (command.explained or title in _RARE):
-            section(title, options)
-        elif command.explained:
-            section(title, {typed: options[typed] for typed, flag in flags.items() if flag in command.explained})
+        flags = {label: parse_option_label(label)[0] for label in options}
+        if show_all or not (command.short_help_flags or title in _RARE_OPTION_GROUPS):
+            print_section(title, options)
+        elif command.short_help_flags:
+            print_section(
+                title, {label: options[label] for label, flag in flags.items() if flag in command.short_help_flags}
+            )
         else:
-            rare[title] = ", ".join(filter(None, flags.values()))
-    section("More options, explained by --help-all", rare)
+            rare_groups[title] = ", ".join(filter(None, flags.values()))
+    print_section("More options, explained by --help-all", rare_groups)
     if command.epilogue:
         paragraphs = re.sub(r"(?<=\S)\n(?=\S)", " ", command.epilogue)
-        ours.print(folded(Text(f"\n{paragraphs}"), width), soft_wrap=True)
+        screen.print(wrap_text(Text(f"\n{paragraphs}"), width), soft_wrap=True)
 
 
-def _two_columns(label: str, text: str, cells: int, width: int) -> str:
+def _format_two_columns(label: str, text: str, label_width: int, width: int) -> str:
     if not label:
         return textwrap.fill(text, width, initial_indent="  ", subsequent_indent="  ")
-    indent = " " * (cells + 4)
-    most = min(34, width - len(indent))  # a "[default: ...]" of up to this many characters is never wrapped
+    indent = " " * (label_width + 4)
+    max_unwrapped = min(34, width - len(indent))  # a "[default: ...]" of up to this many characters is never wrapped
     text = re.sub(
-        r"\[default: [^]]+\]", lambda found: found[0].replace(" ", "\xa0" if len(found[0]) <= most else " "), text
+        r"\[default: [^]]+\]",
+        lambda match: match[0].replace(" ", "\xa0" if len(match[0]) <= max_unwrapped else " "),
+        text,
     )
-    first = f"  {label:{cells}}  "
-    if len(label) > cells:
-        first = f"{first.rstrip()}\n{indent}"
+    prefix = f"  {label:{label_width}}  "
+    if len(label) > label_width:
+        prefix = f"{prefix.rstrip()}\n{indent}"
     lines = textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
-    return first + lines.replace("\xa0", " ").removeprefix(indent)
+    return prefix + lines.replace("\xa0", " ").removeprefix(indent)

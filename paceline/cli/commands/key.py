@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from paceline.cli.parsing.options import Flags
-from paceline.network.job_key import FILE_VARIABLE, new_job_key
+from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
 
 
-def make_key(arguments: Sequence[str], flags: Flags) -> int:
+def create_key_file(arguments: Sequence[str], flags: Flags) -> int:
     path = Path(next(iter(arguments), "job.key"))
-    key = new_job_key(path)
+    key = create_job_key_file(path)
     print(f"{path} is the new job key (fingerprint {key.fingerprint}); only you can read the file")
-    print(f"next: copy the file to every machine that takes part, and set {FILE_VARIABLE}={path} there")
+    print(f"next: copy the file to every machine that takes part, and set {KEY_FILE_ENV_VAR}={path} there")
     return 0

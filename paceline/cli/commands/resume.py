@@ -13,53 +13,55 @@ import msgspec
 
 from paceline import config_file
 from paceline.cli.commands.dry_run import dry_run
-from paceline.cli.commands.run import torchrun_command, train, train_on_hosts
-from paceline.cli.parsing.options import Flags, resolve, run_directory, show_flags
+from paceline.cli.commands.run import torchrun_command, train_and_report, train_on_hosts
+from paceline.cli.parsing.options import Flags, resolve_options, resolve_output_flags, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoint_schedule import FIRST_S
-from paceline.core.checkpoint.checkpoints import Checkpoints, LoadedCheckpoint
-from paceline.core.process.entrypoint import MODULE
-from paceline.core.process.file_snapshot import DOCUMENT, FileSnapshot, file_changes, take_snapshot
-from paceline.errors import ConfigError, PacelineError, UsageError, format_names, warning
+from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
+from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
+from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning
 from paceline.events import Summary
 from paceline.report.run_directories import RunFiles, find_run, is_running, list_runs
-from paceline.run.local_launch import run_here
-from paceline.run_lock import is_locked, still_running
-from paceline.starters.copies.saved_runs import is_run_of
+from paceline.run.local_launch import launch_locally
+from paceline.run_lock import is_locked, still_running_error
+from paceline.starters.copies.saved_runs import run_matches_script
 
-VARIABLE = "PACELINE_RESUME"
-LAST = "last"
+RESUME_ENV_VAR = "PACELINE_RESUME"
+RESUME_LAST = "last"
 
 
-def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = run_here) -> int:
+def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = launch_locally) -> int:
     """Runs ``paceline resume``. ``engine`` is the function that trains; it is called with ``resume=checkpoint``."""
-    show, directory = show_flags(flags, os.environ), run_directory(flags)
-    found = find_run(directory, arguments[0]) if arguments else _newest(directory)
-    settings = resolve(flags, os.environ, str(found.directory / "config.toml"))
+    show, directory = resolve_output_flags(flags, os.environ), runs_root_directory(flags)
+    run_files = find_run(directory, arguments[0]) if arguments else _latest_readable_run(directory)
+    settings = resolve_options(flags, os.environ, str(run_files.directory / "config.toml"))
     if settings.script is None:
         why = "paceline resume starts scripts; this run has trained a function, with paceline.launch or paceline.fit"
-        raise UsageError(f"run {found.name!r} cannot be resumed", why=why, fix="start your program again")
-    _check_directory(found, settings.script)
+        raise UsageError(f"run {run_files.name!r} cannot be resumed", why=why, fix="start your program again")
+    _check_working_directory(run_files, settings.script)
     program = resolve_script((), settings)
-    job = settings.job(program.name)
+    job = settings.to_job(program.name)
     if job.engine == "torchrun":
         raise UsageError(
-            f"the workers of run {found.name!r} were started by torchrun",
+            f"the workers of run {run_files.name!r} were started by torchrun",
             why="torchrun must also start the continued run; or train on this machine alone with --engine local",
-            fix=f"{VARIABLE}={found.name} {torchrun_command(job, program)}",
+            fix=f"{RESUME_ENV_VAR}={run_files.name} {torchrun_command(job, program)}",
         )
-    loaded = _checkpoint(found)
+    checkpoint = _load_checkpoint(run_files)
     if show.dry_run:
         return dry_run(job, program, settings, show)
-    before = partial(announce, loaded, take_snapshot(program), done=job if found.status == "done" else None)
+    before_training = partial(
+        announce_resume, checkpoint, take_file_snapshot(program), done=job if run_files.status == "done" else None
+    )
     if job.engine != "local":
-        return train_on_hosts(job, program, show, loaded, before=before)
-    return train(job, program, show, partial(engine, resume=loaded), before=before)
+        return train_on_hosts(job, program, show, checkpoint, before_training=before_training)
+    return train_and_report(job, program, show, partial(engine, resume=checkpoint), before_training=before_training)
 
 
-def checkpoint_of_variable(
+def checkpoint_from_env(
     environment: Mapping[str, str], script: Path, directory: Path, args: tuple[str, ...] | None = None
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run.
@@ -68,137 +70,148 @@ def checkpoint_of_variable(
     a checkpoint or has finished; if that run has finished, a new run starts. It skips runs with other arguments than
     ``args``, unless that is None. Raises UsageError, ConfigError.
     """
-    wanted = environment.get(VARIABLE)
-    if not wanted:
+    requested = environment.get(RESUME_ENV_VAR)
+    if not requested:
         return None
-    if wanted != LAST:
-        return _checkpoint(find_run(directory, wanted))
-    other = None  # the newest unfinished run with other arguments
-    for found in reversed(list_runs(directory)):
-        is_candidate = found.status == "done" or Checkpoints(found.directory).paths()
-        if is_candidate and _is_readable(found) and is_run_of(found.directory, script):
-            if not is_run_of(found.directory, script, args):
-                other = other or (found if found.status != "done" else None)
+    if requested != RESUME_LAST:
+        return _load_checkpoint(find_run(directory, requested))
+    other_run = None  # the newest unfinished run with other arguments
+    for run_files in reversed(list_runs(directory)):
+        is_candidate = run_files.status == "done" or CheckpointStore(run_files.directory).list_paths()
+        if is_candidate and _is_config_readable(run_files) and run_matches_script(run_files.directory, script):
+            if not run_matches_script(run_files.directory, script, args):
+                other_run = other_run or (run_files if run_files.status != "done" else None)
                 continue
-            if found.status != "done":
-                return _checkpoint(found)
-            print(f"note: run {found.name!r} is done, so {VARIABLE}={LAST} begins a new one", file=sys.stderr)
+            if run_files.status != "done":
+                return _load_checkpoint(run_files)
+            print(
+                f"note: run {run_files.name!r} is done, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one",
+                file=sys.stderr,
+            )
             return None
-    text = f"note: no run of {script.name} has a checkpoint, so {VARIABLE}={LAST} begins a new one"
-    if other is not None:
-        text = warning(
-            f"no run of {script.name} with these arguments has a checkpoint, so {VARIABLE}={LAST} begins a new one",
-            why=f"run {other.name!r} has one, but had other arguments",
-            fix=f"to continue that run with the new arguments: {VARIABLE}={other.name}, or PACELINE_ALLOW_CHANGES=1",
+    text = f"note: no run of {script.name} has a checkpoint, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one"
+    if other_run is not None:
+        text = format_warning(
+            f"no run of {script.name} with these arguments has a checkpoint, so {RESUME_ENV_VAR}={RESUME_LAST} begins "
+            f"a new one",
+            why=f"run {other_run.name!r} has one, but had other arguments",
+            fix=f"to continue that run with the new arguments: {RESUME_ENV_VAR}={other_run.name}, or "
+            f"PACELINE_ALLOW_CHANGES=1",
         )
     print(text, file=sys.stderr)
     return None
 
 
-def directory_of(loaded: LoadedCheckpoint) -> Path:
-    return loaded.path.parent.parent
+def checkpoint_run_directory(checkpoint: LoadedCheckpoint) -> Path:
+    return checkpoint.path.parent.parent
 
 
-def announce(loaded: LoadedCheckpoint, files: FileSnapshot, console: Console, *, done: Job | None = None) -> None:
+def announce_resume(
+    checkpoint: LoadedCheckpoint, files: FileSnapshot, console: Console, *, done: Job | None = None
+) -> None:
     """Prints the step and time of the checkpoint from which a run resumes, and what has changed since. ``files``: the
     user's files now. ``done``: the run's settings if the run had already finished, else None."""
-    for damage in loaded.warnings:
+    for damage in checkpoint.warnings:
         console.log(f"warning: {damage}; the previous checkpoint is used instead")
     if done is not None:
         limits = [f"--{name} N" for name in ("epochs", "steps") if getattr(done, name) is not None]
-        more = f"add {' or '.join(limits)}, where N includes what is finished" if limits else "change its script"
-        console.log(f"note: this run had finished. To train longer, {more}")
-    console.log(f"continues after step {loaded.step}, saved {loaded.time}")
-    console.log(*changes_since(loaded, files))
+        hint = f"add {' or '.join(limits)}, where N includes what is finished" if limits else "change its script"
+        console.log(f"note: this run had finished. To train longer, {hint}")
+    console.log(f"continues after step {checkpoint.step}, saved {checkpoint.time}")
+    console.log(*file_change_warnings(checkpoint, files))
 
 
-def changes_since(loaded: LoadedCheckpoint, now: FileSnapshot) -> list[str]:
+def file_change_warnings(checkpoint: LoadedCheckpoint, current: FileSnapshot) -> list[str]:
     """Returns a warning that names the files and arguments that have changed since the checkpoint, if any have."""
     try:
-        before = msgspec.convert(loaded.documents.get(DOCUMENT), FileSnapshot)
+        saved = msgspec.convert(checkpoint.json_documents.get(SNAPSHOT_DOCUMENT), FileSnapshot)
     except msgspec.ValidationError:
-        before = FileSnapshot()
-    if not before.script or not now.script:
+        saved = FileSnapshot()
+    if not saved.script or not current.script:
         return ["note: this checkpoint has no record of the script's files, so changes since then are not detected"]
-    changes = file_changes(before, now, directory_of(loaded))
+    changes = diff_file_snapshots(saved, current, checkpoint_run_directory(checkpoint))
     kinds = {"edited": changes.edited, "new": changes.added, "removed": changes.removed}
-    parts = [f"{format_names(names, most=8)} ({kind})" for kind, names in kinds.items() if names]
-    if before.args != now.args:
-        old, new = (shlex.join(args) or "none" for args in (before.args, now.args))
+    parts = [f"{format_names(names, max_names=8)} ({kind})" for kind, names in kinds.items() if names]
+    if saved.args != current.args:
+        old, new = (shlex.join(args) or "none" for args in (saved.args, current.args))
         parts.append(f"the arguments (were: {old}; now: {new})")
     if not parts:
         return []
     why = "the run continues from the checkpoint's weights, with the files and arguments as they are now"
     fix = "if that is not intended, undo the changes and resume again, or start a new run"
-    return [warning(f"changed since the checkpoint: {'; '.join(parts)}", why=why, fix=fix)]
+    return [format_warning(f"changed since the checkpoint: {'; '.join(parts)}", why=why, fix=fix)]
 
 
-def _checkpoint(found: RunFiles) -> LoadedCheckpoint:
-    if is_locked(found.directory):
-        raise still_running(found.directory)
-    if is_running(found.directory):
-        why = f"{found.coordinator} coordinates it, and this machine takes part"
+def _load_checkpoint(run_files: RunFiles) -> LoadedCheckpoint:
+    if is_locked(run_files.directory):
+        raise still_running_error(run_files.directory)
+    if is_running(run_files.directory):
+        why = f"{run_files.coordinator_host} coordinates it, and this machine takes part"
         raise UsageError(
-            f"run {found.name!r} is still running", why=why, fix=f"paceline stop {shlex.quote(str(found.directory))}"
+            f"run {run_files.name!r} is still running",
+            why=why,
+            fix=f"paceline stop {shlex.quote(str(run_files.directory))}",
         )
-    checkpoints = Checkpoints(found.directory)
-    if not checkpoints.paths():
-        raise _nothing_saved(found)
+    checkpoints = CheckpointStore(run_files.directory)
+    if not checkpoints.list_paths():
+        raise _no_checkpoint_error(run_files)
     return checkpoints.load_documents()
 
 
-def _nothing_saved(found: RunFiles) -> PacelineError:
+def _no_checkpoint_error(run_files: RunFiles) -> PacelineError:
     """Returns an error that says why a run has no checkpoint, and how to start the run again."""
-    path = f"{found.directory}/config.toml"
-    others = reversed(list_runs(found.directory.parent))
-    other = next((run for run in others if run.status != "done" and Checkpoints(run.directory).paths()), None)
-    if found.status != "done":
+    path = f"{run_files.directory}/config.toml"
+    all_runs = reversed(list_runs(run_files.directory.parent))
+    other_run = next(
+        (run for run in all_runs if run.status != "done" and CheckpointStore(run.directory).list_paths()), None
+    )
+    if run_files.status != "done":
         why = "the run ended before the first checkpoint was saved, after a minute of training"
-        if found.setting("checkpoint_every") is not None:
+        if run_files.read_setting("checkpoint_every") is not None:
             why = "the run ended before a checkpoint was saved: see --checkpoint-every"
         fix = f"start the run anew: {shlex.join(['paceline', 'run', '--config', path])}"
-        if other is not None:
-            fix += f"; or continue an older one: paceline resume {shlex.quote(str(other.directory))}"
-        return ConfigError(f"there is no checkpoint in {found.directory}", why=why, fix=fix)
-    what = f"run {found.name!r} is done and has no checkpoint to continue from"
-    if other is not None:
+        if other_run is not None:
+            fix += f"; or continue an older one: paceline resume {shlex.quote(str(other_run.directory))}"
+        return ConfigError(f"there is no checkpoint in {run_files.directory}", why=why, fix=fix)
+    what = f"run {run_files.name!r} is done and has no checkpoint to continue from"
+    if other_run is not None:
         return UsageError(
-            what, why=f"run {other.name!r} has one", fix=f"paceline resume {shlex.quote(str(other.directory))}"
+            what, why=f"run {other_run.name!r} has one", fix=f"paceline resume {shlex.quote(str(other_run.directory))}"
         )
     why = "the checkpoints of a run that is done are deleted, unless --keep-checkpoints or --checkpoint-every is given"
     option = ["--keep-checkpoints", "1"]
-    if found.steps and found.summary is not None and found.summary.seconds < FIRST_S:
-        why, option = "it was over before a checkpoint was due", ["--checkpoint-every", str(found.steps)]
+    if run_files.num_steps and run_files.summary is not None and run_files.summary.seconds < FIRST_SAVE_DELAY_S:
+        why, option = "it was over before a checkpoint was due", ["--checkpoint-every", str(run_files.num_steps)]
     return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))
 
 
-def _check_directory(found: RunFiles, script: str | None) -> None:
-    """Raises UsageError with a ``cd`` command if the script exists only in the folder where the run was started."""
-    if script is None or script == MODULE or Path(script).exists():
+def _check_working_directory(run_files: RunFiles, script: str | None) -> None:
+    """Raises UsageError with a ``cd`` command if the script exists only in the directory where the run was started."""
+    if script is None or script == MODULE_FLAG or Path(script).exists():
         return
-    for directory in found.directory.resolve().parents[1:]:
+    for directory in run_files.directory.resolve().parents[1:]:
         if (directory / script).exists():
-            command = shlex.join(["paceline", "resume", str(found.directory.resolve())])
+            command = shlex.join(["paceline", "resume", str(run_files.directory.resolve())])
             raise UsageError(
-                f"script {script!r} of run {found.name!r} is not in this folder",
+                f"script {script!r} of run {run_files.name!r} is not in this folder",
                 why=f"the run was started in {directory}",
                 fix=f"cd {shlex.quote(str(directory))} && {command}",
             )
 
 
-def _newest(directory: Path) -> RunFiles:
+def _latest_readable_run(directory: Path) -> RunFiles:
     """Returns the newest run whose config.toml can be read, else the newest run."""
-    return next(filter(_is_readable, reversed(list_runs(directory))), None) or find_run(directory, None)
+    return next(filter(_is_config_readable, reversed(list_runs(directory))), None) or find_run(directory, None)
 
 
-def _is_readable(found: RunFiles) -> bool:
+def _is_config_readable(run_files: RunFiles) -> bool:
     """Returns whether the run's config.toml can be read. If not, prints a warning."""
-    path = found.directory / "config.toml"
+    path = run_files.directory / "config.toml"
     try:
         if path.is_file():
-            config_file.load(path)
+            config_file.load_config(path)
     except (PacelineError, OSError) as error:
         why = error.what if isinstance(error, PacelineError) else f"{path}: {error.strerror}"
-        print(f"warning: run {found.name!r} is skipped: {why}", file=sys.stderr)
+        print(f"warning: run {run_files.name!r} is skipped: {why}", file=sys.stderr)
         return False
     return True

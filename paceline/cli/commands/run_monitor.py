@@ -12,9 +12,9 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.cli.commands.runs import named
-from paceline.core.launcher.interrupts import Interrupts
-from paceline.core.launcher.scale_requests import ask
+from paceline.cli.commands.runs import run_argument
+from paceline.core.launcher.control_socket import send_control_request
+from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, Interrupted, PacelineError, UsageError
 from paceline.events import Epoch, Metric, Notice, Output, Record, Summary, Wrapped
 from paceline.protocol import messages
@@ -22,63 +22,63 @@ from paceline.report.run_directories import is_running, read_run
 from paceline.run_lock import agent_directories
 from paceline.system.signals import handle_signals
 
-_LOOK_S = 0.2
-_EVENTS = msgspec.json.Decoder[Notice | Epoch | Wrapped](Notice | Epoch | Wrapped)
-_METRICS = msgspec.json.Decoder(Metric)
+_POLL_INTERVAL_S = 0.2
+_EVENT_DECODER = msgspec.json.Decoder[Notice | Epoch | Wrapped](Notice | Epoch | Wrapped)
+_METRIC_DECODER = msgspec.json.Decoder(Metric)
 
 
-def follow(directory: Path, watch: Callable[[Record], None]) -> Summary:
+def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     """Calls ``watch`` with each new event or metric of the run. Blocks until the run ends, and returns its summary.
     Raises HostError if the run ends on this machine without writing a summary."""
-    metrics, output = _Growing(directory / "metrics.jsonl"), _Growing(directory / "logs" / "worker-0.log")
-    output.read()
-    text, seen, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
+    metrics, output = _FileTailer(directory / "metrics.jsonl"), _FileTailer(directory / "logs" / "worker-0.log")
+    output.read_new_bytes()
+    decoder, seen_lines, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
     while True:
         is_last = not is_running(directory)
         records = list[Notice | Epoch | Wrapped | Metric]()
         # Reads the whole file each time: a new coordinator may have rewritten lines after a failover
-        for line in _Growing(directory / "events.jsonl").lines():
+        for line in _FileTailer(directory / "events.jsonl").read_new_lines():
             with suppress(msgspec.DecodeError, UnicodeDecodeError):
-                records += [_EVENTS.decode(line)] if line not in seen else []
-                seen.add(line)
-        for line in metrics.lines():
+                records += [_EVENT_DECODER.decode(line)] if line not in seen_lines else []
+                seen_lines.add(line)
+        for line in metrics.read_new_lines():
             with suppress(msgspec.DecodeError, UnicodeDecodeError):
-                records.append(_METRICS.decode(line))
+                records.append(_METRIC_DECODER.decode(line))
         for record in sorted(records, key=lambda record: record.time_s):
             # Skips records written before we attached, except epochs and metrics, which the progress line needs
             if not is_first or isinstance(record, Epoch | Metric):
                 watch(record)
-        if printed := text.decode(output.read()):
+        if printed := decoder.decode(output.read_new_bytes()):
             watch(Output(printed))
         if is_last:
             break
         is_first = False
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_INTERVAL_S)
     summary = read_run(directory).summary
     if summary is None:
         why = "its coordinator was killed, or no other machine of the run has answered"
-        raise HostError(f"run {directory.name!r} is lost", why=why, fix=f"paceline resume {named(directory)}")
+        raise HostError(f"run {directory.name!r} is lost", why=why, fix=f"paceline resume {run_argument(directory)}")
     watch(summary)
     return summary
 
 
-def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
+def follow_run_with_interrupts(directory: Path, watch: Callable[[Record], None]) -> Summary:
     """Watches a run until it ends. ``paceline run`` calls this after another machine has taken over as coordinator.
 
-    Unlike in ``follow``, Ctrl-C stops the run, and a failed or stopped run raises an error.
+    Unlike in ``follow_run``, Ctrl-C stops the run, and a failed or stopped run raises an error.
     """
-    interrupts = Interrupts()
+    interrupts = InterruptCounter()
 
-    def stop(number: int, frame: object) -> None:
-        if not interrupts.count(number):
+    def on_signal(signum: int, frame: object) -> None:
+        if not interrupts.record_signal(signum):
             return
-        if interrupts.times > 1:
+        if interrupts.num_stop_requests > 1:
             raise KeyboardInterrupt  # a second Ctrl-C only ends this process
         with suppress(PacelineError):
-            ask_to_stop(directory)
+            request_stop(directory)
 
-    with handle_signals([signal.SIGINT, signal.SIGTERM], stop):
-        summary = follow(directory, watch)
+    with handle_signals([signal.SIGINT, signal.SIGTERM], on_signal):
+        summary = follow_run(directory, watch)
     if summary.status == "done":
         return summary
     error = Interrupted("stopped") if summary.status == "interrupted" else PacelineError(summary.reason)
@@ -86,23 +86,23 @@ def follow_to_end(directory: Path, watch: Callable[[Record], None]) -> Summary:
     raise error
 
 
-def ask_to_stop(directory: Path) -> None:
+def request_stop(directory: Path) -> None:
     """Asks a run to stop, as Ctrl-C does. Sends the request to the run's launcher or, with ``--hosts``, to the agent
     process that starts this machine's workers. Raises UsageError if the run is over; may also raise HostError."""
-    for folder in agent_directories(directory):
-        with suppress(UsageError):  # on a shared file system, this may be the folder of another machine's agent
-            ask(folder, messages.Interrupt(1))
+    for agent_directory in agent_directories(directory):
+        with suppress(UsageError):  # on a shared file system, this may be the directory of another machine's agent
+            send_control_request(agent_directory, messages.Interrupt(1))
             return
-    ask(directory, messages.Interrupt(1))
+    send_control_request(directory, messages.Interrupt(1))
 
 
-class _Growing:
+class _FileTailer:
     """Reads what was added to a file since the last call."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._offset, self._rest = path, 0, b""
+        self._path, self._offset, self._partial_line = path, 0, b""
 
-    def read(self) -> bytes:
+    def read_new_bytes(self) -> bytes:
         with suppress(OSError), self._path.open("rb") as file:
             # After a failover, the new coordinator may have truncated the file
             file.seek(min(self._offset, os.fstat(file.fileno()).st_size))
@@ -110,6 +110,6 @@ class _Growing:
             return data
         return b""
 
-    def lines(self) -> list[bytes]:
-        *lines, self._rest = (self._rest + self.read()).split(b"\n")
+    def read_new_lines(self) -> list[bytes]:
+        *lines, self._partial_line = (self._partial_line + self.read_new_bytes()).split(b"\n")
         return lines

@@ -5,24 +5,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline import errors
-from paceline.cli.parsing.options import Flags, run_directory, whole_number
-from paceline.core.launcher.scale_requests import ask
+from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
+from paceline.core.launcher.control_socket import send_control_request
 from paceline.errors import HostError
-from paceline.protocol.messages import Scale, Scaled
+from paceline.protocol.messages import ScaleRequest, ScaleResponse
 from paceline.report.run_directories import find_run
 
 
 def scale_run(arguments: Sequence[str], flags: Flags) -> int:
-    wanted = Scale(whole_number(flags, "workers"), whole_number(flags, "servers"))
-    found = find_run(run_directory(flags), next(iter(arguments), None))
-    answer = ask(found.directory, wanted)
-    if not isinstance(answer, Scaled):
-        raise HostError(f"run {found.name!r} answers {type(answer).__name__}")
-    if answer.kind:
-        option, _, value = answer.fix.partition(" ")
+    request = ScaleRequest(int_option(flags, "workers"), int_option(flags, "servers"))
+    run = find_run(runs_root_directory(flags), next(iter(arguments), None))
+    response = send_control_request(run.directory, request)
+    if not isinstance(response, ScaleResponse):
+        raise HostError(f"run {run.name!r} answers {type(response).__name__}")
+    if response.error_class:
+        option, _, value = response.fix.partition(" ")
         options = {option[2:]: value} if option in ("--workers", "--servers") else {}
-        fix = "" if options else answer.fix
-        raise errors.kind_of(answer.kind, HostError)(answer.what, why=answer.why, fix=fix, options=options)
-    for line in answer.told:
+        fix = "" if options else response.fix
+        raise errors.error_class_by_name(response.error_class, HostError)(
+            response.what, why=response.why, fix=fix, options=options
+        )
+    for line in response.output_lines:
         print(line)
     return 0

@@ -12,23 +12,23 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
-from paceline.cli.parsing.command_table import COMMANDS, VALUED, subcommands
+from paceline.cli.parsing.command_table import COMMANDS, FLAGS_WITH_VALUE, subcommands
 from paceline.cli.parsing.options import (
-    OPTIONS,
+    OPTION_FIELDS,
     Flags,
-    converted,
-    descriptions,
-    example_of,
+    example_value,
     field_name,
-    flag,
-    flag_and_value,
+    flag_name,
+    option_descriptions,
+    parse_option_label,
+    parse_option_value,
 )
-from paceline.cli.parsing.script_inspection import reads_arguments, words_of
-from paceline.config import OLD_OPTION, OPTION_NAMES
-from paceline.core.process.entrypoint import MODULE, Script
+from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
+from paceline.config import DEPRECATED_OPTION, OPTION_NAMES
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.errors import UsageError
 
-ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's option
+OPTION_ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's option
     "-n": "--workers",
     "-np": "--workers",
     "--nproc-per-node": "--workers",
@@ -36,197 +36,213 @@ ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's option
     "--num-cpu-threads-per-process": "--threads",
     "--max-restarts": "--restarts",
     "--log-dir": "--run-dir",  # logs are in each run's directory
-    "--module": MODULE,
+    "--module": MODULE_FLAG,
 }
-FORMER_FLAGS = {"--" + field.replace("_", "-"): flag(field) for field in OPTION_NAMES}
+FORMER_FLAGS = {"--" + field.replace("_", "-"): flag_name(field) for field in OPTION_NAMES}
 _FORMER_COMMANDS = {"rows": "embeddings"}
 # Commands whose first argument is a script or the name of a demo. All later arguments belong to the script.
-_HAVE_SCRIPT = ("run", "demo", "plan", "lr-find", "compare", "export slurm", "export k8s", "export flower")
+_COMMANDS_WITH_SCRIPT = ("run", "demo", "plan", "lr-find", "compare", "export slurm", "export k8s", "export flower")
 # Options of paceline that users may also write after the script's name. This is safe because scripts rarely define
 # options with these names; the exception is --workers, which some scripts use for their DataLoader.
-AFTER_SCRIPT = {
+FLAGS_ALLOWED_AFTER_SCRIPT = {
     *("--workers", "--min-workers", "--max-workers", "--servers", "--max-servers", "--servers-apart", "--server-hosts"),
     *("--hosts", "--pace", "--assign", "--staleness-damping", "--hang-timeout", "--return-timeout"),
 }
-_SIMILAR = 0.83  # difflib's cutoff for a misspelt option: finds a missing, added or swapped letter
+_SIMILARITY_CUTOFF = 0.83  # difflib's cutoff for a misspelt option: finds a missing, added or swapped letter
 
 _DEFAULT_SUBCOMMANDS = {"runs": "runs list", "config": "config show"}
-_REPEATABLE = ("apart", "party")
-_OF_TORCHRUN = (  # options of torchrun and accelerate that paceline refuses: they are for several machines
+_REPEATABLE_OPTIONS = ("apart", "party")
+_TORCHRUN_ONLY_FLAGS = (  # options of torchrun and accelerate that paceline refuses: they are for several machines
     *("--nnodes", "--node-rank", "--master-addr", "--master-port", "--rdzv-backend", "--rdzv-endpoint", "--rdzv-id"),
     *("--num-machines", "--machine-rank", "--main-process-ip", "--main-process-port"),
 )
-_AUTOCAST = (
+_AUTOCAST_HINT = (
     "the script sets the precision: it computes its loss in an autocast block",
     'with torch.autocast("cpu", dtype=torch.bfloat16):  # "cuda" on a GPU',
 )
-ELSEWHERE = {  # option that other training tools have -> why paceline lacks it, and what to do instead
+FOREIGN_FLAG_HINTS = {  # option that other training tools have -> why paceline lacks it, and what to do instead
     "--resume": ("another command continues the last run, with its script and options", "paceline resume"),
-    **dict.fromkeys(("--precision", "--mixed-precision", "--amp", "--bf16", "--fp16"), _AUTOCAST),
+    **dict.fromkeys(("--precision", "--mixed-precision", "--amp", "--bf16", "--fp16"), _AUTOCAST_HINT),
 }
 _OTHER_LAUNCHERS = ("launch", "torchrun", "accelerate", "python", "python3", "mpirun", "train", "start", "exec")
 
 
-def parse(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
+def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
     """Returns the command's name, its arguments and its options. ``tokens``: the words after ``paceline``.
 
     Raises UsageError.
     """
-    (ours, script), name = split(tokens), command_of(tokens)
-    rest = ours[len(name.split()) :]
+    (launcher_args, script), name = split_script_args(tokens), find_command_name(tokens)
+    rest = launcher_args[len(name.split()) :]
     if subcommands(name):
         if name not in _DEFAULT_SUBCOMMANDS or (rest and not rest[0].startswith("-")):
-            raise _unknown_command(name, next(iter(rest), "--"), tokens)
+            raise _unknown_command_error(name, next(iter(rest), "--"), tokens)
         name = _DEFAULT_SUBCOMMANDS[name]
     command, help = COMMANDS[name], f"paceline {name} --help"
-    known = {flag_and_value(typed)[0] for typed in descriptions(command.options)}
-    if "--server-hosts" in known:
-        known.add(flag(OLD_OPTION))
+    known_flags = {parse_option_label(typed_flag)[0] for typed_flag in option_descriptions(command.options)}
+    if "--server-hosts" in known_flags:
+        known_flags.add(flag_name(DEPRECATED_OPTION))
     flags: dict[str, str | bool] = {}
     arguments: list[str] = []
-    for group in grouped(rest):
-        typed, equals, value = group[0].partition("=")
-        option = field_name(typed)
-        is_of_script = name == "join" and len(arguments) > 1 and typed not in known
-        if not typed.startswith("-") or is_of_script:
+    for group in group_flags_with_values(rest):
+        typed_flag, equals, value = group[0].partition("=")
+        option = field_name(typed_flag)
+        is_script_arg = name == "join" and len(arguments) > 1 and typed_flag not in known_flags
+        if not typed_flag.startswith("-") or is_script_arg:
             arguments += group
-        elif typed not in known:
-            raise _unknown_option(typed, known, tokens, help)
-        elif typed not in VALUED:
-            if not equals or converted(option, value, typed):
+        elif typed_flag not in known_flags:
+            raise _unknown_option_error(typed_flag, known_flags, tokens, help)
+        elif typed_flag not in FLAGS_WITH_VALUE:
+            if not equals or parse_option_value(option, value, typed_flag):
                 flags[option] = True
         else:
             if not equals and (len(group) == 1 or re.match(r"-(?![\d.])", group[1])):  # the option's value is missing
-                example = example_of(option)
-                raise UsageError(f"{typed} needs a value", fix="" if example else help, options={option: example})
+                example = example_value(option)
+                raise UsageError(f"{typed_flag} needs a value", fix="" if example else help, options={option: example})
             value = value if equals else group[1]
-            if option in flags and option not in _REPEATABLE:
-                raise UsageError(f"{typed} is given more than once", options={option: value})
+            if option in flags and option not in _REPEATABLE_OPTIONS:
+                raise UsageError(f"{typed_flag} is given more than once", options={option: value})
             flags[option] = f"{flags[option]},{value}" if option in flags else value
     arguments += script
-    given = {*list(command.arguments)[: len(arguments)], *map(flag, flags)}
-    if missing := next((word for word in command.required if word not in given), ""):
+    present = {*list(command.arguments)[: len(arguments)], *map(flag_name, flags)}
+    if missing := next((word for word in command.required_args if word not in present), ""):
         raise UsageError(f"{missing} is missing", fix=help)
     if "ARGS" not in command.arguments and (extra := arguments[len(command.arguments) :]):
         raise UsageError(f"unexpected argument {' '.join(extra)!r}", fix=help)
     return name, arguments, flags
 
 
-def split(tokens: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_script_args(tokens: Sequence[str]) -> tuple[list[str], list[str]]:
     """Returns the command with paceline's options, and the script with its arguments.
 
-    An option in AFTER_SCRIPT is paceline's even after the script. Exceptions: the script has an option of the same
-    name, the option was also given before the script, or the option comes after a ``--``.
+    An option in FLAGS_ALLOWED_AFTER_SCRIPT is paceline's even after the script. Exceptions: the script has an option of
+    the same name, the option was also given before the script, or the option comes after a ``--``.
     """
-    renamed, name = [_renamed(token) for token in tokens], command_of(tokens)
-    at = len(name.split()) if name in _HAVE_SCRIPT else len(tokens)
-    for group in grouped(renamed[at:]):
-        if group[0] == MODULE or not group[0].startswith("-"):
+    normalized, name = [_normalize_flag(token) for token in tokens], find_command_name(tokens)
+    script_index = len(name.split()) if name in _COMMANDS_WITH_SCRIPT else len(tokens)
+    for group in group_flags_with_values(normalized[script_index:]):
+        if group[0] == MODULE_FLAG or not group[0].startswith("-"):
             break
-        at += len(group)
-    if "--" in renamed[:at]:
-        at = renamed.index("--")
-        return renamed[:at], list(tokens[at + 1 :])
-    ours, script = renamed[:at], renamed[at : at + 1] + list(tokens[at + 1 :])
+        script_index += len(group)
+    if "--" in normalized[:script_index]:
+        script_index = normalized.index("--")
+        return normalized[:script_index], list(tokens[script_index + 1 :])
+    launcher_args, script = (
+        normalized[:script_index],
+        normalized[script_index : script_index + 1] + list(tokens[script_index + 1 :]),
+    )
     if script and name != "demo":
-        own = {"--seeds"} if name == "compare" else {"--nodes"} if name.startswith("export") else set()
-        before_script = {token.partition("=")[0] for token in ours}
-        taken, script = _take(script, {name for name in AFTER_SCRIPT | own if _renamed(name) not in before_script})
-        ours += map(_renamed, taken)
-    return ours, script
+        command_flags = {"--seeds"} if name == "compare" else {"--nodes"} if name.startswith("export") else set()
+        before_script = {token.partition("=")[0] for token in launcher_args}
+        extracted, script = _extract_launcher_flags(
+            script,
+            {name for name in FLAGS_ALLOWED_AFTER_SCRIPT | command_flags if _normalize_flag(name) not in before_script},
+        )
+        launcher_args += map(_normalize_flag, extracted)
+    return launcher_args, script
 
 
-def command_of(tokens: Sequence[str]) -> str:
+def find_command_name(tokens: Sequence[str]) -> str:
     """Returns the name of the command that the tokens begin with, such as ``runs show``, or an empty string."""
     names = (" ".join(tokens[:2]), *(_FORMER_COMMANDS.get(word, word) for word in tokens[:1]))
     return next((name for name in names if name in COMMANDS), "")
 
 
-def grouped(tokens: Iterable[str], valued: Collection[str] = VALUED) -> Iterator[list[str]]:
-    """Splits a command line into groups: ``[option, value]`` for an option in ``valued``, else ``[word]``."""
+def group_flags_with_values(
+    tokens: Iterable[str], value_flags: Collection[str] = FLAGS_WITH_VALUE
+) -> Iterator[list[str]]:
+    """Splits a command line into groups: ``[option, value]`` for an option in ``value_flags``, else ``[word]``."""
     rest = iter(tokens)
     for token in rest:
-        yield [token, *islice(rest, int(token in valued))]
+        yield [token, *islice(rest, int(token in value_flags))]
 
 
-def corrected(tokens: Sequence[str], options: Mapping[str, object]) -> str:
+def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -> str:
     """Returns the command line with ``options`` set to the given values, quoted for a shell. A value of None removes
     the option."""
-    ours, script = split(tokens)
-    words = len(command_of(ours).split())
-    values = {flag(option): _typed(option, value) for option, value in options.items()}
-    replaced = {*values, flag(OLD_OPTION)} if "server_hosts" in options else {*values}
+    launcher_args, script = split_script_args(tokens)
+    num_command_words = len(find_command_name(launcher_args).split())
+    values = {flag_name(option): _option_to_tokens(option, value) for option, value in options.items()}
+    replaced_flags = {*values, flag_name(DEPRECATED_OPTION)} if "server_hosts" in options else {*values}
     rest = list[str]()
-    for group in grouped(ours[words:]):
+    for group in group_flags_with_values(launcher_args[num_command_words:]):
         name = group[0].partition("=")[0]
-        rest += values.pop(name, []) if name in replaced else group
-    ours = [*ours[:words], *(word for typed in values.values() for word in typed), *rest]
-    is_clear = split([*ours, *script]) == (ours, script)
-    return shlex.join(["paceline", *ours, *([] if is_clear else ["--"]), *script])
+        rest += values.pop(name, []) if name in replaced_flags else group
+    launcher_args = [
+        *launcher_args[:num_command_words],
+        *(word for option_tokens in values.values() for word in option_tokens),
+        *rest,
+    ]
+    is_unambiguous = split_script_args([*launcher_args, *script]) == (launcher_args, script)
+    return shlex.join(["paceline", *launcher_args, *([] if is_unambiguous else ["--"]), *script])
 
 
-def _typed(option: str, value: object) -> list[str]:
+def _option_to_tokens(option: str, value: object) -> list[str]:
     if value is None:
         return []
-    return [flag(option)] if value is True else [flag(option), str(value)]
+    return [flag_name(option)] if value is True else [flag_name(option), str(value)]
 
 
-def replaced(tokens: Sequence[str], word: str, meant: str) -> str:
-    """Returns the command line with ``word`` (an argument or an option's name) replaced by ``meant``. If ``word`` is
-    empty, appends ``meant``."""
+def command_with_replacement(tokens: Sequence[str], word: str, replacement: str) -> str:
+    """Returns the command line with ``word`` (an argument or an option's name) replaced by ``replacement``. If ``word``
+    is empty, appends ``replacement``."""
     line = list(tokens) if word else [*tokens, ""]
-    for place, token in enumerate(line):
+    for index, token in enumerate(line):
         name, equals, value = token.partition("=")
         if token == word or name.replace("_", "-") == word.replace("_", "-"):
-            line[place] = meant if token == word else meant + equals + value
+            line[index] = replacement if token == word else replacement + equals + value
             break
     return shlex.join(["paceline", *line])
 
 
-def nearest(text: str, known: Iterable[str]) -> str:
+def closest_match(text: str, candidates: Iterable[str]) -> str:
     """Returns the most similar known word, or an empty string. Ignores the dashes of options."""
-    words = {word.lstrip("-"): word for word in known}
-    return next((words[close] for close in difflib.get_close_matches(text.lstrip("-"), words, n=1)), "")
+    words = {word.lstrip("-"): word for word in candidates}
+    return next((words[match] for match in difflib.get_close_matches(text.lstrip("-"), words, n=1)), "")
 
 
-def misspelt(program: Script) -> tuple[str, str] | None:
+def find_misspelt_option(program: Script) -> tuple[str, str] | None:
     """Returns the script's first argument that looks like a misspelt option of paceline, and the correct option."""
-    for typed in (arg.partition("=")[0] for arg in program.args if arg.startswith("--")):
-        name = typed[2:].replace("_", "-")
-        close = difflib.get_close_matches(name, [option[2:] for option in AFTER_SCRIPT], n=1, cutoff=_SIMILAR)
-        if close and typed not in AFTER_SCRIPT and name not in words_of(program):
-            return typed, f"--{close[0]}"
+    for typed_flag in (arg.partition("=")[0] for arg in program.args if arg.startswith("--")):
+        name = typed_flag[2:].replace("_", "-")
+        matches = difflib.get_close_matches(
+            name, [option[2:] for option in FLAGS_ALLOWED_AFTER_SCRIPT], n=1, cutoff=_SIMILARITY_CUTOFF
+        )
+        if matches and typed_flag not in FLAGS_ALLOWED_AFTER_SCRIPT and name not in possible_option_names(program):
+            return typed_flag, f"--{matches[0]}"
     return None
 
 
-def _take(script: list[str], known: set[str]) -> tuple[list[str], list[str]]:
+def _extract_launcher_flags(script: list[str], known_flags: set[str]) -> tuple[list[str], list[str]]:
     """Splits a script's command line into (paceline's options, everything else). An option is paceline's if it is in
-    ``known`` and the script's source does not define it too."""
+    ``known_flags`` and the script's source does not define it too."""
     end = script.index("--") if "--" in script else len(script)
-    ours = {token.partition("=")[0] for token in script[:end]} & known
-    if ours:
-        words = words_of(Script(Path(script[0]), tuple(script[1:])))
-        ours = {name for name in ours if name[2:] not in words}
-    taken: list[str] = []
-    left: list[str] = []
-    for group in grouped(script[:end], {name for name in ours if _renamed(name) in VALUED}):
-        (taken if group[0].partition("=")[0] in ours else left).extend(group)
-    if len(left) == (2 if left[0] == MODULE else 1):
+    launcher_flags = {token.partition("=")[0] for token in script[:end]} & known_flags
+    if launcher_flags:
+        words = possible_option_names(Script(Path(script[0]), tuple(script[1:])))
+        launcher_flags = {name for name in launcher_flags if name[2:] not in words}
+    extracted: list[str] = []
+    remaining: list[str] = []
+    for group in group_flags_with_values(
+        script[:end], {name for name in launcher_flags if _normalize_flag(name) in FLAGS_WITH_VALUE}
+    ):
+        (extracted if group[0].partition("=")[0] in launcher_flags else remaining).extend(group)
+    if len(remaining) == (2 if remaining[0] == MODULE_FLAG else 1):
         end += 1  # drops the "--" that separates paceline's options from the script's
-    return taken, left + script[end:]
+    return extracted, remaining + script[end:]
 
 
-def _renamed(token: str) -> str:
+def _normalize_flag(token: str) -> str:
     """Returns ``--workers=4`` for ``--nproc_per_node=4``: paceline's name for an option of another launcher."""
     name, equals, value = token.partition("=")
     if re.fullmatch(r"-n\d+", token):
         name, equals, value = "-n", "=", token[2:]
     name = name.replace("_", "-") if name.startswith("--") else name
-    return (ALIASES | FORMER_FLAGS).get(name, name) + equals + value
+    return (OPTION_ALIASES | FORMER_FLAGS).get(name, name) + equals + value
 
 
-def _unknown_option(word: str, known: Collection[str], tokens: Sequence[str], help: str) -> UsageError:
-    if word in _OF_TORCHRUN:
+def _unknown_option_error(word: str, known_flags: Collection[str], tokens: Sequence[str], help: str) -> UsageError:
+    if word in _TORCHRUN_ONLY_FLAGS:
         return UsageError(
             f"{word} is an option of torchrun's, which starts workers on several machines",
             why="paceline run --hosts localhost,10.0.0.7 starts workers on several machines too",
@@ -235,64 +251,70 @@ def _unknown_option(word: str, known: Collection[str], tokens: Sequence[str], he
     if word == "--standalone":
         fix = shlex.join(["paceline", *(token for token in tokens if token != word)])
         return UsageError("--standalone is not needed: paceline run always uses this machine", fix=fix)
-    what, close = f"unknown option {word!r}", nearest(word, known)
-    script, moved = _behind_script(tokens, known)
-    is_of_script = script is not None and word.strip("-").replace("_", "-") in words_of(script)
-    if word in ELSEWHERE and not is_of_script:
-        why, fix = ELSEWHERE[word]
+    what, suggestion = f"unknown option {word!r}", closest_match(word, known_flags)
+    script, moved = _move_flags_after_script(tokens, known_flags)
+    is_script_arg = script is not None and word.strip("-").replace("_", "-") in possible_option_names(script)
+    if word in FOREIGN_FLAG_HINTS and not is_script_arg:
+        why, fix = FOREIGN_FLAG_HINTS[word]
         return UsageError(what, why=why, fix=fix)
-    if script is not None and (is_of_script or not close) and reads_arguments(script):
+    if script is not None and (is_script_arg or not suggestion) and script_reads_arguments(script):
         return UsageError(what, why="the script's options come after the script", fix=moved)
-    return UsageError(what, fix=replaced(tokens, word, close) if close else help)
+    return UsageError(what, fix=command_with_replacement(tokens, word, suggestion) if suggestion else help)
 
 
-def _behind_script(tokens: Sequence[str], known: Collection[str]) -> tuple[Script | None, str]:
+def _move_flags_after_script(tokens: Sequence[str], known_flags: Collection[str]) -> tuple[Script | None, str]:
     """Corrects a command line in which the script's options come before the script's name.
 
-    Returns the script's name and the command line with every option not in ``known`` moved after that name. Returns
-    (None, "") if there is no script.
+    Returns the script's name and the command line with every option not in ``known_flags`` moved after that name.
+    Returns (None, "") if there is no script.
     """
-    command = command_of(tokens).split()
-    place = next((at for at, token in enumerate(tokens) if token.endswith(".py") or token == MODULE), None)
-    if place is None or " ".join(command) not in _HAVE_SCRIPT:
+    command = find_command_name(tokens).split()
+    script_index = next(
+        (index for index, token in enumerate(tokens) if token.endswith(".py") or token == MODULE_FLAG), None
+    )
+    if script_index is None or " ".join(command) not in _COMMANDS_WITH_SCRIPT:
         return None, ""
-    ours, moved = list[str](), list[str]()
-    words = ours
-    for group in grouped(tokens[len(command) : place]):
+    launcher_args, moved = list[str](), list[str]()
+    words = launcher_args
+    for group in group_flags_with_values(tokens[len(command) : script_index]):
         if group[0].startswith("-"):
-            words = ours if _renamed(group[0]).partition("=")[0] in known else moved
+            words = launcher_args if _normalize_flag(group[0]).partition("=")[0] in known_flags else moved
         words += group
-    behind = place + (2 if tokens[place] == MODULE else 1)
-    line = [*command, *ours, *tokens[place:behind], *moved, *tokens[behind:]]
-    return Script(Path(tokens[place]), tuple(tokens[place + 1 :])), shlex.join(["paceline", *line])
+    args_start = script_index + (2 if tokens[script_index] == MODULE_FLAG else 1)
+    line = [*command, *launcher_args, *tokens[script_index:args_start], *moved, *tokens[args_start:]]
+    return Script(Path(tokens[script_index]), tuple(tokens[script_index + 1 :])), shlex.join(["paceline", *line])
 
 
-def _unknown_command(group: str, word: str, tokens: Sequence[str]) -> UsageError:
+def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> UsageError:
     """Returns an error with the command that the user probably meant, such as ``paceline run train.py``."""
     commands = subcommands(group)
     what, why = f"unknown command {word!r}", f"the commands are {', '.join(commands)}"
     if group:
-        close = nearest(word, commands)
-        if not close and group == "runs":
+        suggestion = closest_match(word, commands)
+        if not suggestion and group == "runs":
             return UsageError(what, why=why, fix=shlex.join(["paceline", "runs", "show", word]))
-        return UsageError(what, why=why, fix=replaced(tokens, word, close) if close else f"paceline {group} --help")
+        return UsageError(
+            what,
+            why=why,
+            fix=command_with_replacement(tokens, word, suggestion) if suggestion else f"paceline {group} --help",
+        )
     run = shlex.join(["paceline", "run", *tokens])
     if word.endswith(".py"):
         return UsageError(f"{word!r} is a script, not a command", why=why, fix=run)
     has_script = any(token.endswith(".py") or token == "-m" for token in tokens)
     if word.startswith("-"):
         if command := next((token for token in tokens if token in commands), ""):
-            at = tokens.index(command)
-            fix = shlex.join(["paceline", command, *tokens[:at], *tokens[at + 1 :]])
+            index = tokens.index(command)
+            fix = shlex.join(["paceline", command, *tokens[:index], *tokens[index + 1 :]])
             return UsageError(f"option {word!r} must follow the command", fix=fix)
-        if has_script or word.partition("=")[0] in map(flag, OPTIONS):
+        if has_script or word.partition("=")[0] in map(flag_name, OPTION_FIELDS):
             return UsageError(f"option {word!r} needs a command", why=why, fix=run)
-        meant = nearest(word, ["--help", "--version"]) or "--help"
-        return UsageError(f"unknown option {word!r}", fix=f"paceline {meant}")
-    close = nearest(word, [*_OTHER_LAUNCHERS, *commands])
-    if close in _OTHER_LAUNCHERS or not close:
-        close = "run" if has_script or (close and len(tokens) > 1) else ""
-    if close:
+        correct_flag = closest_match(word, ["--help", "--version"]) or "--help"
+        return UsageError(f"unknown option {word!r}", fix=f"paceline {correct_flag}")
+    suggestion = closest_match(word, [*_OTHER_LAUNCHERS, *commands])
+    if suggestion in _OTHER_LAUNCHERS or not suggestion:
+        suggestion = "run" if has_script or (suggestion and len(tokens) > 1) else ""
+    if suggestion:
         rest = tokens[2:] if tokens[1:2] == ["launch"] else tokens[1:]  # skips "launch" in `accelerate launch`
-        return UsageError(what, why=why, fix=shlex.join(["paceline", close, *rest]))
+        return UsageError(what, why=why, fix=shlex.join(["paceline", suggestion, *rest]))
     return UsageError(what, why=why, fix="paceline --help")

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from paceline.cli.parsing.options import JOB_OPTIONS, OptionTable, flag_and_value
+from paceline.cli.parsing.options import JOB_OPTIONS, OptionTable, parse_option_label
 
 
-def merged(*tables: OptionTable) -> OptionTable:
+def merge_option_tables(*tables: OptionTable) -> OptionTable:
     titles = dict.fromkeys(title for table in tables for title in table)
     return {
-        title: {typed: text for table in tables for typed, text in table.get(title, {}).items()} for title in titles
+        title: {label: text for table in tables for label, text in table.get(title, {}).items()} for title in titles
     }
 
 
-CONFIG = {"--config FILE": "read options from this TOML file"}
-SHOW = {
+CONFIG_OPTION = {"--config FILE": "read options from this TOML file"}
+OUTPUT_OPTIONS = {
     "Common": {"--dry-run": "show the settings without training; with --layout, also estimate the memory"},
     "Output": {
         "--quiet": "show only errors, warnings and what the script prints",
@@ -21,46 +21,50 @@ SHOW = {
         "--all": "with --dry-run, also show the options that have their default value",
     },
 }
-TRAINS = merged(JOB_OPTIONS, SHOW)
-VARIED = {
+TRAINING_OPTIONS = merge_option_tables(JOB_OPTIONS, OUTPUT_OPTIONS)
+COMPARE_SWEEP_OPTIONS = {
     "--pace MODES": "paces to compare, such as sync,bounded:4 [default: sync,async,local:16]",
     "--workers, -n LIST": "numbers of workers to compare, such as 1,2,4 [default: 2]",
     "--seeds N": "train N times in each way, with seeds from --seed on [default: 1]",
 }
-COMPARED = {  # options that all compared runs have in common
-    title: {typed: text for typed, text in options.items() if flag_and_value(typed)[0] not in ("--workers", "--pace")}
+COMPARE_SHARED_OPTIONS = {  # options that all compared runs have in common
+    title: {
+        label: text for label, text in options.items() if parse_option_label(label)[0] not in ("--workers", "--pace")
+    }
     for title, options in JOB_OPTIONS.items()
     if title != "Several machines"
 }
-DIRECTORY = {"--run-dir DIR": "folder with the runs [default: runs]"}
-JSON = {"--json": "print JSON instead of a table"}
-SIMULATED = {
+RUN_DIR_OPTION = {"--run-dir DIR": "folder with the runs [default: runs]"}
+JSON_OPTION = {"--json": "print JSON instead of a table"}
+SIMULATE_OPTIONS = {
     "--workers, -n LIST": "numbers of workers to simulate [default: 10,100,1000,10000]",
     "--pace MODES": "paces to simulate: sync, bounded:S, async, local:H [default: sync,async,local:16]",
     "--slow SHARE:Nx": "make this share of the workers N times slower: 2%:3x [default: none]",
     "--rate RATE": "speed of each machine's network, such as 100mbit [default: 10gbit]",
 }
-SCALE = {"--workers, -n N": "new number of workers", "--servers K": "new number of parameter servers"}
-PEER = {"--peer HOST[:PORT]": "also predict the speed with a second machine, which runs paceline doctor --listen"}
-DOCTOR = {
+SCALE_OPTIONS = {"--workers, -n N": "new number of workers", "--servers K": "new number of parameter servers"}
+PEER_OPTION = {
+    "--peer HOST[:PORT]": "also predict the speed with a second machine, which runs paceline doctor --listen"
+}
+DOCTOR_OPTIONS = {
     "--listen": "wait for another machine that runs --peer",
     "--peer HOST[:PORT]": "measure the network to a machine that runs --listen",
     "--port N": "port to check, or to listen on [default: 29777 with --listen]",
     "--interface WHICH": "network to check: interface name, address or subnet",
     "--insecure": "connect without encryption and authentication",
 }
-SLURM = {
+SLURM_OPTIONS = {
     "--nodes N": "number of machines that share the workers equally [default: 1]",
     "--output FILE": "file to write [default: standard output]",
 }
-K8S = {"--image IMAGE": "container image", "--kind KIND": "trainjob or rayjob [default: trainjob]"}
-FLOWER = {
+K8S_OPTIONS = {"--image IMAGE": "container image", "--kind KIND": "trainjob or rayjob [default: trainjob]"}
+FLOWER_OPTIONS = {
     "--clients N": "number of clients [default: 2]",
     "--clients-at-least N": "begin a round when at least N clients are connected [default: all]",
     "--rounds N": "number of rounds; each averages the clients' weights [default: 3]",
     "--output DIR": "folder to create for the Flower app [default: SCRIPT-flower]",
 }
-ROWS = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
-ARGS = {"ARGS": "arguments for the script"}
-SCRIPT = {"SCRIPT": "a Python script that calls paceline.init()", **ARGS}
-RUN = {"RUN": "folder or name of a run, or part of its name [default: the newest]"}
+EMBEDDING_EXPORT_OPTION = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
+EXTRA_ARGUMENTS = {"ARGS": "arguments for the script"}
+SCRIPT_ARGUMENTS = {"SCRIPT": "a Python script that calls paceline.init()", **EXTRA_ARGUMENTS}
+RUN_ARGUMENT = {"RUN": "folder or name of a run, or part of its name [default: the newest]"}

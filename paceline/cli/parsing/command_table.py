@@ -6,44 +6,44 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from paceline.cli.parsing.command_options import (
-    ARGS,
-    COMPARED,
-    CONFIG,
-    DIRECTORY,
-    DOCTOR,
-    FLOWER,
-    JSON,
-    K8S,
-    PEER,
-    ROWS,
-    RUN,
-    SCALE,
-    SCRIPT,
-    SHOW,
-    SIMULATED,
-    SLURM,
-    TRAINS,
-    VARIED,
-    merged,
+    COMPARE_SHARED_OPTIONS,
+    COMPARE_SWEEP_OPTIONS,
+    CONFIG_OPTION,
+    DOCTOR_OPTIONS,
+    EMBEDDING_EXPORT_OPTION,
+    EXTRA_ARGUMENTS,
+    FLOWER_OPTIONS,
+    JSON_OPTION,
+    K8S_OPTIONS,
+    OUTPUT_OPTIONS,
+    PEER_OPTION,
+    RUN_ARGUMENT,
+    RUN_DIR_OPTION,
+    SCALE_OPTIONS,
+    SCRIPT_ARGUMENTS,
+    SIMULATE_OPTIONS,
+    SLURM_OPTIONS,
+    TRAINING_OPTIONS,
+    merge_option_tables,
 )
-from paceline.cli.parsing.options import JOB_OPTIONS, OptionTable, descriptions, flag_and_value
+from paceline.cli.parsing.options import JOB_OPTIONS, OptionTable, option_descriptions, parse_option_label
 
 
 @dataclass(frozen=True)
 class Command:
-    """A command of ``paceline``. ``function`` is "module:function", and returns the exit code.
+    """A command of ``paceline``. ``handler_path`` is "module:function", and returns the exit code.
 
     The command accepts any number of further arguments if ``arguments`` has the key ARGS.
     """
 
-    function: str
+    handler_path: str
     summary: str
     usage: str = "[OPTIONS]"
     arguments: Mapping[str, str] = field(default_factory=dict)
     options: OptionTable = field(default_factory=dict)
     epilogue: str = ""
-    required: tuple[str, ...] = ()  # arguments and flags that the user must give
-    explained: tuple[str, ...] = ()  # if not empty, ``--help`` describes only these options
+    required_args: tuple[str, ...] = ()  # arguments and flags that the user must give
+    short_help_flags: tuple[str, ...] = ()  # if not empty, ``--help`` describes only these options
 
 
 # All commands. The key "" describes ``paceline`` without a command.
@@ -65,8 +65,8 @@ The options of a command: paceline run --help""",
         "paceline.cli.run_command:resolve_and_run",
         "Train a script with several worker processes.",
         "[OPTIONS] SCRIPT [ARGS]\n[OPTIONS] -m MODULE [ARGS]",
-        SCRIPT,
-        merged(TRAINS, {"Common": CONFIG}),
+        SCRIPT_ARGUMENTS,
+        merge_option_tables(TRAINING_OPTIONS, {"Common": CONFIG_OPTION}),
         """\
 Write paceline's options before SCRIPT. Options after it go to the script, unless only paceline has them, such as
 --workers.
@@ -83,10 +83,10 @@ Examples:
         "paceline.cli.commands.resume:resume_run",
         "Continue a run from its last checkpoint.",
         "[OPTIONS] [RUN]",
-        RUN,
+        RUN_ARGUMENT,
         {  # without "[default: ...]" in the descriptions, since a resumed run keeps its options
             title: {typed: text.partition(" [default: ")[0] for typed, text in options.items()}
-            for title, options in TRAINS.items()
+            for title, options in TRAINING_OPTIONS.items()
         },
         """\
 Options given here replace those of the run. The script starts again from its
@@ -99,9 +99,9 @@ Examples:
     ),
     "runs": Command("", "List runs, show one in detail, or compare several.", "COMMAND"),
     "runs list": Command(
-        "paceline.cli.commands.runs:show_list",
+        "paceline.cli.commands.runs:show_run_list",
         "List runs with their status, number of workers, steps, loss and speed.",
-        options={"Options": DIRECTORY | JSON},
+        options={"Options": RUN_DIR_OPTION | JSON_OPTION},
         epilogue="""\
 Examples:
   paceline runs
@@ -111,8 +111,8 @@ Examples:
         "paceline.cli.commands.runs:show_run",
         "Show one run: its command, speed, loss, events and files.",
         "[OPTIONS] [RUN]",
-        RUN,
-        {"Options": DIRECTORY | JSON},
+        RUN_ARGUMENT,
+        {"Options": RUN_DIR_OPTION | JSON_OPTION},
         """\
 Examples:
   paceline runs show                     show the newest run
@@ -124,7 +124,7 @@ Examples:
         "Compare the speed, loss and waiting of several runs.",
         "[OPTIONS] RUN RUN...",
         {"RUN": "folder or name of a run, or part of its name", "ARGS": "more runs"},
-        {"Options": DIRECTORY | JSON},
+        {"Options": RUN_DIR_OPTION | JSON_OPTION},
         """\
 Prints a table, and draws the losses over time and over samples. Runs that
 differ only in their seed share a row.
@@ -132,14 +132,14 @@ differ only in their seed share a row.
 Examples:
   paceline runs compare train-sync train-async
   paceline runs compare runs/20260131-0900-train-sync /data/runs/old --json""",
-        required=("RUN",),
+        required_args=("RUN",),
     ),
     "plan": Command(
         "paceline.cli.planning.plan:run_plan",
         "Find the best way to train a script on this machine.",
         "[OPTIONS] SCRIPT [ARGS]",
-        SCRIPT,
-        merged(TRAINS, {"Common": PEER}),
+        SCRIPT_ARGUMENTS,
+        merge_option_tables(TRAINING_OPTIONS, {"Common": PEER_OPTION}),
         """\
 Trains SCRIPT for a few seconds with one process, with several workers, and if
 they need too much memory with a --layout, and prints the best command. These
@@ -150,14 +150,17 @@ Examples:
   paceline plan train.py
   paceline plan train.py --batch-size 64
   paceline plan --peer node7 train.py""",
-        explained=("--peer", "--data", "--assign", "--layout", "--clip", "--json"),
+        short_help_flags=("--peer", "--data", "--assign", "--layout", "--clip", "--json"),
     ),
     "demo": Command(
         "paceline.cli.commands.demo:run_demo",
         "Train an example.",
         "[OPTIONS] [NAME] [ARGS]",
-        {"NAME": "text, linear, digits or columns [default: text]", **ARGS},
-        merged(TRAINS, {"Common": {"--compare": "also measure one process, to show the speedup (always for text)"}}),
+        {"NAME": "text, linear, digits or columns [default: text]", **EXTRA_ARGUMENTS},
+        merge_option_tables(
+            TRAINING_OPTIONS,
+            {"Common": {"--compare": "also measure one process, to show the speedup (always for text)"}},
+        ),
         """\
 Demos:
   text      a small transformer learns to write Python (the default)
@@ -171,14 +174,14 @@ Examples:
   paceline demo
   paceline demo linear --method sgd
   paceline demo --workers 3 --compare digits""",
-        explained=("--workers", "--pace", "--steps", "--compare"),
+        short_help_flags=("--workers", "--pace", "--steps", "--compare"),
     ),
     "lr-find": Command(
-        "paceline.cli.planning.lr_find:find_rate",
+        "paceline.cli.planning.lr_find:run_lr_find",
         "Suggest a learning rate for a script.",
         "[OPTIONS] SCRIPT [ARGS]",
-        SCRIPT,
-        TRAINS,
+        SCRIPT_ARGUMENTS,
+        TRAINING_OPTIONS,
         """\
 Trains SCRIPT for 150 steps, or for --steps, and raises the learning rate in each
 from 1e-06 to 10. Prints a tenth of the rate at which the loss was lowest, and
@@ -188,15 +191,19 @@ paceline plan, your files stay as they are.
 Examples:
   paceline lr-find train.py
   paceline lr-find --workers 4 --steps 300 train.py""",
-        required=("SCRIPT",),
-        explained=("--workers", "--steps", "--json"),
+        required_args=("SCRIPT",),
+        short_help_flags=("--workers", "--steps", "--json"),
     ),
     "compare": Command(
         "paceline.cli.planning.compare:run_compare",
         "Train a script at several paces, one after another, and compare the results.",
         "[OPTIONS] SCRIPT [ARGS]",
-        SCRIPT,
-        merged({"Common": VARIED}, COMPARED, {"Output": {**JSON, "--quiet": SHOW["Output"]["--quiet"]}}),
+        SCRIPT_ARGUMENTS,
+        merge_option_tables(
+            {"Common": COMPARE_SWEEP_OPTIONS},
+            COMPARE_SHARED_OPTIONS,
+            {"Output": {**JSON_OPTION, "--quiet": OUTPUT_OPTIONS["Output"]["--quiet"]}},
+        ),
         """\
 Trains SCRIPT in full for each pace, number of workers and seed. Each training
 is a run in the usual folder. Files that SCRIPT itself writes are written again
@@ -207,15 +214,15 @@ Examples:
   paceline compare train.py
   paceline compare --pace sync,bounded:4 --seeds 3 train.py --lr 0.05
   paceline compare --pace sync --workers 1,2,4 train.py""",
-        required=("SCRIPT",),
-        explained=("--pace", "--workers", "--seeds", "--epochs", "--steps", "--json"),
+        required_args=("SCRIPT",),
+        short_help_flags=("--pace", "--workers", "--seeds", "--epochs", "--steps", "--json"),
     ),
     "scale": Command(
         "paceline.cli.commands.scale:scale_run",
         "Add or remove workers or parameter servers during a run.",
         "[OPTIONS] [RUN]",
-        RUN,
-        {"Options": SCALE | DIRECTORY},
+        RUN_ARGUMENT,
+        {"Options": SCALE_OPTIONS | RUN_DIR_OPTION},
         """\
 A new worker starts the script from its first line, and quickly repeats the
 finished epochs: one batch for each, without training. Then the worker trains
@@ -231,16 +238,16 @@ Examples:
         "paceline.cli.commands.attach:attach_run",
         "Show the progress of a run until it ends. Ctrl-C leaves the run alone.",
         "[OPTIONS] [RUN]",
-        RUN,
-        {"Options": DIRECTORY},
+        RUN_ARGUMENT,
+        {"Options": RUN_DIR_OPTION},
         "With --hosts, this works on every machine, and lets a restarted one join.\n\nExamples:\n  paceline attach",
     ),
     "stop": Command(
         "paceline.cli.commands.attach:stop_run",
         "Stop a run and save a checkpoint, as Ctrl-C does.",
         "[OPTIONS] [RUN]",
-        RUN,
-        {"Options": DIRECTORY},
+        RUN_ARGUMENT,
+        {"Options": RUN_DIR_OPTION},
         "With --hosts, this works on every machine of the run.\n\nExamples:\n  paceline stop",
     ),
     "simulate": Command(
@@ -248,7 +255,7 @@ Examples:
         "Estimate the speed of up to 100,000 workers from runs with a few.",
         "[OPTIONS] [RUN...]",
         {"RUN": "folder or name of a run, or part of its name [default: newest of its script]", "ARGS": "more runs"},
-        {"Options": SIMULATED | DIRECTORY | JSON},
+        {"Options": SIMULATE_OPTIONS | RUN_DIR_OPTION | JSON_OPTION},
         """\
 Repeats the measured steps of a run with 1 or 2 workers, each on a machine of its
 own. First compares simulated and measured speeds of all RUNs. If these differ by
@@ -263,8 +270,12 @@ Examples:
         "paceline.cli.commands.join:join_run",
         "Train one model with another data owner. Your table stays on this machine.",
         "ADDRESS --key FILE SCRIPT [ARGS]",
-        {"ADDRESS": "HOST:PORT of the other owner's run", "SCRIPT": "a Python script that calls run.columns", **ARGS},
-        {"Options": {"--key FILE": "key file that both owners have; paceline key creates one", **DIRECTORY}},
+        {
+            "ADDRESS": "HOST:PORT of the other owner's run",
+            "SCRIPT": "a Python script that calls run.columns",
+            **EXTRA_ARGUMENTS,
+        },
+        {"Options": {"--key FILE": "key file that both owners have; paceline key creates one", **RUN_DIR_OPTION}},
         """\
 In vertical federated learning, each owner has different columns of the data.
 The other owner starts the run, which prints the join command for you:
@@ -275,12 +286,12 @@ build returns your table and a neural network for it. Both stay on this machine.
 
 Examples:
   paceline join airline.example:29800 --key weather.key office.py""",
-        required=("ADDRESS", "SCRIPT", "--key"),
+        required_args=("ADDRESS", "SCRIPT", "--key"),
     ),
     "doctor": Command(
         "paceline.cli.commands.doctor:run_doctor",
         "Check if this machine can train, or measure the network to another machine.",
-        options={"Options": DOCTOR | DIRECTORY | JSON},
+        options={"Options": DOCTOR_OPTIONS | RUN_DIR_OPTION | JSON_OPTION},
         epilogue="""\
 To measure the network between two machines, create a key file with paceline key,
 copy it to both machines, and set PACELINE_JOB_KEY_FILE to its path on each. For
@@ -296,8 +307,8 @@ Examples:
         "paceline.cli.commands.export:export_slurm",
         "Write a batch script for sbatch.",
         "[OPTIONS] SCRIPT [ARGS]",
-        SCRIPT,
-        {"Options": SLURM, **JOB_OPTIONS},
+        SCRIPT_ARGUMENTS,
+        {"Options": SLURM_OPTIONS, **JOB_OPTIONS},
         """\
 The batch script starts torchrun on every node. Submit the batch script from a
 folder that has SCRIPT on every node; the nodes need not share it. When SLURM
@@ -306,14 +317,14 @@ requeues the job, the run continues from its newest checkpoint.
 Examples:
   paceline export slurm --nodes 2 --workers 8 train.py > train.sbatch
   paceline export slurm --nodes 4 --workers 4 --pace bounded:4 train.py --lr 0.1""",
-        required=("SCRIPT",),
+        required_args=("SCRIPT",),
     ),
     "export k8s": Command(
         "paceline.cli.commands.export:export_k8s",
         "Write a manifest for kubectl apply.",
         "--image IMAGE [OPTIONS] SCRIPT [ARGS]",
-        {"SCRIPT": "path of the script in the image", **ARGS},
-        {"Options": K8S | SLURM, **JOB_OPTIONS},
+        {"SCRIPT": "path of the script in the image", **EXTRA_ARGUMENTS},
+        {"Options": K8S_OPTIONS | SLURM_OPTIONS, **JOB_OPTIONS},
         """\
 Writes a TrainJob for Kubeflow's Trainer, or a RayJob for KubeRay. The container
 image must contain paceline, the script and its data. Comments in the manifest
@@ -322,14 +333,14 @@ say how to create the Secret with the key that encrypts the pods' connections.
 Examples:
   paceline export k8s --image me/train:1 --nodes 2 --workers 8 /app/train.py
   paceline export k8s --image me/train:1 --kind rayjob --workers 4 /app/train.py""",
-        required=("SCRIPT",),
+        required_args=("SCRIPT",),
     ),
     "export flower": Command(
         "paceline.cli.commands.export_flower:export_flower",
         "Write a Flower app, which trains a script by federated learning.",
         "[OPTIONS] SCRIPT [ARGS]",
-        SCRIPT,
-        {"Options": FLOWER, **JOB_OPTIONS},
+        SCRIPT_ARGUMENTS,
+        {"Options": FLOWER_OPTIONS, **JOB_OPTIONS},
         """\
 Writes a folder with a Flower app. README.md in this folder says how to run the
 app. Each client runs SCRIPT on its own data, with the options given here.
@@ -337,10 +348,10 @@ app. Each client runs SCRIPT on its own data, with the options given here.
 Examples:
   paceline export flower --clients 3 --workers 2 train.py
   paceline export flower --clients 3 --pace local:16 --epochs 2 train.py --lr 0.1""",
-        required=("SCRIPT",),
+        required_args=("SCRIPT",),
     ),
     "key": Command(
-        "paceline.cli.commands.key:make_key",
+        "paceline.cli.commands.key:create_key_file",
         "Create the secret key that machines need to train together.",
         "[FILE]",
         {"FILE": "new file for the key [default: job.key]"},
@@ -353,11 +364,11 @@ Examples:
   paceline key ~/.config/paceline/night.key""",
     ),
     "embeddings": Command(
-        "paceline.cli.commands.embedding_listing:show_rows",
+        "paceline.cli.commands.embedding_listing:show_embedding_tables",
         "List or export the paceline.Embedding tables of a run.",
         "[OPTIONS] [RUN] [TABLE]",
-        {**RUN, "TABLE": "name of a table in the model, such as users [default: all]"},
-        {"Options": ROWS | DIRECTORY | JSON},
+        {**RUN_ARGUMENT, "TABLE": "name of a table in the model, such as users [default: all]"},
+        {"Options": EMBEDDING_EXPORT_OPTION | RUN_DIR_OPTION | JSON_OPTION},
         """\
 Reads the run's newest checkpoint. A run that is done has one only with --keep-checkpoints or
 --checkpoint-every. An export has each row's id, values, count and last use.
@@ -372,10 +383,10 @@ Examples:
     "config show": Command(
         "paceline.cli.commands.dry_run:show_settings",
         "Show which options are set, and by which flag, environment variable or file.",
-        options=merged(
-            {"Options": JSON},
+        options=merge_option_tables(
+            {"Options": JSON_OPTION},
             JOB_OPTIONS,
-            {"Common": CONFIG, "Output": {"--all": "also show the options that have their default value"}},
+            {"Common": CONFIG_OPTION, "Output": {"--all": "also show the options that have their default value"}},
         ),
         epilogue="""\
 Examples:
@@ -392,13 +403,13 @@ Examples:
 Examples:
   source <(paceline completion bash)     in ~/.bashrc; zsh: in ~/.zshrc
   paceline completion fish | source      in ~/.config/fish/config.fish""",
-        required=("SHELL",),
+        required_args=("SHELL",),
     ),
 }
 
 
 # The sections of ``paceline --help``, each with its commands. The most used commands come first.
-GROUPS = {
+COMMAND_GROUPS = {
     "Commands": ("run", "resume", "runs", "plan", "demo"),
     "Tune a training": ("lr-find", "compare", "scale", "simulate"),
     "Several machines": ("attach", "stop", "key", "export"),
@@ -412,10 +423,13 @@ def subcommands(name: str) -> list[str]:
     """Returns the subcommands of a command, such as ``list`` and ``show`` for ``runs``. For "", returns the top-level
     commands."""
     parts = [command.rpartition(" ") for command in COMMANDS if command]
-    return [last for before, _, last in parts if before == name]
+    return [subcommand for parent, _, subcommand in parts if parent == name]
 
 
 # All flags that need a value, such as ``--workers 4``
-VALUED = {
-    flag for command in COMMANDS.values() for flag, value in map(flag_and_value, descriptions(command.options)) if value
+FLAGS_WITH_VALUE = {
+    flag
+    for command in COMMANDS.values()
+    for flag, value in map(parse_option_label, option_descriptions(command.options))
+    if value
 }

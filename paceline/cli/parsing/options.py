@@ -15,22 +15,22 @@ from typing import Any, TypeAlias
 
 from paceline import config_file
 from paceline.config import (
-    ASSIGNMENTS,
+    ASSIGN_MODES,
     CODECS,
-    COMPENSATION,
+    DEFAULT_COMPENSATION,
+    DEPRECATED_OPTION,
     FIELD_ALIASES,
-    MAX_PROFILED,
+    MAX_PROFILED_STEPS,
     NEVER,
-    OLD_OPTION,
     OPTION_NAMES,
     TRACKERS,
     Job,
     option_name,
 )
-from paceline.config_values import seconds_of
-from paceline.errors import UsageError, warning
+from paceline.config_values import parse_duration_s
+from paceline.errors import UsageError, format_warning
 from paceline.paces import parse_pace
-from paceline.starters.ssh.ssh_hosts import host_of_each
+from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself. docs/cli.md must have the same descriptions.
@@ -70,7 +70,7 @@ JOB_OPTIONS: OptionTable = {
     "Data": {
         "--data WHERE": "shared: every worker can read all data; own: each worker has its own part; served: worker 0 "
         "sends batches to all workers [default: shared]",
-        "--assign HOW": f"how samples are divided among workers: {', '.join(ASSIGNMENTS)} [default: "
+        "--assign HOW": f"how samples are divided among workers: {', '.join(ASSIGN_MODES)} [default: "
         "lease at bounded and async, else round_robin]",
         "--init-weights FILE": "start from the weights in this safetensors file [default: the script's own]",
         "--save-weights FILE": "write the trained weights to this safetensors file [default: none]",
@@ -133,17 +133,17 @@ JOB_OPTIONS: OptionTable = {
         "by commas [default: none]",
         "--watch-gradients N": "record each layer's gradient norm every N steps, and warn before it vanishes or "
         "explodes [default: off]",
-        "--profile N": f"record what each worker does in N steps, at most {MAX_PROFILED}, in a file for "
+        "--profile N": f"record what each worker does in N steps, at most {MAX_PROFILED_STEPS}, in a file for "
         "https://ui.perfetto.dev [default: off]",
     },
 }
 
 
-def flag(option: str) -> str:
+def flag_name(option: str) -> str:
     return "--" + option_name(option).replace("_", "-")
 
 
-def variable(option: str) -> str:
+def env_var_name(option: str) -> str:
     return "PACELINE_" + option_name(option).upper()
 
 
@@ -155,24 +155,26 @@ def field_name(flag: str) -> str:
 
 def _variable_names(option: str) -> list[str]:
     """Returns the option's variable, then its former one, which exported jobs may still set."""
-    return [variable(option), *(["PACELINE_" + option.upper()] if option in OPTION_NAMES else [])]
+    return [env_var_name(option), *(["PACELINE_" + option.upper()] if option in OPTION_NAMES else [])]
 
 
-def descriptions(table: OptionTable) -> dict[str, str]:
+def option_descriptions(table: OptionTable) -> dict[str, str]:
     """Returns all options of the table without their groups: ``{"--workers, -n N": "number of ..."}``."""
-    return {typed: text for options in table.values() for typed, text in options.items() if typed}
+    return {label: text for options in table.values() for label, text in options.items() if label}
 
 
-def flag_and_value(typed: str) -> tuple[str, str]:
+def parse_option_label(label: str) -> tuple[str, str]:
     """Returns ``("--workers", "N")`` for ``--workers, -n N``, and ``("--json", "")`` for ``--json``."""
-    flag, *rest = typed.replace(",", "").split(" ")
+    flag, *rest = label.replace(",", "").split(" ")
     return flag, next((word for word in rest if not word.startswith("-")), "")
 
 
-_DESCRIPTIONS = {field_name(flag_and_value(typed)[0]): text for typed, text in descriptions(JOB_OPTIONS).items()}
-OPTIONS = (*_DESCRIPTIONS, OLD_OPTION)
-SWITCHES = ("dry_run", "quiet", "json")
-_OTHER_VARIABLES = ("config", "resume", "job_key", "job_key_file", "groups", "devices")
+_DESCRIPTIONS = {
+    field_name(parse_option_label(label)[0]): text for label, text in option_descriptions(JOB_OPTIONS).items()
+}
+OPTION_FIELDS = (*_DESCRIPTIONS, DEPRECATED_OPTION)
+OUTPUT_SWITCHES = ("dry_run", "quiet", "json")
+_NON_OPTION_ENV_VARS = ("config", "resume", "job_key", "job_key_file", "groups", "devices")
 
 
 @dataclass(frozen=True)
@@ -184,12 +186,12 @@ class RunOptions:
     script: str | None = None  # path of the script, if the --config file names one
     args: tuple[str, ...] = ()
 
-    def job(self, name: str) -> Job:
+    def to_job(self, name: str) -> Job:
         return Job(name=name, **self.values)
 
 
 @dataclass(frozen=True, kw_only=True)
-class ShowFlags:
+class OutputFlags:
     """The options that decide what a command prints."""
 
     dry_run: bool = False
@@ -198,11 +200,11 @@ class ShowFlags:
     all: bool = False
 
 
-def default_text(option: str) -> str:
+def default_value_text(option: str) -> str:
     return _DESCRIPTIONS[option].partition(" [default: ")[2].removesuffix("]")
 
 
-def resolve(
+def resolve_options(
     flags: Flags,
     environment: Mapping[str, str],
     config: str | None = None,
@@ -210,15 +212,18 @@ def resolve(
 ) -> RunOptions:
     """Collects the values of all options. ``config``: path of a config.toml. ``defaults``: values for options that are
     not set. Raises UsageError, ConfigError."""
-    config = config or flags.get("config") or environment.get(variable("config")) or None
-    file = config_file.load(Path(config)) if config else {}
+    config = config or flags.get("config") or environment.get(env_var_name("config")) or None
+    file = config_file.load_config(Path(config)) if config else {}
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
-    for option in OPTIONS:
+    for option in OPTION_FIELDS:
         if option in flags:
-            values[option], sources[option] = converted(option, flags[option], flag(option)), flag(option)
+            values[option], sources[option] = (
+                parse_option_value(option, flags[option], flag_name(option)),
+                flag_name(option),
+            )
         elif name := next(filter(environment.get, _variable_names(option)), None):
-            values[option], sources[option] = converted(option, environment[name], name), name
+            values[option], sources[option] = parse_option_value(option, environment[name], name), name
         elif option in file:
             values[option], sources[option] = file[option], str(config)
         else:
@@ -226,66 +231,73 @@ def resolve(
             if defaults and option in defaults:
                 values[option] = defaults[option]
     if values.get("hosts") and values.get("engine", "local") in ("local", "ssh"):
-        workers = len(host_of_each(values["hosts"]))
+        workers = len(parse_worker_hosts(values["hosts"]))
         values |= {"engine": "ssh", "workers": workers, "max_workers": workers}
     if isinstance(values.get("server_hosts"), str):  # `--server-hosts own` also sets servers_apart
-        sources[OLD_OPTION] = sources["server_hosts"]
+        sources[DEPRECATED_OPTION] = sources["server_hosts"]
     script, args = file.get("script"), file.get("args", ())
     assert script is None or isinstance(script, str)
     assert isinstance(args, tuple)
     return RunOptions(values, sources, script, args)
 
 
-def notes_of_variables(environment: Mapping[str, str]) -> list[str]:
+def unknown_env_var_warnings(environment: Mapping[str, str]) -> list[str]:
     """Returns a warning for each unknown variable that begins with PACELINE_."""
-    known = [name for option in (*OPTIONS, *SWITCHES, *_OTHER_VARIABLES) for name in _variable_names(option)]
-    notes = []
+    known_names = [
+        name for option in (*OPTION_FIELDS, *OUTPUT_SWITCHES, *_NON_OPTION_ENV_VARS) for name in _variable_names(option)
+    ]
+    warnings = []
     for name in sorted(environment):
-        if name.startswith(variable("")) and name not in known:
-            close = difflib.get_close_matches(name, known, n=1, cutoff=0.8)
-            fix = f"export {close[0]}={shlex.quote(environment[name])}" if close else f"unset {name}"
-            notes.append(warning(f"paceline does not know the variable {name}", fix=fix))
-    return notes
+        if name.startswith(env_var_name("")) and name not in known_names:
+            matches = difflib.get_close_matches(name, known_names, n=1, cutoff=0.8)
+            fix = f"export {matches[0]}={shlex.quote(environment[name])}" if matches else f"unset {name}"
+            warnings.append(format_warning(f"paceline does not know the variable {name}", fix=fix))
+    return warnings
 
 
-def automatic(flags: Flags, environment: Mapping[str, str]) -> list[str]:
+def options_set_to_auto(flags: Flags, environment: Mapping[str, str]) -> list[str]:
     """Returns which of the options "workers" and "pace" are set to ``auto``, and so must be chosen by a benchmark."""
-    return [name for name in ("workers", "pace") if flags.get(name, environment.get(variable(name))) == "auto"]
+    return [name for name in ("workers", "pace") if flags.get(name, environment.get(env_var_name(name))) == "auto"]
 
 
-def run_directory(flags: Flags) -> Path:
+def runs_root_directory(flags: Flags) -> Path:
     return Path(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
 
 
-def whole_number(flags: Flags, option: str, otherwise: int | None = None) -> Any:
-    """Returns an option's value as a number, or ``otherwise`` if the option is not given. Raises UsageError."""
-    return converted(option, flags[option], flag(option)) if option in flags else otherwise
+def int_option(flags: Flags, option: str, default: int | None = None) -> Any:
+    """Returns an option's value as a number, or ``default`` if the option is not given. Raises UsageError."""
+    return parse_option_value(option, flags[option], flag_name(option)) if option in flags else default
 
 
-def show_flags(flags: Flags, environment: Mapping[str, str]) -> ShowFlags:
+def resolve_output_flags(flags: Flags, environment: Mapping[str, str]) -> OutputFlags:
     """Returns the output options, from flags and environment variables (``PACELINE_JSON=1``). Raises UsageError."""
-    on = {name: converted(name, environment.get(variable(name), ""), variable(name)) for name in SWITCHES}
-    return ShowFlags(**{name: bool(flags.get(name)) or on.get(name, False) for name in (*SWITCHES, "all")})
+    env_switches = {
+        name: parse_option_value(name, environment.get(env_var_name(name), ""), env_var_name(name))
+        for name in OUTPUT_SWITCHES
+    }
+    return OutputFlags(
+        **{name: bool(flags.get(name)) or env_switches.get(name, False) for name in (*OUTPUT_SWITCHES, "all")}
+    )
 
 
-def converted(option: str, text: str | bool, source: str) -> Any:
+def parse_option_value(option: str, text: str | bool, source: str) -> Any:
     """Converts an option's text to its value. ``source``: name of the flag or variable, for the error message."""
     if isinstance(text, bool):
         return text
-    convert, wanted, example = _KINDS.get(option, _WHOLE)
+    convert, expected, example = _PARSER_BY_OPTION.get(option, _INT_PARSER)
     try:
         return convert(text)
     except ValueError:
         fix = f"unset {source}" if source in _variable_names(option) else ""
-        raise UsageError(f"{source} is {text!r}; it must be {wanted}", fix=fix, options={option: example}) from None
+        raise UsageError(f"{source} is {text!r}; it must be {expected}", fix=fix, options={option: example}) from None
 
 
-def example_of(option: str) -> str:
+def example_value(option: str) -> str:
     """Returns a valid value of an option, to show in an error message, or "" if the value can be any text."""
-    return str(_KINDS.get(option, _WHOLE)[2])
+    return str(_PARSER_BY_OPTION.get(option, _INT_PARSER)[2])
 
 
-def _switched_on(text: str) -> bool:
+def _parse_bool(text: str) -> bool:
     if text.strip().lower() in ("", "0", "false", "no", "off"):
         return False
     if text.strip().lower() in ("1", "true", "yes", "on"):
@@ -293,33 +305,34 @@ def _switched_on(text: str) -> bool:
     raise ValueError
 
 
-def _hosts(text: str) -> int | str:
+def _parse_server_hosts(text: str) -> int | str:
     return text if text.strip().lower().startswith("own") else int(text)
 
 
-def _steps_or_time(text: str) -> int | str:
-    return text if text == NEVER or seconds_of(text) else int(text)
+def _parse_steps_or_duration(text: str) -> int | str:
+    return text if text == NEVER or parse_duration_s(text) else int(text)
 
 
-_Kind: TypeAlias = tuple[Callable[[str], object], str, object]  # (parser, description of valid values, an example)
-_TYPES = {field.name: str(field.type) for field in fields(Job)}
-TRUTHS = [name for name, kind in _TYPES.items() if kind == "bool"]
-_WHOLE: _Kind = (int, "a whole number", 2)
-_TEXT: _Kind = (str, "text", "")
-_KINDS: dict[str, _Kind] = {
-    **dict.fromkeys((*TRUTHS, *SWITCHES), (_switched_on, "1 or 0", True)),
-    **{name: _TEXT for name, kind in _TYPES.items() if "str" in kind},
+# (parser, description of valid values, an example).
+_ValueParser: TypeAlias = tuple[Callable[[str], object], str, object]
+_JOB_FIELD_TYPES = {field.name: str(field.type) for field in fields(Job)}
+BOOLEAN_OPTIONS = [name for name, kind in _JOB_FIELD_TYPES.items() if kind == "bool"]
+_INT_PARSER: _ValueParser = (int, "a whole number", 2)
+_TEXT_PARSER: _ValueParser = (str, "text", "")
+_PARSER_BY_OPTION: dict[str, _ValueParser] = {
+    **dict.fromkeys((*BOOLEAN_OPTIONS, *OUTPUT_SWITCHES), (_parse_bool, "1 or 0", True)),
+    **{name: _TEXT_PARSER for name, kind in _JOB_FIELD_TYPES.items() if "str" in kind},
     "hosts": (str, "a list of machines", "localhost,10.0.0.7"),
-    **dict.fromkeys(("config", "image", "key", "kind", "output", "peer", "rate"), _TEXT),
+    **dict.fromkeys(("config", "image", "key", "kind", "output", "peer", "rate"), _TEXT_PARSER),
     "gpus": (float, "a number", 1),
     "return_timeout": (float, "a number of seconds", 60),
-    "compensate": (float, "a number", COMPENSATION),
+    "compensate": (float, "a number", DEFAULT_COMPENSATION),
     "audit": (float, "a share from 0 to 1", 0.01),
     "clip": (float, "a number", 1.0),
     "hang_timeout": (float, "a number of seconds", 600),
-    "checkpoint_every": (_steps_or_time, "a number of steps, a time (30s, 5m, 2h) or never", "5m"),
+    "checkpoint_every": (_parse_steps_or_duration, "a number of steps, a time (30s, 5m, 2h) or never", "5m"),
     "pace": (parse_pace, "a pace", "sync"),
-    "server_hosts": (_hosts, "a whole number, own or own:N", 2),
+    "server_hosts": (_parse_server_hosts, "a whole number, own or own:N", 2),
     "until_loss": (float, "a number", 0.1),
     "run_dir": (Path, "a folder", "runs"),
 }

@@ -6,50 +6,50 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.core.process.entrypoint import MODULE, Script
-from paceline.core.process.script_source import file_of, module_files, parse
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.script_source import find_script_file, module_files, parse_source
 
-_PARSERS = re.compile(
+_ARG_PARSER_PATTERN = re.compile(
     rb"\bargv\b|argparse|Parser\b|parse_args|"
     rb"\b(?:absl|click|docopt|draccus|fire|getopt|gin|hydra|lightning|plac|sacred|simple_parsing|typer|tyro)\b"
 )
 
 
-def words_of(program: Script) -> set[str]:
+def possible_option_names(program: Script) -> set[str]:
     """Returns all words in the script that could be names of its command-line options, such as "batch-size".
 
     These are the strings (``"--lr"``), parameters and annotated names (``lr: float``) in the script, and in the modules
-    that it imports from its own folder.
+    that it imports from its own directory.
     """
-    return {word.strip("-").replace("_", "-") for words in words_by_file(program).values() for word in words}
+    return {word.strip("-").replace("_", "-") for words in source_words_by_file(program).values() for word in words}
 
 
-def words_by_file(program: Script) -> dict[Path, set[str]]:
-    """Maps the script's file, and each module that it imports from its own folder, to the string constants, parameter
-    names and annotated names in that file."""
-    main = file_of(program)
+def source_words_by_file(program: Script) -> dict[Path, set[str]]:
+    """Maps the script's file, and each module that it imports from its own directory, to the string constants,
+    parameter names and annotated names in that file."""
+    main = find_script_file(program)
     if main is None:
         return {}
-    directory = Path.cwd() if str(program.path) == MODULE else main.parent
-    found: dict[Path, set[str]] = {}
+    directory = Path.cwd() if str(program.path) == MODULE_FLAG else main.parent
+    file_words: dict[Path, set[str]] = {}
     files = [main]
     while files:
         file = files.pop()
-        if file in found:
+        if file in file_words:
             continue
-        found[file] = set()
+        file_words[file] = set()
         with suppress(OSError):
-            source = parse(file, file.read_bytes())
-            found[file] = source.strings | source.names
+            source = parse_source(file, file.read_bytes())
+            file_words[file] = source.string_literals | source.declared_names
             files += [
                 *source.relative_imports,
-                *(one for name in source.imports for one in module_files(directory, name)),
+                *(module_file for name in source.imports for module_file in module_files(directory, name)),
             ]
-    return found
+    return file_words
 
 
-def reads_arguments(program: Script) -> bool:
+def script_reads_arguments(program: Script) -> bool:
     """Returns False if the script ignores its command line: neither it nor the modules that it imports from its own
-    folder use ``sys.argv`` or a parser."""
-    files = words_by_file(program)
-    return not files or any(_PARSERS.search(file.read_bytes()) for file in files)
+    directory use ``sys.argv`` or a parser."""
+    files = source_words_by_file(program)
+    return not files or any(_ARG_PARSER_PATTERN.search(file.read_bytes()) for file in files)

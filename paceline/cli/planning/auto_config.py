@@ -16,90 +16,102 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.cli.commands.run import Engine, require_local
-from paceline.cli.parsing.options import Flags, automatic, resolve, show_flags
+from paceline.cli.commands.run import TrainingEngine, require_local_engine
+from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_options, resolve_output_flags
 from paceline.cli.parsing.script import resolve_script
-from paceline.cli.planning.plan import options_of, plan
+from paceline.cli.planning.plan import candidate_options, find_best_config
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.host_info import machine
-from paceline.cli.terminal.output import screen
-from paceline.core.process.script_source import file_of
+from paceline.cli.terminal.host_info import describe_host
+from paceline.cli.terminal.output import create_screen
+from paceline.core.process.script_source import find_script_file
 from paceline.errors import ConfigError, HostError, UsageError
-from paceline.system.machine_load import count_gpus
+from paceline.system.host_load import count_gpus
 
 
-class SavedChoice(msgspec.Struct):
-    """The cached options that ``--workers auto`` or ``--pace auto`` chose. ``asked`` is the cache key: the script, its
+class CachedAutoConfig(msgspec.Struct):
+    """The cached options that ``--workers auto`` or ``--pace auto`` chose. ``cache_key`` has the script, its
     arguments, the machine and the options that the user has set."""
 
-    asked: list[str]
+    cache_key: list[str] = msgspec.field(name="asked")
     options: dict[str, str]
-    why: str
-    measured: str
+    reason: str = msgspec.field(name="why")
+    measured_time: str = msgspec.field(name="measured")
 
 
-def resolve_auto(arguments: Sequence[str], flags: Flags, engine: Engine) -> Flags:
+def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: TrainingEngine) -> Flags:
     """Returns the flags with ``auto`` replaced by a number of workers or a synchronization mode. Benchmarks the script
     unless a choice is cached, and prints the choice and its reason. Raises PacelineError."""
-    wanted, show = automatic(flags, os.environ), show_flags(flags, os.environ)
-    usual = {"workers": "2", "pace": "sync"}
-    flags = {**flags, **{name: usual[name] for name in wanted}}
-    settings = resolve(flags, os.environ)
+    auto_options, show = options_set_to_auto(flags, os.environ), resolve_output_flags(flags, os.environ)
+    defaults = {"workers": "2", "pace": "sync"}
+    flags = {**flags, **{name: defaults[name] for name in auto_options}}
+    settings = resolve_options(flags, os.environ)
     program = resolve_script(arguments, settings)
-    job = settings.job(program.name)
-    require_local(job, f"--{wanted[0]} auto")
-    if job.audit and "workers" in wanted and settings.sources["batches_per_step"] == "default":
+    job = settings.to_job(program.name)
+    require_local_engine(job, f"--{auto_options[0]} auto")
+    if job.audit and "workers" in auto_options and settings.sources["batches_per_step"] == "default":
         why = "a step would have a batch of each worker, so a measurement of speed would decide the result"
         raise UsageError(
             "--workers auto with --audit needs --batches-per-step", why=why, options={"batches_per_step": 8}
         )
-    ours = screen(is_stderr=show.json)
+    screen = create_screen(is_stderr=show.json)
 
-    def say(line: str) -> None:
+    def log(line: str) -> None:
         if not show.quiet:
-            ours.print(line, soft_wrap=True)
+            screen.print(line, soft_wrap=True)
 
     # With --workers auto, the run may change its number of workers, up to the number that the benchmark chose.
-    adapts = "workers" in wanted and settings.sources["adapt"] == "default" and job.places > job.workers
-    adapts = adapts and not count_gpus()
-    if wanted == ["pace"] and (job.workers == 1 or job.batches_per_step):  # sync is the only choice
+    should_adapt = (
+        "workers" in auto_options and settings.sources["adapt"] == "default" and job.worker_limit > job.workers
+    )
+    should_adapt = should_adapt and not count_gpus()
+    if auto_options == ["pace"] and (job.workers == 1 or job.batches_per_step):  # sync is the only choice
         return flags
-    fixed = [f"{name} {'auto' if name in wanted else getattr(job, name)}" for name in usual]
+    key_options = [f"{name} {'auto' if name in auto_options else getattr(job, name)}" for name in defaults]
     if job.batches_per_step:  # this option belongs in the cache key: it limits what the benchmark may choose
-        fixed += [f"{name} {getattr(job, name)}" for name in ("batches_per_step", "threads", "audit")]
-    asked = [str(file_of(program)), *program.args, os.uname().nodename, machine(), *fixed]
-    path = job.run_dir / "plans" / f"{program.name}-{sha256(msgspec.json.encode(asked)).hexdigest()[:8]}.json"
-    kept = _read(path, asked)
-    if kept is None and not show.dry_run:
+        key_options += [f"{name} {getattr(job, name)}" for name in ("batches_per_step", "threads", "audit")]
+    cache_key = [str(find_script_file(program)), *program.args, os.uname().nodename, describe_host(), *key_options]
+    path = job.run_dir / "plans" / f"{program.name}-{sha256(msgspec.json.encode(cache_key)).hexdigest()[:8]}.json"
+    choice = _read_cached_choice(path, cache_key)
+    if choice is None and not show.dry_run:
         try:
-            _, best, why = plan(job, program, engine, say, wanted)
+            _, best, why = find_best_config(job, program, engine, log, auto_options)
         # Only the benchmark failed; training with the defaults may still work
         except (ConfigError, HostError) as error:
             best, why = None, error.what
         if best is not None:
-            taken = {name: str(value) for name, value in options_of(best, settings).items() if value is not None}
-            options = {name: taken.get(name, usual.get(name, "")) for name in (*wanted, *taken.keys() & {"threads"})}
-            kept = SavedChoice(asked, options, why, datetime.now().astimezone().isoformat(timespec="seconds"))
-            with suppress(OSError):  # if the folder is not writable, the training run reports that later
+            best_options = {
+                name: str(value) for name, value in candidate_options(best, settings).items() if value is not None
+            }
+            options = {
+                name: best_options.get(name, defaults.get(name, ""))
+                for name in (*auto_options, *best_options.keys() & {"threads"})
+            }
+            choice = CachedAutoConfig(
+                cache_key, options, why, datetime.now().astimezone().isoformat(timespec="seconds")
+            )
+            with suppress(OSError):  # if the directory is not writable, the training run reports that later
                 path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(msgspec.json.encode(kept))
+                path.write_bytes(msgspec.json.encode(choice))
     else:
         why = "--dry-run measures nothing"
-    if kept is None:
-        say(f"auto  {_told({name: usual[name] for name in wanted})}, not measured: {why}")
-        return {**flags, "adapt": "workers"} if adapts else flags
-    say(f"auto  {_told(kept.options)}: {kept.why} (kept in {formatting.format_path(path)}; delete it to measure again)")
-    adapted = {"adapt": f"workers:{kept.options['workers']}"} if adapts else {}
-    return {**flags, **kept.options, **adapted}
+    if choice is None:
+        log(f"auto  {_format_options({name: defaults[name] for name in auto_options})}, not measured: {why}")
+        return {**flags, "adapt": "workers"} if should_adapt else flags
+    log(
+        f"auto  {_format_options(choice.options)}: {choice.reason} (kept in {formatting.format_path(path)}; delete it "
+        f"to measure again)"
+    )
+    adapt_option = {"adapt": f"workers:{choice.options['workers']}"} if should_adapt else {}
+    return {**flags, **choice.options, **adapt_option}
 
 
-def _told(options: Flags) -> str:
+def _format_options(options: Flags) -> str:
     return " ".join(f"--{name} {value}" for name, value in options.items())
 
 
-def _read(path: Path, asked: list[str]) -> SavedChoice | None:
+def _read_cached_choice(path: Path, cache_key: list[str]) -> CachedAutoConfig | None:
     try:
-        kept = msgspec.json.decode(path.read_bytes(), type=SavedChoice)
+        choice = msgspec.json.decode(path.read_bytes(), type=CachedAutoConfig)
     except (OSError, msgspec.DecodeError):
         return None
-    return kept if kept.asked == asked else None
+    return choice if choice.cache_key == cache_key else None

@@ -13,58 +13,63 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
-from paceline.cli.commands.run import Engine, console_for, require_local
+from paceline.cli.commands.run import TrainingEngine, create_console, require_local_engine
 from paceline.cli.parsing.options import (
     Flags,
-    ShowFlags,
-    converted,
-    flag,
-    resolve,
-    run_directory,
-    show_flags,
-    whole_number,
+    OutputFlags,
+    flag_name,
+    int_option,
+    parse_option_value,
+    resolve_options,
+    resolve_output_flags,
+    runs_root_directory,
 )
-from paceline.cli.parsing.script import explained, resolve_script
+from paceline.cli.parsing.script import add_error_hints, resolve_script
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.formatting import plural
-from paceline.cli.terminal.output import print_json, print_table, report, screen
+from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, UsageError
 from paceline.events import Output, Record, Wrapped
-from paceline.paces import within
+from paceline.paces import require_int_in_range
 from paceline.report.run_directories import RunFiles, find_run, read_run
-from paceline.run.local_launch import run_here
-from paceline.system.machine_limits import usable_cores
-from paceline.system.machine_load import Usage, used_by_others
+from paceline.run.local_launch import launch_locally
+from paceline.system.host_limits import usable_cores
+from paceline.system.host_load import CpuUsage, cores_used_by_other_programs
 from paceline.system.signals import handle_signals
 
-PACES = "sync,async,local:16"
+DEFAULT_PACES = "sync,async,local:16"
 MAX_SEEDS = 100
 
 
-def run_compare(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) -> int:
+def run_compare(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     """Runs ``paceline compare``. Checks the options of all runs before the first begins."""
-    show = show_flags(flags, os.environ)
-    jobs, program = planned(arguments, flags)
-    done, stopped, failure = _train(jobs, program, show, engine)
-    if not done:
+    show = resolve_output_flags(flags, os.environ)
+    jobs, program = build_comparison_jobs(arguments, flags)
+    finished_runs, stopped_directory, failure = _train_jobs(jobs, program, show, engine)
+    if not finished_runs:
         raise failure or Diverged("training diverged in every run", fix="lower the learning rate in the script")
     with handle_signals([signal.SIGINT], signal.SIG_IGN):  # ignore Ctrl-C while the result is printed
-        others = max(done.values())
-        keys = {"others_cores": others, "error": failure.what if failure else None}
-        show_comparison([read_run(directory) for directory in done], is_json=show.json, keys=keys, others=others)
+        background_cores = max(finished_runs.values())
+        json_fields = {"others_cores": background_cores, "error": failure.what if failure else None}
+        show_comparison(
+            [read_run(directory) for directory in finished_runs],
+            is_json=show.json,
+            json_fields=json_fields,
+            background_cores=background_cores,
+        )
         if failure is not None:
-            report(failure, sys.stderr, sys.argv[1:])
-        if stopped is not None and read_run(stopped).steps:
-            names = shlex.join(map(formatting.format_path, (*done, stopped)))
-            told = f"The last run is left out. To include it:\n  paceline runs compare {names}"
-            screen(is_stderr=True).print(told, soft_wrap=True)
+            print_error(failure, sys.stderr, sys.argv[1:])
+        if stopped_directory is not None and read_run(stopped_directory).num_steps:
+            names = shlex.join(map(formatting.format_path, (*finished_runs, stopped_directory)))
+            hint = f"The last run is left out. To include it:\n  paceline runs compare {names}"
+            create_screen(is_stderr=True).print(hint, soft_wrap=True)
     return failure.exit_code if failure is not None else 0
 
 
-def _train(
-    jobs: Sequence[Job], program: Script, show: ShowFlags, engine: Engine
+def _train_jobs(
+    jobs: Sequence[Job], program: Script, show: OutputFlags, engine: TrainingEngine
 ) -> tuple[dict[Path, float], Path | None, PacelineError | None]:
     """Trains the jobs in order, and stops at the first failure. A diverged run is skipped and does not count as one,
     nor does a pace that the script cannot use, unless no run has finished.
@@ -72,46 +77,46 @@ def _train(
     Returns the directories of the finished runs, each with the cores that other programs used meanwhile; the directory
     of the failed run; and its error. The last two are None if no run failed.
     """
-    done, refused = dict[Path, float](), dict[str, PacelineError]()
-    for number, job in enumerate(jobs, 1):
-        if str(job.pace) in refused:
+    finished_runs, refused_paces = dict[Path, float](), dict[str, PacelineError]()
+    for index, job in enumerate(jobs, 1):
+        if str(job.pace) in refused_paces:
             continue
-        console = console_for(job, show)
-        if number == 1:
+        console = create_console(job, show)
+        if index == 1:
             console.log("note: each run writes the script's files again, so those of the last run stay")
-        console.log(f"{number} of {len(jobs)}: {job.pace}, {plural(job.workers, 'worker')}, seed {job.seed}")
+        console.log(f"{index} of {len(jobs)}: {job.pace}, {pluralize(job.workers, 'worker')}, seed {job.seed}")
 
         def watch(record: Record, show: Callable[[Record], None] = console) -> None:
             if not isinstance(record, Output | Wrapped):  # the script's output is in the run's logs
                 show(record)
 
         failure: PacelineError | None = None
-        before = Usage.now()
+        usage_before = CpuUsage.measure()
         try:
             engine(job, program, watch=watch, argv=sys.argv)
         except KeyboardInterrupt:
             failure = Interrupted("stopped by Ctrl-C")
         except PacelineError as error:
-            failure = explained(error, program)
-        console.clear()
-        directory = Path(console.directory) if console.directory else None
+            failure = add_error_hints(error, program)
+        console.clear_progress_line()
+        directory = Path(console.run_directory) if console.run_directory else None
         if isinstance(failure, Diverged):
             console.log(f"warning: this run is left out of the comparison: {failure.what}")
         elif isinstance(failure, ConfigError) and failure.what.endswith(f"does not work with --pace {job.pace}"):
-            refused[str(job.pace)] = failure
+            refused_paces[str(job.pace)] = failure
             console.log(f"note: {job.pace} is left out of the comparison: {failure.what}")
         elif failure is not None:
-            return done, directory, failure
+            return finished_runs, directory, failure
         elif directory is not None:
-            done[directory] = used_by_others(before, Usage.now())
-            if number == 1 and console.progress.first_loss is None:
+            finished_runs[directory] = cores_used_by_other_programs(usage_before, CpuUsage.measure())
+            if index == 1 and console.progress.first_loss is None:
                 console.log("note: without run.log(loss=loss) in the script, only speeds can be compared")
-    return done, None, None if done else next(iter(refused.values()), None)
+    return finished_runs, None, None if finished_runs else next(iter(refused_paces.values()), None)
 
 
 def compare_runs(arguments: Sequence[str], flags: Flags) -> int:
     """Runs ``paceline runs compare``."""
-    directory = run_directory(flags)
+    directory = runs_root_directory(flags)
     runs = {run.directory.resolve(): run for run in (find_run(directory, name) for name in arguments)}
     if len(runs) < 2:
         raise UsageError("a comparison needs at least two runs", fix="paceline runs list")
@@ -119,101 +124,122 @@ def compare_runs(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def planned(arguments: Sequence[str], flags: Flags) -> tuple[list[Job], Script]:
+def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[Job], Script]:
     """Returns the jobs to run and the script. There is one job per seed, synchronization mode and number of workers.
 
     The jobs are ordered by seed, so an interrupted comparison has about equally many runs of each configuration. Raises
     UsageError, ConfigError.
     """
     common = {name: value for name, value in flags.items() if name not in ("pace", "workers", "seeds")}
-    settings = resolve(common, os.environ)
+    settings = resolve_options(common, os.environ)
     program = resolve_script(arguments, settings)
     is_sync = bool(settings.values.get("batches_per_step") or settings.values.get("audit"))
-    paces = listed("pace", flags.get("pace", "sync" if is_sync else PACES))
-    counts = listed("workers", flags["workers"]) if "workers" in flags else [settings.values.get("workers", 2)]
-    first, seeds = settings.values.get("seed", 0), whole_number(flags, "seeds", 1)
-    within("seeds", seeds, 1, MAX_SEEDS)
+    paces = parse_option_list("pace", flags.get("pace", "sync" if is_sync else DEFAULT_PACES))
+    worker_counts = (
+        parse_option_list("workers", flags["workers"]) if "workers" in flags else [settings.values.get("workers", 2)]
+    )
+    first_seed, seeds = settings.values.get("seed", 0), int_option(flags, "seeds", 1)
+    require_int_in_range("seeds", seeds, 1, MAX_SEEDS)
     jobs = []
-    for seed, workers, pace in product(range(first, first + seeds), counts, paces):
-        name = program.name + f"-{workers}w" * (len(counts) > 1) + f"-seed{seed}" * (seeds > 1)
-        own = {"name": name, "pace": pace, "workers": workers, "seed": seed}
+    for seed, workers, pace in product(range(first_seed, first_seed + seeds), worker_counts, paces):
+        name = program.name + f"-{workers}w" * (len(worker_counts) > 1) + f"-seed{seed}" * (seeds > 1)
+        overrides = {"name": name, "pace": pace, "workers": workers, "seed": seed}
         try:
-            jobs.append(Job(**{**settings.values, **own}))
+            jobs.append(Job(**{**settings.values, **overrides}))
         except UsageError as error:
-            _keep_list(error, "pace", pace, paces)
-            _keep_list(error, "workers", workers, counts)
+            _fix_one_list_value(error, "pace", pace, paces)
+            _fix_one_list_value(error, "workers", workers, worker_counts)
             raise
-    require_local(jobs[0], "paceline compare")
+    require_local_engine(jobs[0], "paceline compare")
     if len(jobs) < 2:
-        more = {"workers": "2,4"} if is_sync else {"pace": PACES}
-        raise UsageError("there is only one way to train, so nothing to compare", options=more)
+        suggestion = {"workers": "2,4"} if is_sync else {"pace": DEFAULT_PACES}
+        raise UsageError("there is only one way to train, so nothing to compare", options=suggestion)
     return jobs, program
 
 
-def listed(option: str, text: str) -> list[Any]:
+def parse_option_list(option: str, text: str) -> list[Any]:
     """Parses a comma-separated list of values for an option, such as ``"1,2,4"``. Raises UsageError."""
     parts = [*dict.fromkeys(part.strip() for part in text.split(","))]
     values = []
     for part in parts:
         try:
-            values.append(converted(option, part, flag(option)))
+            values.append(parse_option_value(option, part, flag_name(option)))
         except UsageError as error:
-            _keep_list(error, option, part, parts)
+            _fix_one_list_value(error, option, part, parts)
             raise
     return values
 
 
-def _keep_list(error: UsageError, option: str, wrong: object, values: Sequence[object]) -> None:
+def _fix_one_list_value(error: UsageError, option: str, invalid: object, values: Sequence[object]) -> None:
     """Changes the fix that ``error`` suggests for a list such as ``--workers 0,2,4``, so that the fix replaces only the
-    ``wrong`` value and keeps the others."""
+    ``invalid`` value and keeps the others."""
     if option in error.options:
-        right = (str(error.options[option] if value == wrong else value) for value in values)
-        error.options[option] = ",".join(dict.fromkeys(right))
+        fixed_values = (str(error.options[option] if value == invalid else value) for value in values)
+        error.options[option] = ",".join(dict.fromkeys(fixed_values))
 
 
 def show_comparison(
-    runs: Sequence[RunFiles], *, is_json: bool, keys: Mapping[str, object] | None = None, others: float = 0.0
+    runs: Sequence[RunFiles],
+    *,
+    is_json: bool,
+    json_fields: Mapping[str, object] | None = None,
+    background_cores: float = 0.0,
 ) -> None:
-    """Prints a table of the runs, plots their losses, and names the best configuration. ``keys``: extra entries for the
-    output of ``--json``. ``others``: the cores that other programs used during a run; if any, no winner is named."""
-    from paceline.report.comparison import advice, compare, notes  # imports numpy, which takes time
-    from paceline.report.plots import comparison_plot
+    """Prints a table of the runs, plots their losses, and names the best configuration. ``json_fields``: extra entries
+    for the output of ``--json``. ``background_cores``: the cores that other programs used during a run; if any, no
+    winner is named."""
+    # Imports numpy, which takes time.
+    from paceline.report.comparison import compare_runs, format_recommendation, list_caveats
+    from paceline.report.plots import plot_comparison
 
-    found = compare(runs)
-    picture = runs[0].directory.resolve().parent / f"{datetime.now():%Y%m%d-%H%M%S}-compare.png"
-    table = found.table()
-    plot, result, told = comparison_plot(found, picture), advice(found), notes(found)
-    if others:
-        used = f"other programs used {others:.1f} of {plural(usable_cores(), 'core')}"
+    comparison = compare_runs(runs)
+    plot_path = runs[0].directory.resolve().parent / f"{datetime.now():%Y%m%d-%H%M%S}-compare.png"
+    table = comparison.metrics_by_config()
+    plot, result, note_lines = (
+        plot_comparison(comparison, plot_path),
+        format_recommendation(comparison),
+        list_caveats(comparison),
+    )
+    if background_cores:
+        used = f"other programs used {background_cores:.1f} of {pluralize(usable_cores(), 'core')}"
         result = f"no recommendation: {used}, which distorts the times; stop them and measure again"
-    shown = formatting.format_path(plot) if plot is not None else None
+    plot_text = formatting.format_path(plot) if plot is not None else None
     if is_json:
-        ways = {name: {"runs": [curve.run.name for curve in found.ways[name]], **row} for name, row in table.items()}
-        common = {"common": found.common, "unit": found.unit, "common_loss": found.goal}
-        print_json({"ways": ways, **common, "result": result, "notes": told, "plot": shown, **(keys or {})})
+        configs = {
+            name: {"runs": [curve.run.name for curve in comparison.curves_by_config[name]], **row}
+            for name, row in table.items()
+        }
+        common = {
+            "common": comparison.shortest_run_length,
+            "unit": comparison.length_unit,
+            "common_loss": comparison.best_common_loss,
+        }
+        print_json(
+            {"ways": configs, **common, "result": result, "notes": note_lines, "plot": plot_text, **(json_fields or {})}
+        )
         return
-    heads = {
-        "samples/s": formatting.rate,
-        "final loss": formatting.loss,
-        f"loss at {found.common:,} {found.unit}": formatting.loss,
-        f"s to loss {formatting.loss(found.goal)}": "{:,.1f}".format,
-        "waiting": formatting.percent,
+    formatters = {
+        "samples/s": formatting.format_rate,
+        "final loss": formatting.format_loss,
+        f"loss at {comparison.shortest_run_length:,} {comparison.length_unit}": formatting.format_loss,
+        f"s to loss {formatting.format_loss(comparison.best_common_loss)}": "{:,.1f}".format,
+        "waiting": formatting.format_percent,
     }
-    rows = [[name, *map(_cell, row.values(), heads.values())] for name, row in table.items()]
-    ours = screen()
-    print_table(ours, ("", *heads), rows, numbers=len(heads))
-    for name, text in (("plot", shown), ("result", result), *(("note", note) for note in told)):
+    rows = [[name, *map(_format_mean_and_stdev, row.values(), formatters.values())] for name, row in table.items()]
+    screen = create_screen()
+    print_table(screen, ("", *formatters), rows, num_numeric=len(formatters))
+    for name, text in (("plot", plot_text), ("result", result), *(("note", note) for note in note_lines)):
         if text:
-            ours.print(f"{name:8}{text}", soft_wrap=True)
+            screen.print(f"{name:8}{text}", soft_wrap=True)
 
 
-def _cell(values: Sequence[float | None], form: Callable[[float], str]) -> str:
+def _format_mean_and_stdev(values: Sequence[float | None], formatter: Callable[[float], str]) -> str:
     """Returns the mean over the runs, with the standard deviation if there are several: ``0.271 ±0.004``."""
-    known = [value for value in values if value is not None]
-    if len(known) < 2:
-        return form(known[0]) if known else "-"
-    mean = form(fmean(known))
-    if form is formatting.percent:
-        return f"{mean.removesuffix(' %')} ±{100 * stdev(known):.0f} %"
+    present = [value for value in values if value is not None]
+    if len(present) < 2:
+        return formatter(present[0]) if present else "-"
+    mean = formatter(fmean(present))
+    if formatter is formatting.format_percent:
+        return f"{mean.removesuffix(' %')} ±{100 * stdev(present):.0f} %"
     decimals = len(mean.partition(".")[2])
-    return f"{mean} ±{stdev(known):.1e}" if "e" in mean else f"{mean} ±{stdev(known):,.{decimals}f}"
+    return f"{mean} ±{stdev(present):.1e}" if "e" in mean else f"{mean} ±{stdev(present):,.{decimals}f}"

@@ -8,178 +8,228 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import NamedTuple
 
-from paceline.cli.commands.run import Engine, require_local
-from paceline.cli.parsing.command_line import corrected
-from paceline.cli.parsing.options import SWITCHES, Flags, RunOptions, flag, resolve, show_flags
-from paceline.cli.parsing.script import explained, resolve_script
-from paceline.cli.planning.benchmark import START_S, TRIAL_S, measured
+from paceline.cli.commands.run import TrainingEngine, require_local_engine
+from paceline.cli.parsing.command_line import command_with_options
+from paceline.cli.parsing.options import (
+    OUTPUT_SWITCHES,
+    Flags,
+    RunOptions,
+    flag_name,
+    resolve_options,
+    resolve_output_flags,
+)
+from paceline.cli.parsing.script import add_error_hints, resolve_script
+from paceline.cli.planning.benchmark import STARTUP_ESTIMATE_S, TRIAL_DURATION_S, benchmark_candidate
 from paceline.cli.planning.plan_candidates import (
-    ALL,
+    TUNABLE_OPTIONS,
     CandidateConfig,
-    choose,
-    choose_audited,
-    first_ways,
-    is_wrong,
-    split_way,
-    with_same_result,
-    with_several,
+    choose_best,
+    choose_best_for_audit,
+    initial_candidates,
+    is_measurement_unreliable,
+    multi_process_candidates,
+    reproducible_candidates,
+    split_batches_candidate,
 )
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.formatting import plural
-from paceline.cli.terminal.host_info import machine
-from paceline.cli.terminal.output import print_json, screen
+from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.host_info import describe_host
+from paceline.cli.terminal.output import create_screen, print_json
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.sandboxed_run import what_a_trial_changes
+from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.errors import UsageError
-from paceline.run.local_launch import run_here
-from paceline.system.machine_limits import available_bytes, usable_cores
-from paceline.system.machine_load import count_gpus
+from paceline.run.local_launch import launch_locally
+from paceline.system.host_limits import available_memory_bytes, usable_cores
+from paceline.system.host_load import count_gpus
 
-UNKNOWN = "unknown, other programs use the cores"
+UNKNOWN_SPEED_TEXT = "unknown, other programs use the cores"
 
 
 class PlanResult(NamedTuple):
     """The benchmarked configurations, the best one, and the reason for the choice. ``best`` is None if other programs
     used the cores, which makes the measured speeds meaningless."""
 
-    found: list[CandidateConfig]
+    candidates: list[CandidateConfig]
     best: CandidateConfig | None
-    why: str
+    reason: str
 
 
-def run_plan(arguments: Sequence[str], flags: Flags, engine: Engine = run_here) -> int:
-    show, settings = show_flags(flags, os.environ), resolve(flags, os.environ)
+def run_plan(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
+    show, settings = resolve_output_flags(flags, os.environ), resolve_options(flags, os.environ)
     program = resolve_script(arguments, settings)
-    job = settings.job(program.name)
-    require_local(job, "paceline plan")
-    say = partial(screen(is_stderr=show.json).print, soft_wrap=True)
+    job = settings.to_job(program.name)
+    require_local_engine(job, "paceline plan")
+    log = partial(create_screen(is_stderr=show.json).print, soft_wrap=True)
 
-    other = None
+    peer = None
     if "peer" in flags and job.batches_per_step:
         why = "it predicts an all-reduce; with --batches-per-step, each gradient is sent to the first machine"
         raise UsageError("--peer does not work with --batches-per-step or --audit", why=why, options={"peer": None})
     if "peer" in flags:  # measure the network first, to fail early if the other machine is not listening
-        from paceline.cli.planning.plan_peer import PeerMachine, fastest  # imported here: it loads the network code
+        # Imported here: it loads the network code.
+        from paceline.cli.planning.plan_peer import PeerHost, fastest_sync_candidate
 
-        other = PeerMachine.measured(flags["peer"], os.environ, insecure=job.insecure)
-    found, best, why = plan(job, program, engine, say)
-    command = command_of(best, arguments, flags, settings) if best is not None else None
-    say(f"take  {command}" if command else "no recommendation")
-    say(f"why   {why}")
+        peer = PeerHost.from_measurement(flags["peer"], os.environ, insecure=job.insecure)
+    candidates, best, why = find_best_config(job, program, engine, log)
+    command = recommended_command(best, arguments, flags, settings) if best is not None else None
+    log(f"take  {command}" if command else "no recommendation")
+    log(f"why   {why}")
     if best is not None and best.job.workers > 1 and not job.batches_per_step:
-        say(f"note  {_note(best, found)}")
-        say(f"      with --batches-per-step {best.job.workers}, any number of workers gives the same result")
-    answer: dict[str, object] = {
-        "ways": [as_json(way) for way in found],
+        log(f"note  {_batch_size_note(best, candidates)}")
+        log(f"      with --batches-per-step {best.job.workers}, any number of workers gives the same result")
+    json_result: dict[str, object] = {
+        "ways": [candidate_to_json(candidate) for candidate in candidates],
         "command": command,
         "why": why,
-        "others_cores": found[-1].others,
+        "others_cores": candidates[-1].background_cores,
     }
-    if other is not None:
-        known = found if best is not None else []
-        say("\n".join(other.lines(known)))
-        workers = None if (here := fastest(known)) is None else here.job.workers
-        speedups = other.speedups(known)
-        answer["peer"] = {"host": other.host, **asdict(other.speeds), "workers": workers, "speedups": speedups}
+    if peer is not None:
+        reliable = candidates if best is not None else []
+        log("\n".join(peer.report_lines(reliable)))
+        workers = None if (fastest_local := fastest_sync_candidate(reliable)) is None else fastest_local.job.workers
+        speedups = peer.predict_speedups(reliable)
+        json_result["peer"] = {
+            "host": peer.host,
+            **asdict(peer.network_speeds),
+            "workers": workers,
+            "speedups": speedups,
+        }
     if show.json:
-        print_json(answer)
+        print_json(json_result)
     return 0
 
 
-def plan(
-    job: Job, program: Script, engine: Engine, say: Callable[[str], None], options: Collection[str] = ALL
+def find_best_config(
+    job: Job,
+    program: Script,
+    engine: TrainingEngine,
+    log: Callable[[str], None],
+    options: Collection[str] = TUNABLE_OPTIONS,
 ) -> PlanResult:
-    """Benchmarks training configurations that differ in the given ``options``, and chooses the best. Calls ``say`` with
+    """Benchmarks training configurations that differ in the given ``options``, and chooses the best. Calls ``log`` with
     a line of text for each. Raises PacelineError if the script fails in one process, or cannot be measured."""
-    cores, free_bytes, found = usable_cores(), available_bytes(), list[CandidateConfig]()
-    to_try = first_ways(job, cores, options)
+    cores, free_bytes, candidates = usable_cores(), available_memory_bytes(), list[CandidateConfig]()
+    pending = initial_candidates(job, cores, options)
     varied = {"workers", "servers"} if job.batches_per_step else {"workers", "pace", "servers"}
-    later = len(varied.intersection(options)) if "workers" in options else 0
-    took_s = (len(to_try) + later) * (START_S + TRIAL_S)
-    say(f"measuring {program.name} on this machine ({machine()}), about {took_s:.0f} s; saves no run")
-    say(f"note  {what_a_trial_changes()}")
-    say("      memory is the peak of all processes; CPU time and energy are for 1,000 samples")
+    num_later_trials = len(varied.intersection(options)) if "workers" in options else 0
+    estimated_s = (len(pending) + num_later_trials) * (STARTUP_ESTIMATE_S + TRIAL_DURATION_S)
+    log(f"measuring {program.name} on this machine ({describe_host()}), about {estimated_s:.0f} s; saves no run")
+    log(f"note  {describe_sandbox()}")
+    log("      memory is the peak of all processes; CPU time and energy are for 1,000 samples")
     if job.batches_per_step:
-        same = f"{plural(job.batches_per_step, 'batch', 'es')} in a step and {plural(job.threads or 1, 'thread')}"
-        say(f"      every way has {same} in a process, so all give the same result")
-    while to_try:
-        way = measured(to_try.pop(0), program, engine)
-        if way.others:  # other programs were using the CPU: repeat the benchmark, in case they have finished
-            way = measured(way, program, engine)
+        fixed_settings = (
+            f"{pluralize(job.batches_per_step, 'batch', 'es')} in a step and {pluralize(job.threads or 1, 'thread')}"
+        )
+        log(f"      every way has {fixed_settings} in a process, so all give the same result")
+    while pending:
+        candidate = benchmark_candidate(pending.pop(0), program, engine)
+        # Other programs were using the CPU: repeat the benchmark, in case they have finished.
+        if candidate.background_cores:
+            candidate = benchmark_candidate(candidate, program, engine)
         # An impossible speedup: the baseline probably ran with a cold file cache, so measure it again
-        elif found and is_wrong(way, found[0], cores):
-            found[0] = measured(found[0], program, engine)
-            say(_line(found[0], found[0], cores))
-        found.append(way)
-        say(_line(way, found[0], cores))
-        if found[0].others or is_wrong(way, found[0], cores):
-            used = f"other programs used {way.others:.1f} of {plural(cores, 'core')}" if way.others else UNKNOWN
-            found[-1] = replace(way, samples_per_s=None)
-            return PlanResult(found, None, f"{used}: stop them and measure again")
-        has_other_gpus = way.is_too_large and count_gpus() > 1 and "layout" in options and not job.batches_per_step
-        if (way.job.processes == 1 or len(found) == 1) and way.failure is not None and not has_other_gpus:
-            raise explained(way.failure, program)
-        if not to_try and way.job.processes == 1 and "workers" in options:
+        elif candidates and is_measurement_unreliable(candidate, candidates[0], cores):
+            candidates[0] = benchmark_candidate(candidates[0], program, engine)
+            log(_format_candidate_line(candidates[0], candidates[0], cores))
+        candidates.append(candidate)
+        log(_format_candidate_line(candidate, candidates[0], cores))
+        if candidates[0].background_cores or is_measurement_unreliable(candidate, candidates[0], cores):
+            used = (
+                f"other programs used {candidate.background_cores:.1f} of {pluralize(cores, 'core')}"
+                if candidate.background_cores
+                else UNKNOWN_SPEED_TEXT
+            )
+            candidates[-1] = replace(candidate, samples_per_s=None)
+            return PlanResult(candidates, None, f"{used}: stop them and measure again")
+        has_other_gpus = (
+            candidate.is_out_of_memory and count_gpus() > 1 and "layout" in options and not job.batches_per_step
+        )
+        if (
+            (candidate.job.processes == 1 or len(candidates) == 1)
+            and candidate.failure is not None
+            and not has_other_gpus
+        ):
+            raise add_error_hints(candidate.failure, program)
+        if not pending and candidate.job.processes == 1 and "workers" in options:
             if job.batches_per_step:
-                most = count_gpus() or cores // (job.threads or 1)
-                to_try = with_same_result(way, job.audit, most, free_bytes, options)
+                max_workers = count_gpus() or cores // (job.threads or 1)
+                pending = reproducible_candidates(candidate, job.audit, max_workers, free_bytes, options)
             else:
-                to_try = with_several(way, job.threads, count_gpus() or cores, free_bytes, options)
-    return PlanResult(found, *(choose_audited if job.audit else choose)(found))
+                pending = multi_process_candidates(candidate, job.threads, count_gpus() or cores, free_bytes, options)
+    return PlanResult(candidates, *(choose_best_for_audit if job.audit else choose_best)(candidates))
 
 
-def _note(best: CandidateConfig, found: Sequence[CandidateConfig]) -> str:
+def _batch_size_note(best: CandidateConfig, candidates: Sequence[CandidateConfig]) -> str:
     """Returns a note for the user on how several workers change the effective batch size, and what to do about it."""
-    count, split = best.job.workers, split_way(found)
+    count, split = best.job.workers, split_batches_candidate(candidates)
     if best.job.split_batches:
         return f"each batch of the script is divided among {count} workers, so batch_size and schedules can stay"
     text = f"a step trains on {count} batches; if the model learns worse, divide batch_size by {count}"
     if split is None or not split.speed:
         return text
-    return f"{text}, or add --split-batches: {formatting.rate(split.speed)} samples/s, with the result of one process"
+    return (
+        f"{text}, or add --split-batches: {formatting.format_rate(split.speed)} samples/s, with the result of one "
+        f"process"
+    )
 
 
-def _line(way: CandidateConfig, first: CandidateConfig, cores: int) -> str:
-    name = f"  {way.name:24}"
-    if way.failure is not None:
-        return f"{name}{'out of memory' if way.is_too_large else f'failed: {way.failure.what}'}"
-    if is_wrong(way, first, cores):
-        return f"{name}{UNKNOWN}"
-    memory = formatting.size(way.memory_bytes) if way.memory_bytes else "-"
-    gain = f"{way.speed / first.speed:.1f}x" if way is not first and first.speed else ""
-    cpu = f"{formatting.loss(way.cpu_s)} CPU s" if way.cpu_s is not None else ""
-    energy = formatting.energy(way.energy_j) if way.energy_j is not None else ""
-    return f"{name}{formatting.rate(way.speed):>9} samples/s{gain:>6}{memory:>8}{cpu:>13}{energy:>8}".rstrip()
+def _format_candidate_line(candidate: CandidateConfig, baseline: CandidateConfig, cores: int) -> str:
+    name = f"  {candidate.name:24}"
+    if candidate.failure is not None:
+        return f"{name}{'out of memory' if candidate.is_out_of_memory else f'failed: {candidate.failure.what}'}"
+    if is_measurement_unreliable(candidate, baseline, cores):
+        return f"{name}{UNKNOWN_SPEED_TEXT}"
+    memory = formatting.format_bytes(candidate.memory_bytes) if candidate.memory_bytes else "-"
+    gain = f"{candidate.speed / baseline.speed:.1f}x" if candidate is not baseline and baseline.speed else ""
+    cpu = f"{formatting.format_loss(candidate.cpu_s_per_1000)} CPU s" if candidate.cpu_s_per_1000 is not None else ""
+    energy = formatting.format_energy(candidate.energy_j_per_1000) if candidate.energy_j_per_1000 is not None else ""
+    return (
+        f"{name}{formatting.format_rate(candidate.speed):>9} samples/s{gain:>6}{memory:>8}{cpu:>13}{energy:>8}".rstrip()
+    )
 
 
-def as_json(way: CandidateConfig) -> dict[str, object]:
-    error = way.failure.what if way.failure is not None else None
-    cost = {"cpu_s_per_1000": way.cpu_s, "energy_j_per_1000": way.energy_j, "error": error}
-    return {"way": way.name, "samples_per_s": way.samples_per_s, "memory_bytes": way.memory_bytes, **cost}
+def candidate_to_json(candidate: CandidateConfig) -> dict[str, object]:
+    error = candidate.failure.what if candidate.failure is not None else None
+    cost = {
+        "cpu_s_per_1000": candidate.cpu_s_per_1000,
+        "energy_j_per_1000": candidate.energy_j_per_1000,
+        "error": error,
+    }
+    return {
+        "way": candidate.name,
+        "samples_per_s": candidate.samples_per_s,
+        "memory_bytes": candidate.memory_bytes,
+        **cost,
+    }
 
 
-def command_of(best: CandidateConfig, arguments: Sequence[str], flags: Flags, settings: RunOptions) -> str:
+def recommended_command(best: CandidateConfig, arguments: Sequence[str], flags: Flags, settings: RunOptions) -> str:
     """Returns the ``paceline run`` command for the configuration ``best``, with the options that the user has given.
 
     Never suggests plain ``python train.py``, even for one process. It would be slower than the benchmark, because
     paceline's workers configure malloc to reuse freed memory.
     """
-    kept = {name: value for name, value in flags.items() if name not in (*SWITCHES, *ALL, "peer")}
-    words = [word for name, value in kept.items() for word in ([flag(name)] if value is True else [flag(name), value])]
-    return corrected(["run", *words, "--", *arguments], options_of(best, settings))
+    user_flags = {
+        name: value for name, value in flags.items() if name not in (*OUTPUT_SWITCHES, *TUNABLE_OPTIONS, "peer")
+    }
+    words = [
+        word
+        for name, value in user_flags.items()
+        for word in ([flag_name(name)] if value is True else [flag_name(name), value])
+    ]
+    return command_with_options(["run", *words, "--", *arguments], candidate_options(best, settings))
 
 
-def options_of(best: CandidateConfig, settings: RunOptions) -> dict[str, object]:
+def candidate_options(best: CandidateConfig, settings: RunOptions) -> dict[str, object]:
     """Returns the options of ``paceline run`` for the configuration ``best``. An option that can be left out is
     None."""
     job, cores = best.job, usable_cores()
     threads = None if job.threads == replace(job, threads=None).threads_at_home(cores, job.workers) else job.threads
     options: dict[str, object] = {"workers": job.workers, "threads": threads}
-    for name, usual in (("servers", "0"), ("pace", "sync"), ("layout", "none")):
+    for name, default in (("servers", "0"), ("pace", "sync"), ("layout", "none")):
         # True if an environment variable or config file sets the option; the command then needs a flag to override it
-        is_set = settings.sources[name] not in ("default", flag(name))
-        options[name] = value if (value := str(getattr(job, name))) != usual or is_set else None
+        is_set = settings.sources[name] not in ("default", flag_name(name))
+        options[name] = value if (value := str(getattr(job, name))) != default or is_set else None
     if job.batches_per_step:  # always pass this option: with --audit, its default depends on the number of workers
         options["batches_per_step"] = job.batches_per_step
     return options | {"split_batches": job.split_batches or None}

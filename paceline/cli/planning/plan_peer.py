@@ -5,52 +5,66 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from paceline.cli.commands.doctor import address
-from paceline.cli.commands.doctor_checks import Speeds, Station
+from paceline.cli.commands.doctor import parse_peer_address
+from paceline.cli.commands.doctor_checks import NetworkProbe, NetworkSpeeds
 from paceline.cli.planning.plan_candidates import CandidateConfig
-from paceline.cli.planning.throughput_model import speedup
-from paceline.cli.terminal.formatting import plural
+from paceline.cli.planning.throughput_model import predict_speedup_range
+from paceline.cli.terminal.formatting import pluralize
 
-_CODECS = {"none": 1.0, "int4": 1 / 7}  # gradient compression -> compressed size as a fraction of the full size
+# Gradient compression -> compressed size as a fraction of the full size.
+_SIZE_RATIO_BY_CODEC = {"none": 1.0, "int4": 1 / 7}
 
 
 @dataclass(frozen=True)
-class PeerMachine:
+class PeerHost:
     """A second machine that could join the training, and the measured speed of the network to it."""
 
     host: str
-    speeds: Speeds
+    network_speeds: NetworkSpeeds
 
     @classmethod
-    def measured(cls, peer: str, environment: Mapping[str, str], *, insecure: bool) -> PeerMachine:
+    def from_measurement(cls, peer: str, environment: Mapping[str, str], *, insecure: bool) -> PeerHost:
         """Measures the network to a machine that runs `paceline doctor --listen`. Raises HostError, UsageError."""
-        host, port = address(peer)
-        return cls(host, Station(environment, insecure=insecure).speeds(host, port))
+        host, port = parse_peer_address(peer)
+        return cls(host, NetworkProbe(environment, insecure=insecure).measure_speeds(host, port))
 
-    def speedups(self, found: Sequence[CandidateConfig]) -> dict[str, tuple[float, float]]:
+    def predict_speedups(self, candidates: Sequence[CandidateConfig]) -> dict[str, tuple[float, float]]:
         """Predicts the speedup from adding a second machine. Returns codec name -> (lowest, highest) speedup.
 
         The baseline is the fastest ``sync`` configuration that was measured on this machine alone."""
-        if (way := fastest(found)) is None or way.step is None:
+        if (candidate := fastest_sync_candidate(candidates)) is None or candidate.step_timing is None:
             return {}
-        bytes_per_s, trip_s = 1e6 * self.speeds.both_mb_s, self.speeds.round_trip_s
-        return {codec: speedup(way.step, 2, bytes_per_s / share, trip_s) for codec, share in _CODECS.items()}
+        bytes_per_s, round_trip_s = 1e6 * self.network_speeds.both_mb_s, self.network_speeds.round_trip_s
+        return {
+            codec: predict_speedup_range(candidate.step_timing, 2, bytes_per_s / size_ratio, round_trip_s)
+            for codec, size_ratio in _SIZE_RATIO_BY_CODEC.items()
+        }
 
-    def lines(self, found: Sequence[CandidateConfig]) -> list[str]:
-        trip_ms = 1e3 * self.speeds.round_trip_s
-        lines = [f"link  {self.host}: {self.speeds.both_mb_s:,.0f} MB/s each way at once, {trip_ms:.2f} ms"]
-        for codec, (lowest, highest) in self.speedups(found).items():
-            way = "two machines, sync" + f", --codec {codec}" * (codec != "none")
-            lines.append(f"  {way:34}{lowest:.1f} to {highest:.1f} times as fast as this one at sync, predicted")
-        if len(lines) > 1 and (way_here := fastest(found)) is not None:
-            count = way_here.job.workers
-            lines.append(f"      if the other machine is as fast as this one, with {plural(count, 'worker')} on each:")
+    def report_lines(self, candidates: Sequence[CandidateConfig]) -> list[str]:
+        round_trip_ms = 1e3 * self.network_speeds.round_trip_s
+        lines = [
+            f"link  {self.host}: {self.network_speeds.both_mb_s:,.0f} MB/s each way at once, {round_trip_ms:.2f} ms"
+        ]
+        for codec, (lowest, highest) in self.predict_speedups(candidates).items():
+            label = "two machines, sync" + f", --codec {codec}" * (codec != "none")
+            lines.append(f"  {label:34}{lowest:.1f} to {highest:.1f} times as fast as this one at sync, predicted")
+        if len(lines) > 1 and (fastest_local := fastest_sync_candidate(candidates)) is not None:
+            count = fastest_local.job.workers
+            lines.append(
+                f"      if the other machine is as fast as this one, with {pluralize(count, 'worker')} on each:"
+            )
             lines.append(f"      --hosts localhost:{count},{self.host}:{count}")
         return lines
 
 
-def fastest(found: Sequence[CandidateConfig]) -> CandidateConfig | None:
+def fastest_sync_candidate(candidates: Sequence[CandidateConfig]) -> CandidateConfig | None:
     """Returns the fastest ``sync`` configuration without pipeline stages and parameter servers. The prediction for two
     machines is valid only for such configurations."""
-    fitting = [way for way in found if way.job.pace.averages_gradients and way.job.stages == 1 and not way.job.servers]
-    return max((way for way in fitting if way.speed), key=lambda way: way.speed, default=None)
+    eligible = [
+        candidate
+        for candidate in candidates
+        if candidate.job.pace.averages_gradients and candidate.job.stages == 1 and not candidate.job.servers
+    ]
+    return max(
+        (candidate for candidate in eligible if candidate.speed), key=lambda candidate: candidate.speed, default=None
+    )

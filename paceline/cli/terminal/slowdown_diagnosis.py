@@ -2,45 +2,45 @@
 
 from __future__ import annotations
 
-from paceline.cli.terminal.formatting import plural
+from paceline.cli.terminal.formatting import pluralize
 from paceline.config import Job
 from paceline.events import Summary
 
-MUCH = 0.2  # if workers wait at least this fraction of their time, the user gets an explanation
+HIGH_WAIT_FRACTION = 0.2  # if workers wait at least this fraction of their time, the user gets an explanation
 SHORT_STEP_S = 0.01  # in steps shorter than this (seconds), waiting is mostly synchronization overhead
 
 
-def why_waited(job: Job, summary: Summary, cores: int, *, has_lost: bool = False) -> str:
+def explain_waiting(job: Job, summary: Summary, cores: int, *, has_lost_worker: bool = False) -> str:
     """Returns why workers waited for each other, and what to change; "" if they hardly waited, or the reason is
-    unknown. ``cores``: the number of this machine's cores. ``has_lost``: True if a worker was lost, so the others may
-    have waited for it."""
-    is_much = summary.waiting >= MUCH or summary.slow_worker
-    if not is_much or not summary.steps or job.workers == 1:
+    unknown. ``cores``: the number of this machine's cores. ``has_lost_worker``: True if a worker was lost, so the
+    others may have waited for it."""
+    waited_long = summary.waiting >= HIGH_WAIT_FRACTION or summary.slow_worker
+    if not waited_long or not summary.steps or job.workers == 1:
         return ""
     if job.engine != "local":
-        dist_optimizers = job.pace.averages_gradients and summary.bytes_sent and not has_lost
-        less = "machines exchange gradients in each step: a larger batch_size, or --pace local:16, does so less often"
+        exchanges_gradients = job.pace.averages_gradients and summary.bytes_sent and not has_lost_worker
+        advice = "machines exchange gradients in each step: a larger batch_size, or --pace local:16, does so less often"
         if job.batches_per_step:
-            less = "other machines send the gradient of each batch: a larger batch_size does so less often"
-        return summary.slow_worker or (less if dist_optimizers else "")
+            advice = "other machines send the gradient of each batch: a larger batch_size does so less often"
+        return summary.slow_worker or (advice if exchanges_gradients else "")
     if job.workers > cores:
-        return f"{plural(job.workers, 'worker')} share {plural(cores, 'core')}: use --workers {cores}"
+        return f"{pluralize(job.workers, 'worker')} share {pluralize(cores, 'core')}: use --workers {cores}"
     if (batches := job.batches_per_step) and batches % job.workers:
-        return f"a step of {plural(batches, 'batch', 'es')} cannot be divided equally among {job.workers} workers"
+        return f"a step of {pluralize(batches, 'batch', 'es')} cannot be divided equally among {job.workers} workers"
     if summary.slow_worker:
         return summary.slow_worker
     step_s = summary.seconds / summary.steps
     if step_s < SHORT_STEP_S:
-        workers = plural(job.workers, "worker")
+        workers = pluralize(job.workers, "worker")
         return f"steps of {1000 * step_s:.1f} ms are too short for {workers}: use a larger batch_size"
     return "step times vary; is the machine busy?"
 
 
-def why_slower(job: Job, overhead: float, cores: int) -> str:
+def explain_missing_speedup(job: Job, overhead: float, cores: int) -> str:
     """Returns the likely reason why several workers were not faster than one process. ``overhead``: the fraction of
     their time in which they waited or exchanged gradients."""
     if job.workers > cores:
-        return f"{plural(job.workers, 'worker')} share {plural(cores, 'core')}"
-    if overhead > MUCH:
-        return f"this model is too small to gain from {plural(job.workers, 'worker')}"
-    return f"one process already keeps {plural(cores, 'core')} busy; more workers need more cores"
+        return f"{pluralize(job.workers, 'worker')} share {pluralize(cores, 'core')}"
+    if overhead > HIGH_WAIT_FRACTION:
+        return f"this model is too small to gain from {pluralize(job.workers, 'worker')}"
+    return f"one process already keeps {pluralize(cores, 'core')} busy; more workers need more cores"

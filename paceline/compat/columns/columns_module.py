@@ -2,6 +2,6 @@
 
 from paceline.extensions.columns.columns_module import Columns as Columns
 from paceline.extensions.columns.columns_module import _Table as _Table
-from paceline.extensions.columns.columns_module import say as _print_notice
+from paceline.extensions.columns.columns_module import print_message as _print_notice
 
 globals()["say"] = _print_notice

@@ -14,40 +14,40 @@ from torch import nn
 from torch.nn.utils import prune
 from torch.optim import swa_utils
 
-from paceline.core.data.seeds import seeded
-from paceline.core.steps.clipping import cell_of
+from paceline.core.data.seeds import temporary_seed
+from paceline.core.steps.clipping import wrapped_function_cell
 
 
-class _Drawn(threading.local):
-    count = 0  # number of random pruning masks drawn so far, the same on all workers
+class _PruningCounter(threading.local):
+    num_masks = 0  # number of random pruning masks drawn so far, the same on all workers
 
 
-_drawn = _Drawn()
-_cell = cell_of(swa_utils.update_bn)
-_usual_update_bn = _cell.cell_contents
+_pruning_counter = _PruningCounter()
+_update_bn_cell = wrapped_function_cell(swa_utils.update_bn)
+_original_update_bn = _update_bn_cell.cell_contents
 
 
-def give_same_results(seed: int) -> None:
+def patch_pruning_and_update_bn(seed: int) -> None:
     """Makes random pruning draw its masks from ``seed``, and ``update_bn`` read the whole loader instead of a worker's
     shard."""
-    _drawn.count = 0
-    for kind in (prune.RandomUnstructured, prune.RandomStructured):
-        usual = getattr(kind.compute_mask, "usual", kind.compute_mask)
-        kind.compute_mask = _seeded_mask(usual, seed)  # type: ignore[method-assign]
+    _pruning_counter.num_masks = 0
+    for pruning_class in (prune.RandomUnstructured, prune.RandomStructured):
+        original = getattr(pruning_class.compute_mask, "usual", pruning_class.compute_mask)
+        pruning_class.compute_mask = _with_seeded_rng(original, seed)  # type: ignore[method-assign]
 
     def update_bn(loader: Any, model: nn.Module, device: Any = None) -> None:
-        whole = getattr(getattr(loader, "_paceline", None), "whole", None)
-        with seeded(seed):
-            _usual_update_bn(loader if whole is None else whole, model, device)
+        full_loader = getattr(getattr(loader, "_paceline", None), "original_loader", None)
+        with temporary_seed(seed):
+            _original_update_bn(loader if full_loader is None else full_loader, model, device)
 
-    _cell.cell_contents = update_bn
+    _update_bn_cell.cell_contents = update_bn
 
 
-def _seeded_mask(usual: Callable[..., Any], seed: int) -> Callable[..., Any]:
+def _with_seeded_rng(original: Callable[..., Any], seed: int) -> Callable[..., Any]:
     def compute_mask(self: Any, t: Any, default_mask: Any) -> Any:
-        _drawn.count += 1
-        with seeded((seed + 1_000_003 * _drawn.count) % 2**63):
-            return usual(self, t, default_mask)
+        _pruning_counter.num_masks += 1
+        with temporary_seed((seed + 1_000_003 * _pruning_counter.num_masks) % 2**63):
+            return original(self, t, default_mask)
 
-    compute_mask.usual = usual  # type: ignore[attr-defined]
+    compute_mask.usual = original  # type: ignore[attr-defined]
     return compute_mask

@@ -12,21 +12,21 @@ from torch import nn
 
 from paceline.core.data.fingerprint import fingerprint_of_batch
 
-_STEPS = 4
+_NUM_HASHED_STEPS = 4
 
 
-class FirstGradients:
-    def __init__(self, tell: Callable[[int], None], *, is_on: bool) -> None:
-        self._tell, self._marks, self._is_done = tell, list[int](), not is_on
+class DuplicateGradientCheck:
+    def __init__(self, report_fingerprint: Callable[[int], None], *, enabled: bool) -> None:
+        self._report_fingerprint, self._fingerprints, self._is_done = report_fingerprint, list[int](), not enabled
 
-    def look(self, parameters: Sequence[nn.Parameter]) -> None:
+    def before_step(self, parameters: Sequence[nn.Parameter]) -> None:
         """Hashes the first few nonzero gradients, then reports one hash of them all. Call it before each step."""
         if self._is_done:
             return
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
         # Skip all-zero gradients, as from a batch without a reward: they would be equal on all workers.
         if any(map(bool, (gradient.any() for gradient in gradients))):
-            self._marks.append(fingerprint_of_batch(gradients))
-        if len(self._marks) == _STEPS:
-            self._tell(hash(tuple(self._marks)) & 2**62 - 1)
+            self._fingerprints.append(fingerprint_of_batch(gradients))
+        if len(self._fingerprints) == _NUM_HASHED_STEPS:
+            self._report_fingerprint(hash(tuple(self._fingerprints)) & 2**62 - 1)
             self._is_done = True

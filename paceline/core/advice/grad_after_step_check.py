@@ -16,91 +16,96 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from paceline.errors import warning
+from paceline.errors import format_warning
 
-_READ = warning(
+_GRAD_READ_WARNING = format_warning(
     "the script reads gradients after optimizer.step(), where each worker has only its own",
     why="step() averages them over the workers, but does not change p.grad",
     fix="gradient = run.mean(p.grad), on all workers",
 )
-_ASKS = re.compile(r"\.grad\s+is\s+(not\s+)?None")
-_grad: Any = Tensor.grad
-_watching: LateReads | None = None
+_NONE_CHECK_PATTERN = re.compile(r"\.grad\s+is\s+(not\s+)?None")
+_original_grad_property: Any = Tensor.grad
+_active_check: GradAfterStepCheck | None = None
 
 
-class LateReads:
-    def __init__(self, tell: Callable[[str], None], *, is_on: bool) -> None:
-        self._tell, self._is_on, self._thread = tell, is_on, 0
+class GradAfterStepCheck:
+    def __init__(self, warn: Callable[[str], None], *, enabled: bool) -> None:
+        self._warn, self._is_enabled, self._thread_id = warn, enabled, 0
         # Id(parameter) -> (gradient that the script has read after a step, its ``_version`` then).
-        self._read: dict[int, tuple[Tensor, int]] = {}
+        self._read_gradients: dict[int, tuple[Tensor, int]] = {}
         # The parameter lists of the optimizers that have stepped since the last check.
-        self._stepped: list[Sequence[nn.Parameter]] = []
+        self._stepped_parameters: list[Sequence[nn.Parameter]] = []
         # True while reads of ``.grad`` are recorded: from a step until the next batch or zero_grad.
-        self.is_open = False
+        self.is_recording = False
 
     def watch_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
         """Starts to record reads of these parameters' ``.grad``. Called after each optimizer step."""
-        global _watching
-        if self._is_on:
+        global _active_check
+        if self._is_enabled:
             # Forget reads that came before the step: they are harmless.
-            for parameter in parameters if self._read else ():
-                self._read.pop(id(parameter), None)
-            self._stepped.append(parameters)
-            if _watching is not self:
-                _watching, self._thread = self, threading.get_ident()
-                nn.Parameter.grad = property(_get, _set, _grad.__delete__)  # type: ignore[assignment]
-            self.is_open = True
+            for parameter in parameters if self._read_gradients else ():
+                self._read_gradients.pop(id(parameter), None)
+            self._stepped_parameters.append(parameters)
+            if _active_check is not self:
+                _active_check, self._thread_id = self, threading.get_ident()
+                nn.Parameter.grad = property(_get_grad, _set_grad, _original_grad_property.__delete__)  # type: ignore[assignment]
+            self.is_recording = True
 
-    def is_used_by_script(self) -> bool:
+    def is_called_from_script(self) -> bool:
         """True if the current ``.grad`` access comes from the script or its libraries, and is no mere None check."""
         frame = sys._getframe(2)
-        is_users = not str(frame.f_globals.get("__name__")).startswith(("torch.", "paceline."))
-        is_here = threading.get_ident() == self._thread
-        return is_here and is_users and not _only_asks(frame.f_code.co_filename, frame.f_lineno)
+        is_user_code = not str(frame.f_globals.get("__name__")).startswith(("torch.", "paceline."))
+        is_same_thread = threading.get_ident() == self._thread_id
+        return is_same_thread and is_user_code and not _is_only_none_check(frame.f_code.co_filename, frame.f_lineno)
 
-    def note_read(self, parameter: nn.Parameter, gradient: Tensor) -> None:
-        self._read[id(parameter)] = gradient, gradient._version
+    def record_read(self, parameter: nn.Parameter, gradient: Tensor) -> None:
+        self._read_gradients[id(parameter)] = gradient, gradient._version
 
-    def replaced(self, parameter: nn.Parameter) -> None:
-        self._read.pop(id(parameter), None)
+    def on_grad_assigned(self, parameter: nn.Parameter) -> None:
+        self._read_gradients.pop(id(parameter), None)
 
-    def forget(self) -> None:
+    def clear_reads(self) -> None:
         """Forgets the recorded reads. Called on ``run.sum`` and ``run.mean``, which may average these gradients."""
-        self._read.clear()
+        self._read_gradients.clear()
 
-    def check_reads(self) -> None:
+    def warn_if_grads_were_read(self) -> None:
         """Warns if the script has read gradients since the step. Called before each batch, on zero_grad, at exit."""
-        global _watching
-        self.is_open = False
-        if self._read:
-            stepped = {id(parameter) for parameters in self._stepped for parameter in parameters}
-            read = [found for key, found in self._read.items() if key in stepped]
+        global _active_check
+        self.is_recording = False
+        if self._read_gradients:
+            stepped = {id(parameter) for parameters in self._stepped_parameters for parameter in parameters}
+            read = [entry for key, entry in self._read_gradients.items() if key in stepped]
             # Do not warn about gradients that are zero or were modified: the script may have read them to clear them.
             if any(gradient._version == version and gradient.any() for gradient, version in read):
-                self._tell(_READ)
-                self._is_on = False
-                if _watching is self:
-                    _watching = None
+                self._warn(_GRAD_READ_WARNING)
+                self._is_enabled = False
+                if _active_check is self:
+                    _active_check = None
                     del nn.Parameter.grad
-            self._read.clear()
-        self._stepped.clear()
+            self._read_gradients.clear()
+        self._stepped_parameters.clear()
 
 
 @cache
-def _only_asks(file: str, line: int) -> bool:
+def _is_only_none_check(file: str, line: int) -> bool:
     """True if this source line uses ``.grad`` only to compare it with None."""
-    left, count = _ASKS.subn("", linecache.getline(file, line))
-    return count > 0 and ".grad" not in left
+    remainder, count = _NONE_CHECK_PATTERN.subn("", linecache.getline(file, line))
+    return count > 0 and ".grad" not in remainder
 
 
-def _get(parameter: nn.Parameter) -> Tensor | None:
-    gradient: Tensor | None = _grad.__get__(parameter)
-    if _watching is not None and _watching.is_open and gradient is not None and _watching.is_used_by_script():
-        _watching.note_read(parameter, gradient)
+def _get_grad(parameter: nn.Parameter) -> Tensor | None:
+    gradient: Tensor | None = _original_grad_property.__get__(parameter)
+    if (
+        _active_check is not None
+        and _active_check.is_recording
+        and gradient is not None
+        and _active_check.is_called_from_script()
+    ):
+        _active_check.record_read(parameter, gradient)
     return gradient
 
 
-def _set(parameter: nn.Parameter, gradient: Tensor | None) -> None:
-    _grad.__set__(parameter, gradient)
-    if _watching is not None and _watching.is_open and _watching.is_used_by_script():
-        _watching.replaced(parameter)
+def _set_grad(parameter: nn.Parameter, gradient: Tensor | None) -> None:
+    _original_grad_property.__set__(parameter, gradient)
+    if _active_check is not None and _active_check.is_recording and _active_check.is_called_from_script():
+        _active_check.on_grad_assigned(parameter)

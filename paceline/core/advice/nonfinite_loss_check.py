@@ -8,45 +8,49 @@ from __future__ import annotations
 
 import math
 
-from paceline.core.process.context import Context
-from paceline.errors import Diverged, warning
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import Diverged, format_warning
 from paceline.protocol import messages
 
-_WHY = "the gradients are finite, so training continues, but the loss does not tell what it has learnt"
-_FIX = "look for a logarithm, root or division that can get 0 or less, or for batches without labels"
+_WHY_TEXT = "the gradients are finite, so training continues, but the loss does not tell what it has learnt"
+_FIX_TEXT = "look for a logarithm, root or division that can get 0 or less, or for batches without labels"
 
 
-class LossWatch:
-    def __init__(self, context: Context, most: int) -> None:
-        """``most``: the number of NaN or infinite losses in a row after which worker 0 warns."""
-        self._channel, self._rank, self._most = context.channel, context.rank, most
-        self._in_a_row = 0  # number of NaN or infinite losses since the last finite one
-        self._since = 0  # step at which the current streak of NaN or infinite losses began
+class NonfiniteLossCheck:
+    def __init__(self, context: ProcessContext, warn_threshold: int) -> None:
+        """``warn_threshold``: the number of NaN or infinite losses in a row after which worker 0 warns."""
+        self._channel, self._rank, self._warn_threshold = context.channel, context.rank, warn_threshold
+        self._num_consecutive_nonfinite = 0  # number of NaN or infinite losses since the last finite one
+        self._first_nonfinite_step = 0  # step at which the current streak of NaN or infinite losses began
         # Last epoch with a finite loss. The first logged loss initializes it to the previous epoch.
-        self._finite_epoch: int | None = None
-        self._epoch = 0  # epoch of the newest loss
+        self._last_finite_epoch: int | None = None
+        self._epoch = 0  # epoch of the latest loss
 
     def record_loss(self, loss: float, step: int, epoch: int) -> None:
         """Records a loss that the script has logged. ``step``: the optimizer step that it belongs to."""
-        if self._finite_epoch is None:
-            self._finite_epoch = epoch - 1
+        if self._last_finite_epoch is None:
+            self._last_finite_epoch = epoch - 1
         self._epoch = epoch
         if math.isfinite(loss):
-            self._in_a_row, self._finite_epoch = 0, epoch
+            self._num_consecutive_nonfinite, self._last_finite_epoch = 0, epoch
             return
-        self._in_a_row += 1
-        if self._in_a_row == 1:
-            self._since = step
+        self._num_consecutive_nonfinite += 1
+        if self._num_consecutive_nonfinite == 1:
+            self._first_nonfinite_step = step
         # Only worker 0 warns: the other workers' losses are usually NaN, too.
-        if self._in_a_row == self._most and self._rank == 0:
-            what = f"the loss is NaN or infinite since step {self._since}"
-            self._channel.send(messages.UserNotice(warning(what, why=_WHY, fix=_FIX)))
+        if self._num_consecutive_nonfinite == self._warn_threshold and self._rank == 0:
+            what = f"the loss is NaN or infinite since step {self._first_nonfinite_step}"
+            self._channel.send(messages.UserNotice(format_warning(what, why=_WHY_TEXT, fix=_FIX_TEXT)))
 
-    def check(self) -> None:
+    def raise_if_diverged(self) -> None:
         """Raises Diverged if the script has logged no finite loss in a whole epoch."""
-        if self._in_a_row > self._most and self._finite_epoch is not None and self._epoch > self._finite_epoch + 1:
+        if (
+            self._num_consecutive_nonfinite > self._warn_threshold
+            and self._last_finite_epoch is not None
+            and self._epoch > self._last_finite_epoch + 1
+        ):
             raise Diverged(
-                f"training diverged at step {self._since}: since then the loss is NaN or infinite",
+                f"training diverged at step {self._first_nonfinite_step}: since then the loss is NaN or infinite",
                 why=f"worker {self._rank} has logged no finite loss in a whole epoch, though the gradients are finite",
-                fix=_FIX,
+                fix=_FIX_TEXT,
             )

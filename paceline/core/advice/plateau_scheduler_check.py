@@ -9,14 +9,14 @@ from weakref import WeakKeyDictionary
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from paceline.core.process.context import Context
-from paceline.core.steps.call_site import script_place
-from paceline.protocol.messages import Plateau
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.call_site import script_call_site
+from paceline.protocol.messages import PlateauRateSet
 
-_usual_step = ReduceLROnPlateau.step
+_original_step = ReduceLROnPlateau.step
 
 
-class Training(Protocol):
+class TrainingStatus(Protocol):
     """The properties of a worker that say whether it trains now."""
 
     @property
@@ -26,19 +26,19 @@ class Training(Protocol):
     def finished(self) -> bool: ...
 
 
-def report_rates(context: Context, worker: Training) -> None:
+def report_plateau_lrs(context: ProcessContext, worker: TrainingStatus) -> None:
     """Patches ``ReduceLROnPlateau.step``, also of unwrapped schedulers, to report the new rate to the launcher."""
-    numbers = WeakKeyDictionary[ReduceLROnPlateau, int]()  # tells schedulers apart that one line steps
+    scheduler_ids = WeakKeyDictionary[ReduceLROnPlateau, int]()  # tells schedulers apart that one line steps
     counter = count()
 
-    @wraps(_usual_step)
+    @wraps(_original_step)
     def step(self: ReduceLROnPlateau, metrics: Any, *args: Any, **kwargs: Any) -> None:
-        _usual_step(self, metrics, *args, **kwargs)
-        if self not in numbers:
-            numbers[self] = next(counter)
+        _original_step(self, metrics, *args, **kwargs)
+        if self not in scheduler_ids:
+            scheduler_ids[self] = next(counter)
         if not worker.is_replaying and not worker.finished:
-            place, line = script_place()
-            rate = float(self.optimizer.param_groups[0]["lr"])
-            context.channel.send(Plateau(place ^ numbers[self], self.last_epoch, rate, line))
+            call_site, line = script_call_site()
+            lr = float(self.optimizer.param_groups[0]["lr"])
+            context.channel.send(PlateauRateSet(call_site ^ scheduler_ids[self], self.last_epoch, lr, line))
 
     ReduceLROnPlateau.step = step  # type: ignore[method-assign]

@@ -11,63 +11,71 @@ from weakref import WeakKeyDictionary, ref
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from paceline.core.params import kernels
-from paceline.core.params.optimizers import stepping
+from paceline.core.params import sparse_kernels
+from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.process.file_snapshot import FileSnapshot
-from paceline.protocol.coordinator import NEVER_WRAPPED
+from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 
-_STEPS = 10  # steps before an unwrapped optimizer is reported; meta-learning uses short-lived inner optimizers
-_WRAPS = re.compile(rb"(?<!textwrap)\.(?:wrap|store)\b|paceline\.fit\b|from paceline import")
+# Steps before an unwrapped optimizer is reported; meta-learning uses short-lived inner optimizers.
+_STEPS_BEFORE_WARNING = 10
+_WRAP_CALL_PATTERN = re.compile(rb"(?<!textwrap)\.(?:wrap|store)\b|paceline\.fit\b|from paceline import")
 
 
-class UnwrappedOptimizers:
+class UnwrappedOptimizerFinder:
     """Counts each optimizer's steps with torch's global step hook, which wrapped optimizers do not trigger.
-    Calls ``notify`` when an optimizer has reached ``_STEPS`` steps."""
+    Calls ``on_threshold_reached`` when an optimizer has reached ``_STEPS_BEFORE_WARNING`` steps."""
 
-    def __init__(self, notify: Callable[[], None] = lambda: None) -> None:
-        self._notify = notify
-        self._steps: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
-        self.has_new = False  # True if an optimizer has reached ``_STEPS`` steps since the last ``find``
-        global _counting
-        _counting = (*(one for one in _counting if one() is not None), ref(self))
+    def __init__(self, on_threshold_reached: Callable[[], None] = lambda: None) -> None:
+        self._on_threshold_reached = on_threshold_reached
+        self._step_counts: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
+        # True if an optimizer has reached ``_STEPS_BEFORE_WARNING`` steps since the last ``find_class_names``.
+        self.has_new_candidate = False
+        global _active_finders
+        _active_finders = (*(finder_ref for finder_ref in _active_finders if finder_ref() is not None), ref(self))
 
-    def note_step(self, optimizer: optim.Optimizer) -> None:
+    def record_step(self, optimizer: optim.Optimizer) -> None:
         groups = optimizer.param_groups
         # Skip paceline's internal optimizers, which update plain tensors (shards), not ``nn.Parameter`` objects.
-        if any(isinstance(one, nn.Parameter) for one in groups[0]["params"]):
-            self._steps[optimizer] = steps = self._steps.get(optimizer, 0) + 1
-            if steps == _STEPS:
-                self.has_new = True
-                self._notify()
+        if any(isinstance(parameter, nn.Parameter) for parameter in groups[0]["params"]):
+            self._step_counts[optimizer] = steps = self._step_counts.get(optimizer, 0) + 1
+            if steps == _STEPS_BEFORE_WARNING:
+                self.has_new_candidate = True
+                self._on_threshold_reached()
 
-    def find(self, wrapped: Collection[optim.Optimizer]) -> list[str]:
+    def find_class_names(self, wrapped: Collection[optim.Optimizer]) -> list[str]:
         """Returns the class names of optimizers that have taken many steps, and are not among ``wrapped``."""
-        self.has_new = False
-        often = [optimizer for optimizer, steps in self._steps.items() if steps >= _STEPS]
-        return [type(one).__name__ for one in often if not all(inner in wrapped for inner in stepping(one))]
+        self.has_new_candidate = False
+        candidates = [optimizer for optimizer, steps in self._step_counts.items() if steps >= _STEPS_BEFORE_WARNING]
+        return [
+            type(optimizer).__name__
+            for optimizer in candidates
+            if not all(inner in wrapped for inner in inner_optimizers(optimizer))
+        ]
 
 
-def watch_for_no_wrap(files: FileSnapshot, tell: Callable[[str], None]) -> None:
-    """Calls ``tell`` with a warning when an optimizer has taken some steps. Does nothing if the user's files seem to
+def warn_if_script_never_wraps(files: FileSnapshot, warn: Callable[[str], None]) -> None:
+    """Calls ``warn`` with a warning when an optimizer has taken some steps. Does nothing if the user's files seem to
     call ``run.wrap``, since a script may fit something else first. Call it before the script starts."""
     sources = [text for path, text in files.contents.items() if path.endswith(".py") or path == files.script]
-    if sources and not any(map(_WRAPS.search, sources)):
-        global _from_the_start
-        worker = os.getpid()
-        _from_the_start = UnwrappedOptimizers(lambda: tell(NEVER_WRAPPED) if os.getpid() == worker else None)
+    if sources and not any(map(_WRAP_CALL_PATTERN.search, sources)):
+        global _startup_finder
+        worker_pid = os.getpid()
+        _startup_finder = UnwrappedOptimizerFinder(
+            lambda: warn(NEVER_WRAPPED_WARNING) if os.getpid() == worker_pid else None
+        )
 
 
-_counting: tuple[ref[UnwrappedOptimizers], ...] = ()
-_from_the_start: UnwrappedOptimizers | None = None  # keeps the counter of ``watch_for_no_wrap`` alive
+_active_finders: tuple[ref[UnwrappedOptimizerFinder], ...] = ()
+_startup_finder: UnwrappedOptimizerFinder | None = None  # keeps the counter of ``warn_if_script_never_wraps`` alive
 
 
-def _stepped(optimizer: optim.Optimizer, *_: Any) -> None:
-    for counter in _counting:
-        if (found := counter()) is not None:
-            found.note_step(optimizer)
+def _after_optimizer_step(optimizer: optim.Optimizer, *_: Any) -> None:
+    for finder_ref in _active_finders:
+        if (finder := finder_ref()) is not None:
+            finder.record_step(optimizer)
 
 
 # Register the hook once, at import: adding it later could change torch's hook list while another thread iterates over
 # it in a step.
-kernels.own_hooks.add(_stepped)
-register_optimizer_step_post_hook(_stepped)
+sparse_kernels.internal_hooks.add(_after_optimizer_step)
+register_optimizer_step_post_hook(_after_optimizer_step)

@@ -10,26 +10,26 @@ from collections import Counter
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.params.flat_layout import checksum
-from paceline.core.process.context import Context
-from paceline.core.steps.call_site import script_place
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.call_site import script_call_site
 from paceline.protocol import messages
 
 
-class Loading:
+class WeightLoadCheck:
     """Reports loaded weights, but only with ``--pace sync`` on one host, where all workers have equal weights."""
 
-    def __init__(self, context: Context) -> None:
-        self._channel, self._counts = context.channel, Counter[int]()
+    def __init__(self, context: ProcessContext) -> None:
+        self._channel, self._loads_per_call_site = context.channel, Counter[int]()
         # A replacement process has missed what the scripts loaded before, so it reports nothing.
-        self._tells = context.job.workers > 1 and not context.run_state.deaths[context.rank]
+        self._is_enabled = context.job.workers > 1 and not context.run_state.num_deaths[context.rank]
 
-    def loaded(self, dist_optimizer: DistOptimizer) -> None:
+    def on_weights_loaded(self, dist_optimizer: DistOptimizer) -> None:
         """Reports a hash of the model's weights after the script has loaded weights."""
-        if not (self._tells and dist_optimizer.loads.with_step):
+        if not (self._is_enabled and dist_optimizer.load_broadcaster.sends_with_gradient):
             return
-        place, line = script_place()
-        self._counts[place] += 1
-        mark = 0
+        call_site, line = script_call_site()
+        self._loads_per_call_site[call_site] += 1
+        fingerprint = 0
         for parameter in dist_optimizer.parameters:
-            mark = zlib.crc32(checksum(parameter).to_bytes(4), mark)
-        self._channel.send(messages.WeightsLoaded(place, self._counts[place], mark, line))
+            fingerprint = zlib.crc32(checksum(parameter).to_bytes(4), fingerprint)
+        self._channel.send(messages.WeightsLoaded(call_site, self._loads_per_call_site[call_site], fingerprint, line))

@@ -15,149 +15,165 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import ROWS, Checkpoints, NotDeleted
-from paceline.core.checkpoint.embedding_manifest import RowHolder, SavedRows
-from paceline.core.checkpoint.safetensors import DTYPES, StreamedFile, Tensor
-from paceline.errors import PacelineError, warning
+from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointCleanupError, CheckpointStore
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
+from paceline.core.checkpoint.safetensors import DTYPES, RawTensor, StreamedFile
+from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
 
-TellUser = Callable[[str, str], None]  # sends a message to the user; arguments: kind of message, text
+NotifyUser = Callable[[str, str], None]  # sends a message to the user; arguments: kind of message, text
 
 
 @dataclass
-class _Gathered:
-    number: int
-    missing: set[int]
-    shared: bool = False
+class _PendingCheckpoint:
+    checkpoint_id: int
+    missing_ranks: set[int]
+    has_shared_state: bool = False
     step: int = 0
-    tensors: dict[str, dict[str, Tensor]] = field(default_factory=dict)
+    tensors: dict[str, dict[str, RawTensor]] = field(default_factory=dict)
     documents: dict[str, Any] = field(default_factory=dict)
 
     @property
     def has_script_state(self) -> bool:
         """True if some worker has contributed up-to-date schedulers and buffers to this checkpoint."""
-        own = [text for name, text in self.documents.items() if name.startswith("worker-")]
-        return any(not msgspec.json.decode(text).get("is_behind") for text in own)
+        worker_documents = [text for name, text in self.documents.items() if name.startswith("worker-")]
+        return any(not msgspec.json.decode(text).get("is_behind") for text in worker_documents)
 
 
 class AsyncCheckpointWriter:
     """Writes checkpoints in a background thread.
 
-    ``tell``: reports to the user whether a checkpoint was saved; called only from ``turn`` and ``close``. ``first``:
-    the message for the first automatic checkpoint, or "" if the user has asked for checkpoints. Later automatic
-    checkpoints are not reported, and of several failures in a row only the first is.
+    ``notify_user``: reports to the user whether a checkpoint was saved; called only from ``poll`` and ``close``.
+    ``first_save_notice``: the message for the first automatic checkpoint, or "" if the user has asked for checkpoints.
+    Later automatic checkpoints are not reported, and of several failures in a row only the first is.
     """
 
-    def __init__(self, checkpoints: Checkpoints, workers: int, tell: TellUser, first: str = "") -> None:
-        self._checkpoints, self._tell = checkpoints, tell
-        self._first, self.is_automatic = first, bool(first)
+    def __init__(
+        self, checkpoints: CheckpointStore, workers: int, notify_user: NotifyUser, first_save_notice: str = ""
+    ) -> None:
+        self._checkpoints, self._notify_user = checkpoints, notify_user
+        self._first_save_notice, self.is_automatic = first_save_notice, bool(first_save_notice)
         self._has_failed = False  # True if the last automatic checkpoint could not be saved
-        self._has_leftovers = False  # True if old checkpoints could not be deleted after the last one
-        self._present = set(range(workers))
-        self._open: dict[int, _Gathered] = {}
-        self._written = 0
-        self._next: _Gathered | None = None
+        self._has_undeleted_checkpoints = False  # True if old checkpoints could not be deleted after the last one
+        self._active_ranks = set(range(workers))
+        self._incomplete_checkpoints: dict[int, _PendingCheckpoint] = {}
+        self._last_complete_id = 0
+        self._queued_checkpoint: _PendingCheckpoint | None = None
         self._thread: threading.Thread | None = None
-        self.rows: RowHolder | None = None  # connection to the embedding servers, if the run has any
-        self.documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
-        self._said: list[tuple[str, str]] = []
+        # Connection to the embedding servers, if the run has any.
+        self.embedding_servers: EmbeddingServerHandle | None = None
+        self.launcher_documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
+        self._pending_notices: list[tuple[str, str]] = []
 
     def add_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
         """Adds a worker's part to its checkpoint. ``fd``: the shared memory with the part's tensors; closed here."""
         try:
-            if part.number <= self._written:
+            if part.checkpoint_id <= self._last_complete_id:
                 return
-            gathered = self._open.setdefault(part.number, _Gathered(part.number, set(self._present)))
+            pending = self._incomplete_checkpoints.setdefault(
+                part.checkpoint_id, _PendingCheckpoint(part.checkpoint_id, set(self._active_ranks))
+            )
             memory = memoryview(mmap.mmap(fd, os.fstat(fd).st_size, prot=mmap.PROT_READ))
         finally:
             os.close(fd)
         layout, documents = msgspec.msgpack.decode(part.layout)
         for stem, group in layout.items():
-            gathered.tensors[stem] = {name: _tensor(memory, *where) for name, where in group.items()}
-        gathered.documents |= documents
+            pending.tensors[stem] = {name: _tensor_view(memory, *location) for name, location in group.items()}
+        pending.documents |= documents
         if "state" in documents:
-            gathered.shared, gathered.step = True, part.step
+            pending.has_shared_state, pending.step = True, part.step
         if f"worker-{rank}" in documents:
-            gathered.missing.discard(rank)
-        self._finish()
+            pending.missing_ranks.discard(rank)
+        self._queue_complete_checkpoint()
 
-    def joined(self, rank: int) -> None:
+    def on_worker_joined(self, rank: int) -> None:
         """Called when a worker was added. Only checkpoints that begin later wait for its part."""
-        self._present.add(rank)
+        self._active_ranks.add(rank)
 
-    def lost(self, rank: int, *, finished: bool = False) -> None:
+    def on_worker_exited(self, rank: int, *, finished: bool = False) -> None:
         """Called when a worker has died or finished. Checkpoints no longer wait for its part."""
         if finished:
-            self._present.discard(rank)
-        for gathered in self._open.values():
-            gathered.missing.discard(rank)
-        self._finish()
+            self._active_ranks.discard(rank)
+        for pending in self._incomplete_checkpoints.values():
+            pending.missing_ranks.discard(rank)
+        self._queue_complete_checkpoint()
 
-    def turn(self, *, diverges: bool = False) -> None:
+    def poll(self, *, is_diverging: bool = False) -> None:
         """Tells the user which checkpoints were saved. Begins to write the next one if none is being written.
-        ``diverges``: the loss is not finite, so an automatic checkpoint must not replace an earlier one."""
-        if diverges and self.is_automatic:
-            self._next = None
+        ``is_diverging``: the loss is not finite, so an automatic checkpoint must not replace an earlier one."""
+        if is_diverging and self.is_automatic:
+            self._queued_checkpoint = None
         if self._thread is not None and not self._thread.is_alive():
             self._thread.join()
             self._thread = None
-        said, self._said = self._said, []
-        for kind, text in said:
-            self._tell(kind, text)
-        if self._thread is None and self._next is not None:
-            self._thread = threading.Thread(target=self._write, args=(self._next,))
-            self._next = None
+        notices, self._pending_notices = self._pending_notices, []
+        for kind, text in notices:
+            self._notify_user(kind, text)
+        if self._thread is None and self._queued_checkpoint is not None:
+            self._thread = threading.Thread(target=self._write, args=(self._queued_checkpoint,))
+            self._queued_checkpoint = None
             self._thread.start()
 
-    def close(self, *, trim: bool = False) -> None:
-        """Blocks until all complete checkpoints are written. ``trim``: then deletes all but the last one."""
-        while self._thread is not None or self._next is not None:
+    def close(self, *, keep_only_last: bool = False) -> None:
+        """Blocks until all complete checkpoints are written. ``keep_only_last``: then deletes all but the last one."""
+        while self._thread is not None or self._queued_checkpoint is not None:
             if self._thread is not None:
                 self._thread.join()
-            self.turn()
-        self.turn()
-        if trim:
-            self._checkpoints.trim()
+            self.poll()
+        self.poll()
+        if keep_only_last:
+            self._checkpoints.delete_all_but_last()
 
-    def _finish(self) -> None:
-        whole = [number for number, gathered in self._open.items() if gathered.shared and not gathered.missing]
-        if whole:
-            self._written = max(whole)
-            if self._open[self._written].has_script_state:
-                self._next = self._open[self._written]  # replaces an older checkpoint that is not being written yet
-            self._open = {number: gathered for number, gathered in self._open.items() if number > self._written}
+    def _queue_complete_checkpoint(self) -> None:
+        complete_ids = [
+            checkpoint_id
+            for checkpoint_id, pending in self._incomplete_checkpoints.items()
+            if pending.has_shared_state and not pending.missing_ranks
+        ]
+        if complete_ids:
+            self._last_complete_id = max(complete_ids)
+            if self._incomplete_checkpoints[self._last_complete_id].has_script_state:
+                # Replaces an older checkpoint that is not being written yet.
+                self._queued_checkpoint = self._incomplete_checkpoints[self._last_complete_id]
+            self._incomplete_checkpoints = {
+                checkpoint_id: pending
+                for checkpoint_id, pending in self._incomplete_checkpoints.items()
+                if checkpoint_id > self._last_complete_id
+            }
 
-    def _write(self, gathered: _Gathered) -> None:
+    def _write(self, pending: _PendingCheckpoint) -> None:
         is_optional = self.is_automatic
         try:
-            with self._files_of_rows(gathered) as rows:
-                contents = gathered.step, gathered.tensors, gathered.documents | self.documents
-                path = self._checkpoints.write(*contents, is_optional=is_optional, streamed=rows)
-        except NotDeleted as error:
-            if not (is_optional and self._has_leftovers):
-                self._said.append(("alarm", warning(error.what, fix=error.fix)))
-            self._has_failed, self._has_leftovers = False, True
+            with self._embedding_files(pending) as embedding_files:
+                contents = pending.step, pending.tensors, pending.documents | self.launcher_documents
+                path = self._checkpoints.write(*contents, is_optional=is_optional, streamed=embedding_files)
+        except CheckpointCleanupError as error:
+            if not (is_optional and self._has_undeleted_checkpoints):
+                self._pending_notices.append(("alarm", format_warning(error.what, fix=error.fix)))
+            self._has_failed, self._has_undeleted_checkpoints = False, True
             return
         except PacelineError as error:
             if not (is_optional and self._has_failed):
-                self._said.append(("alarm", warning(error.what, why=error.why, fix=error.fix)))
+                self._pending_notices.append(("alarm", format_warning(error.what, why=error.why, fix=error.fix)))
             self._has_failed = is_optional
             return
-        self._has_failed = self._has_leftovers = False
+        self._has_failed = self._has_undeleted_checkpoints = False
         if not is_optional:
-            self._said.append(("checkpoint", f"checkpoint of step {gathered.step} saved in {path}"))
-        elif self._first:
-            self._said.append(("checkpoint", self._first))
-            self._first = ""
+            self._pending_notices.append(("checkpoint", f"checkpoint of step {pending.step} saved in {path}"))
+        elif self._first_save_notice:
+            self._pending_notices.append(("checkpoint", self._first_save_notice))
+            self._first_save_notice = ""
 
-    def _files_of_rows(self, gathered: _Gathered) -> AbstractContextManager[Mapping[str, StreamedFile]]:
-        if self.rows is None or ROWS not in gathered.documents:
+    def _embedding_files(self, pending: _PendingCheckpoint) -> AbstractContextManager[Mapping[str, StreamedFile]]:
+        if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in pending.documents:
             return nullcontext({})
-        return self.rows.files(gathered.number, msgspec.json.decode(gathered.documents[ROWS], type=SavedRows))
+        return self.embedding_servers.checkpoint_files(
+            pending.checkpoint_id, msgspec.json.decode(pending.documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest)
+        )
 
 
-def _tensor(memory: memoryview, dtype: str, shape: list[int], place: int) -> Tensor:
+def _tensor_view(memory: memoryview, dtype: str, shape: list[int], offset: int) -> RawTensor:
     size = DTYPES[dtype][1] if dtype in DTYPES else 1
     for length in shape:
         size *= length
-    return Tensor(dtype, tuple(shape), memory[place : place + size])
+    return RawTensor(dtype, tuple(shape), memory[offset : offset + size])

@@ -6,55 +6,57 @@ import time
 
 from paceline.config import NEVER, Job
 
-FIRST_S = 60.0  # seconds from the first step to the first automatic checkpoint; shorter runs save none
-SHORTEST_S, LONGEST_S = 60.0, 1800.0
+FIRST_SAVE_DELAY_S = 60.0  # seconds from the first step to the first automatic checkpoint; shorter runs save none
+MIN_INTERVAL_S, MAX_INTERVAL_S = 60.0, 1800.0
 # Fraction of the training time that a worker may spend copying tensors for automatic checkpoints. Writing them in the
 # background may cost about the same again.
-SHARE = 0.005
+MAX_TIME_FRACTION = 0.005
 
 
-def is_worth_saving(job: Job, trained_s: float) -> bool:
+def is_worth_saving_on_error(job: Job, trained_s: float) -> bool:
     """True if a run that fails after ``trained_s`` should save a checkpoint first: the user wants checkpoints, or the
     run is long enough for automatic ones."""
-    return trained_s >= FIRST_S if job.saves_by_itself else job.checkpoint_every != NEVER
+    return trained_s >= FIRST_SAVE_DELAY_S if job.saves_by_itself else job.checkpoint_every != NEVER
 
 
-class SaveTimes:
-    """Times a worker's requests for checkpoints. ``is_regular``: True if checkpoints are saved at time intervals; False
-    if they are saved every N steps, or never.
+class CheckpointTimer:
+    """Times a worker's requests for checkpoints. ``is_time_based``: True if checkpoints are saved at time intervals;
+    False if they are saved every N steps, or never.
     """
 
     def __init__(self, job: Job) -> None:
-        self._job, self.is_chosen = job, job.saves_by_itself
-        self._every_s = FIRST_S if self.is_chosen else job.checkpoint_seconds
-        self._first_s: float | None = None  # time of the first step
-        self._last_s = 0.0  # time of the last request for a checkpoint, or of the first step
+        self._job, self.is_automatic = job, job.saves_by_itself
+        self._interval_s = FIRST_SAVE_DELAY_S if self.is_automatic else job.checkpoint_seconds
+        self._first_step_s: float | None = None  # time of the first step
+        self._last_request_s = 0.0  # time of the last request for a checkpoint, or of the first step
 
     @property
-    def is_regular(self) -> bool:
-        return self._every_s is not None
+    def is_time_based(self) -> bool:
+        return self._interval_s is not None
 
     @property
     def is_due(self) -> bool:
         """True if it is time for a checkpoint. The first call starts the timer."""
-        if self._every_s is None:
+        if self._interval_s is None:
             return False
         now_s = time.monotonic()
-        if self._first_s is None:
-            self._first_s = self._last_s = now_s
-        return now_s >= self._last_s + self._every_s
+        if self._first_step_s is None:
+            self._first_step_s = self._last_request_s = now_s
+        return now_s >= self._last_request_s + self._interval_s
 
     @property
-    def is_worthwhile(self) -> bool:
+    def should_save_on_error(self) -> bool:
         """True if a checkpoint is worth saving, should the script raise an exception now."""
-        return is_worth_saving(self._job, time.monotonic() - self._first_s if self._first_s is not None else 0.0)
+        return is_worth_saving_on_error(
+            self._job, time.monotonic() - self._first_step_s if self._first_step_s is not None else 0.0
+        )
 
     def restart(self) -> None:
         """Begins to count the time until the next checkpoint."""
-        self._last_s = time.monotonic()
+        self._last_request_s = time.monotonic()
 
-    def saved(self, copied_s: float) -> None:
-        """Called when this worker has copied its part of a checkpoint, which took ``copied_s``."""
+    def on_saved(self, copy_time_s: float) -> None:
+        """Called when this worker has copied its part of a checkpoint, which took ``copy_time_s``."""
         self.restart()
-        if self.is_chosen:
-            self._every_s = min(max(copied_s / SHARE, SHORTEST_S), LONGEST_S)
+        if self.is_automatic:
+            self._interval_s = min(max(copy_time_s / MAX_TIME_FRACTION, MIN_INTERVAL_S), MAX_INTERVAL_S)

@@ -1,4 +1,5 @@
-"""Writes and reads the checkpoints of one run. A checkpoint's folder is complete or absent. Reading checks every byte.
+"""Writes and reads the checkpoints of one run. A checkpoint's directory is complete or absent. Reading checks every
+byte.
 
     RUN/checkpoints/step-00000812/   one checkpoint; if the run reaches step 812 again, step-00000812-2
         model.safetensors            tensors; the caller chooses the file's name
@@ -6,8 +7,8 @@
         manifest.json                written last: step, time, size and SHA-256 of every file, and its own SHA-256
     RUN/checkpoints/.new-..., .old-...   checkpoints that are being written, being deleted, or left by a killed process
 
-A folder gets its name when all its files are on disk, and loses the name before any file is deleted. No file is
-overwritten. So a process may be killed, or the machine lose power, at any moment. Needs no torch.
+A directory gets its name when all its files are on disk, and loses the name before any file is deleted. No file is
+overwritten. So a process may be killed, or the host lose power, at any moment. Needs no torch.
 """
 
 from __future__ import annotations
@@ -31,22 +32,30 @@ from typing import Annotated, Any
 
 import msgspec
 
-from paceline.core.checkpoint.safetensors import InvalidFileError, StreamedFile, Tensor, decode, parse, to_pieces
+from paceline.core.checkpoint.safetensors import (
+    InvalidFileError,
+    RawTensor,
+    StreamedFile,
+    decode_json,
+    encode_to_buffers,
+    parse_tensors,
+)
 from paceline.errors import ConfigError, HostError
 
-ROWS = "rows"  # prefix of the checkpoint files that hold embedding rows (embedding_manifest.py)
-_NEEDED = "needed"  # this file exists beside the checkpoints if they have results that the script has not saved
-_FORMAT = 1
-_MANIFEST = "manifest.json"
-_NEW, _OLD = ".new-", ".old-"
-_DIRECTORY = re.compile(r"step-([0-9]{8,})(?:-([0-9]+))?")
-_FILE = re.compile(r"[A-Za-z0-9._-]+\.(?:safetensors|json)")
-_NAME_CHARACTERS = 128
-_MANIFEST_BYTES = 100_000_000
+EMBEDDING_FILE_PREFIX = "rows"  # prefix of the checkpoint files that hold embedding rows (embedding_manifest.py)
+# This file exists beside the checkpoints if they have results that the script has not saved.
+_KEEP_MARKER_FILE = "needed"
+_FORMAT_VERSION = 1
+_MANIFEST_FILE = "manifest.json"
+_WRITING_PREFIX, _DELETING_PREFIX = ".new-", ".old-"
+_DIRECTORY_PATTERN = re.compile(r"step-([0-9]{8,})(?:-([0-9]+))?")
+_FILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9._-]+\.(?:safetensors|json)")
+_MAX_FILE_NAME_LEN = 128
+_MAX_MANIFEST_BYTES = 100_000_000
 _CHUNK_BYTES = 1 << 22
-_FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
-# NFS renames a deleted file to .nfsXXXX while a process has it open. That file and its folder cannot be deleted.
-_IN_USE = {errno.EBUSY, errno.ENOTEMPTY}
+_DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+# NFS renames a deleted file to .nfsXXXX while a process has it open. That file and its directory cannot be deleted.
+_IN_USE_ERRNOS = {errno.EBUSY, errno.ENOTEMPTY}
 
 
 @dataclass(frozen=True)
@@ -60,133 +69,133 @@ class LoadedCheckpoint:
     path: Path
     step: int
     time: str
-    tensors: dict[str, dict[str, Tensor]]
-    documents: dict[str, Any]
+    tensors: dict[str, dict[str, RawTensor]]
+    json_documents: dict[str, Any]
     warnings: list[str]
 
 
-class NotDeleted(HostError):
+class CheckpointCleanupError(HostError):
     """A checkpoint was saved, but older ones could not be deleted."""
 
 
-class Checkpoints:
-    """The checkpoints in ``run_directory``. Only the ``keep`` newest stay. Only one process at a time may write."""
+class CheckpointStore:
+    """The checkpoints in ``run_directory``. Only the ``keep`` latest stay. Only one process at a time may write."""
 
     def __init__(self, run_directory: Path, keep: int = 2) -> None:
         assert keep >= 1
         self.directory = run_directory / "checkpoints"
-        # Temporary folder for a checkpoint that another machine sends; cleaned up like a half-written checkpoint.
-        self.arriving = self.directory / f"{_NEW}copy"
-        self._keep = keep
-        self._last: Path | None = None  # the last checkpoint that this object has written
+        # Temporary directory for a checkpoint that another host sends; cleaned up like a half-written checkpoint.
+        self.incoming_directory = self.directory / f"{_WRITING_PREFIX}copy"
+        self._max_checkpoints = keep
+        self._last_written: Path | None = None  # the last checkpoint that this object has written
 
     def write(
         self,
         step: int,
-        tensors: Mapping[str, Mapping[str, Tensor]],
+        tensors: Mapping[str, Mapping[str, RawTensor]],
         documents: Mapping[str, Any],
         *,
         is_optional: bool = False,
         streamed: Mapping[str, StreamedFile] | None = None,
     ) -> Path:
-        """Writes a checkpoint and returns its folder. Blocks until it is on disk; the tensors must not change
+        """Writes a checkpoint and returns its directory. Blocks until it is on disk; the tensors must not change
         meanwhile.
 
         ``tensors`` and ``documents`` map file names, without suffix, to contents. A document is a value that msgspec
         can encode (NaN becomes null), or JSON as ``bytes``. ``streamed``: further files, by name with suffix.
         ``is_optional``: raises HostError if the checkpoint would take more than half of the free space.
 
-        Afterwards deletes all but the ``keep`` newest checkpoints, and those of this or a later step that were written
+        Afterwards deletes all but the ``keep`` latest checkpoints, and those of this or a later step that were written
         before the run was resumed. Raises HostError if files cannot be written or deleted, ConfigError for invalid
         names or values.
         """
-        files = {**_files(tensors, documents), **(streamed or {})}
+        files = {**_encode_files(tensors, documents), **(streamed or {})}
         try:
-            new = self._last = self._write(step, files, is_optional=is_optional)
+            new = self._last_written = self._write_atomically(step, files, is_optional=is_optional)
         except OSError as error:
-            raise self._unwritten(step, _size_bytes(files), error, is_optional=is_optional) from None
+            raise self._make_write_error(step, _total_size_bytes(files), error, is_optional=is_optional) from None
         try:
-            self._retire(new)
+            self._delete_superseded(new)
         except OSError as error:
-            raise NotDeleted(
-                f"the checkpoint {new} was saved, but older ones could not be deleted: {_words(error)}",
+            raise CheckpointCleanupError(
+                f"the checkpoint {new} was saved, but older ones could not be deleted: {_error_text(error)}",
                 fix=f"check the permissions: ls -la {shlex.quote(str(self.directory))}",
             ) from None
         return new
 
-    def adopt(self, directory: Path, step: int, beside: Iterable[str]) -> None:
-        """Makes ``directory``, a checkpoint copied from another machine, this run's only checkpoint. ``beside``: names
+    def replace_all_with_copy(self, directory: Path, step: int, run_files: Iterable[str]) -> None:
+        """Makes ``directory``, a checkpoint copied from another host, this run's only checkpoint. ``run_files``: names
         of files in ``directory`` that are moved to the run's directory first. Raises ConfigError, and changes nothing,
         if the copy is damaged. Raises OSError if files cannot be moved.
         """
         if self.load(directory).step != step:
             raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
         for path in (*directory.iterdir(), directory):
-            _sync(path)
-        for name in beside:
+            _fsync_path(path)
+        for name in run_files:
             if (directory / name).exists():
                 os.rename(directory / name, self.directory.parent / name)
             else:
                 (self.directory.parent / name).unlink(missing_ok=True)
         self.directory.mkdir(exist_ok=True)
-        present = self.paths()
-        os.rename(directory, self.directory / _name(step, present))
-        self._delete(present)
+        existing = self.list_paths()
+        os.rename(directory, self.directory / _new_directory_name(step, existing))
+        self._delete(existing)
 
-    def trim(self) -> None:
+    def delete_all_but_last(self) -> None:
         """Deletes all checkpoints but the last one, if this object has written one. Ignores errors."""
-        if self._last is not None:
+        if self._last_written is not None:
             with contextlib.suppress(OSError, HostError):
-                self._delete([path for path in self.paths() if path != self._last])
+                self._delete([path for path in self.list_paths() if path != self._last_written])
 
-    def mark_needed(self) -> None:
-        """Makes ``clear_unless_needed`` keep the checkpoints, in any process. Ignores errors."""
+    def protect_from_cleanup(self) -> None:
+        """Makes ``clear_unless_protected`` keep the checkpoints, in any process. Ignores errors."""
         with contextlib.suppress(OSError):
-            (self.directory / _NEEDED).touch()
+            (self.directory / _KEEP_MARKER_FILE).touch()
 
-    def clear_unless_needed(self) -> None:
-        if not (self.directory / _NEEDED).exists():
+    def clear_unless_protected(self) -> None:
+        if not (self.directory / _KEEP_MARKER_FILE).exists():
             self.clear()
 
     def clear(self) -> None:
         """Deletes all checkpoints. Ignores errors."""
         with contextlib.suppress(OSError, HostError):
-            self._delete(self.paths())
+            self._delete(self.list_paths())
             self.directory.rmdir()
 
-    def add(self, directory: Path) -> None:
-        """Adds a checkpoint received from another machine to this run's checkpoints, and deletes old ones.
+    def add_received(self, directory: Path) -> None:
+        """Adds a checkpoint received from another host to this run's checkpoints, and deletes old ones.
 
         The caller must have verified it with ``load`` and synced its files to disk. Raises OSError.
         """
         new = self.directory / directory.name
-        _sync(directory)
+        _fsync_path(directory)
         if new.exists():
-            shutil.rmtree(self.directory / (_OLD + new.name), ignore_errors=True)
-            os.rename(new, self.directory / (_OLD + new.name))
+            shutil.rmtree(self.directory / (_DELETING_PREFIX + new.name), ignore_errors=True)
+            os.rename(new, self.directory / (_DELETING_PREFIX + new.name))
         os.rename(directory, new)
-        _sync(self.directory.parent)
-        self._retire(new)
+        _fsync_path(self.directory.parent)
+        self._delete_superseded(new)
 
-    def paths(self) -> list[Path]:
-        """Returns the folders of all checkpoints, oldest first, damaged ones included. Raises HostError."""
+    def list_paths(self) -> list[Path]:
+        """Returns the directories of all checkpoints, oldest first, damaged ones included. Raises HostError."""
         try:
-            found = [self.directory / name for name in os.listdir(self.directory) if _DIRECTORY.fullmatch(name)]
+            paths = [self.directory / name for name in os.listdir(self.directory) if _DIRECTORY_PATTERN.fullmatch(name)]
         except FileNotFoundError:
             return []
         except OSError as error:
-            raise HostError(f"cannot read the checkpoints in {self.directory}: {_words(error)}") from None
-        return sorted(found, key=_place)
+            raise HostError(f"cannot read the checkpoints in {self.directory}: {_error_text(error)}") from None
+        return sorted(paths, key=_step_and_attempt)
 
-    def load(self, path: Path | None = None, *, with_rows: bool = True) -> LoadedCheckpoint:
-        """Loads the checkpoint at ``path``, or the newest checkpoint that is not damaged, and verifies its hashes.
+    def load(self, path: Path | None = None, *, with_embeddings: bool = True) -> LoadedCheckpoint:
+        """Loads the checkpoint at ``path``, or the latest checkpoint that is not damaged, and verifies its hashes.
 
-        Skips the files with embedding rows unless ``with_rows``. Raises ConfigError if there is no checkpoint, or if
-        the one at ``path`` is damaged.
+        Skips the files with embedding rows unless ``with_embeddings``. Raises ConfigError if there is no checkpoint, or
+        if the one at ``path`` is damaged.
         """
         if path is not None:
             try:
-                return _read(path, [], with_rows)
+                return _read_checkpoint(path, [], with_embeddings)
             except InvalidFileError as reason:
                 raise ConfigError(
                     f"the checkpoint {path} cannot be used: {reason}",
@@ -194,11 +203,11 @@ class Checkpoints:
                     fix="name the run instead of the checkpoint: its newest intact checkpoint is used",
                 ) from None
         warnings: list[str] = []
-        for newest in reversed(self.paths()):
+        for latest in reversed(self.list_paths()):
             try:
-                return _read(newest, warnings, with_rows)
+                return _read_checkpoint(latest, warnings, with_embeddings)
             except InvalidFileError as reason:
-                warnings.append(f"{newest.name} cannot be used: {reason}")
+                warnings.append(f"{latest.name} cannot be used: {reason}")
         if not warnings:
             raise ConfigError(
                 f"there is no checkpoint in {self.directory}",
@@ -214,63 +223,67 @@ class Checkpoints:
         """Like ``load``, but returns no tensors. So it keeps no file mapped, whose disk space would stay in use."""
         return replace(self.load(), tensors={})
 
-    def _write(self, step: int, files: Mapping[str, StreamedFile], *, is_optional: bool) -> Path:
-        """Writes a checkpoint and returns its folder. Keeps all older checkpoints. Raises OSError."""
+    def _write_atomically(self, step: int, files: Mapping[str, StreamedFile], *, is_optional: bool) -> Path:
+        """Writes a checkpoint and returns its directory. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
             self.directory.mkdir()
-            _sync(self.directory.parent)
+            _fsync_path(self.directory.parent)
         with contextlib.suppress(OSError):  # the cleanup after writing tries again, and reports the error
-            self._sweep()
+            self._remove_leftovers()
         # Check the free space first: the run's log files are on the same disk, which must not become full.
-        present, size_bytes, free_bytes = self.paths(), _size_bytes(files), self._free_bytes()
+        existing, size_bytes, free_bytes = self.list_paths(), _total_size_bytes(files), self._free_bytes()
         # Estimated size of the old checkpoints that are deleted once this one is written.
-        retired_bytes = size_bytes * max(len(present) + 1 - self._keep, 0)
+        retired_bytes = size_bytes * max(len(existing) + 1 - self._max_checkpoints, 0)
         if size_bytes > free_bytes or (is_optional and 2 * size_bytes > free_bytes + retired_bytes):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        name = _name(step, present)
-        new, temporary = self.directory / name, self.directory / (_NEW + name)
+        name = _new_directory_name(step, existing)
+        new, temporary = self.directory / name, self.directory / (_WRITING_PREFIX + name)
         try:
             temporary.mkdir()
-            written = {name: _write_file(temporary / name, file.pieces) for name, file in files.items()}
+            written = {name: _write_file(temporary / name, file.chunks) for name, file in files.items()}
             time = datetime.now().astimezone().isoformat(timespec="seconds")
-            _write_file(temporary / _MANIFEST, [_seal(_Manifest(_FORMAT, step, time, written))])
-            _sync(temporary)
+            _write_file(temporary / _MANIFEST_FILE, [_encode_manifest(_Manifest(_FORMAT_VERSION, step, time, written))])
+            _fsync_path(temporary)
             os.rename(temporary, new)
         finally:
             shutil.rmtree(temporary, ignore_errors=True)  # exists only if writing has failed
-        _sync(self.directory)
+        _fsync_path(self.directory)
         return new
 
-    def _retire(self, new: Path) -> None:
+    def _delete_superseded(self, new: Path) -> None:
         """Deletes old checkpoints, and those that ``new`` replaces because the run was resumed. Raises OSError."""
-        present = self.paths()
-        earlier = [path for path in present if _place(path)[0] < _place(new)[0]]
-        kept = {new, *earlier[max(len(earlier) - (self._keep - 1), 0) :]}
-        self._delete([path for path in present if path not in kept])
+        existing = self.list_paths()
+        earlier = [path for path in existing if _step_and_attempt(path)[0] < _step_and_attempt(new)[0]]
+        retained = {new, *earlier[max(len(earlier) - (self._max_checkpoints - 1), 0) :]}
+        self._delete([path for path in existing if path not in retained])
 
     def _delete(self, paths: Iterable[Path]) -> None:
         """Deletes these checkpoints. If one cannot be deleted, deletes the others, and raises OSError."""
         try:
-            _for_each(paths, lambda path: os.rename(path, self.directory / (_OLD + path.name)))
+            _try_each_path(paths, lambda path: os.rename(path, self.directory / (_DELETING_PREFIX + path.name)))
         finally:
-            _sync(self.directory)  # the new folder names must be on disk before any file is deleted
-            self._sweep()
+            _fsync_path(self.directory)  # the new names must be on disk before any file is deleted
+            self._remove_leftovers()
 
-    def _sweep(self) -> None:
-        """Deletes folders that are half written or half deleted, as far as that is possible. Raises OSError."""
-        left = [self.directory / name for name in os.listdir(self.directory) if name.startswith((_NEW, _OLD))]
-        _for_each(left, _remove_unless_in_use)
+    def _remove_leftovers(self) -> None:
+        """Deletes directories that are half written or half deleted, as far as that is possible. Raises OSError."""
+        leftovers = [
+            self.directory / name
+            for name in os.listdir(self.directory)
+            if name.startswith((_WRITING_PREFIX, _DELETING_PREFIX))
+        ]
+        _try_each_path(leftovers, _remove_unless_in_use)
 
     def _free_bytes(self) -> float:
         disk = os.statvfs(self.directory)
         return disk.f_bavail * disk.f_frsize if disk.f_blocks else math.inf  # 0 blocks: unknown free space
 
-    def _unwritten(self, step: int, needed_bytes: int, error: OSError, *, is_optional: bool) -> HostError:
-        what = f"the checkpoint of step {step} could not be written to {self.directory}: {_words(error)}"
+    def _make_write_error(self, step: int, needed_bytes: int, error: OSError, *, is_optional: bool) -> HostError:
+        what = f"the checkpoint of step {step} could not be written to {self.directory}: {_error_text(error)}"
         why, fix = "earlier checkpoints are unchanged", "choose another folder with --run-dir"
-        if error.errno in _FULL:
+        if error.errno in _DISK_FULL_ERRNOS:
             with contextlib.suppress(OSError):
-                what += f"; it needs {_mb(needed_bytes)}, and {_mb(self._free_bytes())} are free"
+                what += f"; it needs {_format_mb(needed_bytes)}, and {_format_mb(self._free_bytes())} are free"
             fix = (
                 "free some space, keep fewer checkpoints (--keep-checkpoints 1), or choose another folder with "
                 "--run-dir"
@@ -280,7 +293,7 @@ class Checkpoints:
         return HostError(what, why=why, fix=fix)
 
 
-class _CheckpointFile(msgspec.Struct, frozen=True):
+class _ManifestEntry(msgspec.Struct, frozen=True):
     size_bytes: Annotated[int, msgspec.Meta(ge=0)]
     sha256: str
 
@@ -291,32 +304,34 @@ class _Manifest(msgspec.Struct, frozen=True):
     format: int
     step: Annotated[int, msgspec.Meta(ge=0)]
     time: str
-    files: dict[str, _CheckpointFile]
+    files: dict[str, _ManifestEntry]
 
 
-def _files(tensors: Mapping[str, Mapping[str, Tensor]], documents: Mapping[str, Any]) -> dict[str, StreamedFile]:
+def _encode_files(
+    tensors: Mapping[str, Mapping[str, RawTensor]], documents: Mapping[str, Any]
+) -> dict[str, StreamedFile]:
     """Returns each file's name and content. Raises ConfigError for a name or value that cannot be stored."""
-    files = {f"{stem}.safetensors": to_pieces(f"{stem}.safetensors", group) for stem, group in tensors.items()}
-    files |= {f"{stem}.json": [_document(f"{stem}.json", value)] for stem, value in documents.items()}
+    files = {f"{stem}.safetensors": encode_to_buffers(f"{stem}.safetensors", group) for stem, group in tensors.items()}
+    files |= {f"{stem}.json": [_encode_json_document(f"{stem}.json", value)] for stem, value in documents.items()}
     for name in files:
-        if not _is_file_name(name):
+        if not _is_valid_file_name(name):
             raise ConfigError(
                 f"a checkpoint cannot have a file named {name!r}",
                 fix="use 1 to 128 letters, digits, hyphens, underscores and single dots; not manifest.json",
             )
-    return {name: StreamedFile(sum(map(len, pieces)), pieces) for name, pieces in files.items()}
+    return {name: StreamedFile(sum(map(len, buffers)), buffers) for name, buffers in files.items()}
 
 
-def _for_each(paths: Iterable[Path], call: Callable[[Path], None]) -> None:
+def _try_each_path(paths: Iterable[Path], call: Callable[[Path], None]) -> None:
     """Calls ``call`` with each path, even if some calls raise OSError. Then raises the last such error."""
-    last: OSError | None = None
+    last_error: OSError | None = None
     for path in paths:
         try:
             call(path)
         except OSError as error:
-            last = error
-    if last is not None:
-        raise last
+            last_error = error
+    if last_error is not None:
+        raise last_error
 
 
 def _remove_unless_in_use(path: Path) -> None:
@@ -326,11 +341,11 @@ def _remove_unless_in_use(path: Path) -> None:
         else:
             path.unlink()
     except OSError as error:
-        if error.errno not in _IN_USE:  # else the next checkpoint tries again
+        if error.errno not in _IN_USE_ERRNOS:  # else the next checkpoint tries again
             raise
 
 
-def _document(file: str, value: Any) -> memoryview:
+def _encode_json_document(file: str, value: Any) -> memoryview:
     try:
         text = value if isinstance(value, bytes) else msgspec.json.encode(value)
         msgspec.json.decode(text)  # raises an error for JSON that could not be read again
@@ -341,24 +356,24 @@ def _document(file: str, value: Any) -> memoryview:
     return memoryview(text)
 
 
-def _seal(manifest: _Manifest) -> memoryview:
+def _encode_manifest(manifest: _Manifest) -> memoryview:
     """Returns the text of manifest.json, with its own SHA-256 as the last field."""
     body = msgspec.json.format(msgspec.json.encode(manifest), indent=2).removesuffix(b"\n}")
-    return memoryview(body + _last_field(body))
+    return memoryview(body + _checksum_field(body))
 
 
-def _last_field(body: bytes) -> bytes:
+def _checksum_field(body: bytes) -> bytes:
     return b',\n  "sha256": "%s"\n}\n' % hashlib.sha256(body).hexdigest().encode()
 
 
-def _write_file(path: Path, pieces: Iterable[memoryview]) -> _CheckpointFile:
+def _write_file(path: Path, buffers: Iterable[memoryview]) -> _ManifestEntry:
     """Writes a new file, and returns when the file is on disk. Raises OSError."""
     digest, size_bytes = hashlib.sha256(), 0
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
     try:
-        for piece in pieces:
-            for start in range(0, len(piece), _CHUNK_BYTES):
-                chunk = piece[start : start + _CHUNK_BYTES]
+        for buffer in buffers:
+            for start in range(0, len(buffer), _CHUNK_BYTES):
+                chunk = buffer[start : start + _CHUNK_BYTES]
                 digest.update(chunk)
                 size_bytes += len(chunk)
                 while chunk:
@@ -366,61 +381,64 @@ def _write_file(path: Path, pieces: Iterable[memoryview]) -> _CheckpointFile:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
-    return _CheckpointFile(size_bytes, digest.hexdigest())
+    return _ManifestEntry(size_bytes, digest.hexdigest())
 
 
-def _sync(path: Path) -> None:
-    """Calls ``fsync`` on a folder or a file. Raises OSError."""
+def _fsync_path(path: Path) -> None:
+    """Calls ``fsync`` on a directory or a file. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # some file systems cannot sync folders
+        if error.errno != errno.EINVAL:  # some file systems cannot sync directories
             raise
     finally:
         os.close(descriptor)
 
 
-def _read(path: Path, warnings: list[str], with_rows: bool) -> LoadedCheckpoint:
-    """Reads the checkpoint in this folder and compares all files with their SHA-256. Raises Unusable."""
-    with _opened(path.name or str(path), path, stat.S_ISDIR) as (directory, _):
-        with _opened(_MANIFEST, _MANIFEST, stat.S_ISREG, directory) as (descriptor, size_bytes):
-            if size_bytes > _MANIFEST_BYTES:
-                raise InvalidFileError(f"{_MANIFEST} has {size_bytes} bytes")
-            manifest = _unseal(FileIO(descriptor, closefd=False).read())
-        named = _DIRECTORY.fullmatch(path.name)
-        if named and int(named[1]) != manifest.step:
-            raise InvalidFileError(f"{_MANIFEST} belongs to the checkpoint of step {manifest.step}")
-        tensors: dict[str, dict[str, Tensor]] = {}
+def _read_checkpoint(path: Path, warnings: list[str], with_embeddings: bool) -> LoadedCheckpoint:
+    """Reads the checkpoint in this directory and compares all files with their SHA-256. Raises InvalidFileError."""
+    with _open_checked(path.name or str(path), path, stat.S_ISDIR) as (directory, _):
+        with _open_checked(_MANIFEST_FILE, _MANIFEST_FILE, stat.S_ISREG, directory) as (descriptor, size_bytes):
+            if size_bytes > _MAX_MANIFEST_BYTES:
+                raise InvalidFileError(f"{_MANIFEST_FILE} has {size_bytes} bytes")
+            manifest = _decode_manifest(FileIO(descriptor, closefd=False).read())
+        match = _DIRECTORY_PATTERN.fullmatch(path.name)
+        if match and int(match[1]) != manifest.step:
+            raise InvalidFileError(f"{_MANIFEST_FILE} belongs to the checkpoint of step {manifest.step}")
+        tensors: dict[str, dict[str, RawTensor]] = {}
         documents: dict[str, Any] = {}
         for name, file in manifest.files.items():
             stem, _, kind = name.rpartition(".")
-            if not _is_file_name(name):
-                raise InvalidFileError(f"{_MANIFEST} names a file {name!r}")
-            if name.startswith(f"{ROWS}-") and not with_rows:
+            if not _is_valid_file_name(name):
+                raise InvalidFileError(f"{_MANIFEST_FILE} names a file {name!r}")
+            if name.startswith(f"{EMBEDDING_FILE_PREFIX}-") and not with_embeddings:
                 continue
-            data = _read_file(directory, name, file)
+            data = _read_verified_file(directory, name, file)
             if kind == "json":
-                documents[stem] = decode(name, msgspec.json.Decoder(), data)
+                documents[stem] = decode_json(name, msgspec.json.Decoder(), data)
             else:
-                tensors[stem] = parse(name, data)
+                tensors[stem] = parse_tensors(name, data)
     return LoadedCheckpoint(path, manifest.step, manifest.time, tensors, documents, warnings)
 
 
-def _unseal(text: bytes) -> _Manifest:
+def _decode_manifest(text: bytes) -> _Manifest:
     body, _, _ = text.rpartition(b",")
-    if text != body + _last_field(body):
-        raise InvalidFileError(f"{_MANIFEST} is damaged or was changed")
-    version = decode(_MANIFEST, msgspec.json.Decoder(dict[str, Any]), text).get("format")
-    if version != _FORMAT:
-        raise InvalidFileError(f"{_MANIFEST} has format {version}; this version of paceline reads format {_FORMAT}")
-    manifest: _Manifest = decode(_MANIFEST, msgspec.json.Decoder(_Manifest), text)
+    if text != body + _checksum_field(body):
+        raise InvalidFileError(f"{_MANIFEST_FILE} is damaged or was changed")
+    version = decode_json(_MANIFEST_FILE, msgspec.json.Decoder(dict[str, Any]), text).get("format")
+    if version != _FORMAT_VERSION:
+        raise InvalidFileError(
+            f"{_MANIFEST_FILE} has format {version}; this version of paceline reads format {_FORMAT_VERSION}"
+        )
+    manifest: _Manifest = decode_json(_MANIFEST_FILE, msgspec.json.Decoder(_Manifest), text)
     return manifest
 
 
-def _read_file(directory: int, name: str, file: _CheckpointFile) -> memoryview:
-    """Returns a file's content, memory-mapped. Raises Unusable if its size or SHA-256 differs from the manifest."""
-    with _opened(name, name, stat.S_ISREG, directory) as (descriptor, size_bytes):
+def _read_verified_file(directory: int, name: str, file: _ManifestEntry) -> memoryview:
+    """Returns a file's content, memory-mapped. Raises InvalidFileError if its size or SHA-256 differs from the
+    manifest."""
+    with _open_checked(name, name, stat.S_ISREG, directory) as (descriptor, size_bytes):
         if size_bytes != file.size_bytes:
             raise InvalidFileError(f"{name} has {size_bytes} bytes instead of {file.size_bytes}")
         # Read the whole file before mapping it: an unreadable disk block then raises an error instead of SIGBUS.
@@ -432,56 +450,58 @@ def _read_file(directory: int, name: str, file: _CheckpointFile) -> memoryview:
 
 
 @contextlib.contextmanager
-def _opened(name: str, path: str | Path, is_kind: Any, directory: int | None = None) -> Iterator[tuple[int, int]]:
-    """Opens a file or folder, and yields its descriptor and size. Raises Unusable for a symbolic link, or if the check
-    ``is_kind``, such as ``stat.S_ISREG``, fails. Does not block on a named pipe.
+def _open_checked(
+    name: str, path: str | Path, has_expected_type: Any, directory: int | None = None
+) -> Iterator[tuple[int, int]]:
+    """Opens a file or directory, and yields its descriptor and size. Raises InvalidFileError for a symbolic link, or if
+    the check ``has_expected_type``, such as ``stat.S_ISREG``, fails. Does not block on a named pipe.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
         try:
             status = os.fstat(descriptor)
-            if not is_kind(status.st_mode):
-                raise InvalidFileError(f"{name} is not a {'folder' if is_kind is stat.S_ISDIR else 'file'}")
+            if not has_expected_type(status.st_mode):
+                raise InvalidFileError(f"{name} is not a {'folder' if has_expected_type is stat.S_ISDIR else 'file'}")
             yield descriptor, status.st_size
         finally:
             os.close(descriptor)
     except FileNotFoundError:
         raise InvalidFileError(f"{name} is missing") from None
     except OSError as error:
-        words = "is a symbolic link" if error.errno == errno.ELOOP else f"cannot be read: {_words(error)}"
-        raise InvalidFileError(f"{name} {words}") from None
+        reason = "is a symbolic link" if error.errno == errno.ELOOP else f"cannot be read: {_error_text(error)}"
+        raise InvalidFileError(f"{name} {reason}") from None
 
 
-def _is_file_name(name: str) -> bool:
-    fits = _FILE.fullmatch(name) is not None and len(name) <= _NAME_CHARACTERS
-    return fits and ".." not in name and name != _MANIFEST
+def _is_valid_file_name(name: str) -> bool:
+    fits = _FILE_NAME_PATTERN.fullmatch(name) is not None and len(name) <= _MAX_FILE_NAME_LEN
+    return fits and ".." not in name and name != _MANIFEST_FILE
 
 
-def step_of(path: Path) -> int:
-    """Returns the step of the checkpoint in this folder."""
-    return _place(path)[0]
+def checkpoint_step(path: Path) -> int:
+    """Returns the step of the checkpoint in this directory."""
+    return _step_and_attempt(path)[0]
 
 
-def _name(step: int, present: Iterable[Path]) -> str:
-    """Returns the name of a new checkpoint's folder."""
-    attempts = [attempt for at, attempt in map(_place, present) if at == step]
+def _new_directory_name(step: int, existing: Iterable[Path]) -> str:
+    """Returns the name of a new checkpoint's directory."""
+    attempts = [attempt for existing_step, attempt in map(_step_and_attempt, existing) if existing_step == step]
     return f"step-{step:08d}" + (f"-{max(attempts) + 1}" if attempts else "")
 
 
-def _place(path: Path) -> tuple[int, int]:
-    """Returns (step, how often the run has reached this step), for sorting folders of checkpoints."""
-    named = _DIRECTORY.fullmatch(path.name)
-    assert named is not None
-    return int(named[1]), int(named[2] or 1)
+def _step_and_attempt(path: Path) -> tuple[int, int]:
+    """Returns (step, how often the run has reached this step), for sorting directories of checkpoints."""
+    match = _DIRECTORY_PATTERN.fullmatch(path.name)
+    assert match is not None
+    return int(match[1]), int(match[2] or 1)
 
 
-def _size_bytes(files: Mapping[str, StreamedFile]) -> int:
+def _total_size_bytes(files: Mapping[str, StreamedFile]) -> int:
     return sum(file.size_bytes for file in files.values())
 
 
-def _words(error: OSError) -> str:
+def _error_text(error: OSError) -> str:
     return error.strerror or str(error)
 
 
-def _mb(size_bytes: float) -> str:
+def _format_mb(size_bytes: float) -> str:
     return f"{size_bytes / 1e6:,.1f} MB"

@@ -8,37 +8,40 @@ from typing import Annotated, Any, Protocol
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import ROWS
+from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.safetensors import StreamedFile
 from paceline.errors import ConfigError
-from paceline.protocol.messages import Number
+from paceline.protocol.messages import NonNegativeInt
 
 
-class SavedRows(msgspec.Struct, frozen=True):
+class EmbeddingManifest(msgspec.Struct, frozen=True):
     """The content of a checkpoint's ``rows.json``, which describes the embedding tables held by servers. ``tables``:
     the tables' parameter names. ``size_bytes``: the total size of their rows.
     """
 
     tables: list[str] = []
     servers: Annotated[int, msgspec.Meta(ge=1)] = 1
-    size_bytes: Number = 0
+    size_bytes: NonNegativeInt = 0
 
     @staticmethod
-    def of(documents: Mapping[str, Any]) -> SavedRows:
+    def from_documents(documents: Mapping[str, Any]) -> EmbeddingManifest:
         """Reads ``rows.json`` from a checkpoint's decoded JSON files. Raises ConfigError if it is invalid."""
         try:
-            return msgspec.convert(documents.get(ROWS, {}), SavedRows)
+            return msgspec.convert(documents.get(EMBEDDING_FILE_PREFIX, {}), EmbeddingManifest)
         except msgspec.ValidationError as error:
-            raise ConfigError(f"the checkpoint's {ROWS}.json cannot be read: {error}") from None
+            raise ConfigError(f"the checkpoint's {EMBEDDING_FILE_PREFIX}.json cannot be read: {error}") from None
 
 
-class RowHolder(Protocol):
+class EmbeddingServerHandle(Protocol):
     """The launcher's connection to the servers that hold embedding rows."""
 
-    def serve(self, told: bytes) -> None:
-        """Handles a worker's message about the embedding servers (``messages.RowServers``). Does not block."""
+    def register_tables(self, payload: bytes) -> None:
+        """Handles a worker's message about the embedding servers (``messages.EmbeddingServersStarted``). Does not
+        block."""
 
-    def files(self, checkpoint: int, saved: SavedRows) -> AbstractContextManager[Mapping[str, StreamedFile]]:
+    def checkpoint_files(
+        self, checkpoint_id: int, manifest: EmbeddingManifest
+    ) -> AbstractContextManager[Mapping[str, StreamedFile]]:
         """Provides the checkpoint's files of embedding rows, by name. Reading a file streams the rows from the servers,
         with the values that they had when the checkpoint was taken. Raises HostError.
         """

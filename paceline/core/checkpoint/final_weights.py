@@ -9,14 +9,15 @@ from paceline.core.checkpoint import safetensors
 from paceline.errors import HostError
 
 
-def write_weights(path: Path, group: Mapping[str, safetensors.Tensor], notes: Mapping[str, str]) -> None:
-    """Writes the weights as a safetensors file, atomically, and creates its folder. Raises ConfigError, HostError."""
-    pieces = safetensors.to_pieces(path.name, group, notes)
-    part = path.with_name(f"{path.name}.part")
+def write_weights(path: Path, tensors: Mapping[str, safetensors.RawTensor], metadata: Mapping[str, str]) -> None:
+    """Writes the weights as a safetensors file, atomically, and creates its directory. Raises ConfigError,
+    HostError."""
+    buffers = safetensors.encode_to_buffers(path.name, tensors, metadata)
+    partial_path = path.with_name(f"{path.name}.part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with part.open("wb") as file:
-            file.writelines(pieces)
-        part.replace(path)
+        with partial_path.open("wb") as file:
+            file.writelines(buffers)
+        partial_path.replace(path)
     except OSError as error:
         raise HostError(f"the weights cannot be written to {path}: {error.strerror}") from None

@@ -39,12 +39,12 @@ DTYPES = {
 }
 """The supported dtypes: torch's name -> (safetensors' name, bytes per value). The format has no complex128."""
 
-_TENSOR_CHARACTERS = 512
-_METADATA = "__metadata__"
-_HEADER_BYTES = 100_000_000  # the limit in the safetensors library
+_MAX_TENSOR_NAME_LEN = 512
+_METADATA_KEY = "__metadata__"
+_MAX_HEADER_BYTES = 100_000_000  # the limit in the safetensors library
 
 
-class Tensor(NamedTuple):
+class RawTensor(NamedTuple):
     """A tensor without torch. ``data``: a contiguous buffer with the values in C order, little-endian."""
 
     dtype: str
@@ -53,17 +53,17 @@ class Tensor(NamedTuple):
 
 
 class StreamedFile(NamedTuple):
-    """The content of a file that may be larger than memory. ``pieces`` yields its bytes in chunks, only once."""
+    """The content of a file that may be larger than memory. ``chunks`` yields its bytes in chunks, only once."""
 
     size_bytes: int
-    pieces: Iterable[memoryview]
+    chunks: Iterable[memoryview]
 
 
 class InvalidFileError(Exception):
     """A checkpoint cannot be used. The message is the rest of a sentence that begins with the checkpoint's name."""
 
 
-class _Entry(msgspec.Struct, frozen=True):
+class _HeaderEntry(msgspec.Struct, frozen=True):
     """A tensor in the header of a safetensors file. Offsets are counted from the end of the header."""
 
     dtype: str
@@ -71,83 +71,89 @@ class _Entry(msgspec.Struct, frozen=True):
     data_offsets: tuple[int, int]
 
 
-def to_pieces(file: str, group: Mapping[str, Tensor], notes: Mapping[str, str] | None = None) -> list[memoryview]:
+def encode_to_buffers(
+    file: str, group: Mapping[str, RawTensor], metadata: Mapping[str, str] | None = None
+) -> list[memoryview]:
     """Returns the content of a safetensors file as a list of buffers: the header, then the tensors' data, widest dtypes
-    first to align all values. ``notes``: metadata for the header. Raises ConfigError.
+    first to align all values. ``metadata``: metadata for the header. Raises ConfigError.
     """
     for name, tensor in group.items():
-        if not 1 <= len(name) <= _TENSOR_CHARACTERS or not name.isprintable() or name == _METADATA:
+        if not 1 <= len(name) <= _MAX_TENSOR_NAME_LEN or not name.isprintable() or name == _METADATA_KEY:
             raise ConfigError(
                 f"{file} cannot hold a tensor named {name!r}",
-                fix=f"use 1 to {_TENSOR_CHARACTERS} printable characters, not {_METADATA}",
+                fix=f"use 1 to {_MAX_TENSOR_NAME_LEN} printable characters, not {_METADATA_KEY}",
             )
         if tensor.dtype not in DTYPES:
             raise ConfigError(
                 f"{file} cannot hold {name}, which is {tensor.dtype}",
                 why=f"the safetensors format has {', '.join(DTYPES)}",
             )
-    ordered, pieces = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1])), []
+    ordered, buffers = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1])), []
     for name, tensor in ordered.items():
         view = memoryview(tensor.data)
         view = view.cast("B") if view.nbytes else memoryview(b"")  # an empty memoryview cannot be cast
         assert len(view) == math.prod(tensor.shape) * DTYPES[tensor.dtype][1], (name, tensor.shape, len(view))
-        pieces.append(view)
-    header = header_of({name: (tensor.dtype, tensor.shape) for name, tensor in ordered.items()}, notes)
-    if len(header) - 8 > _HEADER_BYTES:
+        buffers.append(view)
+    header = encode_header({name: (tensor.dtype, tensor.shape) for name, tensor in ordered.items()}, metadata)
+    if len(header) - 8 > _MAX_HEADER_BYTES:
         raise ConfigError(f"{file} cannot hold {len(group):,} tensors: their names and shapes are too long")
-    return [memoryview(header), *pieces]
+    return [memoryview(header), *buffers]
 
 
-def header_of(tensors: Mapping[str, tuple[str, tuple[int, ...]]], notes: Mapping[str, str] | None = None) -> bytes:
+def encode_header(
+    tensors: Mapping[str, tuple[str, tuple[int, ...]]], metadata: Mapping[str, str] | None = None
+) -> bytes:
     """Returns the header of a safetensors file. ``tensors``: name -> (dtype, shape), in the order of their data."""
     # Some readers reject a file without the "format" entry.
-    header: dict[str, Any] = {_METADATA: {"format": "pt", **(notes or {})}}
-    place = 0
+    header: dict[str, Any] = {_METADATA_KEY: {"format": "pt", **(metadata or {})}}
+    offset = 0
     for name, (dtype, shape) in tensors.items():
         code, item_bytes = DTYPES[dtype]
-        start, place = place, place + math.prod(shape) * item_bytes
-        header[name] = {"dtype": code, "shape": shape, "data_offsets": (start, place)}
+        start, offset = offset, offset + math.prod(shape) * item_bytes
+        header[name] = {"dtype": code, "shape": shape, "data_offsets": (start, offset)}
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
 
 
-def read_notes(path: Path) -> dict[str, str]:
-    """Returns the metadata in the header of a safetensors file. Raises OSError, Unusable."""
+def read_metadata(path: Path) -> dict[str, str]:
+    """Returns the metadata in the header of a safetensors file. Raises OSError, InvalidFileError."""
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
-        text = file.read(length) if length <= _HEADER_BYTES else b""
-    entries = decode(path.name, msgspec.json.Decoder(dict[str, msgspec.Raw]), text)
-    notes: dict[str, str] = decode(path.name, msgspec.json.Decoder(dict[str, str]), entries.get(_METADATA, b"{}"))
-    return notes
+        text = file.read(length) if length <= _MAX_HEADER_BYTES else b""
+    entries = decode_json(path.name, msgspec.json.Decoder(dict[str, msgspec.Raw]), text)
+    metadata: dict[str, str] = decode_json(
+        path.name, msgspec.json.Decoder(dict[str, str]), entries.get(_METADATA_KEY, b"{}")
+    )
+    return metadata
 
 
-def parse(file: str, data: memoryview) -> dict[str, Tensor]:
-    """Returns the tensors of a safetensors file, as views of ``data``. Raises Unusable."""
+def parse_tensors(file: str, data: memoryview) -> dict[str, RawTensor]:
+    """Returns the tensors of a safetensors file, as views of ``data``. Raises InvalidFileError."""
     length = int.from_bytes(data[:8], "little")
-    if not 8 + length <= len(data) or length > _HEADER_BYTES:
+    if not 8 + length <= len(data) or length > _MAX_HEADER_BYTES:
         raise InvalidFileError(f"the header of {file} is incomplete")
-    entries = decode(file, msgspec.json.Decoder(dict[str, msgspec.Raw]), data[8 : 8 + length])
-    entries.pop(_METADATA, None)
-    decoder, values = msgspec.json.Decoder(_Entry), data[8 + length :]
+    entries = decode_json(file, msgspec.json.Decoder(dict[str, msgspec.Raw]), data[8 : 8 + length])
+    entries.pop(_METADATA_KEY, None)
+    decoder, values = msgspec.json.Decoder(_HeaderEntry), data[8 + length :]
     codes = {code: (dtype, item_bytes) for dtype, (code, item_bytes) in DTYPES.items()}
-    tensors: dict[str, Tensor] = {}
-    place = 0
-    found = [(name, decode(file, decoder, raw)) for name, raw in entries.items()]
-    for name, entry in sorted(found, key=lambda item: item[1].data_offsets):
+    tensors: dict[str, RawTensor] = {}
+    offset = 0
+    decoded = [(name, decode_json(file, decoder, raw)) for name, raw in entries.items()]
+    for name, entry in sorted(decoded, key=lambda item: item[1].data_offsets):
         start, stop = entry.data_offsets
         dtype, item_bytes = codes.get(entry.dtype, ("", 0))
-        if not dtype or start != place or stop - start != math.prod(entry.shape) * item_bytes or stop > len(values):
+        if not dtype or start != offset or stop - start != math.prod(entry.shape) * item_bytes or stop > len(values):
             raise InvalidFileError(f"{file} has a wrong position for its tensor {name!r}")
-        tensors[name] = Tensor(dtype, entry.shape, values[start:stop])
-        place = stop
-    if place != len(values):
-        raise InvalidFileError(f"{file} has {len(values) - place} bytes that belong to no tensor")
+        tensors[name] = RawTensor(dtype, entry.shape, values[start:stop])
+        offset = stop
+    if offset != len(values):
+        raise InvalidFileError(f"{file} has {len(values) - offset} bytes that belong to no tensor")
     return tensors
 
 
-def decode(file: str, decoder: msgspec.json.Decoder[Any], text: Any) -> Any:
-    """Decodes the JSON ``text`` of a file. Raises Unusable."""
+def decode_json(file: str, decoder: msgspec.json.Decoder[Any], text: Any) -> Any:
+    """Decodes the JSON ``text`` of a file. Raises InvalidFileError."""
     try:
         return decoder.decode(text)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -10,30 +10,31 @@ from typing import Any
 import msgspec
 
 from paceline.core.checkpoint import safetensors
-from paceline.core.process.table_scalings import Scalings
+from paceline.core.process.table_scalings import ScalingsByTable
 
-_NOTE = "scalings"
-
-
-def as_notes(scalings: Scalings) -> dict[str, str]:
-    return {_NOTE: msgspec.json.encode(scalings).decode()} if any(scalings.values()) else {}
+_METADATA_KEY = "scalings"
 
 
-def read_scalings(path: Path) -> Scalings:
-    """Returns the feature scaling saved in a safetensors file; empty if the file has none. Raises OSError, Unusable."""
-    text = safetensors.read_notes(path).get(_NOTE, "{}")
-    found: Scalings = safetensors.decode(path.name, msgspec.json.Decoder(Scalings), text)
-    return found
+def scalings_to_metadata(scalings: ScalingsByTable) -> dict[str, str]:
+    return {_METADATA_KEY: msgspec.json.encode(scalings).decode()} if any(scalings.values()) else {}
 
 
-def first_scalings(begin_with: str | None, resumed: Mapping[str, Any] | None) -> Scalings:
+def read_scalings(path: Path) -> ScalingsByTable:
+    """Returns the feature scaling saved in a safetensors file; empty if the file has none. Raises OSError,
+    InvalidFileError."""
+    text = safetensors.read_metadata(path).get(_METADATA_KEY, "{}")
+    scalings: ScalingsByTable = safetensors.decode_json(path.name, msgspec.json.Decoder(ScalingsByTable), text)
+    return scalings
+
+
+def initial_scalings(weights_path: str | None, resumed: Mapping[str, Any] | None) -> ScalingsByTable:
     """Returns the feature scaling saved with a run's initial weights: in the ``resumed`` checkpoint, or else in the
-    file ``begin_with``.
+    file ``weights_path``.
     """
     if resumed is not None:
-        own = [document for name, document in resumed.items() if name.startswith("worker-")]
-        return own[0].get("scalings", {}) if own else {}
-    if begin_with is not None:
+        worker_documents = [document for name, document in resumed.items() if name.startswith("worker-")]
+        return worker_documents[0].get("scalings", {}) if worker_documents else {}
+    if weights_path is not None:
         with suppress(OSError, safetensors.InvalidFileError):  # worker 0 also reads this file, and reports errors
-            return read_scalings(Path(begin_with))
+            return read_scalings(Path(weights_path))
     return {}

@@ -1,6 +1,6 @@
 """Saves and restores the learning-rate schedulers of wrapped optimizers, also those that the script has not wrapped.
 
-A scheduler refers to its optimizer, but torch has no list of an optimizer's schedulers. So this module notes each
+A scheduler refers to its optimizer, but torch has no list of an optimizer's schedulers. So this module records each
 scheduler that is created. Importing it before the script runs is enough.
 """
 
@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 from torch import optim
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.params.optimizers import load_settings, restore, settings, stepping
-from paceline.core.params.packing import Tensors, pack, unpack
+from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
+from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.errors import ConfigError
 
 
@@ -30,90 +30,104 @@ class HasOptimizer(Protocol):
     def optimizer(self) -> optim.Optimizer: ...
 
 
-_numbers = count()
+_creation_counter = count()
 # All live schedulers, in the order of their creation.
-_created: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
+_live_schedulers: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
 
 
-def _create(its_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
-    scheduler: LRScheduler = object.__new__(its_class)
-    _created[next(_numbers)] = scheduler
+def _new_and_register(scheduler_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
+    scheduler: LRScheduler = object.__new__(scheduler_class)
+    _live_schedulers[next(_creation_counter)] = scheduler
     return scheduler
 
 
-LRScheduler.__new__ = _create  # type: ignore[method-assign, assignment]
+LRScheduler.__new__ = _new_and_register  # type: ignore[method-assign, assignment]
 
 
-def find_earlier() -> None:
+def register_existing_schedulers() -> None:
     """Registers the schedulers that were created before this module was imported, as can happen under torchrun."""
-    known = set(map(id, _created.values()))
+    registered_ids = set(map(id, _live_schedulers.values()))
     for item in gc.get_objects():
-        if issubclass(type(item), LRScheduler) and id(item) not in known:
-            _created[next(_numbers)] = item
+        if issubclass(type(item), LRScheduler) and id(item) not in registered_ids:
+            _live_schedulers[next(_creation_counter)] = item
 
 
-def find(dist_optimizers: Sequence[HasOptimizer], given: Sequence[Any] = ()) -> list[LRScheduler]:
-    """Returns the schedulers of these wrapped optimizers, and those in ``given``, in the order of their creation."""
-    wrapped, others = {id(dist_optimizer.optimizer) for dist_optimizer in dist_optimizers}, set(map(id, given))
-    created = [scheduler for reference in _created.valuerefs() if (scheduler := reference()) is not None]
-    return [one for one in created if id(one) in others or not wrapped.isdisjoint(_optimizers_of(one))]
+def find_schedulers(dist_optimizers: Sequence[HasOptimizer], extra: Sequence[Any] = ()) -> list[LRScheduler]:
+    """Returns the schedulers of these wrapped optimizers, and those in ``extra``, in the order of their creation."""
+    wrapped, extra_ids = {id(dist_optimizer.optimizer) for dist_optimizer in dist_optimizers}, set(map(id, extra))
+    created = [scheduler for reference in _live_schedulers.valuerefs() if (scheduler := reference()) is not None]
+    return [
+        candidate
+        for candidate in created
+        if id(candidate) in extra_ids or not wrapped.isdisjoint(_optimizer_ids(candidate))
+    ]
 
 
-def _optimizers_of(scheduler: LRScheduler) -> set[int]:
+def _optimizer_ids(scheduler: LRScheduler) -> set[int]:
     optimizer = getattr(scheduler, "optimizer", None)  # not set yet while the scheduler is being created
-    return set(map(id, stepping(optimizer))) if isinstance(optimizer, optim.Optimizer) else set()
+    return set(map(id, inner_optimizers(optimizer))) if isinstance(optimizer, optim.Optimizer) else set()
 
 
-def state(schedulers: Sequence[LRScheduler], tensors: Tensors) -> list[tuple[str, Any]]:
+def pack_scheduler_states(schedulers: Sequence[LRScheduler], tensors: TensorsByKey) -> list[tuple[str, Any]]:
     """Returns the class and the state of each scheduler, and adds the tensors in it to ``tensors``. The state is None
     if a checkpoint cannot hold it."""
-    return [(type(one).__qualname__, _packed(one, tensors, f"schedulers.{i}")) for i, one in enumerate(schedulers)]
+    return [
+        (type(scheduler).__qualname__, _pack_scheduler(scheduler, tensors, f"schedulers.{i}"))
+        for i, scheduler in enumerate(schedulers)
+    ]
 
 
-def _packed(scheduler: LRScheduler, tensors: Tensors, where: str) -> Any:
-    own: Tensors = {}
+def _pack_scheduler(scheduler: LRScheduler, tensors: TensorsByKey, key_prefix: str) -> Any:
+    new_tensors: TensorsByKey = {}
     try:
-        packed = pack(scheduler.state_dict(), own, where)
+        packed = pack(scheduler.state_dict(), new_tensors, key_prefix)
     except ConfigError:
         return None
-    tensors.update(own)
+    tensors.update(new_tensors)
     return packed
 
 
-def load(schedulers: Sequence[LRScheduler], saved: Sequence[tuple[str, Any]], tensors: Tensors) -> None:
+def load_scheduler_states(
+    schedulers: Sequence[LRScheduler], saved: Sequence[tuple[str, Any]], tensors: TensorsByKey
+) -> None:
     """Restores the schedulers from their ``saved`` states. Skips a scheduler whose class differs from the saved one."""
-    # Match from the newest scheduler backwards: either list may begin with old ones that the script has discarded.
-    for scheduler, (name, its_state) in zip(reversed(schedulers), reversed(saved), strict=False):
-        if its_state is not None and name == type(scheduler).__qualname__:
-            scheduler.load_state_dict(unpack(its_state, tensors))
+    # Match from the latest scheduler backwards: either list may begin with old ones that the script has discarded.
+    for scheduler, (name, packed_state) in zip(reversed(schedulers), reversed(saved), strict=False):
+        if packed_state is not None and name == type(scheduler).__qualname__:
+            scheduler.load_state_dict(unpack(packed_state, tensors))
 
 
 @contextmanager
-def held(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
+def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
     """Makes ``step()`` of these schedulers do nothing during the block."""
-    own_steps = [vars(one).get("step") for one in schedulers]
-    for one in schedulers:
-        vars(one)["step"] = wraps(one.step)(lambda *_, **__: None)  # ``needs_nothing`` reads the signature
+    original_steps = [vars(scheduler).get("step") for scheduler in schedulers]
+    for scheduler in schedulers:
+        # ``steps_without_metric`` reads the signature.
+        vars(scheduler)["step"] = wraps(scheduler.step)(lambda *_, **__: None)
     try:
         yield
     finally:
-        for one, step in zip(schedulers, own_steps, strict=True):
-            vars(one).update(step=step) if step is not None else vars(one).pop("step")
+        for scheduler, step in zip(schedulers, original_steps, strict=True):
+            vars(scheduler).update(step=step) if step is not None else vars(scheduler).pop("step")
 
 
-_CHANGED = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change
+_SCHEDULED_KEYS = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change
 
 
-def outer(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
+def replayable_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
     """Returns the top-level schedulers whose learning rate depends only on their step count. Leaves out those nested in
     another scheduler, such as ``SequentialLR``.
     """
-    inner = {id(part) for one in schedulers for part in getattr(one, "_schedulers", ())}
-    own = [one for one in schedulers if id(one) not in inner]
-    return [one for one in own if isinstance(getattr(one, "last_epoch", None), int) and needs_nothing(one)]
+    inner = {id(nested) for scheduler in schedulers for nested in getattr(scheduler, "_schedulers", ())}
+    top_level = [scheduler for scheduler in schedulers if id(scheduler) not in inner]
+    return [
+        scheduler
+        for scheduler in top_level
+        if isinstance(getattr(scheduler, "last_epoch", None), int) and steps_without_metric(scheduler)
+    ]
 
 
-def needs_nothing(scheduler: LRScheduler) -> bool:
+def steps_without_metric(scheduler: LRScheduler) -> bool:
     """True if the scheduler's ``step`` takes no argument, so that its rate depends only on the number of steps."""
     try:
         inspect.signature(scheduler.step).bind()
@@ -122,24 +136,30 @@ def needs_nothing(scheduler: LRScheduler) -> bool:
     return True
 
 
-class Replay:
+class SchedulerReplayer:
     """Sets a scheduler to a given step count: restores a snapshot taken in ``__init__``, then steps it forward."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
-        self._scheduler, self._state, self._steps = scheduler, dict(scheduler.state_dict()), scheduler.last_epoch
-        groups = settings(scheduler.optimizer)
-        self._rates = [restore({key: group[key] for key in _CHANGED if key in group}) for group in groups]
+        self._scheduler, self._initial_state, self._initial_step = (
+            scheduler,
+            dict(scheduler.state_dict()),
+            scheduler.last_epoch,
+        )
+        groups = get_hyperparameters(scheduler.optimizer)
+        self._initial_group_values = [
+            lists_to_tuples({key: group[key] for key in _SCHEDULED_KEYS if key in group}) for group in groups
+        ]
 
-    def to(self, steps: int) -> None:
+    def seek_to_step(self, steps: int) -> None:
         """Rewinds or advances the scheduler to step ``steps``. Cannot rewind past the snapshot taken in
         ``__init__``.
         """
-        steps = max(steps, self._steps)
+        steps = max(steps, self._initial_step)
         if self._scheduler.last_epoch == steps:
             return
-        self._scheduler.load_state_dict(self._state)
-        load_settings(self._scheduler.optimizer, self._rates)
+        self._scheduler.load_state_dict(self._initial_state)
+        load_hyperparameters(self._scheduler.optimizer, self._initial_group_values)
         # Avoids torch's warning that the scheduler steps before the optimizer.
         self._scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-        for _ in range(steps - self._steps):
+        for _ in range(steps - self._initial_step):
             self._scheduler.step()

@@ -18,58 +18,62 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.checkpoint import schedulers
-from paceline.core.checkpoint.embedding_manifest import SavedRows
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.kept_values import KeptValues, Values
-from paceline.core.checkpoint.script_setup import ScriptSetup
+from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.exchange.average_buffers import ModelBuffers
-from paceline.core.params.packing import Tensors, pack, tensor_of, unpack
+from paceline.core.params.packing import TensorsByKey, bytes_to_tensor, pack, unpack
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
 from paceline.protocol.applied_steps import RecentSteps
 
 # Makes the embedding servers snapshot their rows. Arguments: the checkpoint's number, and for each optimizer the recent
 # steps that the snapshot must include.
-KeepRows = Callable[[int, dict[int, RecentSteps]], SavedRows]
-VARIABLES = "variables"  # in a worker's state: the key of their snapshot, and of the loader in whose loop it was taken
+SnapshotEmbeddingsFn = Callable[[int, dict[int, RecentSteps]], EmbeddingManifest]
+# In a worker's state: the key of their snapshot, and of the loader in whose loop it was taken.
+VARIABLES_KEY = "variables"
 
 
-class KeptOptimizer(schedulers.HasOptimizer, Protocol):
+class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
     """A worker's own hyper-parameters and state of one wrapped optimizer. The worker may be on another host."""
 
     @property
-    def settings(self) -> Any: ...
+    def hyperparameters(self) -> Any: ...
 
-    def own_state(self) -> dict[int, dict[str, Any]]: ...
+    def local_state(self) -> dict[int, dict[str, Any]]: ...
 
-    def load_settings(self, groups: Any) -> None: ...
+    def load_hyperparameters(self, groups: Any) -> None: ...
 
-    def load_own_state(self, state: dict[int, dict[str, Any]]) -> None: ...
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None: ...
 
 
 class ScriptState:
     """Saves and restores a worker's own state, including all objects that the script has passed to ``run.keep``."""
 
-    is_of_this_process = True  # False if the script runs on another machine
+    is_script_local = True  # False if the script runs on another host
 
     def __init__(self) -> None:
-        self._objects: list[Any] = []
-        self.values = KeptValues()
-        self.buffers: list[ModelBuffers] = []
+        self._kept_objects: list[Any] = []
+        self.kept_values = KeptValues()
+        self.model_buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
         # A callback that restores hyper-parameters and model buffers. Set if a state was loaded before the script
         # wrapped its optimizers; call it once they are wrapped.
-        self.rest: Callable[[], None] | None = None
-        self.rows: KeepRows | None = None  # takes a snapshot on the embedding servers, if the script uses any
-        self.setup: ScriptSetup | None = None  # applies edited hyper-parameters; None in a remote worker's proxy
+        self.deferred_load: Callable[[], None] | None = None
+        # Takes a snapshot on the embedding servers, if the script uses any.
+        self.snapshot_embeddings: SnapshotEmbeddingsFn | None = None
+        # Applies edited hyper-parameters; None in a remote worker's proxy.
+        self.setup_checker: ResumeSetupChecker | None = None
         self.before_checkpoint: Callable[[], None] = lambda: None
-        self.is_in_snapshot = False  # True if a replacement gets its state from its snapshot (``kept_state.py``)
-        self.snapshot_of_variables: Callable[[], tuple[int, bytes] | None] = lambda: None
+        # True if a replacement gets its state from its snapshot (``single_worker_state.py``).
+        self.is_in_variable_snapshot = False
+        self.take_variable_snapshot: Callable[[], tuple[int, bytes] | None] = lambda: None
 
     @property
-    def objects(self) -> Sequence[Any]:
-        return self._objects
+    def kept_objects(self) -> Sequence[Any]:
+        return self._kept_objects
 
-    def add(self, item: Any) -> None:
+    def keep_object(self, item: Any) -> None:
         """Saves ``item`` in every checkpoint. Raises ConfigError if it has no ``state_dict`` or ``load_state_dict``."""
         if not (callable(getattr(item, "state_dict", None)) and callable(getattr(item, "load_state_dict", None))):
             raise ConfigError(
@@ -77,153 +81,160 @@ class ScriptState:
                 fix="add state_dict() and load_state_dict() to its class; save numbers, text, lists, dicts or tensors",
             )
         pack(item.state_dict(), {}, type(item).__name__)
-        if not self.has(item):
-            self._objects.append(item)
+        if not self.is_kept(item):
+            self._kept_objects.append(item)
 
     def keep(self, objects: Iterable[Any], values: dict[str, Any]) -> Values:
         """Implements ``run.keep``: registers objects and named values, so that checkpoints save them."""
         for item in objects:
-            self.add(item)
-        kept = Values(**values)
-        self.values.add(kept)
-        return kept
+            self.keep_object(item)
+        namespace = Values(**values)
+        self.kept_values.add(namespace)
+        return namespace
 
-    def has(self, item: Any) -> bool:
-        return any(item is known for known in (*self._objects, *self.values))
+    def is_kept(self, item: Any) -> bool:
+        return any(item is kept_item for kept_item in (*self._kept_objects, *self.kept_values))
 
     def add_buffers(self, buffers: ModelBuffers) -> None:
-        self.buffers.append(buffers)
+        self.model_buffers.append(buffers)
 
-    def state(
-        self, dist_optimizers: Sequence[KeptOptimizer], tensors: Tensors, *, random: bool = False
+    def pack_state(
+        self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
     ) -> dict[str, Any]:
         """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
-        the next step). ``random``: includes random generators and the script's variables, as a checkpoint does. Raises
-        ConfigError."""
-        if random:
+        the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
+        Raises ConfigError."""
+        if with_rng:
             self.before_checkpoint()
-        states = {"random": pack(random_states(), tensors, "random")} if random else {}
-        if random and (variables := self.snapshot_of_variables()) is not None:
-            states[VARIABLES], tensors[VARIABLES] = variables[0], tensor_of(variables[1])
-        buffers = [buffer for model in self.buffers for _, buffer in model]
-        objects = self._without_schedulers()
+        states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
+        if with_rng and (variables := self.take_variable_snapshot()) is not None:
+            states[VARIABLES_KEY], tensors[VARIABLES_KEY] = variables[0], bytes_to_tensor(variables[1])
+        buffers = [buffer for model in self.model_buffers for _, buffer in model]
+        objects = self._non_scheduler_objects()
         return states | {
             "objects": [pack(o.state_dict(), tensors, f"kept.{i}") for i, o in enumerate(objects)],
             "kinds": [type(item).__qualname__ for item in objects],
-            "values": pack(self.values.state(), tensors, "values"),
-            "schedulers": schedulers.state(self.find_schedulers(dist_optimizers), tensors),
+            "values": pack(self.kept_values.state_dict(), tensors, "values"),
+            "schedulers": schedulers.pack_scheduler_states(self.find_schedulers(dist_optimizers), tensors),
             "settings": [
-                pack(dist_optimizer.settings, tensors, f"settings.{i}")
+                pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
             ],
             "own": [
-                pack(dist_optimizer.own_state(), tensors, f"own.{i}")
+                pack(dist_optimizer.local_state(), tensors, f"own.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
             ],
-            "setup": None if self.setup is None else self.setup.state(),
-            "scalings": table_scalings.made,
+            "setup": None if self.setup_checker is None else self.setup_checker.state_dict(),
+            "scalings": table_scalings.fitted_scalings,
             "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
         }
 
-    def load(
+    def load_state(
         self,
         document: dict[str, Any],
-        tensors: Tensors,
-        dist_optimizers: Sequence[KeptOptimizer],
+        tensors: TensorsByKey,
+        dist_optimizers: Sequence[LocalOptimizerState],
         *,
-        random: bool = False,
+        with_rng: bool = False,
     ) -> None:
-        """Restores a worker's state from the result of ``state()``. ``random``: also restores the random generators.
+        """Restores a worker's state from the result of ``state()``. ``with_rng``: also restores the random generators.
 
         Raises ConfigError if the script now passes other objects to ``run.keep``.
         """
         # Checkpoints of version 0.1.0 store only wrapped schedulers, and list them under "objects".
-        objects = self._without_schedulers() if "schedulers" in document else self._objects
-        kinds = [type(item).__qualname__ for item in objects]
-        if document["kinds"] != kinds:
+        objects = self._non_scheduler_objects() if "schedulers" in document else self._kept_objects
+        class_names = [type(item).__qualname__ for item in objects]
+        if document["kinds"] != class_names:
             raise ConfigError(
-                f"the checkpoint does not fit the script: it has the state of {_listed(document['kinds'])}, the script "
-                f"now has {_listed(kinds)}",
+                f"the checkpoint does not fit the script: it has the state of "
+                f"{_format_class_names(document['kinds'])}, the script "
+                f"now has {_format_class_names(class_names)}",
                 why="a resumed script must pass the same objects to run.keep",
                 fix="resume with the unchanged script, or start a new run: paceline run",
             )
-        if self.setup is not None:
-            self.setup.before_restoring()
+        if self.setup_checker is not None:
+            self.setup_checker.before_restoring()
         for item, state in zip(objects, document["objects"], strict=True):
             item.load_state_dict(unpack(state, tensors))
-        self.values.load(unpack(document.get("values", {}), tensors))
+        self.kept_values.load_state_dict(unpack(document.get("values", {}), tensors))
         if document["settings"] and not dist_optimizers:
-            self.rest = partial(self._load_wrapped, document, tensors, dist_optimizers)
+            self.deferred_load = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
         else:
-            self._load_wrapped(document, tensors, dist_optimizers)
-        if random:
+            self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
+        if with_rng:
             load_random_states(unpack(document["random"], tensors))
 
-    def _load_wrapped(
-        self, document: dict[str, Any], tensors: Tensors, dist_optimizers: Sequence[KeptOptimizer]
+    def _load_optimizers_and_buffers(
+        self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
     ) -> None:
-        self.rest = None
-        if self.setup is not None:
-            self.setup.before_restoring()  # again, for optimizers that were wrapped after ``load``
-        schedulers.load(self.find_schedulers(dist_optimizers), document.get("schedulers", ()), tensors)
-        for dist_optimizer, settings, own in zip(dist_optimizers, document["settings"], document["own"], strict=True):
-            dist_optimizer.load_settings(unpack(settings, tensors))
-            dist_optimizer.load_own_state(unpack(own, tensors))
-        if self.setup is not None:
-            self.setup.after_restoring(document.get("setup"), is_checkpoint="random" in document)
-        places = [(model, place) for model in self.buffers for place in range(len(model))]
-        for (model, place), value in zip(places, document["buffers"], strict=True):
-            model.set(place, unpack(value, tensors))
+        self.deferred_load = None
+        if self.setup_checker is not None:
+            self.setup_checker.before_restoring()  # again, for optimizers that were wrapped after ``load_state``
+        schedulers.load_scheduler_states(self.find_schedulers(dist_optimizers), document.get("schedulers", ()), tensors)
+        for dist_optimizer, settings, local_state in zip(
+            dist_optimizers, document["settings"], document["own"], strict=True
+        ):
+            dist_optimizer.load_hyperparameters(unpack(settings, tensors))
+            dist_optimizer.load_local_state(unpack(local_state, tensors))
+        if self.setup_checker is not None:
+            self.setup_checker.after_restoring(document.get("setup"), is_checkpoint="random" in document)
+        positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
+        for (model, index), value in zip(positions, document["buffers"], strict=True):
+            model.assign(index, unpack(value, tensors))
 
     @contextmanager
-    def unchanged(self, dist_optimizers: Sequence[KeptOptimizer], *, random: bool) -> Iterator[Callable[[], None]]:
-        """Holds the schedulers during the block, and restores the worker's state after it. ``random``: also the global
-        random generators. Yields a function that restores the state at once. Raises ConfigError."""
-        tensors: Tensors = {}
-        document, states = self.state(dist_optimizers, tensors), random_states()
+    def preserve_state(
+        self, dist_optimizers: Sequence[LocalOptimizerState], *, with_rng: bool
+    ) -> Iterator[Callable[[], None]]:
+        """Freezes the schedulers during the block, and restores the worker's state after it. ``with_rng``: also the
+        global random generators. Yields a function that restores the state at once. Raises ConfigError."""
+        tensors: TensorsByKey = {}
+        document, states = self.pack_state(dist_optimizers, tensors), get_random_states()
         tensors = {key: tensor.clone() for key, tensor in tensors.items()}
         try:
-            with schedulers.held(self.find_schedulers(dist_optimizers)):
-                yield partial(self.load, document, tensors, dist_optimizers)
+            with schedulers.freeze_schedulers(self.find_schedulers(dist_optimizers)):
+                yield partial(self.load_state, document, tensors, dist_optimizers)
         finally:
-            self.load(document, tensors, dist_optimizers)
-            if random:
+            self.load_state(document, tensors, dist_optimizers)
+            if with_rng:
                 load_random_states(states)
 
     def find_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[LRScheduler]:
         """Returns the script's learning-rate schedulers, in the order of their creation."""
-        return schedulers.find(dist_optimizers, self._objects)
+        return schedulers.find_schedulers(dist_optimizers, self._kept_objects)
 
-    def kinds_of_history(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[str]:
+    def stateful_class_names(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[str]:
         """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step
         count, such as ``ReduceLROnPlateau``.
         """
-        return [type(item).__name__ for item in self.with_history(dist_optimizers)]
+        return [type(item).__name__ for item in self.stateful_objects(dist_optimizers)]
 
-    def with_history(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[Any]:
-        others = [item for item in self.find_schedulers(dist_optimizers) if not schedulers.needs_nothing(item)]
-        return [*self._without_schedulers(), *others]
+    def stateful_objects(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[Any]:
+        stateful_schedulers = [
+            item for item in self.find_schedulers(dist_optimizers) if not schedulers.steps_without_metric(item)
+        ]
+        return [*self._non_scheduler_objects(), *stateful_schedulers]
 
-    def _without_schedulers(self) -> list[Any]:
-        return [item for item in self._objects if not isinstance(item, LRScheduler)]
+    def _non_scheduler_objects(self) -> list[Any]:
+        return [item for item in self._kept_objects if not isinstance(item, LRScheduler)]
 
 
 def load_random_states(states: dict[str, Any]) -> None:
     random.setstate(states["python"])
-    name, keys, place, has_gauss, gauss = states["numpy"]
-    np.random.set_state((name, keys.astype(np.uint32), place, has_gauss, gauss))
+    name, keys, position, has_gauss, gauss = states["numpy"]
+    np.random.set_state((name, keys.astype(np.uint32), position, has_gauss, gauss))
     torch.set_rng_state(states["torch"])
     if states["cuda"] and torch.cuda.is_available():
         for device, state in enumerate(states["cuda"][: torch.cuda.device_count()]):  # this host may have fewer GPUs
             torch.cuda.set_rng_state(state, device)
 
 
-def random_states() -> dict[str, Any]:
+def get_random_states() -> dict[str, Any]:
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_available() and torch.cuda.is_initialized() else []
     name, keys, *rest = np.random.get_state()
     numpy = (name, np.asarray(keys, dtype=np.int64), *rest)
     return {"python": random.getstate(), "numpy": numpy, "torch": torch.get_rng_state(), "cuda": cuda}
 
 
-def _listed(kinds: Sequence[str]) -> str:
-    return ", ".join(kinds) or "nothing"
+def _format_class_names(class_names: Sequence[str]) -> str:
+    return ", ".join(class_names) or "nothing"

@@ -8,7 +8,7 @@ from typing import Any
 from paceline.paces import Pace, parse_pace
 
 
-def counted_for(pace: Pace, state: Mapping[str, Any]) -> dict[str, Any]:
+def convert_step_counts(pace: Pace, state: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the checkpoint's ``state`` with its step counts converted to the synchronization mode ``pace``. At
     ``local:H``, an optimizer's counter counts parameter averagings; in all other modes it counts steps.
     """
@@ -16,6 +16,6 @@ def counted_for(pace: Pace, state: Mapping[str, Any]) -> dict[str, Any]:
     if was_local == pace.averages_parameters:
         return dict(state)
     if pace.averages_parameters:
-        return {**state, "exchanges": [known | {"steps": step} for known in state["exchanges"]]}
-    leading = {"leading": (state["leading"][0], step, step)} if "leading" in state else {}
-    return {**state, "exchanges": [known | {"number": step} for known in state["exchanges"]], **leading}
+        return {**state, "exchanges": [counters | {"steps": step} for counters in state["exchanges"]]}
+    primary = {"leading": (state["leading"][0], step, step)} if "leading" in state else {}
+    return {**state, "exchanges": [counters | {"number": step} for counters in state["exchanges"]], **primary}

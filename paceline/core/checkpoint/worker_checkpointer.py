@@ -13,164 +13,187 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from paceline.core.checkpoint import snapshot
-from paceline.core.checkpoint.checkpoint_schedule import SaveTimes
-from paceline.core.checkpoint.checkpoints import ROWS
-from paceline.core.checkpoint.script_state import VARIABLES, ScriptState
+from paceline.core.checkpoint import checkpoint_tensors
+from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
+from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.recent_steps import recent_steps
-from paceline.core.params.packing import Tensors, tensor_of
-from paceline.core.process.context import Context
-from paceline.core.variables.variable_files import STEM
-from paceline.errors import PacelineError, warning
+from paceline.core.exchange.recent_steps import read_recent_steps
+from paceline.core.params.packing import TensorsByKey, bytes_to_tensor
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.variables.variable_files import CHECKPOINT_FILE_PREFIX
+from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
-from paceline.protocol.update_log import Entry
+from paceline.protocol.update_log import LogEntry
 
 # Bytes of embedding rows whose saving is assumed to cost one second of training time. With this value, automatic
 # checkpoints are 100 s apart per GB of rows.
-_ROW_BYTES_A_SECOND = 2e9
+_EMBEDDING_BYTES_PER_S = 2e9
 
 
 class WorkerCheckpointer:
-    """Decides when a worker saves its part of a checkpoint. Calls ``position`` under the run's lock, for all workers'
-    positions in their data, and ``own_state`` for additional state of this worker."""
+    """Decides when a worker saves its part of a checkpoint. Calls ``get_data_position`` under the run's lock, for all
+    workers' positions in their data, and ``get_extra_state`` for additional state of this worker."""
 
     def __init__(
         self,
-        context: Context,
+        context: ProcessContext,
         dist_optimizers: Sequence[DistOptimizer],
-        keeper: ScriptState,
+        script_state: ScriptState,
         *,
-        position: Callable[[], dict[str, Any]],
-        own_state: Callable[[], dict[str, Any]],
+        get_data_position: Callable[[], dict[str, Any]],
+        get_extra_state: Callable[[], dict[str, Any]],
     ) -> None:
         self._context, self._run_state, self._dist_optimizers = context, context.run_state, dist_optimizers
-        self._every, self._times = context.job.checkpoint_steps, SaveTimes(context.job)
+        self._interval_steps, self._timer = context.job.checkpoint_steps, CheckpointTimer(context.job)
         self._has_warned = False  # True once the user was warned that automatic checkpoints cannot be saved
-        self._due = self._step = self._saved = 0
-        self._shares = False
-        self.keeper = keeper
-        # Gets a new snapshot of the script's variables, if there is one, and returns the file with the newest.
-        self.file_of_variables: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
+        self._due_checkpoint_id = self._checkpoint_step = self._saved_checkpoint_id = 0
+        self._saves_shared_state = False
+        self.script_state = script_state
+        # Gets a new snapshot of the script's variables, if there is one, and returns the file with the latest.
+        self.get_variables_file: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
         # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
-        self.followed: Mapping[int, int] = {}
-        self._rows_s = 0.0  # estimated training time lost to writing the last checkpoint's embedding rows
-        self._position, self._own_state = position, own_state
+        self.embedding_reported_steps: Mapping[int, int] = {}
+        # Estimated training time lost to writing the last checkpoint's embedding rows.
+        self._embedding_save_time_s = 0.0
+        self._get_data_position, self._get_extra_state = get_data_position, get_extra_state
 
     @property
-    def is_timed(self) -> bool:
-        return self._times.is_regular
+    def is_time_based(self) -> bool:
+        return self._timer.is_time_based
 
     @property
-    def is_worthwhile(self) -> bool:
+    def should_save_on_error(self) -> bool:
         """True if a checkpoint is worth saving, should the script raise an exception now."""
-        return self._times.is_worthwhile
+        return self._timer.should_save_on_error
 
     @property
-    def is_late(self) -> bool:
+    def should_request_timed_save(self) -> bool:
         """True if a timed checkpoint is due and this worker must request it, as the lowest rank that is training."""
-        if not self._times.is_due:
+        if not self._timer.is_due:
             return False
         run_state = self._run_state
-        if self._times.is_chosen and any(marks & 1 for marks in run_state.strikes):
+        if self._timer.is_automatic and any(flags & 1 for flags in run_state.nonfinite_history):
             return False  # training may be diverging: keeps the last good checkpoint
-        return all(run_state.gone[worker] or run_state.parked[worker] for worker in range(self._context.rank))
+        return all(
+            run_state.worker_state[worker] or run_state.wait_state[worker] for worker in range(self._context.rank)
+        )
 
-    def was_asked_for(self) -> None:
+    def on_save_requested(self) -> None:
         """Restarts the timer for the next checkpoint. Called when this worker has requested a checkpoint."""
-        self._times.restart()
+        self._timer.restart()
 
-    def after(self, number: int, before: int, step: int, *, shares: bool, is_asked: bool) -> None:
-        """Requests checkpoint ``number`` if a checkpoint is due between training steps ``before`` and ``step``, or if
-        ``is_asked``. ``shares``: includes the shared parameters and optimizer state."""
-        if is_asked or (self._every is not None and step // self._every > before // self._every):
-            self.want(number, step, shares=shares)
+    def schedule_if_due(
+        self, checkpoint_id: int, previous_step: int, step: int, *, with_shared_state: bool, is_requested: bool
+    ) -> None:
+        """Requests checkpoint ``checkpoint_id`` if a checkpoint is due between training steps ``previous_step`` and
+        ``step``, or if ``is_requested``. ``with_shared_state``: includes the shared parameters and optimizer state."""
+        if is_requested or (
+            self._interval_steps is not None and step // self._interval_steps > previous_step // self._interval_steps
+        ):
+            self.schedule_checkpoint(checkpoint_id, step, with_shared_state=with_shared_state)
 
-    def want(self, number: int, step: int, *, shares: bool) -> None:
-        """Makes this worker save its part of checkpoint ``number`` before its next step. ``shares``: the part includes
-        the shared parameters and optimizer state."""
-        self._times.restart()
-        if number > self._run_state.checkpoint:
-            self._due, self._step, self._shares = number, step, shares
+    def schedule_checkpoint(self, checkpoint_id: int, step: int, *, with_shared_state: bool) -> None:
+        """Makes this worker save its part of checkpoint ``checkpoint_id`` before its next step. ``with_shared_state``:
+        the part includes the shared parameters and optimizer state."""
+        self._timer.restart()
+        if checkpoint_id > self._run_state.checkpoint_step:
+            self._due_checkpoint_id, self._checkpoint_step, self._saves_shared_state = (
+                checkpoint_id,
+                step,
+                with_shared_state,
+            )
 
     @property
     def is_due(self) -> bool:
         """True if this worker must save its part of a checkpoint before its next step."""
-        return self._due > self._saved or self._run_state.checkpoint > self._saved
+        return (
+            self._due_checkpoint_id > self._saved_checkpoint_id
+            or self._run_state.checkpoint_step > self._saved_checkpoint_id
+        )
 
-    def at_step_boundary(self) -> None:
+    def save_if_due(self) -> None:
         """Saves this worker's part of a checkpoint if one is due. Call it between two steps."""
         if self.is_due:
             self._save()
 
     def _save(self) -> None:
-        begun_s = time.monotonic()
+        start_s = time.monotonic()
         try:
-            if self._due > self._run_state.checkpoint and self._shares:
-                self._send_shared()
-            self._saved = max(self._due, self._run_state.checkpoint)
-            tensors: Tensors = {}
+            if self._due_checkpoint_id > self._run_state.checkpoint_step and self._saves_shared_state:
+                self._send_shared_state()
+            self._saved_checkpoint_id = max(self._due_checkpoint_id, self._run_state.checkpoint_step)
+            tensors: TensorsByKey = {}
             name = f"worker-{self._context.rank}"
-            own = self.keeper.state(self._dist_optimizers, tensors, random=True) | self._own_state()
-            groups = {name: tensors} | self._variables(own, tensors)
-            snapshot.send(self._context.channel, self._saved, 0, groups, {name: own})
+            worker_state = (
+                self.script_state.pack_state(self._dist_optimizers, tensors, with_rng=True) | self._get_extra_state()
+            )
+            groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
+            checkpoint_tensors.send_checkpoint_part(
+                self._context.channel, self._saved_checkpoint_id, 0, groups, {name: worker_state}
+            )
         except PacelineError as error:
-            self._saved = max(self._due, self._saved)
+            self._saved_checkpoint_id = max(self._due_checkpoint_id, self._saved_checkpoint_id)
             if not (self._is_optional and self._has_warned):
-                what = f"the checkpoint of step {self._step} was not saved: {error.what}"
-                self._context.channel.send(messages.UserNotice(warning(what, why=error.why, fix=error.fix)))
+                what = f"the checkpoint of step {self._checkpoint_step} was not saved: {error.what}"
+                self._context.channel.send(messages.UserNotice(format_warning(what, why=error.why, fix=error.fix)))
             self._has_warned = self._is_optional
-        self._times.saved(time.monotonic() - begun_s + self._rows_s)
-        self._due, self._shares = 0, False
+        self._timer.on_saved(time.monotonic() - start_s + self._embedding_save_time_s)
+        self._due_checkpoint_id, self._saves_shared_state = 0, False
 
-    def _variables(self, own: dict[str, Any], tensors: Tensors) -> dict[str, Tensors]:
+    def _extract_variables_file(self, worker_state: dict[str, Any], tensors: TensorsByKey) -> dict[str, TensorsByKey]:
         """Takes the script's variables out of the worker's state, and returns them as a file of their own."""
-        loader, new = own.pop(VARIABLES, None), tensors.pop(VARIABLES, None)
-        data = self.file_of_variables(None if new is None else (loader, new.numpy().data))
-        return {f"{STEM}{self._context.rank}": {VARIABLES: tensor_of(data)}} if data else {}
+        loader, new = worker_state.pop(VARIABLES_KEY, None), tensors.pop(VARIABLES_KEY, None)
+        data = self.get_variables_file(None if new is None else (loader, new.numpy().data))
+        return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: bytes_to_tensor(data)}} if data else {}
 
     @property
     def _is_optional(self) -> bool:
         """True for a checkpoint that the user has not asked for, neither by an option nor by Ctrl-C."""
-        return self._times.is_chosen and not self._run_state.interrupt
+        return self._timer.is_automatic and not self._run_state.is_interrupted
 
-    def _send_shared(self) -> None:
-        run_state, number = self._run_state, self._due
+    def _send_shared_state(self) -> None:
+        run_state, checkpoint_id = self._run_state, self._due_checkpoint_id
         with self._context.lock:
-            if number <= run_state.checkpoint:
+            if checkpoint_id <= run_state.checkpoint_step:
                 return
-            entries = [dist_optimizer.append_save() for dist_optimizer in self._dist_optimizers]
-            state = self._position() | {
-                "step": self._step,
+            entries = [dist_optimizer.append_save_entry() for dist_optimizer in self._dist_optimizers]
+            state = self._get_data_position() | {
+                "step": self._checkpoint_step,
                 "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
                 "pace": str(self._context.job.pace),
             }
-            run_state.request_checkpoint(number)
-        groups = snapshot.shared_groups(self._dist_optimizers, self.keeper.models)
+            run_state.request_checkpoint(checkpoint_id)
+        groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self.script_state.models)
         if self._is_optional:
-            snapshot.check_memory(groups)
+            checkpoint_tensors.check_free_memory(groups)
 
         def send() -> None:
-            documents = {"state": state} | self._keep_rows(number, entries)
-            snapshot.send(self._context.channel, number, self._step, groups, documents)
+            documents = {"state": state} | self._snapshot_embeddings(checkpoint_id, entries)
+            checkpoint_tensors.send_checkpoint_part(
+                self._context.channel, checkpoint_id, self._checkpoint_step, groups, documents
+            )
 
-        self._in_turn(list(zip(self._dist_optimizers, entries, strict=True)), send)
+        self._copy_while_updates_paused(list(zip(self._dist_optimizers, entries, strict=True)), send)
 
-    def _keep_rows(self, number: int, entries: Sequence[Entry | None]) -> dict[str, Any]:
+    def _snapshot_embeddings(self, checkpoint_id: int, entries: Sequence[LogEntry | None]) -> dict[str, Any]:
         """Makes the embedding servers snapshot their rows, which the launcher fetches later. Returns the checkpoint's
         JSON document that describes the snapshot.
         """
-        if not self.followed or self.keeper.rows is None:
+        if not self.embedding_reported_steps or self.script_state.snapshot_embeddings is None:
             return {}
-        recent = {i: recent_steps(self._dist_optimizers[i], since, entries[i]) for i, since in self.followed.items()}
-        saved = self.keeper.rows(number, recent)
-        self._rows_s = saved.size_bytes / _ROW_BYTES_A_SECOND
-        return {ROWS: saved}
+        recent = {
+            i: read_recent_steps(self._dist_optimizers[i], since, entries[i])
+            for i, since in self.embedding_reported_steps.items()
+        }
+        saved = self.script_state.snapshot_embeddings(checkpoint_id, recent)
+        self._embedding_save_time_s = saved.size_bytes / _EMBEDDING_BYTES_PER_S
+        return {EMBEDDING_FILE_PREFIX: saved}
 
-    def _in_turn(self, waiting: list[tuple[DistOptimizer, Any]], copy: Callable[[], None]) -> None:
+    def _copy_while_updates_paused(self, pending: list[tuple[DistOptimizer, Any]], copy: Callable[[], None]) -> None:
         """Calls ``copy`` while no process updates the parameters of any wrapped optimizer."""
-        if not waiting:
+        if not pending:
             copy()
             return
-        (dist_optimizer, entry), *others = waiting
-        dist_optimizer.save(entry, lambda: self._in_turn(others, copy))
+        (dist_optimizer, entry), *remaining = pending
+        dist_optimizer.run_checkpoint_copy(entry, lambda: self._copy_while_updates_paused(remaining, copy))

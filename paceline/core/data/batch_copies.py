@@ -16,9 +16,9 @@ def may_reuse_buffers(loader: Any) -> bool:
     return isinstance(loader, DataLoader) and collate is not default_collate and not getattr(loader, "num_workers", 0)
 
 
-def copy_of(batch: Any) -> Any:
+def try_copy_batch(batch: Any) -> Any:
     """Returns a copy of tensors, arrays, numbers and texts in tuples, lists and dicts; None for any other batch."""
-    values, shape = tree_flatten(batch)
+    values, spec = tree_flatten(batch)
     copies: list[Any] = []
     for value in values:
         if type(value) is torch.Tensor and not value.requires_grad:
@@ -29,4 +29,4 @@ def copy_of(batch: Any) -> Any:
             copies.append(value)
         else:
             return None
-    return tree_unflatten(copies, shape)
+    return tree_unflatten(copies, spec)

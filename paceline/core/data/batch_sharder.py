@@ -1,7 +1,7 @@
 """Divides a loader's batches among the workers.
 
-``ByBatch`` is for data that can only be read from beginning to end, such as a stream or a generator. Every worker reads
-all batches in the same order, and gives its script only its own.
+``StreamSharder`` is for data that can only be read from beginning to end, such as a stream or a generator. Every worker
+reads all batches in the same order, and gives its script only its own.
 """
 
 from __future__ import annotations
@@ -18,144 +18,182 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import fingerprint_of_batch
-from paceline.core.data.indexed_batches import StepReader, StreamSteps, in_steps
-from paceline.core.data.loader_iterator import Item, LeaseCalls, LoaderCalls, WorkerLoader, length_of
+from paceline.core.data.indexed_batches import StepReader, StreamStepReader, iter_claimed_batches
+from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, WorkerLoader, length_or_none
 from paceline.core.data.sample_count import count_samples
-from paceline.core.data.seeds import drawn_alike
-from paceline.core.data.split_batches import collated_in_pieces
+from paceline.core.data.seeds import iter_with_isolated_rng
+from paceline.core.data.split_batches import split_collated_batches
 
 T = TypeVar("T")
-Count: TypeAlias = "Callable[[Any], int]"
+CountSamplesFn: TypeAlias = "Callable[[Any], int]"
 
 
 class BatchSharder(WorkerLoader):
-    """Divides a loader's batches among workers. ``count``: the script's own function to count a batch's samples."""
+    """Divides a loader's batches among workers. ``sample_counter``: the script's own function to count a batch's
+    samples."""
 
-    def __init__(self, index: int, part: DataShard, passes: LoaderCalls, count: Count | None) -> None:
-        super().__init__(index, passes)
-        self._part, self.count = part, count
+    def __init__(
+        self, loader_id: int, data_shard: DataShard, epoch_tracker: LoaderHooks, sample_counter: CountSamplesFn | None
+    ) -> None:
+        super().__init__(loader_id, epoch_tracker)
+        self._data_shard, self.sample_counter = data_shard, sample_counter
         # The RNG that seeds the DataLoader's worker processes; None: torch's global RNG.
-        self.seeds: torch.Generator | None = None
+        self.worker_seed_generator: torch.Generator | None = None
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
-        self.whole: Any = None
-        self.was_measured = False  # True once the script has called ``len()`` on the wrapped loader
-        self._steps_in = -1  # index of the latest loop over this loader that used ``--batches-per-step``
+        self.original_loader: Any = None
+        self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader
+        self._last_stepwise_loop = -1  # index of the latest loop over this loader that used ``--batches-per-step``
 
-    def _now(self) -> tuple[int, DataShard]:
-        return self._passes.epoch(self._index), self._part.for_sharding(self._passes.deal(self._index))
+    def _current_epoch_and_shard(self) -> tuple[int, DataShard]:
+        return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.for_sharding(
+            self._epoch_tracker.shard_assignment(self._loader_id)
+        )
 
     @abstractmethod
-    def length_for(self, part: DataShard) -> int:
-        """Returns how many batches the shard ``part`` of an epoch has; with ``round_robin``, the maximum over
+    def shard_length(self, data_shard: DataShard) -> int:
+        """Returns how many batches the shard ``data_shard`` of an epoch has; with ``round_robin``, the maximum over
         workers.
         """
 
-    def usual_length(self) -> int:
+    def nominal_length(self) -> int:
         """Returns this worker's number of batches per epoch. With ``--batches-per-step``, returns the number of steps
         instead, unless the loader was last used for evaluation.
         """
-        is_in_steps = self._part.per_step and not self._passes.has_evaluated(self._index)
-        return self.length_for(self._part.of_steps if is_in_steps else self._now()[1])
+        is_stepwise = self._data_shard.batches_per_step and not self._epoch_tracker.has_evaluated(self._loader_id)
+        return self.shard_length(self._data_shard.stepwise_shard if is_stepwise else self._current_epoch_and_shard()[1])
 
     def __len__(self) -> int:
         """Returns the number of batches. With ``--batches-per-step``, returns the number of steps before and during an
         epoch, for LR schedules; afterwards, the batches that the script received, for ``total / len(loader)``.
         """
-        if self._steps_in != self._number or self._has_one:
+        if self._last_stepwise_loop != self._num_loops or self._is_dummy_loop:
             return super().__len__()
-        return self.usual_length() if self._is_open or not self._passes.has_stepped(self._index) else self._given
+        return (
+            self.nominal_length()
+            if self._is_iterating or not self._epoch_tracker.has_stepped(self._loader_id)
+            else self._total_yielded
+        )
 
     @abstractmethod
-    def by_steps(self) -> StepReader:
+    def make_step_reader(self) -> StepReader:
         """Returns a reader that fetches the current epoch's batches by step and index. Raises ConfigError."""
 
-    def _mine(self) -> Iterator[Item]:
-        index, passes = self._index, self._passes
-        turns = passes.turns(index) if self._part.per_step else None
-        if turns is None:
-            yield from super()._mine()
+    def _training_batches(self) -> Iterator[CountedBatch]:
+        loader_id, epoch_tracker = self._loader_id, self._epoch_tracker
+        claimer = epoch_tracker.step_claims(loader_id) if self._data_shard.batches_per_step else None
+        if claimer is None:
+            yield from super()._training_batches()
             return
-        passes.ahead.end_reading(index)
-        passes.fetching()
-        self._steps_in = self._number
-        yield from in_steps(self.by_steps(), turns, passes.skip(index), lambda: passes.fetched(index))
-        passes.more(index)
+        epoch_tracker.prefetch_tracker.end_reading(loader_id)
+        epoch_tracker.before_fetch()
+        self._last_stepwise_loop = self._num_loops
+        yield from iter_claimed_batches(
+            self.make_step_reader(),
+            claimer,
+            epoch_tracker.num_batches_to_skip(loader_id),
+            lambda: epoch_tracker.on_batch_fetched(loader_id),
+        )
+        epoch_tracker.wait_for_more_batches(loader_id)
 
 
-class ByBatch(BatchSharder):
+class StreamSharder(BatchSharder):
     def __init__(
-        self, source: Iterable[Any], index: int, part: DataShard, passes: LoaderCalls, count: Count | None
+        self,
+        source: Iterable[Any],
+        loader_id: int,
+        data_shard: DataShard,
+        epoch_tracker: LoaderHooks,
+        sample_counter: CountSamplesFn | None,
     ) -> None:
-        super().__init__(index, part, passes, count)
+        super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
         self._source = source
-        self._may_look_ahead, self._may_reuse_buffers = has_separate_batches(source), may_reuse_buffers(source)
-        self._has_told = False  # True once the first batch's hash was reported
+        self._may_prefetch, self._may_reuse_buffers = yields_independent_batches(source), may_reuse_buffers(source)
+        self._has_reported_fingerprint = False  # True once the first batch's hash was reported
 
-    def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[Item]:
-        epoch, part = self._now()
-        self._passes.fetching()
-        read, total, size, count = self._all(epoch, part)
-        left = part.rest(self._index, epoch, read, total, size)
-        sharding = part.deal(self._index, epoch)
-        return islice(streamed(left, part, epoch, total, count, leases, sharding), skip, None)
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
+        epoch, data_shard = self._current_epoch_and_shard()
+        self._epoch_tracker.before_fetch()
+        all_batches, total, batch_size, sample_counter = self._read_all_batches(epoch, data_shard)
+        remaining = data_shard.remaining_batches(self._loader_id, epoch, all_batches, total, batch_size)
+        sharding_id = data_shard.sharding_id(self._loader_id, epoch)
+        return islice(
+            shard_stream_with_counts(remaining, data_shard, epoch, total, sample_counter, leases, sharding_id),
+            skip,
+            None,
+        )
 
-    def by_steps(self) -> StepReader:
-        epoch, part = self._passes.epoch(self._index), self._part.of_steps
-        read, _, _, count = self._all(epoch, part)
-        return StreamSteps(iter(read), count, part.per_step, part.order_seed(self._index, epoch))
+    def make_step_reader(self) -> StepReader:
+        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.stepwise_shard
+        all_batches, _, _, sample_counter = self._read_all_batches(epoch, data_shard)
+        return StreamStepReader(
+            iter(all_batches),
+            sample_counter,
+            data_shard.batches_per_step,
+            data_shard.shuffle_seed(self._loader_id, epoch),
+        )
 
-    def _all(self, epoch: int, part: DataShard) -> tuple[Iterable[Any], int | None, int, Count]:
+    def _read_all_batches(
+        self, epoch: int, data_shard: DataShard
+    ) -> tuple[Iterable[Any], int | None, int, CountSamplesFn]:
         """Returns the batches of all workers, their number and size if known, and a function that counts samples."""
-        total = self._total()
-        read: Iterable[Any] = self._source
-        if not isinstance(read, list | tuple):  # iterating over anything else may draw random numbers
-            read = drawn_alike(lambda: iter(self._source), part.order_seed(self._index, epoch))
-            if epoch == 0 and not self._has_told:
-                read = self._telling(read)
-        size, empty = batch_size_of(self._source), list[Any]()
-        if (pieces := part.pieces(self._index, epoch)) > 1:
-            read, total, size = collated_in_pieces(read, pieces, empty), total and total * pieces, 0
+        total = self._num_batches_or_none()
+        all_batches: Iterable[Any] = self._source
+        if not isinstance(all_batches, list | tuple):  # iterating over anything else may draw random numbers
+            all_batches = iter_with_isolated_rng(
+                lambda: iter(self._source), data_shard.shuffle_seed(self._loader_id, epoch)
+            )
+            if epoch == 0 and not self._has_reported_fingerprint:
+                all_batches = self._report_first_batch(all_batches)
+        batch_size, dummy_slices = loader_batch_size(self._source), list[Any]()
+        if (num_slices := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
+            all_batches, total, batch_size = (
+                split_collated_batches(all_batches, num_slices, dummy_slices),
+                total and total * num_slices,
+                0,
+            )
 
-        def count(batch: Any) -> int:
-            return 0 if any(batch is one for one in empty) else (self.count or count_samples)(batch)
+        def sample_counter(batch: Any) -> int:
+            return 0 if any(batch is dummy for dummy in dummy_slices) else (self.sample_counter or count_samples)(batch)
 
-        return read, total, size, count
+        return all_batches, total, batch_size, sample_counter
 
-    def _telling(self, batches: Iterable[T]) -> Iterator[T]:
+    def _report_first_batch(self, batches: Iterable[T]) -> Iterator[T]:
         for batch in batches:
-            if not self._has_told:
-                self._has_told = True
-                self._passes.reads(self._index, fingerprint_of_batch(batch))
+            if not self._has_reported_fingerprint:
+                self._has_reported_fingerprint = True
+                self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint_of_batch(batch))
             yield batch
 
-    def length_for(self, part: DataShard) -> int:
-        epoch = self._passes.epoch(self._index)
-        batches = len(self._source) * part.pieces(self._index, epoch)  # type: ignore[arg-type]
-        return _in_turn(part, self._total()).count(batches, epoch)
+    def shard_length(self, data_shard: DataShard) -> int:
+        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        batches = len(self._source) * data_shard.slices_per_batch(self._loader_id, epoch)  # type: ignore[arg-type]
+        return _round_robin_if_unsized(data_shard, self._num_batches_or_none()).nominal_length(batches, epoch)
 
-    def dealt(self) -> int:
-        epoch, part = self._now()
-        pieces = part.pieces(self._index, epoch)
-        batches, total = len(self._source) * pieces, self._total()  # type: ignore[arg-type]
-        total = total and total * pieces
-        if not part.trained_in(self._index, epoch):
-            return _in_turn(part, total).dealt(batches, epoch)
-        sharding, size = part.deal(self._index, epoch), batch_size_of(self._source)
-        left = part.rest(self._index, epoch, range(batches), total, size)
-        return sum(part.owns_batch(ordinal, total, epoch, sharding) for ordinal, _ in enumerate(left))
+    def exact_length(self) -> int:
+        epoch, data_shard = self._current_epoch_and_shard()
+        num_slices = data_shard.slices_per_batch(self._loader_id, epoch)
+        batches, total = len(self._source) * num_slices, self._num_batches_or_none()  # type: ignore[arg-type]
+        total = total and total * num_slices
+        if not data_shard.trained_records(self._loader_id, epoch):
+            return _round_robin_if_unsized(data_shard, total).exact_length(batches, epoch)
+        sharding_id, batch_size = data_shard.sharding_id(self._loader_id, epoch), loader_batch_size(self._source)
+        remaining = data_shard.remaining_batches(self._loader_id, epoch, range(batches), total, batch_size)
+        return sum(
+            data_shard.owns_batch(batch_index, total, epoch, sharding_id) for batch_index, _ in enumerate(remaining)
+        )
 
-    def _total(self) -> int | None:
+    def _num_batches_or_none(self) -> int | None:
         """Returns the number of batches; None for a DataLoader over a stream, whose length is only an estimate."""
-        return None if isinstance(self._source, DataLoader) else length_of(self._source)
+        return None if isinstance(self._source, DataLoader) else length_or_none(self._source)
 
 
-def batch_size_of(loader: Any) -> int:
+def loader_batch_size(loader: Any) -> int:
     """Returns a loader's batch size; 0 if unknown."""
     sampler = getattr(loader, "batch_sampler", None) if isinstance(loader, DataLoader) else None
     return int(sampler.batch_size) if type(sampler) is BatchSampler else 0
 
 
-def has_separate_batches(loader: Any) -> bool:
+def yields_independent_batches(loader: Any) -> bool:
     """True if reading a batch cannot overwrite the previous one. A custom ``__iter__`` may reuse its buffers."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return type(loader) in (list, tuple)
@@ -163,40 +201,49 @@ def has_separate_batches(loader: Any) -> bool:
     return is_copied or not isinstance(loader.dataset, IterableDataset)
 
 
-def _in_turn(part: DataShard, total: int | None) -> DataShard:
+def _round_robin_if_unsized(data_shard: DataShard, total: int | None) -> DataShard:
     """Replaces ``--assign block`` by ``round_robin`` if the number of batches is unknown."""
-    return replace(part, assign="round_robin") if part.assign == "block" and total is None else part
+    return (
+        replace(data_shard, assign_mode="round_robin")
+        if data_shard.assign_mode == "block" and total is None
+        else data_shard
+    )
 
 
-def streamed(
+def shard_stream_with_counts(
     batches: Iterable[Any],
-    part: DataShard,
+    data_shard: DataShard,
     epoch: int,
     total: int | None,
-    count: Count,
-    leases: LeaseCalls | None,
-    sharding: int = 0,
-) -> Iterator[Item]:
+    sample_counter: CountSamplesFn,
+    leases: LeaseSource | None,
+    sharding_id: int = 0,
+) -> Iterator[CountedBatch]:
     """Yields this worker's batches, each with its number of samples. ``total``: the length of ``batches``, if known."""
-    for batch in of_stream(batches, part, epoch, total, leases, sharding):
+    for batch in shard_stream(batches, data_shard, epoch, total, leases, sharding_id):
         if leases is not None:
-            leases.begin_lease()
-        yield batch, count(batch)
+            leases.start_lease()
+        yield batch, sample_counter(batch)
 
 
-def of_stream(
-    batches: Iterable[T], part: DataShard, epoch: int, total: int | None, leases: LeaseCalls | None, sharding: int = 0
+def shard_stream(
+    batches: Iterable[T],
+    data_shard: DataShard,
+    epoch: int,
+    total: int | None,
+    leases: LeaseSource | None,
+    sharding_id: int = 0,
 ) -> Iterator[T]:
     """Yields this worker's batches out of all workers' ``batches``. With ``leases``, the worker reserves them one by
-    one, and the caller must call ``begin_lease`` for each.
+    one, and the caller must call ``start_lease`` for each.
     """
-    wanted = leases.draw(None) if leases is not None else None
-    for ordinal, batch in enumerate(batches):
+    leased_index = leases.acquire(None) if leases is not None else None
+    for batch_index, batch in enumerate(batches):
         if leases is None:
-            if part.owns_batch(ordinal, total, epoch, sharding):
+            if data_shard.owns_batch(batch_index, total, epoch, sharding_id):
                 yield batch
-        elif ordinal == wanted:
+        elif batch_index == leased_index:
             yield batch
-            wanted = leases.draw(None, ordinal + 1)
-    if leases is not None and wanted is not None:
-        leases.drop()
+            leased_index = leases.acquire(None, batch_index + 1)
+    if leases is not None and leased_index is not None:
+        leases.cancel_last_lease()

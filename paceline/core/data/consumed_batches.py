@@ -12,103 +12,114 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
-from paceline.core.data.assign import cut, owners
-from paceline.core.data.load_balancing import Cuts, move_all_bounds
+from paceline.core.data.load_balancing import SplitSizeChanges, apply_all_split_sizes
+from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
 
 T = TypeVar("T")
 
 
 class TrainedBatches(msgspec.Struct, frozen=True):
-    """Records the progress of an epoch before it was resharded: worker ``w`` trained on its first ``done[w]`` batches.
+    """Records the progress of an epoch before it was resharded: worker ``w`` trained on its first
+    ``batches_per_worker[w]`` batches.
 
-    With ``--assign lease``, all batches below index ``first`` were trained on, except those in ``before``.
+    With ``--assign lease``, all batches below index ``first_unleased`` were trained on, except those in
+    ``untrained_leases``.
 
-    ``sharding``: the number of earlier reshardings. ``size``: the batch size at that time, 0 if unknown.
-    ``is_shared_alike``: the resumed run shards in the same way, so this record matters only if the batch size changes.
-    ``cuts``: the batch sizes chosen by ``--balance``. ``is_uncut``: the last step's samples were not split among all
-    workers. ``has_old_order``: the epoch was shuffled by version 0.1.0.
+    ``sharding_id``: the number of earlier reshardings. ``batch_size``: the batch size at that time, 0 if unknown.
+    ``has_same_sharding``: the resumed run shards in the same way, so this record matters only if the batch size
+    changes. ``split_sizes``: the batch sizes chosen by ``--balance``. ``is_last_step_unsplit``: the last step's samples
+    were not split among all workers. ``has_legacy_shuffle``: the epoch was shuffled by version 0.1.0.
     """
 
     epoch: int
-    workers: int
-    assign: str
+    num_workers: int = msgspec.field(name="workers")
+    assign_mode: str = msgspec.field(name="assign")
     seed: int
-    done: tuple[int, ...] = ()
-    first: int = 0
-    before: tuple[int, ...] = ()
-    sharding: int = msgspec.field(default=0, name="deal")
-    size: int = 0
-    is_shared_alike: bool = False
-    cuts: Cuts = ()
-    is_uncut: bool = False
-    has_old_order: bool = False
+    batches_per_worker: tuple[int, ...] = msgspec.field(default=(), name="done")
+    first_unleased: int = msgspec.field(default=0, name="first")
+    untrained_leases: tuple[int, ...] = msgspec.field(default=(), name="before")
+    sharding_id: int = msgspec.field(default=0, name="deal")
+    batch_size: int = msgspec.field(default=0, name="size")
+    has_same_sharding: bool = msgspec.field(default=False, name="is_shared_alike")
+    split_sizes: SplitSizeChanges = msgspec.field(default=(), name="cuts")
+    is_last_step_unsplit: bool = msgspec.field(default=False, name="is_uncut")
+    has_legacy_shuffle: bool = msgspec.field(default=False, name="has_old_order")
 
     @property
-    def sharing(self) -> int:
+    def num_last_step_workers(self) -> int:
         """The number of workers that shared the epoch's last samples, if these were too few for a full step."""
-        return 1 if self.is_uncut else self.workers
+        return 1 if self.is_last_step_unsplit else self.num_workers
 
-    def has_other_size(self, size: int) -> bool:
-        return size not in (0, self.size) and self.size != 0
+    def batch_size_differs(self, batch_size: int) -> bool:
+        return batch_size not in (0, self.batch_size) and self.batch_size != 0
 
-    def batches_left(self, batches: Iterable[T], total: int | None, size: int = 0) -> Iterator[T]:
+    def remaining_batches(self, batches: Iterable[T], total: int | None, batch_size: int = 0) -> Iterator[T]:
         """Yields the batches that were not trained on. ``total``: the number of batches in the epoch, None if unknown.
 
-        If the batch size has changed to ``size``, a new batch counts as trained on if the sample in its middle was.
+        If the batch size has changed to ``batch_size``, a new batch counts as trained on if the sample in its middle
+        was.
         """
-        is_trained = self._by_ordinal(total)
-        if self.has_other_size(size):
-            is_trained = _resized(is_trained, self.size, size)
-        for ordinal, batch in enumerate(batches):
-            if not is_trained(ordinal):
+        is_trained = self._make_trained_predicate(total)
+        if self.batch_size_differs(batch_size):
+            is_trained = _adapt_to_batch_size(is_trained, self.batch_size, batch_size)
+        for batch_index, batch in enumerate(batches):
+            if not is_trained(batch_index):
                 yield batch
 
-    def samples_left(self, order: np.ndarray, size: int, total: int, *, drop_last: bool = False) -> np.ndarray:
+    def remaining_samples(
+        self, order: np.ndarray, batch_size: int, total: int, *, drop_last: bool = False
+    ) -> np.ndarray:
         """Returns the samples that were not trained on. ``order``: the epoch's sample indices, int64[n], cut into
-        batches of ``size``. ``total``: the number of samples in the data set.
+        batches of ``batch_size``. ``total``: the number of samples in the data set.
         """
-        size = self.size or size
+        batch_size = self.batch_size or batch_size
         trained = np.zeros(len(order), dtype=bool)
-        if self.assign in ("round_robin", "lease"):
-            bounds = cut(len(order), size, self.sharing, drop_last)
-            move_all_bounds(bounds, self.cuts)
+        if self.assign_mode in ("round_robin", "lease"):
+            bounds = batch_bounds(len(order), batch_size, self.num_last_step_workers, drop_last)
+            apply_all_split_sizes(bounds, self.split_sizes)
             trained[bounds[-1] :] = True  # ``drop_last`` drops these samples
-            for ordinal in filter(self._by_ordinal(len(bounds) - 1), range(len(bounds) - 1)):
-                trained[bounds[ordinal] : bounds[ordinal + 1]] = True
+            for batch_index in filter(self._make_trained_predicate(len(bounds) - 1), range(len(bounds) - 1)):
+                trained[bounds[batch_index] : bounds[batch_index + 1]] = True
         else:
-            owner = owners(self.assign, order, total, self.workers, self.seed, self.epoch, self.sharding)
-            for worker, done in enumerate(self.done):
-                trained[np.flatnonzero(owner == worker)[: done * size]] = True
+            owner = owner_ranks(
+                self.assign_mode, order, total, self.num_workers, self.seed, self.epoch, self.sharding_id
+            )
+            for worker, num_trained in enumerate(self.batches_per_worker):
+                trained[np.flatnonzero(owner == worker)[: num_trained * batch_size]] = True
         return order[~trained]
 
-    def _by_ordinal(self, total: int | None) -> Callable[[int], bool]:
+    def _make_trained_predicate(self, total: int | None) -> Callable[[int], bool]:
         """Returns a function that tells whether a batch was trained on. It must be called for each batch index in
         order.
         """
-        if self.assign == "lease":
-            before = set(self.before)
-            return lambda ordinal: ordinal < self.first and ordinal not in before
-        left = list(self.done)
+        if self.assign_mode == "lease":
+            untrained = set(self.untrained_leases)
+            return lambda batch_index: batch_index < self.first_unleased and batch_index not in untrained
+        remaining = list(self.batches_per_worker)
 
-        def is_trained(ordinal: int) -> bool:
-            number = np.array([ordinal])
-            owner = int(owners(self.assign, number, total, self.workers, self.seed, self.epoch, self.sharding)[0])
-            left[owner] -= 1
-            return left[owner] >= 0
+        def is_trained(batch_index: int) -> bool:
+            indices = np.array([batch_index])
+            owner = int(
+                owner_ranks(
+                    self.assign_mode, indices, total, self.num_workers, self.seed, self.epoch, self.sharding_id
+                )[0]
+            )
+            remaining[owner] -= 1
+            return remaining[owner] >= 0
 
         return is_trained
 
 
-def _resized(is_trained: Callable[[int], bool], before: int, now: int) -> Callable[[int], bool]:
-    """Converts ``is_trained`` from batches of ``before`` samples to batches of ``now`` samples."""
-    seen = -1
-    answer = False
+def _adapt_to_batch_size(is_trained: Callable[[int], bool], old_size: int, new_size: int) -> Callable[[int], bool]:
+    """Converts ``is_trained`` from batches of ``old_size`` samples to batches of ``new_size`` samples."""
+    old_index = -1
+    was_trained = False
 
-    def is_new_trained(ordinal: int) -> bool:
-        nonlocal seen, answer
-        while seen < (ordinal * now + now // 2) // before:
-            seen += 1
-            answer = is_trained(seen)
-        return answer
+    def is_new_trained(batch_index: int) -> bool:
+        nonlocal old_index, was_trained
+        while old_index < (batch_index * new_size + new_size // 2) // old_size:
+            old_index += 1
+            was_trained = is_trained(old_index)
+        return was_trained
 
     return is_new_trained

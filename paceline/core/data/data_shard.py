@@ -9,165 +9,217 @@ from typing import Any, Protocol
 import numpy as np
 
 from paceline.config import Job
-from paceline.core.data.assign import epoch_seed, owners
 from paceline.core.data.consumed_batches import TrainedBatches
-from paceline.core.data.load_balancing import Cuts, SizesOf
+from paceline.core.data.load_balancing import BatchSizesFn, SplitSizeChanges
+from paceline.core.data.sample_assignment import epoch_seed, owner_ranks
 from paceline.protocol.sharding import ShardAssignment
 
 
-class BatchSizes(Protocol):
+class BalancedBatchSizes(Protocol):
     """Provides the per-worker batch sizes that ``--balance`` chooses."""
 
-    def window_sizes(self, loader: int, epoch: int, sharding: int) -> SizesOf | None:
+    def global_batch_splitter(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
         """Returns a function from a global batch's index to each worker's batch size, for an epoch that begins now;
-        None if the sizes stay equal. ``sharding``: how many times the epoch has been resharded.
+        None if the sizes stay equal. ``sharding_id``: how many times the epoch has been resharded.
         """
 
-    def cuts(self, loader: int, epoch: int, sharding: int) -> Cuts:
+    def split_sizes(self, loader_id: int, epoch: int, sharding_id: int) -> SplitSizeChanges:
         """Returns an epoch's changes of batch sizes, as (index of the first global batch, each worker's size)."""
 
 
 @dataclass(frozen=True)
 class DataShard:
-    """This worker's shard of an epoch: number ``rank`` of ``workers`` shards."""
+    """This worker's shard of an epoch: number ``rank`` of ``num_workers`` shards."""
 
     rank: int
-    workers: int
-    assign: str
+    num_workers: int
+    assign_mode: str
     seed: int
-    trained: tuple[
+    trained_before_resume: tuple[
         tuple[TrainedBatches, ...], ...
     ] = ()  # for each loader: batches trained on before the run was resumed
     # Batches that each worker had trained on, one tuple for each time that this epoch was resharded.
-    before: tuple[tuple[int, ...], ...] = ()
-    sizes: BatchSizes | None = field(default=None, compare=False)  # per-worker batch sizes; only with ``--balance``
-    splits: bool = False  # True with ``--split-batches``
-    averages: bool = True  # False if a step need not average over all workers (``--pace`` quorum, bounded, async)
-    per_step: int = 0  # the value of ``--batches-per-step``; 0 if it is not set
+    trained_before_reshard: tuple[tuple[int, ...], ...] = ()
+    # per-worker batch sizes; only with ``--balance``.
+    balanced_sizes: BalancedBatchSizes | None = field(default=None, compare=False)
+    split_batches: bool = False  # True with ``--split-batches``
+    # False if a step need not average over all workers (``--pace`` quorum, bounded, async).
+    averages_all_workers: bool = True
+    batches_per_step: int = 0  # the value of ``--batches-per-step``; 0 if it is not set
     # The (loader, epoch) pairs begun by paceline 0.1.0, which shuffled all loaders with the same seed.
-    old_orders: frozenset[tuple[int, int]] = frozenset()
+    legacy_shuffle_epochs: frozenset[tuple[int, int]] = frozenset()
 
     @staticmethod
-    def of_worker(job: Job, rank: int, trained: tuple[tuple[TrainedBatches, ...], ...]) -> DataShard:
+    def for_worker(job: Job, rank: int, trained: tuple[tuple[TrainedBatches, ...], ...]) -> DataShard:
         """Returns the shard of worker ``rank``. With ``--data own``, that is all of the worker's data."""
-        place = (0, 1) if job.data == "own" else (rank, job.workers)
+        rank_and_size = (0, 1) if job.data == "own" else (rank, job.workers)
         assert job.assign is not None
-        old = frozenset(
-            (loader, one.epoch) for loader, known in enumerate(trained) for one in known if one.has_old_order
+        legacy_epochs = frozenset(
+            (loader_id, record.epoch)
+            for loader_id, records in enumerate(trained)
+            for record in records
+            if record.has_legacy_shuffle
         )
         assign = "round_robin" if job.assign == "lease" else job.assign
         averages = job.pace.waits_for_all(job.workers)
-        part = DataShard(*place, assign, job.seed, trained, splits=job.split_batches, averages=averages, old_orders=old)
-        return replace(part, per_step=job.batches_per_step or 0)
+        data_shard = DataShard(
+            *rank_and_size,
+            assign,
+            job.seed,
+            trained,
+            split_batches=job.split_batches,
+            averages_all_workers=averages,
+            legacy_shuffle_epochs=legacy_epochs,
+        )
+        return replace(data_shard, batches_per_step=job.batches_per_step or 0)
 
-    def for_sharding(self, sharding: ShardAssignment | None) -> DataShard:
+    def for_sharding(self, assignment: ShardAssignment | None) -> DataShard:
         return (
             self
-            if sharding is None
-            else replace(self, rank=sharding.rank, workers=sharding.workers, before=sharding.before)
+            if assignment is None
+            else replace(
+                self,
+                rank=assignment.shard_index,
+                num_workers=assignment.num_shards,
+                trained_before_reshard=assignment.earlier_progress,
+            )
         )
 
     @property
-    def sharing(self) -> int:
+    def num_last_step_workers(self) -> int:
         """The number of workers that share an epoch's last samples, if these are too few for a full step."""
-        return self.workers if self.averages else 1
+        return self.num_workers if self.averages_all_workers else 1
 
     @property
-    def whole(self) -> DataShard:
+    def unsharded(self) -> DataShard:
         """All batches of the epoch as one shard, without those that were trained on before the run was resumed."""
-        return replace(self, rank=0, workers=1, assign="round_robin", before=())
+        return replace(self, rank=0, num_workers=1, assign_mode="round_robin", trained_before_reshard=())
 
     @property
-    def of_steps(self) -> DataShard:
+    def stepwise_shard(self) -> DataShard:
         """The shard that rank 0 would get with V workers, where V is ``--batches-per-step``."""
-        return replace(self.whole, workers=self.per_step)
+        return replace(self.unsharded, num_workers=self.batches_per_step)
 
-    def cut_by(self, loader: int, size: int) -> DataShard:
-        """Returns this shard, adjusted to the loader's batch size ``size`` (0 if unknown). In a resumed run, each
+    def with_batch_size(self, loader_id: int, batch_size: int) -> DataShard:
+        """Returns this shard, adjusted to the loader's batch size ``batch_size`` (0 if unknown). In a resumed run, each
         worker skips the batches that it has trained on; if the batch size has changed, the rest of the epoch is
         resharded.
         """
-        if loader >= len(self.trained):
+        if loader_id >= len(self.trained_before_resume):
             return self
-        known = tuple(one for one in self.trained[loader] if not one.is_shared_alike or one.has_other_size(size))
-        return replace(self, trained=(*self.trained[:loader], known, *self.trained[loader + 1 :]))
+        records = tuple(
+            record
+            for record in self.trained_before_resume[loader_id]
+            if not record.has_same_sharding or record.batch_size_differs(batch_size)
+        )
+        return replace(
+            self,
+            trained_before_resume=(
+                *self.trained_before_resume[:loader_id],
+                records,
+                *self.trained_before_resume[loader_id + 1 :],
+            ),
+        )
 
-    def dealt_anew(self, loader: int) -> TrainedBatches | None:
+    def trained_at_old_batch_size(self, loader_id: int) -> TrainedBatches | None:
         """Returns which batches were trained on before the run was resumed with another batch size, else None."""
-        known = self.trained[loader] if loader < len(self.trained) else ()
-        return known[-1] if known and known[-1].is_shared_alike else None
+        records = self.trained_before_resume[loader_id] if loader_id < len(self.trained_before_resume) else ()
+        return records[-1] if records and records[-1].has_same_sharding else None
 
-    def trained_in(self, loader: int, epoch: int) -> tuple[TrainedBatches, ...]:
+    def trained_records(self, loader_id: int, epoch: int) -> tuple[TrainedBatches, ...]:
         """Returns which batches of this epoch were already trained on: one record for each time it was resharded."""
-        known = [one for one in self.trained[loader] if one.epoch == epoch] if loader < len(self.trained) else []
-        for number, done in enumerate(self.before):
-            counted = done if number else since_resume(self.dealt_anew(loader), epoch, done)
-            cuts = self.sizes.cuts(loader, epoch, number) if self.sizes is not None else ()
-            known.append(
+        records = (
+            [record for record in self.trained_before_resume[loader_id] if record.epoch == epoch]
+            if loader_id < len(self.trained_before_resume)
+            else []
+        )
+        for reshard_index, trained_counts in enumerate(self.trained_before_reshard):
+            counts = (
+                trained_counts
+                if reshard_index
+                else counts_since_resume(self.trained_at_old_batch_size(loader_id), epoch, trained_counts)
+            )
+            split_sizes = (
+                self.balanced_sizes.split_sizes(loader_id, epoch, reshard_index)
+                if self.balanced_sizes is not None
+                else ()
+            )
+            records.append(
                 TrainedBatches(
                     epoch,
-                    len(done),
-                    self.assign,
+                    len(trained_counts),
+                    self.assign_mode,
                     self.seed,
-                    counted,
-                    sharding=len(known),
-                    cuts=cuts,
-                    is_uncut=not self.averages,
+                    counts,
+                    sharding_id=len(records),
+                    split_sizes=split_sizes,
+                    is_last_step_unsplit=not self.averages_all_workers,
                 )
             )
-        return tuple(known)
+        return tuple(records)
 
-    def order_seed(self, loader: int, epoch: int, first: int = 0) -> int:
+    def shuffle_seed(self, loader_id: int, epoch: int, first_loader_id: int = 0) -> int:
         """Returns the seed with which all workers shuffle a loader in this epoch.
 
         It differs between loaders, since a script may read two side by side, or make a new one for each epoch. Epochs
-        begun by version 0.1.0 keep one seed for all loaders. ``first``: the index of the first loader with the same
-        RNG.
+        begun by version 0.1.0 keep one seed for all loaders. ``first_loader_id``: the index of the first loader with
+        the same RNG.
         """
-        number = 0 if (loader, epoch) in self.old_orders else loader - first
-        return epoch_seed(epoch_seed(self.seed, number) if number else self.seed, epoch)
+        stream = 0 if (loader_id, epoch) in self.legacy_shuffle_epochs else loader_id - first_loader_id
+        return epoch_seed(epoch_seed(self.seed, stream) if stream else self.seed, epoch)
 
-    def deal(self, loader: int, epoch: int) -> int:
+    def sharding_id(self, loader_id: int, epoch: int) -> int:
         """Returns how many times this epoch has been resharded among the workers."""
-        return len(self.trained_in(loader, epoch))
+        return len(self.trained_records(loader_id, epoch))
 
-    def mine(self, numbers: np.ndarray, total: int | None, epoch: int, sharding: int = 0) -> np.ndarray:
-        """Returns a mask of the sample or batch indices in ``numbers`` that belong to this worker
-        (``assign.owners``).
+    def ownership_mask(self, indices: np.ndarray, total: int | None, epoch: int, sharding_id: int = 0) -> np.ndarray:
+        """Returns a mask of the sample or batch indices in ``indices`` that belong to this worker
+        (``owner_ranks``).
         """
-        return np.asarray(owners(self.assign, numbers, total, self.workers, self.seed, epoch, sharding) == self.rank)
+        return np.asarray(
+            owner_ranks(self.assign_mode, indices, total, self.num_workers, self.seed, epoch, sharding_id) == self.rank
+        )
 
-    def owns_batch(self, ordinal: int, total: int | None, epoch: int, sharding: int = 0) -> bool:
-        if self.assign == "round_robin":  # fast path: the numpy version takes 15 microseconds
-            return ordinal % self.workers == self.rank
-        return bool(self.mine(np.array([ordinal]), total, epoch, sharding)[0])
+    def owns_batch(self, batch_index: int, total: int | None, epoch: int, sharding_id: int = 0) -> bool:
+        if self.assign_mode == "round_robin":  # fast path: the numpy version takes 15 microseconds
+            return batch_index % self.num_workers == self.rank
+        return bool(self.ownership_mask(np.array([batch_index]), total, epoch, sharding_id)[0])
 
-    def pieces(self, loader: int, epoch: int) -> int:
+    def slices_per_batch(self, loader_id: int, epoch: int) -> int:
         """Returns the number of slices per batch: 1 without ``--split-batches``, else one for each worker, including
         workers that have left during the epoch.
         """
-        trained = self.trained_in(loader, epoch) if self.splits else ()
-        return (trained[0].workers if trained else self.workers) if self.splits else 1
+        trained = self.trained_records(loader_id, epoch) if self.split_batches else ()
+        return (trained[0].num_workers if trained else self.num_workers) if self.split_batches else 1
 
-    def count(self, batches: int, epoch: int) -> int:
-        """Returns how many of the ``batches`` this worker has; with ``round_robin``, the maximum over workers."""
-        return -(-batches // self.workers) if self.assign == "round_robin" else self.dealt(batches, epoch)
+    def nominal_length(self, num_batches: int, epoch: int) -> int:
+        """Returns how many of the ``num_batches`` this worker has; with ``round_robin``, the maximum over workers."""
+        return (
+            -(-num_batches // self.num_workers)
+            if self.assign_mode == "round_robin"
+            else self.exact_length(num_batches, epoch)
+        )
 
-    def dealt(self, batches: int, epoch: int) -> int:
-        """Returns exactly how many of an epoch's ``batches`` this worker has, if none was trained on before."""
-        if self.assign == "round_robin":  # needs no array of all batch numbers
-            return len(range(self.rank, batches, self.workers)) if self.rank >= 0 else 0
-        return int(self.mine(np.arange(batches), batches, epoch).sum())
+    def exact_length(self, num_batches: int, epoch: int) -> int:
+        """Returns exactly how many of an epoch's ``num_batches`` this worker has, if none was trained on before."""
+        if self.assign_mode == "round_robin":  # needs no array of all batch numbers
+            return len(range(self.rank, num_batches, self.num_workers)) if self.rank >= 0 else 0
+        return int(self.ownership_mask(np.arange(num_batches), num_batches, epoch).sum())
 
-    def rest(self, loader: int, epoch: int, batches: Iterable[Any], total: int | None, size: int = 0) -> Iterable[Any]:
+    def remaining_batches(
+        self, loader_id: int, epoch: int, batches: Iterable[Any], total: int | None, batch_size: int = 0
+    ) -> Iterable[Any]:
         """Returns the epoch's batches that were not trained on. ``total``: the length of ``batches``, if known."""
-        for trained in self.trained_in(loader, epoch):
-            batches = trained.batches_left(batches, total, size)
+        for trained in self.trained_records(loader_id, epoch):
+            batches = trained.remaining_batches(batches, total, batch_size)
         return batches
 
 
-def since_resume(before: TrainedBatches | None, epoch: int, done: tuple[int, ...]) -> tuple[int, ...]:
-    """Converts ``done``, each worker's trained batches in this epoch, to the counts since the run was resumed."""
-    if before is None or before.epoch != epoch or not before.done:
-        return done
-    return tuple(max(count - old, 0) for count, old in zip(done, before.done, strict=True))
+def counts_since_resume(
+    at_resume: TrainedBatches | None, epoch: int, trained_counts: tuple[int, ...]
+) -> tuple[int, ...]:
+    """Converts ``trained_counts``, each worker's trained batches in this epoch, to the counts since the run was
+    resumed."""
+    if at_resume is None or at_resume.epoch != epoch or not at_resume.batches_per_worker:
+        return trained_counts
+    return tuple(max(count - old, 0) for count, old in zip(trained_counts, at_resume.batches_per_worker, strict=True))

@@ -19,21 +19,23 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from paceline.core.data.assign import cut
-from paceline.core.data.batch_sharder import of_stream
+from paceline.core.data.batch_sharder import shard_stream
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
-from paceline.core.data.fingerprint import settings_of
-from paceline.core.data.load_balancing import SizesOf, move_bounds, together
-from paceline.core.data.loader_iterator import LeaseCalls
-from paceline.core.data.seeds import drawn_alike, seeded
-from paceline.core.data.split_batches import cut_into_pieces, in_pieces
+from paceline.core.data.fingerprint import sampler_snapshot
+from paceline.core.data.load_balancing import BatchSizesFn, apply_split_sizes, cache_per_interval
+from paceline.core.data.loader_iterator import LeaseSource
+from paceline.core.data.sample_assignment import batch_bounds
+from paceline.core.data.seeds import iter_with_isolated_rng, temporary_seed
+from paceline.core.data.split_batches import slice_bounds, split_index_batches
 
-_MARKED = 64  # items hashed to compare workers' sample orders: this many of a list, or all of an index array
-_MOST = 1 << 22  # maximum number of sample indices to hold in a list; a longer sampler is read batch by batch
+# Items hashed to compare workers' sample orders: this many of a list, or all of an index array.
+_NUM_FINGERPRINT_ITEMS = 64
+# Maximum number of sample indices to hold in a list; a longer sampler is read batch by batch.
+_MAX_LISTED_INDICES = 1 << 22
 # RNG -> index of the first loader that uses it. Entries (5 KB each) are never freed, since generators do not support
 # weak references before torch 2.13.
-_first_with: dict[torch.Generator, int] = {}
+_first_loader_by_generator: dict[torch.Generator, int] = {}
 
 
 @dataclass(frozen=True)
@@ -41,121 +43,135 @@ class EpochOrder:
     """The order of an epoch's samples, which all workers share.
 
     ``items``: the sample indices as int64[n], or a list if the sampler yields anything else. They are cut into batches
-    of ``size``; if that is None, they are batches already. ``pieces``: slices per batch (``--split-batches``).
+    of ``batch_size``; if that is None, they are batches already. ``slices_per_batch``: slices per batch
+    (``--split-batches``).
     """
 
     items: Any
-    size: int | None = None
+    batch_size: int | None = None
     drop_last: bool = False
-    pieces: int = 1
+    slices_per_batch: int = 1
 
-    def batches(self, workers: int) -> Sequence[Any]:
-        if self.size is None:
-            return self.items if self.pieces == 1 else [*in_pieces(self.items, self.pieces)]
-        if self.pieces > 1:
-            whole = cut(len(self.items), self.size, 1, self.drop_last)
-            return _Batches(self.items, cut_into_pieces(whole, self.pieces))
-        return _Batches(self.items, cut(len(self.items), self.size, workers, self.drop_last))
+    def to_batches(self, workers: int) -> Sequence[Any]:
+        if self.batch_size is None:
+            return (
+                self.items if self.slices_per_batch == 1 else [*split_index_batches(self.items, self.slices_per_batch)]
+            )
+        if self.slices_per_batch > 1:
+            bounds = batch_bounds(len(self.items), self.batch_size, 1, self.drop_last)
+            return _LazyBatchList(self.items, slice_bounds(bounds, self.slices_per_batch))
+        return _LazyBatchList(self.items, batch_bounds(len(self.items), self.batch_size, workers, self.drop_last))
 
-    def without(self, trained: TrainedBatches, total: int) -> EpochOrder:
+    def without_trained(self, trained: TrainedBatches, total: int) -> EpochOrder:
         """Returns the order without samples that were trained on. ``total``: the number of samples in the data set."""
-        if self.pieces > 1:
-            pieces = self.batches(self.pieces)
-            return EpochOrder([*trained.batches_left(pieces, len(pieces))])
-        if self.size is not None and isinstance(self.items, np.ndarray):
-            left = trained.samples_left(self.items, self.size, total, drop_last=self.drop_last)
-            return replace(self, items=left)
-        as_then = self if self.size is None else replace(self, size=trained.size or self.size)
-        batches = as_then.batches(trained.sharing)
-        kept = list(trained.batches_left(batches, len(batches)))
-        return replace(self, items=kept if self.size is None else [item for batch in kept for item in batch])
+        if self.slices_per_batch > 1:
+            slices = self.to_batches(self.slices_per_batch)
+            return EpochOrder([*trained.remaining_batches(slices, len(slices))])
+        if self.batch_size is not None and isinstance(self.items, np.ndarray):
+            remaining = trained.remaining_samples(self.items, self.batch_size, total, drop_last=self.drop_last)
+            return replace(self, items=remaining)
+        old_order = self if self.batch_size is None else replace(self, batch_size=trained.batch_size or self.batch_size)
+        batches = old_order.to_batches(trained.num_last_step_workers)
+        untrained = list(trained.remaining_batches(batches, len(batches)))
+        return replace(
+            self, items=untrained if self.batch_size is None else [item for batch in untrained for item in batch]
+        )
 
 
-class _Batches(Sequence[list[Any]]):
+class _LazyBatchList(Sequence[list[Any]]):
     def __init__(self, items: Any, bounds: NDArray[np.int64]) -> None:
         self._items, self._bounds = items, bounds
-        self.sizes_of: SizesOf | None = None  # with ``--balance``: returns the per-worker sizes of a global batch
-        self.workers = 1
+        # With ``--balance``: returns the per-worker sizes of a global batch.
+        self.batch_sizes_fn: BatchSizesFn | None = None
+        self.num_workers = 1
 
     def __len__(self) -> int:
         return len(self._bounds) - 1
 
-    def __getitem__(self, ordinal: Any) -> list[Any]:
-        if self.sizes_of is not None:
-            window = ordinal // self.workers
-            move_bounds(self._bounds, window, self.sizes_of(window))
-        batch = self._items[self._bounds[ordinal] : self._bounds[ordinal + 1]]
+    def __getitem__(self, batch_index: Any) -> list[Any]:
+        if self.batch_sizes_fn is not None:
+            global_batch = batch_index // self.num_workers
+            apply_split_sizes(self._bounds, global_batch, self.batch_sizes_fn(global_batch))
+        batch = self._items[self._bounds[batch_index] : self._bounds[batch_index + 1]]
         return batch.tolist() if isinstance(batch, np.ndarray) else batch  # type: ignore[no-any-return]
 
 
-class EpochPlan:
+class ShardedSampler:
     """Replaces the sampler of a wrapped DataLoader, and yields the sample indices of each of this worker's batches.
 
-    If ``batch_size`` is None, yields single indices. ``source``: the script's loader. ``orders``: epoch -> what the
-    script's sampler yielded. ``batches``: the number of batches in an epoch, for a sampler that never ends.
+    If ``batch_size`` is None, yields single indices. ``loader``: the script's loader. ``orders``: epoch -> what the
+    script's sampler yielded. ``max_batches``: the number of batches in an epoch, for a sampler that never ends.
     """
 
     def __init__(
         self,
-        source: DataLoader[Any],
-        part: DataShard,
+        loader: DataLoader[Any],
+        data_shard: DataShard,
         orders: dict[int, Any] | None = None,
-        index: int = 0,
-        batches: int | None = None,
+        loader_id: int = 0,
+        max_batches: int | None = None,
     ) -> None:
-        self._orders: dict[int, Any] = {} if orders is None else orders
-        self._may_draw_again = orders is None
-        self._settings: list[object] = []  # data set size and sampler attributes when the sampler was last read
-        self._source, self._part, self._index, self._batches = source, part, index, batches
+        self._orders_by_epoch: dict[int, Any] = {} if orders is None else orders
+        self._may_resample_order = orders is None
+        self._sampler_snapshot: list[object] = []  # data set size and sampler attributes when the sampler was last read
+        self._loader, self._data_shard, self._loader_id, self._max_batches = loader, data_shard, loader_id, max_batches
         # As in one process, loaders that share a generator get different orders, and loaders whose generators have the
         # same seed get equal ones.
-        self._first = min((_first_with.setdefault(one, index) for one in _generators(source)), default=0)
-        self._found: dict[str, tuple[object, Any]] = {}  # a cache: scripts call ``len(loader)`` at every batch
-        self.start(0, part)
+        self._first_loader_id = min(
+            (_first_loader_by_generator.setdefault(generator, loader_id) for generator in _user_generators(loader)),
+            default=0,
+        )
+        self._cache: dict[str, tuple[object, Any]] = {}  # a cache: scripts call ``len(loader)`` at every batch
+        self.start_epoch(0, data_shard)
         self._is_endless = False  # True if the script's sampler yields too much to list
 
-    def start(
+    def start_epoch(
         self,
         epoch: int,
-        part: DataShard,
-        leases: LeaseCalls | None = None,
+        data_shard: DataShard,
+        leases: LeaseSource | None = None,
         skip: int = 0,
-        before: Callable[[], None] = lambda: None,
-        ordered: Callable[[], None] = lambda: None,
+        before_shuffle: Callable[[], None] = lambda: None,
+        before_batch: Callable[[], None] = lambda: None,
     ) -> deque[int | None]:
-        """Makes the next iteration yield the shard ``part`` of ``epoch``, without its first ``skip`` batches.
+        """Makes the next iteration yield the shard ``data_shard`` of ``epoch``, without its first ``skip`` batches.
 
-        Returns a queue that receives the size of each yielded batch. ``before`` is called before the order is drawn,
-        and ``ordered`` before each batch is read.
+        Returns a queue that receives the size of each yielded batch. ``before_shuffle`` is called before the order is
+        drawn, and ``before_batch`` before each batch is read.
         """
-        self._found.clear()  # clears cached lengths and orders: the data set may have grown
-        if self._may_draw_again and not part.before and epoch in self._orders and self._settings != self._now():
-            del self._orders[epoch]  # the script has changed the sampler since an evaluation cached this order
+        self._cache.clear()  # clears cached lengths and orders: the data set may have grown
+        if (
+            self._may_resample_order
+            and not data_shard.trained_before_reshard
+            and epoch in self._orders_by_epoch
+            and self._sampler_snapshot != self._snapshot_sampler()
+        ):
+            del self._orders_by_epoch[epoch]  # the script has changed the sampler since an evaluation cached this order
         counts = deque[int | None]()
-        self._started = epoch, part, leases, skip, before, ordered, counts
-        self._sampler: Callable[[], Iterator[Any]] | None = None
+        self._epoch_args = epoch, data_shard, leases, skip, before_shuffle, before_batch, counts
+        self._sampler_override: Callable[[], Iterator[Any]] | None = None
         return counts
 
-    def numbered(self, epoch: int, part: DataShard) -> Sequence[Any] | None:
+    def all_batch_indices(self, epoch: int, data_shard: DataShard) -> Sequence[Any] | None:
         """Returns the sample indices of all workers' batches in the epoch; None if the sampler is too long to list."""
-        self.start(epoch, part)
-        order = self._left(epoch, part)
-        return None if order is None else order.batches(part.sharing)
+        self.start_epoch(epoch, data_shard)
+        order = self._remaining_order(epoch, data_shard)
+        return None if order is None else order.to_batches(data_shard.num_last_step_workers)
 
-    def follow(self, sampler: Callable[[], Iterator[Any]]) -> None:
+    def override_sampler(self, sampler: Callable[[], Iterator[Any]]) -> None:
         """Makes the next iteration yield what ``sampler()`` yields."""
-        self._sampler = sampler
+        self._sampler_override = sampler
 
     def __iter__(self) -> Iterator[Any]:
-        return (self._sampler or self._of_shard)()
+        return (self._sampler_override or self._iter_shard)()
 
-    def _of_shard(self) -> Iterator[Any]:
-        epoch, part, leases, skip, before, ordered, counts = self._started
-        before()
+    def _iter_shard(self) -> Iterator[Any]:
+        epoch, data_shard, leases, skip, before_shuffle, before_batch, counts = self._epoch_args
+        before_shuffle()
         sample: Any = None
-        for batch in self._mine(epoch, part, leases, skip):
-            ordered()
-            if self._source.batch_sampler is None:
+        for batch in self._local_batches(epoch, data_shard, leases, skip):
+            before_batch()
+            if self._loader.batch_sampler is None:
                 counts.append(None)
                 yield batch
             elif len(batch) or sample is not None:
@@ -166,164 +182,205 @@ class EpochPlan:
                 yield batch if len(batch) else sample
 
     def __len__(self) -> int:
-        return self.length(*self._started[:2])
+        return self.nominal_length(*self._epoch_args[:2])
 
     @property
-    def _replaced(self) -> Any:
+    def _original_sampler(self) -> Any:
         """The script's original sampler, to which attributes such as ``batch_size`` and ``set_epoch`` are forwarded."""
-        return self._source.sampler if self._source.batch_sampler is None else self._source.batch_sampler
+        return self._loader.sampler if self._loader.batch_sampler is None else self._loader.batch_sampler
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        return getattr(self._replaced, name)
+        return getattr(self._original_sampler, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("_"):
             super().__setattr__(name, value)
         else:
-            setattr(self._replaced, name, value)
+            setattr(self._original_sampler, name, value)
 
-    def length(self, epoch: int, part: DataShard) -> int:
+    def nominal_length(self, epoch: int, data_shard: DataShard) -> int:
         """Returns how many batches this worker has in an epoch; with ``round_robin``, the maximum over workers."""
-        sampler: Any = self._source.batch_sampler
-        if part.assign == "round_robin":
-            return part.count(len(self._source) * part.pieces(self._index, epoch), epoch)
-        if not _is_plain(sampler):
-            return self.dealt(epoch, part)
+        sampler: Any = self._loader.batch_sampler
+        if data_shard.assign_mode == "round_robin":
+            return data_shard.nominal_length(
+                len(self._loader) * data_shard.slices_per_batch(self._loader_id, epoch), epoch
+            )
+        if not _is_default_sampler(sampler):
+            return self.exact_length(epoch, data_shard)
 
         def count() -> int:
-            return len(cut(part.count(self._samples, epoch), sampler.batch_size, 1, sampler.drop_last)) - 1
+            return (
+                len(
+                    batch_bounds(
+                        data_shard.nominal_length(self._num_samples, epoch), sampler.batch_size, 1, sampler.drop_last
+                    )
+                )
+                - 1
+            )
 
-        return int(self._find("length", (epoch, part), count))
+        return int(self._cached("length", (epoch, data_shard), count))
 
-    def dealt(self, epoch: int, part: DataShard) -> int:
-        """Returns the exact number of batches in the shard ``part`` of the epoch, including skipped ones."""
-        order = self._left(epoch, part)
+    def exact_length(self, epoch: int, data_shard: DataShard) -> int:
+        """Returns the exact number of batches in the shard ``data_shard`` of the epoch, including skipped ones."""
+        order = self._remaining_order(epoch, data_shard)
         if order is None:
-            return part.dealt(len(self._source) * part.pieces(self._index, epoch), epoch)
-        return int(self._find("dealt", (epoch, part), lambda: len(self._share(order, epoch, part)[1])))
+            return data_shard.exact_length(
+                len(self._loader) * data_shard.slices_per_batch(self._loader_id, epoch), epoch
+            )
+        return int(
+            self._cached(
+                "dealt", (epoch, data_shard), lambda: len(self._batches_and_local_indices(order, epoch, data_shard)[1])
+            )
+        )
 
-    def mark(self) -> int:
+    def order_fingerprint(self) -> int:
         """Returns a hash of the current epoch's sample order, for checking that all workers agree on it. Returns 0 if
         the sampler is too long to list.
         """
-        epoch, part, *_ = self._started
-        order = self._left(epoch, part)
+        epoch, data_shard, *_ = self._epoch_args
+        order = self._remaining_order(epoch, data_shard)
         if order is None:
             return 0
-        items = order.items.tobytes() if isinstance(order.items, np.ndarray) else repr(order.items[:_MARKED]).encode()
-        return crc32(items, (order.size or 0) if part.assign == "round_robin" else 0)
+        items = (
+            order.items.tobytes()
+            if isinstance(order.items, np.ndarray)
+            else repr(order.items[:_NUM_FINGERPRINT_ITEMS]).encode()
+        )
+        return crc32(items, (order.batch_size or 0) if data_shard.assign_mode == "round_robin" else 0)
 
-    def _mine(self, epoch: int, part: DataShard, leases: LeaseCalls | None, skip: int) -> Iterator[Any]:
-        order, source = self._left(epoch, part if leases is None else part.whole), self._source
+    def _local_batches(self, epoch: int, data_shard: DataShard, leases: LeaseSource | None, skip: int) -> Iterator[Any]:
+        order, source = (
+            self._remaining_order(epoch, data_shard if leases is None else data_shard.unsharded),
+            self._loader,
+        )
         if order is None:
-            needed = drawn_alike(lambda: iter(self._replaced), self._seed(epoch), *_generators(source))
-            if (pieces := part.pieces(self._index, epoch)) > 1:
-                needed = in_pieces(needed, pieces)
-            return islice(of_stream(needed, part, epoch, None, leases), skip, None)
+            all_sampled = iter_with_isolated_rng(
+                lambda: iter(self._original_sampler), self._shuffle_seed(epoch), *_user_generators(source)
+            )
+            if (slices_per_batch := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
+                all_sampled = split_index_batches(all_sampled, slices_per_batch)
+            return islice(shard_stream(all_sampled, data_shard, epoch, None, leases), skip, None)
         if leases is None:
-            batches, ordinals = self._share(order, epoch, part)
-            if part.sizes is not None and isinstance(batches, _Batches) and isinstance(order.items, np.ndarray):
-                sizes_of = part.sizes.window_sizes(self._index, epoch, len(part.before))
-                batches.sizes_of = None if sizes_of is None else together(sizes_of)
-                batches.workers = part.workers
-            return (batches[ordinal] for ordinal in ordinals[skip:])
-        everything = order.batches(part.sharing)
-        return (everything[ordinal] for ordinal in iter(lambda: leases.draw(len(everything)), None))
+            batches, batch_indices = self._batches_and_local_indices(order, epoch, data_shard)
+            if (
+                data_shard.balanced_sizes is not None
+                and isinstance(batches, _LazyBatchList)
+                and isinstance(order.items, np.ndarray)
+            ):
+                batch_sizes_fn = data_shard.balanced_sizes.global_batch_splitter(
+                    self._loader_id, epoch, len(data_shard.trained_before_reshard)
+                )
+                batches.batch_sizes_fn = None if batch_sizes_fn is None else cache_per_interval(batch_sizes_fn)
+                batches.num_workers = data_shard.num_workers
+            return (batches[batch_index] for batch_index in batch_indices[skip:])
+        all_batches = order.to_batches(data_shard.num_last_step_workers)
+        return (all_batches[batch_index] for batch_index in iter(lambda: leases.acquire(len(all_batches)), None))
 
-    def _share(self, order: EpochOrder, epoch: int, part: DataShard) -> tuple[Sequence[Any], Sequence[int]]:
+    def _batches_and_local_indices(
+        self, order: EpochOrder, epoch: int, data_shard: DataShard
+    ) -> tuple[Sequence[Any], Sequence[int]]:
         """Returns a list of batches, and the positions of this worker's batches in the list."""
-        sharding = part.deal(self._index, epoch)
-        if isinstance(order.items, np.ndarray) and part.assign != "round_robin":
-            mine = part.mine(order.items, self._samples, epoch, sharding)
-            batches = replace(order, items=order.items[mine]).batches(1)
+        sharding_id = data_shard.sharding_id(self._loader_id, epoch)
+        if isinstance(order.items, np.ndarray) and data_shard.assign_mode != "round_robin":
+            is_local = data_shard.ownership_mask(order.items, self._num_samples, epoch, sharding_id)
+            batches = replace(order, items=order.items[is_local]).to_batches(1)
             return batches, range(len(batches))
-        batches = order.batches(part.sharing)
-        mine = part.mine(np.arange(len(batches)), len(batches), epoch, sharding)
-        return batches, np.flatnonzero(mine).tolist()
+        batches = order.to_batches(data_shard.num_last_step_workers)
+        is_local = data_shard.ownership_mask(np.arange(len(batches)), len(batches), epoch, sharding_id)
+        return batches, np.flatnonzero(is_local).tolist()
 
-    def _find(self, what: str, key: object, find: Callable[[], Any]) -> Any:
-        if what not in self._found or self._found[what][0] != key:
-            self._found[what] = (key, find())
-        return self._found[what][1]
+    def _cached(self, name: str, key: object, compute: Callable[[], Any]) -> Any:
+        if name not in self._cache or self._cache[name][0] != key:
+            self._cache[name] = (key, compute())
+        return self._cache[name][1]
 
     # --- the order of an epoch ---
 
-    def _left(self, epoch: int, part: DataShard) -> EpochOrder | None:
+    def _remaining_order(self, epoch: int, data_shard: DataShard) -> EpochOrder | None:
         """Returns the epoch's order without the samples already trained on; None if the sampler is too long to list."""
-        trained = part.trained_in(self._index, epoch)
+        trained = data_shard.trained_records(self._loader_id, epoch)
 
-        def find() -> EpochOrder | None:
-            order = self._order(epoch)
+        def compute() -> EpochOrder | None:
+            order = self._global_order(epoch)
             if order is not None:
-                order = replace(order, pieces=part.pieces(self._index, epoch))
-            return None if order is None else reduce(lambda left, one: left.without(one, self._samples), trained, order)
+                order = replace(order, slices_per_batch=data_shard.slices_per_batch(self._loader_id, epoch))
+            return (
+                None
+                if order is None
+                else reduce(
+                    lambda remaining, record: remaining.without_trained(record, self._num_samples), trained, order
+                )
+            )
 
-        left: EpochOrder | None = self._find("left", (epoch, trained), find)
-        return left
+        remaining: EpochOrder | None = self._cached("left", (epoch, trained), compute)
+        return remaining
 
-    def _order(self, epoch: int) -> EpochOrder | None:
-        sampler: Any = self._source.batch_sampler
+    def _global_order(self, epoch: int) -> EpochOrder | None:
+        sampler: Any = self._loader.batch_sampler
         if type(sampler) is not BatchSampler:
-            drawn = self._draw(self._source.sampler if sampler is None else sampler, epoch)
+            drawn = self._read_user_sampler(self._loader.sampler if sampler is None else sampler, epoch)
             return None if drawn is None else EpochOrder(drawn)
         inner: Any = sampler.sampler
-        numbers: Any
+        indices: Any
         if type(inner) is SequentialSampler:
-            numbers = np.arange(len(inner))
-        elif _is_plain(sampler):
-            generator = torch.Generator().manual_seed(self._seed(epoch))
-            numbers = torch.randperm(len(inner), generator=generator).numpy()
+            indices = np.arange(len(inner))
+        elif _is_default_sampler(sampler):
+            generator = torch.Generator().manual_seed(self._shuffle_seed(epoch))
+            indices = torch.randperm(len(inner), generator=generator).numpy()
         else:
-            numbers = self._draw(inner, epoch)
-            if numbers is None:
+            indices = self._read_user_sampler(inner, epoch)
+            if indices is None:
                 return None
-            if all(isinstance(number, int | np.integer) and number >= 0 for number in numbers):
-                numbers = np.array(numbers, dtype=np.int64)
-        return EpochOrder(numbers, sampler.batch_size, sampler.drop_last)
+            if all(isinstance(index, int | np.integer) and index >= 0 for index in indices):
+                indices = np.array(indices, dtype=np.int64)
+        return EpochOrder(indices, sampler.batch_size, sampler.drop_last)
 
-    def _seed(self, epoch: int) -> int:
-        return self._part.order_seed(self._index, epoch, self._first)
+    def _shuffle_seed(self, epoch: int) -> int:
+        return self._data_shard.shuffle_seed(self._loader_id, epoch, self._first_loader_id)
 
-    def _draw(self, sampler: Any, epoch: int) -> list[Any] | None:
+    def _read_user_sampler(self, sampler: Any, epoch: int) -> list[Any] | None:
         """Returns all that the script's own sampler yields in this epoch; None if that is too much to list. Reads the
         sampler only once an epoch, since reading can change the sampler's state."""
-        if epoch not in self._orders and not self._is_endless:
-            with seeded(self._seed(epoch), *_generators(self._source)):
-                if self._batches is not None:
-                    drawn: list[Any] | None = list(islice(sampler, self._batches))
+        if epoch not in self._orders_by_epoch and not self._is_endless:
+            with temporary_seed(self._shuffle_seed(epoch), *_user_generators(self._loader)):
+                if self._max_batches is not None:
+                    drawn: list[Any] | None = list(islice(sampler, self._max_batches))
                 else:
-                    drawn = _listed(sampler, min(_MOST, 4 * self._samples or _MOST))
+                    drawn = _to_bounded_list(
+                        sampler, min(_MAX_LISTED_INDICES, 4 * self._num_samples or _MAX_LISTED_INDICES)
+                    )
             self._is_endless = drawn is None
-            for old in [known for known in self._orders if known < epoch - 1]:
-                del self._orders[old]
-            self._orders[epoch] = drawn
-            self._settings = self._now()
-        return self._orders.get(epoch)
+            for old in [cached_epoch for cached_epoch in self._orders_by_epoch if cached_epoch < epoch - 1]:
+                del self._orders_by_epoch[old]
+            self._orders_by_epoch[epoch] = drawn
+            self._sampler_snapshot = self._snapshot_sampler()
+        return self._orders_by_epoch.get(epoch)
 
-    def _now(self) -> list[object]:
-        return [self._samples, *map(settings_of, samplers_of(self._source))]
+    def _snapshot_sampler(self) -> list[object]:
+        return [self._num_samples, *map(sampler_snapshot, nested_samplers(self._loader))]
 
     @property
-    def _samples(self) -> int:
+    def _num_samples(self) -> int:
         """The number of samples in the data set; 0 if it has no length."""
-        dataset = self._source.dataset
+        dataset = self._loader.dataset
         return len(dataset) if isinstance(dataset, Sized) else 0
 
 
-def _listed(sampler: Iterable[Any], most: int) -> list[Any] | None:
-    """Returns a sampler's output as a list; None if it exceeds ``most`` indices, since the sampler may never end."""
-    listed, numbers = [], 0
+def _to_bounded_list(sampler: Iterable[Any], max_indices: int) -> list[Any] | None:
+    """Returns a sampler's output as a list; None if it exceeds ``max_indices`` indices, since the sampler may never
+    end."""
+    listed, num_indices = [], 0
     for item in sampler:
         listed.append(item)
-        numbers += len(item) if isinstance(item, list | tuple) or getattr(item, "ndim", 0) > 0 else 1
-        if numbers > most:
+        num_indices += len(item) if isinstance(item, list | tuple) or getattr(item, "ndim", 0) > 0 else 1
+        if num_indices > max_indices:
             return None
     return listed
 
 
-def _is_plain(sampler: Any) -> bool:
+def _is_default_sampler(sampler: Any) -> bool:
     """True for the sampler that a DataLoader creates by default, with or without ``shuffle=True``."""
     if type(sampler) is not BatchSampler:
         return False
@@ -333,21 +390,21 @@ def _is_plain(sampler: Any) -> bool:
     return type(inner) is SequentialSampler
 
 
-def samplers_of(loader: DataLoader[Any]) -> list[Any]:
+def nested_samplers(loader: DataLoader[Any]) -> list[Any]:
     """Returns the loader's samplers, and the samplers inside them."""
-    found: list[Any] = []
+    samplers: list[Any] = []
     for sampler in (loader.sampler, loader.batch_sampler):
         inner: Any = sampler
-        while inner is not None and len(found) < 10:
-            found.append(inner)
+        while inner is not None and len(samplers) < 10:
+            samplers.append(inner)
             inner = getattr(inner, "sampler", None)
-    return found
+    return samplers
 
 
-def _generators(loader: DataLoader[Any]) -> list[torch.Generator]:
+def _user_generators(loader: DataLoader[Any]) -> list[torch.Generator]:
     """Returns the random generators that the script has given to a loader or its samplers. Other loaders may use the
     same generators, so their states can differ between workers."""
-    found = [loader.generator]
-    for sampler in samplers_of(loader):
-        found += getattr(sampler, "__dict__", {}).values()
-    return list({id(one): one for one in found if isinstance(one, torch.Generator)}.values())
+    candidates = [loader.generator]
+    for sampler in nested_samplers(loader):
+        candidates += getattr(sampler, "__dict__", {}).values()
+    return list({id(value): value for value in candidates if isinstance(value, torch.Generator)}.values())

@@ -13,46 +13,52 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
-from paceline.core.data.sample_count import values_in
+from paceline.core.data.sample_count import iter_leaves
 
-_LOOKS = 64  # how many samples are hashed, and how many values of each sample
+_NUM_HASHED_ITEMS = 64  # how many samples are hashed, and how many values of each sample
 
 
-def fingerprint(loader: Any) -> int:
+def fingerprint_of_loader(loader: Any) -> int:
     """Returns a 32-bit hash of a loader's data, for checking that all workers have the same data.
 
     It covers the number of samples, some values of a ``TensorDataset``, some indices of a ``Subset`` or sampler, and
     vocabularies or label maps (dicts from strings to integers). Other differences do not change the hash.
     """
-    mark = 0
-    parts = [_parts(loader.dataset), _chosen(loader)] if isinstance(loader, DataLoader) else [_parts(loader)]
+    checksum = 0
+    parts = (
+        [_dataset_bytes(loader.dataset), _sampler_index_bytes(loader)]
+        if isinstance(loader, DataLoader)
+        else [_dataset_bytes(loader)]
+    )
     for part in chain(*parts):
-        mark = zlib.crc32(part, mark)
-    return mark
+        checksum = zlib.crc32(part, checksum)
+    return checksum
 
 
 def fingerprint_of_batch(batch: Any) -> int:
     """Returns a hash of the values in a batch; 0 for a batch of unknown type."""
-    marks = [_mark(value) for value in islice(values_in(batch), _LOOKS)]
-    return zlib.crc32(repr(marks).encode()) if any(marks) else 0
+    hashes = [_hash_value(value) for value in islice(iter_leaves(batch), _NUM_HASHED_ITEMS)]
+    return zlib.crc32(repr(hashes).encode()) if any(hashes) else 0
 
 
-def settings_of(sampler: Any) -> list[object]:
+def sampler_snapshot(sampler: Any) -> list[object]:
     """Returns a summary of a sampler's attributes, such as its epoch, weights or indices. Comparing two summaries shows
     whether the script has changed the sampler.
     """
     values = getattr(sampler, "__dict__", {"": sampler}).values()
     tensors = [value for value in values if isinstance(value, torch.Tensor)]
     versions = [(id(value), value.is_inference() or value._version) for value in tensors]
-    lists = [(len(value), value[:: _stride(len(value))]) for value in values if isinstance(value, list | tuple)]
-    numbers = [(length, [one for one in some if isinstance(one, int | float)]) for length, some in lists]
-    return [*map(_mark, values), *versions, *numbers]
+    lists = [
+        (len(value), value[:: _sampling_stride(len(value))]) for value in values if isinstance(value, list | tuple)
+    ]
+    numeric_lists = [(length, [item for item in sampled if isinstance(item, int | float)]) for length, sampled in lists]
+    return [*map(_hash_value, values), *versions, *numeric_lists]
 
 
-def _mark(value: Any) -> int:
+def _hash_value(value: Any) -> int:
     match value:
         case torch.Tensor():
-            return zlib.crc32(_some(value if value.dim() else value[None]))
+            return zlib.crc32(_sample_tensor_bytes(value if value.dim() else value[None]))
         case np.ndarray() if value.dtype != object:
             return zlib.crc32(np.ascontiguousarray(value).tobytes()[: 1 << 16])
         case str() | int() | float() | bytes():
@@ -60,43 +66,47 @@ def _mark(value: Any) -> int:
     return 0
 
 
-def _parts(data: Any) -> Iterator[bytes]:
+def _dataset_bytes(data: Any) -> Iterator[bytes]:
     if isinstance(data, Sized):
         with contextlib.suppress(Exception):  # a data set's own ``__len__`` may raise anything
             yield b"%d" % len(data)
     match data:
         case Subset():
-            numbers = data.indices
-            yield repr([int(numbers[place]) for place in range(0, len(numbers), _stride(len(numbers)))]).encode()
-            yield from _parts(data.dataset)
+            indices = data.indices
+            yield repr(
+                [int(indices[position]) for position in range(0, len(indices), _sampling_stride(len(indices)))]
+            ).encode()
+            yield from _dataset_bytes(data.dataset)
         case ConcatDataset():
             for part in data.datasets:
-                yield from _parts(part)
+                yield from _dataset_bytes(part)
         case TensorDataset():
             for tensor in data.tensors:
                 yield repr((tensor.dtype, tuple(tensor.shape))).encode()
-                yield _some(tensor)
+                yield _sample_tensor_bytes(tensor)
         case _:
             for value in getattr(data, "__dict__", {}).values():
                 if type(value) is dict and all(type(k) is str and type(v) is int for k, v in value.items()):
-                    yield repr([(text, value[text]) for text in nsmallest(_LOOKS, value)]).encode()
+                    yield repr([(text, value[text]) for text in nsmallest(_NUM_HASHED_ITEMS, value)]).encode()
 
 
-def _chosen(loader: DataLoader[Any]) -> Iterator[bytes]:
+def _sampler_index_bytes(loader: DataLoader[Any]) -> Iterator[bytes]:
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     sampler = getattr(sampler, "sampler", sampler)
-    numbers = sampler if isinstance(sampler, list | tuple) else getattr(sampler, "indices", None)
-    if isinstance(numbers, list | tuple | np.ndarray | torch.Tensor):
-        yield repr([numbers[place] for place in range(0, len(numbers), _stride(len(numbers)))]).encode()
+    indices = sampler if isinstance(sampler, list | tuple) else getattr(sampler, "indices", None)
+    if isinstance(indices, list | tuple | np.ndarray | torch.Tensor):
+        yield repr([indices[position] for position in range(0, len(indices), _sampling_stride(len(indices)))]).encode()
 
 
-def _some(tensor: torch.Tensor) -> bytes:
+def _sample_tensor_bytes(tensor: torch.Tensor) -> bytes:
     if tensor.layout is not torch.strided or not tensor.numel():
         return b""
-    rows = tensor.detach()[:: _stride(len(tensor))].flatten(1) if tensor.dim() > 1 else tensor.detach()[:, None]
-    looked = rows[:, :: _stride(rows.shape[1])].contiguous().cpu()
-    return np.asarray(looked.view(torch.uint8)).tobytes()
+    rows = (
+        tensor.detach()[:: _sampling_stride(len(tensor))].flatten(1) if tensor.dim() > 1 else tensor.detach()[:, None]
+    )
+    sampled = rows[:, :: _sampling_stride(rows.shape[1])].contiguous().cpu()
+    return np.asarray(sampled.view(torch.uint8)).tobytes()
 
 
-def _stride(length: int) -> int:
-    return max(1, length // _LOOKS)
+def _sampling_stride(length: int) -> int:
+    return max(1, length // _NUM_HASHED_ITEMS)

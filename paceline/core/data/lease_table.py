@@ -1,32 +1,32 @@
 """Records which worker has reserved which batches of an epoch (``--assign lease``).
 
-A worker *draws* (reserves) a batch when its loader asks for data, maybe ahead of time. The worker *begins* the batch
-when the script gets it. The batch is *committed* when a gradient computed from it was applied. A faster worker draws
+A worker *acquires* (reserves) a batch when its loader asks for data, maybe ahead of time. The worker *starts* the batch
+when the script gets it. The batch is *committed* when a gradient computed from it was applied. A faster worker acquires
 more batches, but one batch is set aside for each worker, so that no script finds an epoch empty. When no free batch is
-left, a worker steals batches that others have drawn but not begun. Each batch is stolen at most once.
+left, a worker steals batches that others have acquired but not started. Each batch is stolen at most once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from paceline.protocol.update_log import Words
+from paceline.protocol.update_log import SharedInts
 
 # Size of each worker's ring buffer of batches that are reserved but not yet trained on. On overflow, the oldest batch
 # counts as trained on.
-RING = 1024
-_HEADER = 8
-_EPOCH, _NEXT, _COMMITTED, _RETURNED = 0, 1, 2, 3
+RING_SIZE = 1024
+_HEADER_WORDS = 8
+_EPOCH, _NEXT_BATCH, _NUM_COMMITTED, _NUM_RELEASED = 0, 1, 2, 3
 # Offsets in a worker's record in shared memory. The first three fields point into its ring buffer of reserved batches:
-# the oldest not trained on, the oldest unread, and the end. _KEPT holds 1 + the index of a batch set aside for this
-# worker, or 0. The ring buffer follows.
-_FIRST, _BEGUN, _END, _KEPT = 0, 1, 2, 3
-_WORKER = 4 + RING
-_TAKEN, _FINAL = 1, 2  # bit flags of a reserved batch: _TAKEN if another worker stole it, _FINAL if none may
+# the oldest not trained on, the oldest unread, and the end. _GUARANTEED_BATCH holds 1 + the index of a batch set aside
+# for this worker, or 0. The ring buffer follows.
+_FIRST_UNCOMMITTED, _FIRST_UNSTARTED, _RING_END, _GUARANTEED_BATCH = 0, 1, 2, 3
+_WORDS_PER_WORKER = 4 + RING_SIZE
+_STOLEN, _UNSTEALABLE = 1, 2  # bit flags of a reserved batch: _STOLEN by another worker, or _UNSTEALABLE
 
 
-def words_needed(workers: int) -> int:
-    return _HEADER + workers * RING + workers * _WORKER
+def words_needed(max_workers: int) -> int:
+    return _HEADER_WORDS + max_workers * RING_SIZE + max_workers * _WORDS_PER_WORKER
 
 
 class LeaseTable:
@@ -34,180 +34,192 @@ class LeaseTable:
     run's lock in all calls.
     """
 
-    def __init__(self, words: Words, workers: int) -> None:
-        self._words, self._workers = words, workers
+    def __init__(self, words: SharedInts, max_workers: int) -> None:
+        self._words, self._max_workers = words, max_workers
 
     @property
-    def committed(self) -> int:
-        return self._words[_COMMITTED]
+    def num_committed(self) -> int:
+        return self._words[_NUM_COMMITTED]
 
     @property
-    def returned(self) -> int:
+    def num_released(self) -> int:
         """The number of batches that workers have reserved and then released, so that others can reserve them."""
-        return self._words[_RETURNED]
+        return self._words[_NUM_RELEASED]
 
     @property
-    def is_new(self) -> bool:
+    def is_unused(self) -> bool:
         """True if no worker has begun an epoch over this loader."""
         return not self._words[_EPOCH]
 
-    def left(self) -> tuple[int, int, list[int], int]:
+    def epoch_progress(self) -> tuple[int, int, list[int], int]:
         """Returns the epoch's progress: (epoch, first batch never reserved, earlier batches not yet trained on, number
         of batches trained on).
         """
         words = self._words
-        back = {words[place] >> 2 for place in range(_HEADER, _HEADER + words[_RETURNED])}
-        for worker in range(self._workers):
-            start = self._start(worker)
-            back |= {lease >> 2 for lease in self._leases(worker, words[start + _FIRST], words[start + _END])}
-            back |= {words[start + _KEPT] - 1} if words[start + _KEPT] else set()
-        return words[_EPOCH] - 1, words[_NEXT], sorted(back), words[_COMMITTED]
+        untrained = {words[position] >> 2 for position in range(_HEADER_WORDS, _HEADER_WORDS + words[_NUM_RELEASED])}
+        for worker in range(self._max_workers):
+            start = self._worker_offset(worker)
+            untrained |= {
+                lease >> 2
+                for lease in self._unstolen_leases(worker, words[start + _FIRST_UNCOMMITTED], words[start + _RING_END])
+            }
+            untrained |= {words[start + _GUARANTEED_BATCH] - 1} if words[start + _GUARANTEED_BATCH] else set()
+        return words[_EPOCH] - 1, words[_NEXT_BATCH], sorted(untrained), words[_NUM_COMMITTED]
 
-    def refill(self, epoch: int, first: int, before: Sequence[int], committed: int = 0) -> None:
-        """Restores an unfinished epoch from the result of ``left()``. Any worker may reserve the remaining batches."""
+    def restore_progress(self, epoch: int, first_unleased: int, untrained: Sequence[int], committed: int = 0) -> None:
+        """Restores an unfinished epoch from the result of ``epoch_progress()``. Any worker may reserve the remaining
+        batches."""
         words = self._words
-        words[_EPOCH], words[_NEXT], words[_COMMITTED] = epoch + 1, first, committed
-        room = self._workers * RING
-        if len(before) > room:
-            raise ValueError(f"{len(before)} batches were given back, and there is room for {room}")
-        for place, ordinal in enumerate(before):
-            words[_HEADER + place] = ordinal << 2
-        words[_RETURNED] = len(before)
+        words[_EPOCH], words[_NEXT_BATCH], words[_NUM_COMMITTED] = epoch + 1, first_unleased, committed
+        capacity = self._max_workers * RING_SIZE
+        if len(untrained) > capacity:
+            raise ValueError(f"{len(untrained)} batches were given back, and there is room for {capacity}")
+        for position, batch_index in enumerate(untrained):
+            words[_HEADER_WORDS + position] = batch_index << 2
+        words[_NUM_RELEASED] = len(untrained)
 
-    def open(self, epoch: int, worker: int, present: Sequence[int]) -> None:
+    def start_epoch(self, epoch: int, worker: int, active_workers: Sequence[int]) -> None:
         """Called when ``worker`` begins an epoch. If no other worker has begun the epoch yet, makes its batches
-        available, and keeps one batch for each worker in ``present``."""
-        words, start = self._words, self._start(worker)
+        available, and keeps one batch for each worker in ``active_workers``."""
+        words, start = self._words, self._worker_offset(worker)
         if words[_EPOCH] != epoch + 1:
             words[_EPOCH] = epoch + 1
-            words[_NEXT], words[_COMMITTED], words[_RETURNED] = len(present), 0, 0
-            for ordinal, one in enumerate(present):
-                words[self._start(one) + _KEPT] = ordinal + 1
-        words[start + _FIRST] = words[start + _BEGUN] = words[start + _END]
+            words[_NEXT_BATCH], words[_NUM_COMMITTED], words[_NUM_RELEASED] = len(active_workers), 0, 0
+            for batch_index, rank in enumerate(active_workers):
+                words[self._worker_offset(rank) + _GUARANTEED_BATCH] = batch_index + 1
+        words[start + _FIRST_UNCOMMITTED] = words[start + _FIRST_UNSTARTED] = words[start + _RING_END]
 
-    def draw(self, worker: int, total: int | None, at_least: int = 0) -> int | None:
+    def acquire(self, worker: int, total: int | None, min_index: int = 0) -> int | None:
         """Reserves the next free batch for ``worker`` and returns its index; None if no batch is left.
 
-        ``total``: the number of batches in the epoch, or None. ``at_least``: the lowest index that the worker can still
-        read, since a stream cannot go back.
+        ``total``: the number of batches in the epoch, or None. ``min_index``: the lowest index that the worker can
+        still read, since a stream cannot go back.
         """
-        words, start = self._words, self._start(worker)
-        kept, words[start + _KEPT] = words[start + _KEPT] - 1, 0
-        if kept >= at_least and (total is None or kept < total):
-            lease = kept << 2 | _FINAL  # no other worker may take this batch, so that each worker gets one
-        elif (returned := self._take_returned(at_least, total)) is not None:
-            lease = returned
-        elif total is None or words[_NEXT] < total:
-            lease = words[_NEXT] << 2
-            words[_NEXT] += 1
+        words, start = self._words, self._worker_offset(worker)
+        guaranteed, words[start + _GUARANTEED_BATCH] = words[start + _GUARANTEED_BATCH] - 1, 0
+        if guaranteed >= min_index and (total is None or guaranteed < total):
+            lease = guaranteed << 2 | _UNSTEALABLE  # no other worker may take this batch, so that each worker gets one
+        elif (released := self._acquire_released(min_index, total)) is not None:
+            lease = released
+        elif total is None or words[_NEXT_BATCH] < total:
+            lease = words[_NEXT_BATCH] << 2
+            words[_NEXT_BATCH] += 1
         else:
-            found = self._take_back(worker)
-            if found is None:
+            stolen = self._steal_batch(worker)
+            if stolen is None:
                 return None
-            lease = found << 2 | _FINAL
-        self._append(worker, lease)
+            lease = stolen << 2 | _UNSTEALABLE
+        self._append_lease(worker, lease)
         return lease >> 2
 
-    def secure(self, worker: int, total: int | None) -> tuple[bool, int | None]:
+    def guarantee_next_batch(self, worker: int, total: int | None) -> tuple[bool, int | None]:
         """Makes sure that the worker has one unread batch that no other worker can steal. Reserves a new batch if
         needed, but only if ``total`` is known. Returns (success, index of the new batch or None).
         """
-        words, start = self._words, self._start(worker)
-        drawn = None
-        for place in range(words[start + _BEGUN], words[start + _END]):
-            if not words[start + 4 + place % RING] & _TAKEN:
+        words, start = self._words, self._worker_offset(worker)
+        acquired = None
+        for position in range(words[start + _FIRST_UNSTARTED], words[start + _RING_END]):
+            if not words[start + 4 + position % RING_SIZE] & _STOLEN:
                 break
         else:
-            drawn = self.draw(worker, total) if total is not None else None
-            if drawn is None:
+            acquired = self.acquire(worker, total) if total is not None else None
+            if acquired is None:
                 return False, None
-            place = words[start + _END] - 1
-        words[start + 4 + place % RING] |= _FINAL
-        return True, drawn
+            position = words[start + _RING_END] - 1
+        words[start + 4 + position % RING_SIZE] |= _UNSTEALABLE
+        return True, acquired
 
-    def _take_returned(self, at_least: int, total: int | None) -> int | None:
-        """Takes the first batch with index >= ``at_least`` that a worker has given back. Returns its reservation (index
+    def _acquire_released(self, min_index: int, total: int | None) -> int | None:
+        """Takes the first batch with index >= ``min_index`` that a worker has released. Returns its reservation (index
         << 2 | flags), or None.
         """
         words = self._words
         while True:
-            places = range(_HEADER, _HEADER + words[_RETURNED])
-            found = min(((words[place], place) for place in places if words[place] >> 2 >= at_least), default=None)
-            if found is None:
+            positions = range(_HEADER_WORDS, _HEADER_WORDS + words[_NUM_RELEASED])
+            lowest = min(
+                ((words[position], position) for position in positions if words[position] >> 2 >= min_index),
+                default=None,
+            )
+            if lowest is None:
                 return None
-            words[_RETURNED] -= 1
-            words[found[1]] = words[_HEADER + words[_RETURNED]]
-            if total is None or found[0] >> 2 < total:  # discards batches past the end of the epoch
-                return found[0]
+            words[_NUM_RELEASED] -= 1
+            words[lowest[1]] = words[_HEADER_WORDS + words[_NUM_RELEASED]]
+            if total is None or lowest[0] >> 2 < total:  # discards batches past the end of the epoch
+                return lowest[0]
 
-    def begin_lease(self, worker: int) -> bool:
+    def start_lease(self, worker: int) -> bool:
         """Marks the worker's oldest reserved, unread batch as read. Returns False if another worker has stolen it."""
-        words, start = self._words, self._start(worker)
-        place = words[start + _BEGUN]
-        words[start + _BEGUN] = place + 1
-        return not words[start + 4 + place % RING] & _TAKEN
+        words, start = self._words, self._worker_offset(worker)
+        position = words[start + _FIRST_UNSTARTED]
+        words[start + _FIRST_UNSTARTED] = position + 1
+        return not words[start + 4 + position % RING_SIZE] & _STOLEN
 
-    def drop(self, worker: int) -> None:
-        self._words[self._start(worker) + _END] -= 1
+    def cancel_last_lease(self, worker: int) -> None:
+        self._words[self._worker_offset(worker) + _RING_END] -= 1
 
-    def begun(self, worker: int) -> int:
+    def num_started(self, worker: int) -> int:
         """Returns how many batches the script of ``worker`` has read, in all epochs."""
-        return self._words[self._start(worker) + _BEGUN]
+        return self._words[self._worker_offset(worker) + _FIRST_UNSTARTED]
 
-    def trained(self, worker: int) -> int:
-        """Returns how many of the batches that ``begun`` counts were trained on."""
-        return self._words[self._start(worker) + _FIRST]
+    def num_trained(self, worker: int) -> int:
+        """Returns how many of the batches that ``num_started`` counts were trained on."""
+        return self._words[self._worker_offset(worker) + _FIRST_UNCOMMITTED]
 
-    def commit(self, worker: int, place: int | None = None) -> None:
-        """Records that ``worker`` has trained on its first ``place`` batches; None: on all that it has read."""
-        words, start = self._words, self._start(worker)
-        first, stop = words[start + _FIRST], words[start + _BEGUN]
-        stop = stop if place is None else min(stop, max(place, first))
-        words[_COMMITTED] += sum(1 for _ in self._leases(worker, first, stop))
-        words[start + _FIRST] = stop
+    def commit(self, worker: int, num_batches: int | None = None) -> None:
+        """Records that ``worker`` has trained on its first ``num_batches`` batches; None: on all that it has read."""
+        words, start = self._words, self._worker_offset(worker)
+        first, stop = words[start + _FIRST_UNCOMMITTED], words[start + _FIRST_UNSTARTED]
+        stop = stop if num_batches is None else min(stop, max(num_batches, first))
+        words[_NUM_COMMITTED] += sum(1 for _ in self._unstolen_leases(worker, first, stop))
+        words[start + _FIRST_UNCOMMITTED] = stop
 
-    def release(self, worker: int, *, begun: bool) -> None:
-        """Releases the worker's unread batches for others to reserve; if ``begun``, also those read but not trained
-        on.
+    def release(self, worker: int, *, include_started: bool) -> None:
+        """Releases the worker's unread batches for others to reserve; if ``include_started``, also those read but not
+        trained on.
         """
-        words, start = self._words, self._start(worker)
-        first = words[start + _FIRST] if begun else words[start + _BEGUN]
-        kept, words[start + _KEPT] = words[start + _KEPT], 0
-        for lease in (*self._leases(worker, first, words[start + _END]), *([kept - 1 << 2] if kept else ())):
-            assert words[_RETURNED] < self._workers * RING, "more batches came back than there is room for"
-            words[_HEADER + words[_RETURNED]] = lease
-            words[_RETURNED] += 1
-        words[start + _END] = first
-        words[start + _BEGUN] = min(words[start + _BEGUN], first)
+        words, start = self._words, self._worker_offset(worker)
+        first = words[start + _FIRST_UNCOMMITTED] if include_started else words[start + _FIRST_UNSTARTED]
+        guaranteed, words[start + _GUARANTEED_BATCH] = words[start + _GUARANTEED_BATCH], 0
+        for lease in (
+            *self._unstolen_leases(worker, first, words[start + _RING_END]),
+            *([guaranteed - 1 << 2] if guaranteed else ()),
+        ):
+            assert words[_NUM_RELEASED] < self._max_workers * RING_SIZE, "more batches came back than there is room for"
+            words[_HEADER_WORDS + words[_NUM_RELEASED]] = lease
+            words[_NUM_RELEASED] += 1
+        words[start + _RING_END] = first
+        words[start + _FIRST_UNSTARTED] = min(words[start + _FIRST_UNSTARTED], first)
 
-    def _take_back(self, worker: int) -> int | None:
+    def _steal_batch(self, worker: int) -> int | None:
         words = self._words
-        for other in range(self._workers):
-            start = self._start(other)
-            for place in range(words[start + _END] - 1, words[start + _BEGUN] - 1, -1):
-                lease = words[start + 4 + place % RING]
-                if other != worker and not lease & (_TAKEN | _FINAL):
-                    words[start + 4 + place % RING] = lease | _TAKEN
+        for other in range(self._max_workers):
+            start = self._worker_offset(other)
+            for position in range(words[start + _RING_END] - 1, words[start + _FIRST_UNSTARTED] - 1, -1):
+                lease = words[start + 4 + position % RING_SIZE]
+                if other != worker and not lease & (_STOLEN | _UNSTEALABLE):
+                    words[start + 4 + position % RING_SIZE] = lease | _STOLEN
                     return lease >> 2
         return None
 
-    def _append(self, worker: int, lease: int) -> None:
-        words, start = self._words, self._start(worker)
-        place = words[start + _END]
-        if place - words[start + _FIRST] >= RING:
-            assert words[start + _FIRST] < words[start + _BEGUN], "more batches drawn ahead than the ring has room for"
-            self.commit(worker, words[start + _FIRST] + 1)
-        words[start + 4 + place % RING] = lease
-        words[start + _END] = place + 1
+    def _append_lease(self, worker: int, lease: int) -> None:
+        words, start = self._words, self._worker_offset(worker)
+        position = words[start + _RING_END]
+        if position - words[start + _FIRST_UNCOMMITTED] >= RING_SIZE:
+            assert words[start + _FIRST_UNCOMMITTED] < words[start + _FIRST_UNSTARTED], (
+                "more batches drawn ahead than the ring has room for"
+            )
+            self.commit(worker, words[start + _FIRST_UNCOMMITTED] + 1)
+        words[start + 4 + position % RING_SIZE] = lease
+        words[start + _RING_END] = position + 1
 
-    def _leases(self, worker: int, first: int, end: int) -> Iterator[int]:
+    def _unstolen_leases(self, worker: int, first: int, end: int) -> Iterator[int]:
         """Yields entries ``[first, end)`` of the worker's ring buffer of reserved batches. Skips each batch that
         another worker has stolen."""
-        words, start = self._words, self._start(worker)
-        for place in range(first, end):
-            lease = words[start + 4 + place % RING]
-            if not lease & _TAKEN:
+        words, start = self._words, self._worker_offset(worker)
+        for position in range(first, end):
+            lease = words[start + 4 + position % RING_SIZE]
+            if not lease & _STOLEN:
                 yield lease
 
-    def _start(self, worker: int) -> int:
-        return _HEADER + self._workers * RING + worker * _WORKER
+    def _worker_offset(self, worker: int) -> int:
+        return _HEADER_WORDS + self._max_workers * RING_SIZE + worker * _WORDS_PER_WORKER

@@ -1,8 +1,8 @@
 """Divides each global batch among the workers by their speeds, so that all finish at the same time (``--balance``).
 
-A *window* is a global batch: consecutive batches of the epoch, one for each worker. Only the boundaries within a window
-move. So every step trains on the same samples as without ``--balance``, and each worker keeps its number of batches.
-The first worker that reads a window decides for all workers how it is divided.
+A *global batch* is a run of consecutive batches of the epoch, one for each worker. Only the boundaries within a global
+batch move. So every step trains on the same samples as without ``--balance``, and each worker keeps its number of
+batches. The first worker that reads a global batch decides for all workers how it is divided.
 """
 
 from __future__ import annotations
@@ -15,233 +15,266 @@ if TYPE_CHECKING:  # the launcher imports this module, and does not load numpy
     import numpy as np
     from numpy.typing import NDArray
 
-Sizes: TypeAlias = tuple[int, ...]  # each worker's batch size within one global batch
-SizesOf: TypeAlias = Callable[[int], Sizes]  # index of a global batch -> each worker's batch size
+WorkerBatchSizes: TypeAlias = tuple[int, ...]  # each worker's batch size within one global batch
+BatchSizesFn: TypeAlias = Callable[[int], WorkerBatchSizes]  # index of a global batch -> each worker's batch size
 # The changes of batch sizes in an epoch: (index of the first global batch, each worker's size). Before the first
 # change, all sizes are equal.
-Cuts: TypeAlias = tuple[tuple[int, Sizes], ...]
+SplitSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
 
-# A worker's speed is measured as the median of at least STEPS step times (FIRST in the first measurement) that span at
-# least LASTS_S seconds. So one slow step, or a brief load from another program, does not affect it.
-FIRST, STEPS = 10, 20
-LASTS_S = 1.0
-WEIGHT = 0.3  # smoothing factor of the exponential moving average of step times
-CHANGED = 1.25  # the moving average of step times is reset if a measurement differs by this factor
-NEAR = 0.3  # minimum relative difference of two batch sizes for fitting step time against batch size
-LEAST = 0.25  # at least this fraction of a batch's time is assumed to grow with its size
-GAIN = 1.1  # batch sizes change only if that speeds up a step by more than this factor
+# A worker's speed is measured as the median of at least MIN_STEPS step times (MIN_STEPS_AT_START in the first
+# measurement) that span at least MIN_MEASUREMENT_S seconds. So one slow step, or a brief load from another program,
+# does not affect it.
+MIN_STEPS_AT_START, MIN_STEPS = 10, 20
+MIN_MEASUREMENT_S = 1.0
+SMOOTHING = 0.3  # smoothing factor of the exponential moving average of step times
+RESET_RATIO = 1.25  # the moving average of step times is reset if a measurement differs by this factor
+MIN_SIZE_DIFFERENCE = 0.3  # minimum relative difference of two batch sizes for fitting step time against batch size
+MIN_VARIABLE_FRACTION = 0.25  # at least this fraction of a batch's time is assumed to grow with its size
+MIN_SPEEDUP = 1.1  # batch sizes change only if that speeds up a step by more than this factor
 # Batch sizes are chosen once per this many global batches, since choosing takes a lock and maybe a network round trip.
-TOGETHER = 8
-CHANGES = 8  # limit on the changes of batch sizes in one epoch
+REBALANCE_INTERVAL = 8
+MAX_CHANGES_PER_EPOCH = 8  # limit on the changes of batch sizes in one epoch
 
 
-class Cost(NamedTuple):
-    """A linear model of a worker's compute time for a batch: ``fixed_s`` plus ``sample_s`` per sample."""
+class BatchCostModel(NamedTuple):
+    """A linear model of a worker's compute time for a batch: ``fixed_s`` plus ``per_sample_s`` per sample."""
 
     fixed_s: float
-    sample_s: float
+    per_sample_s: float
 
     def time_s(self, samples: int) -> float:
-        return self.fixed_s + self.sample_s * samples
+        return self.fixed_s + self.per_sample_s * samples
 
 
-class Meter:
+class BatchCostEstimator:
     """Fits a linear model of one worker's compute time per batch. Until two batch sizes have been measured, assumes
     that the time is proportional to the size.
     """
 
     def __init__(self) -> None:
-        self._steps: dict[int, list[float]] = {}  # batch size -> seconds of each step since the last measurement
-        self._began_s = 0.0  # when the first step of the current measurement ended
-        self._known: dict[int, float] = {}  # batch size -> seconds; at most two sizes, the latest is last
-        self._cost = Cost(0.0, 0.0)
+        # Batch size -> seconds of each step since the last measurement.
+        self._step_times_by_size: dict[int, list[float]] = {}
+        self._measurement_start_s = 0.0  # when the first step of the current measurement ended
+        self._mean_time_by_size: dict[int, float] = {}  # batch size -> seconds; at most two sizes, the latest is last
+        self._cost = BatchCostModel(0.0, 0.0)
 
-    def add_step_time(self, busy_s: float, size: int, now_s: float) -> Cost | None:
+    def add_step_time(self, busy_s: float, size: int, now_s: float) -> BatchCostModel | None:
         """Records the compute time of a step with this batch size. Returns a new estimate of the worker's speed once
         enough steps are recorded, otherwise None.
         """
-        if not self._steps:
-            self._began_s = now_s
-        steps = self._steps.setdefault(size, [])
+        if not self._step_times_by_size:
+            self._measurement_start_s = now_s
+        steps = self._step_times_by_size.setdefault(size, [])
         steps.append(busy_s)
-        if len(steps) < (STEPS if self._known else FIRST) or now_s < self._began_s + LASTS_S:
+        if (
+            len(steps) < (MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START)
+            or now_s < self._measurement_start_s + MIN_MEASUREMENT_S
+        ):
             return None
-        self._steps = {}
+        self._step_times_by_size = {}
         time_s = max(sorted(steps)[len(steps) // 2], 1e-9)
-        others = [(other, its_s) for other, its_s in self._known.items() if abs(other - size) > NEAR * max(other, size)]
-        can_expect = len(others) < len(self._known) or len(others) == 2
+        other_sizes = [
+            (other, other_s)
+            for other, other_s in self._mean_time_by_size.items()
+            if abs(other - size) > MIN_SIZE_DIFFERENCE * max(other, size)
+        ]
+        can_expect = len(other_sizes) < len(self._mean_time_by_size) or len(other_sizes) == 2
         expected_s = self._cost.time_s(size) if can_expect else time_s
-        if 1 / CHANGED < time_s / expected_s < CHANGED:
-            time_s = WEIGHT * time_s + (1 - WEIGHT) * expected_s
+        if 1 / RESET_RATIO < time_s / expected_s < RESET_RATIO:
+            time_s = SMOOTHING * time_s + (1 - SMOOTHING) * expected_s
         # If the worker's speed has changed, scale the time stored for the other batch size by the same factor.
-        self._known = {other: its_s * time_s / expected_s for other, its_s in others[-1:]} | {size: time_s}
-        self._cost = self._line(size, time_s)
+        self._mean_time_by_size = {other: other_s * time_s / expected_s for other, other_s in other_sizes[-1:]} | {
+            size: time_s
+        }
+        self._cost = self._fit_line(size, time_s)
         return self._cost
 
-    def _line(self, size: int, time_s: float) -> Cost:
+    def _fit_line(self, size: int, time_s: float) -> BatchCostModel:
         """Fits a line through the times of the two measured batch sizes. The slope is clamped, since times are
         noisy.
         """
-        (other, its_s), *_ = self._known.items()
-        sample_s = time_s / size
+        (other, other_s), *_ = self._mean_time_by_size.items()
+        per_sample_s = time_s / size
         if other != size:
             largest = max(other, size)
-            least_s = LEAST * self._known[largest] / largest
-            sample_s = min(max((time_s - its_s) / (size - other), least_s), sample_s)
-        return Cost(time_s - sample_s * size, sample_s)
+            min_slope_s = MIN_VARIABLE_FRACTION * self._mean_time_by_size[largest] / largest
+            per_sample_s = min(max((time_s - other_s) / (size - other), min_slope_s), per_sample_s)
+        return BatchCostModel(time_s - per_sample_s * size, per_sample_s)
 
 
-def divide(total: int, costs: Sequence[Cost]) -> Sizes:
+def balance_batch_sizes(total: int, costs: Sequence[BatchCostModel]) -> WorkerBatchSizes:
     """Returns how many of ``total`` samples each worker gets, so that the last worker is done as early as possible."""
-    least = 2 if total >= 2 * len(costs) else 1  # BatchNorm refuses a single sample
+    min_size = 2 if total >= 2 * len(costs) else 1  # BatchNorm refuses a single sample
 
-    def done_in(time_s: float) -> list[int]:
-        return [max(least, int((time_s - cost.fixed_s) / cost.sample_s)) for cost in costs]
+    def sizes_within(time_s: float) -> list[int]:
+        return [max(min_size, int((time_s - cost.fixed_s) / cost.per_sample_s)) for cost in costs]
 
     low, high = 0.0, max(cost.time_s(total) for cost in costs)
     for _ in range(50):
         middle = (low + high) / 2
-        low, high = (middle, high) if sum(done_in(middle)) <= total else (low, middle)
-    sizes = done_in(low)
+        low, high = (middle, high) if sum(sizes_within(middle)) <= total else (low, middle)
+    sizes = sizes_within(low)
     while sum(sizes) < total:
         sizes[min(range(len(costs)), key=lambda worker: costs[worker].time_s(sizes[worker] + 1))] += 1
     return tuple(sizes)
 
 
-def together(ask: SizesOf) -> SizesOf:
-    """Wraps ``ask`` so that it is called once per TOGETHER global batches, which all get the same batch sizes. All
-    workers must use this wrapper, so that they ask about the same global batches.
+def cache_per_interval(choose_sizes: BatchSizesFn) -> BatchSizesFn:
+    """Wraps ``choose_sizes`` so that it is called once per REBALANCE_INTERVAL global batches, which all get the same
+    batch sizes. All workers must use this wrapper, so that they ask about the same global batches.
     """
-    known: tuple[int, Sizes] | None = None
+    cached: tuple[int, WorkerBatchSizes] | None = None
 
-    def sizes_of(window: int) -> Sizes:
-        nonlocal known
-        first = window - window % TOGETHER
-        if known is None or known[0] != first:
-            known = first, ask(first)
-        return known[1]
+    def cached_sizes(global_batch: int) -> WorkerBatchSizes:
+        nonlocal cached
+        first = global_batch - global_batch % REBALANCE_INTERVAL
+        if cached is None or cached[0] != first:
+            cached = first, choose_sizes(first)
+        return cached[1]
 
-    return sizes_of
+    return cached_sizes
 
 
-def lasts_s(sizes: Sequence[int], costs: Sequence[Cost]) -> float:
+def step_time_s(sizes: Sequence[int], costs: Sequence[BatchCostModel]) -> float:
     return max(cost.time_s(size) for size, cost in zip(sizes, costs, strict=True))
 
 
-def move_bounds(bounds: NDArray[np.int64], window: int, sizes: Sizes) -> None:
-    """Changes ``bounds``, the epoch's batch boundaries, so that global batch ``window`` is split into ``sizes``. Leaves
-    an incomplete last global batch unchanged.
+def apply_split_sizes(bounds: NDArray[np.int64], global_batch: int, sizes: WorkerBatchSizes) -> None:
+    """Changes ``bounds``, the epoch's batch boundaries, so that global batch ``global_batch`` is split into ``sizes``.
+    Leaves an incomplete last global batch unchanged.
     """
-    first, stop = window * len(sizes), (window + 1) * len(sizes)
+    first, stop = global_batch * len(sizes), (global_batch + 1) * len(sizes)
     if stop < len(bounds) and bounds[stop] - bounds[first] == sum(sizes):
         bounds[first + 1 : stop] = [bounds[first] + before for before in accumulate(sizes[:-1])]
 
 
-def move_all_bounds(bounds: NDArray[np.int64], cuts: Cuts) -> None:
-    """Changes an epoch's batch boundaries by ``cuts``, its recorded changes of per-worker batch sizes."""
-    ends = [*(first for first, _ in cuts), len(bounds)][1:]
-    for (first, sizes), end in zip(cuts, ends, strict=True):
-        for window in range(first, min(end, len(bounds) // len(sizes))):
-            move_bounds(bounds, window, sizes)
+def apply_all_split_sizes(bounds: NDArray[np.int64], changes: SplitSizeChanges) -> None:
+    """Changes an epoch's batch boundaries by ``changes``, its recorded changes of per-worker batch sizes."""
+    ends = [*(first for first, _ in changes), len(bounds)][1:]
+    for (first, sizes), end in zip(changes, ends, strict=True):
+        for global_batch in range(first, min(end, len(bounds) // len(sizes))):
+            apply_split_sizes(bounds, global_batch, sizes)
 
 
-_KEY, _WINDOW, _COUNT, _CHANGES, _SEEN, _HEADER = 0, 1, 2, 3, 4, 8
-_FIXED, _SAMPLE, _MEASURED, _BATCHES, _WORKER = 0, 1, 2, 3, 4
+_EPOCH_ID, _GLOBAL_BATCH, _NUM_ENTRIES, _NUM_CHANGES, _MEASUREMENTS_USED, _HEADER_WORDS = 0, 1, 2, 3, 4, 8
+_FIXED_PS, _PER_SAMPLE_PS, _NUM_MEASUREMENTS, _BATCHES_PER_STEP, _WORDS_PER_WORKER = 0, 1, 2, 3, 4
 
 
-class Windows:
+class BatchSizeTable:
     """The workers' measured speeds and the batch sizes chosen for them, in shared memory (``words``, initially zero).
 
-    The methods' ``key`` is a nonzero ID of the epoch, which changes when the epoch is resharded. Hold the run's lock
-    for each call.
+    The methods' ``epoch_id`` is a nonzero ID of the epoch, which changes when the epoch is resharded. Hold the run's
+    lock for each call.
     """
 
-    def __init__(self, words: MutableSequence[int], places: int) -> None:
-        self._words, self._places = words, places
-        # Capacity of the log of batch size changes, for two epochs. Beyond CHANGES, an epoch may need one entry per
-        # lost worker, and one for going back to equal sizes.
-        self._entries = 2 * (CHANGES + 1 + places)
+    def __init__(self, words: MutableSequence[int], max_workers: int) -> None:
+        self._words, self._max_workers = words, max_workers
+        # Capacity of the log of batch size changes, for two epochs. Beyond MAX_CHANGES_PER_EPOCH, an epoch may need one
+        # entry per lost worker, and one for going back to equal sizes.
+        self._log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
 
     @staticmethod
-    def words_needed(places: int) -> int:
-        return _HEADER + places * _WORKER + 2 * (CHANGES + 1 + places) * (3 + places)
+    def words_needed(max_workers: int) -> int:
+        return (
+            _HEADER_WORDS
+            + max_workers * _WORDS_PER_WORKER
+            + 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers) * (3 + max_workers)
+        )
 
-    def measured(self, worker: int, cost: Cost, batches: int) -> None:
+    def record_cost(self, worker: int, cost: BatchCostModel, batches: int) -> None:
         """Stores a worker's measured compute time. ``batches``: how many batches it reads per step."""
-        start = _HEADER + worker * _WORKER
-        self._words[start + _FIXED] = int(cost.fixed_s * 1e12)
-        self._words[start + _SAMPLE] = max(int(cost.sample_s * 1e12), 1)
-        self._words[start + _MEASURED] += 1
-        self._words[start + _BATCHES] = batches
+        start = _HEADER_WORDS + worker * _WORDS_PER_WORKER
+        self._words[start + _FIXED_PS] = int(cost.fixed_s * 1e12)
+        self._words[start + _PER_SAMPLE_PS] = max(int(cost.per_sample_s * 1e12), 1)
+        self._words[start + _NUM_MEASUREMENTS] += 1
+        self._words[start + _BATCHES_PER_STEP] = batches
 
-    def steps_vary(self, worker: int) -> None:
+    def mark_irregular_steps(self, worker: int) -> None:
         """Records that the worker's number of batches per step varies, which stops the rebalancing of batch sizes."""
-        self._words[_HEADER + worker * _WORKER + _BATCHES] = 0
+        self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] = 0
 
-    def costs(self, workers: Sequence[int]) -> list[Cost] | None:
+    def worker_costs(self, workers: Sequence[int]) -> list[BatchCostModel] | None:
         """Returns each worker's model of compute time per batch; None if any worker has not been measured yet."""
-        starts = [_HEADER + worker * _WORKER for worker in workers]
-        if not all(self._words[start + _MEASURED] for start in starts):
+        starts = [_HEADER_WORDS + worker * _WORDS_PER_WORKER for worker in workers]
+        if not all(self._words[start + _NUM_MEASUREMENTS] for start in starts):
             return None
-        return [Cost(self._words[start + _FIXED] / 1e12, self._words[start + _SAMPLE] / 1e12) for start in starts]
+        return [
+            BatchCostModel(self._words[start + _FIXED_PS] / 1e12, self._words[start + _PER_SAMPLE_PS] / 1e12)
+            for start in starts
+        ]
 
-    def divide(self, key: int, window: int, workers: Sequence[int], size: int, *, may_differ: bool) -> Sizes:
-        """Returns each worker's batch size in global batch ``window``. ``size``: the script's batch size. If
+    def choose_batch_sizes(
+        self, epoch_id: int, global_batch: int, workers: Sequence[int], size: int, *, may_differ: bool
+    ) -> WorkerBatchSizes:
+        """Returns each worker's batch size in global batch ``global_batch``. ``size``: the script's batch size. If
         ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them.
         """
-        words, equal, cuts = self._words, (size,) * len(workers), self.cuts(key)
-        sizes = next((sizes for first, sizes in reversed(cuts) if first <= window), equal)
-        if not cuts:
-            latest = self._entry(words[_COUNT] - 1)[1] if words[_COUNT] else ()
+        words, equal, changes = self._words, (size,) * len(workers), self.split_sizes(epoch_id)
+        sizes = next((sizes for first, sizes in reversed(changes) if first <= global_batch), equal)
+        if not changes:
+            latest = self._read_entry(words[_NUM_ENTRIES] - 1)[1] if words[_NUM_ENTRIES] else ()
             sizes = latest if may_differ and len(latest) == len(equal) and sum(latest) == sum(equal) else equal
-            self._add(key, window, sizes)
-        elif key != words[_KEY] or window <= words[_WINDOW]:
+            self._append_entry(epoch_id, global_batch, sizes)
+        elif epoch_id != words[_EPOCH_ID] or global_batch <= words[_GLOBAL_BATCH]:
             return sizes
-        words[_KEY], words[_WINDOW] = key, window
+        words[_EPOCH_ID], words[_GLOBAL_BATCH] = epoch_id, global_batch
         if not may_differ and sizes != equal:
-            self._add(key, window, equal)
-            words[_CHANGES] += 1
+            self._append_entry(epoch_id, global_batch, equal)
+            words[_NUM_CHANGES] += 1
             return equal
-        if may_differ and len(cuts) < CHANGES and self._begins_step(window, workers):
-            costs, seen = self.costs(workers), sum(words[_HEADER + w * _WORKER + _MEASURED] for w in workers)
-            if costs is not None and seen != words[_SEEN]:
-                words[_SEEN] = seen
-                better = divide(sum(equal), costs)
-                if lasts_s(sizes, costs) > GAIN * lasts_s(better, costs):
-                    self._add(key, window, better)
-                    words[_CHANGES] += 1
+        if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and self._is_step_start(global_batch, workers):
+            costs, num_measurements = (
+                self.worker_costs(workers),
+                sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers),
+            )
+            if costs is not None and num_measurements != words[_MEASUREMENTS_USED]:
+                words[_MEASUREMENTS_USED] = num_measurements
+                better = balance_batch_sizes(sum(equal), costs)
+                if step_time_s(sizes, costs) > MIN_SPEEDUP * step_time_s(better, costs):
+                    self._append_entry(epoch_id, global_batch, better)
+                    words[_NUM_CHANGES] += 1
                     return better
         return sizes
 
-    def _begins_step(self, window: int, workers: Sequence[int]) -> bool:
-        """True if an optimizer step begins with global batch ``window``. Sizes may change only there: batches whose
-        gradients are accumulated must have one size, or their samples would get unequal weights.
+    def _is_step_start(self, global_batch: int, workers: Sequence[int]) -> bool:
+        """True if an optimizer step begins with global batch ``global_batch``. Sizes may change only there: batches
+        whose gradients are accumulated must have one size, or their samples would get unequal weights.
         """
-        batches = {self._words[_HEADER + worker * _WORKER + _BATCHES] for worker in workers}
-        return len(batches) == 1 and 0 not in batches and window % batches.pop() == 0
+        batches = {self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] for worker in workers}
+        return len(batches) == 1 and 0 not in batches and global_batch % batches.pop() == 0
 
     @property
-    def changes(self) -> int:
+    def num_changes(self) -> int:
         """How often the sizes have changed since the run began."""
-        return self._words[_CHANGES]
+        return self._words[_NUM_CHANGES]
 
-    def cuts(self, key: int) -> Cuts:
+    def split_sizes(self, epoch_id: int) -> SplitSizeChanges:
         """Returns an epoch's changes of batch sizes so far, as (index of the first global batch, each worker's
         size).
         """
-        count = self._words[_COUNT]
-        known = range(max(0, count - self._entries), count)
-        return tuple(self._entry(number) for number in known if self._words[self._start(number)] == key)
+        count = self._words[_NUM_ENTRIES]
+        stored = range(max(0, count - self._log_capacity), count)
+        return tuple(
+            self._read_entry(entry_index)
+            for entry_index in stored
+            if self._words[self._entry_offset(entry_index)] == epoch_id
+        )
 
-    def _start(self, number: int) -> int:
-        return _HEADER + self._places * _WORKER + number % self._entries * (3 + self._places)
+    def _entry_offset(self, entry_index: int) -> int:
+        return (
+            _HEADER_WORDS
+            + self._max_workers * _WORDS_PER_WORKER
+            + entry_index % self._log_capacity * (3 + self._max_workers)
+        )
 
-    def _entry(self, number: int) -> tuple[int, Sizes]:
-        _, window, workers, *sizes = (self._words[self._start(number) + word] for word in range(3 + self._places))
-        return window, tuple(sizes[:workers])
+    def _read_entry(self, entry_index: int) -> tuple[int, WorkerBatchSizes]:
+        _, global_batch, workers, *sizes = (
+            self._words[self._entry_offset(entry_index) + word] for word in range(3 + self._max_workers)
+        )
+        return global_batch, tuple(sizes[:workers])
 
-    def _add(self, key: int, window: int, sizes: Sizes) -> None:
-        start = self._start(self._words[_COUNT])
-        for word, value in enumerate((key, window, len(sizes), *sizes)):
+    def _append_entry(self, epoch_id: int, global_batch: int, sizes: WorkerBatchSizes) -> None:
+        start = self._entry_offset(self._words[_NUM_ENTRIES])
+        for word, value in enumerate((epoch_id, global_batch, len(sizes), *sizes)):
             self._words[start + word] = value
-        self._words[_COUNT] += 1
+        self._words[_NUM_ENTRIES] += 1

@@ -16,133 +16,144 @@ from typing import Any
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from paceline.core.data.sample_count import values_in
+from paceline.core.data.sample_count import iter_leaves
 
-_MOST = 64  # a script that reads this many batches without a gradient, and frees them, is not training
+# A script that reads this many batches without a gradient, and frees them, is not training.
+_MAX_BATCHES_WITHOUT_GRAD = 64
 
 
-class _ReadBatch:
+class _WeakBatchRef:
     """A batch's number of samples, and weak references to its tensors and arrays."""
 
     def __init__(self, batch: Any, samples: int) -> None:
-        self.samples = samples
-        self._values = list(filter(None, map(_weakly, values_in(batch))))
+        self.num_samples = samples
+        self._freed_checks = list(filter(None, map(_make_freed_check, iter_leaves(batch))))
 
     @property
-    def is_gone(self) -> bool:
-        return all(is_gone() for is_gone in self._values)
+    def is_freed(self) -> bool:
+        return all(is_freed() for is_freed in self._freed_checks)
 
 
-def _weakly(value: Any) -> Callable[[], bool] | None:
+def _make_freed_check(value: Any) -> Callable[[], bool] | None:
     """Returns a function that tells whether ``value`` was garbage-collected; None if Python cannot track the value."""
     try:
         if isinstance(value, torch.Tensor):
             return StorageWeakRef(value.untyped_storage()).expired  # views of the tensor keep the storage alive, too
-        held = weakref.ref(value)
+        reference = weakref.ref(value)
     except (TypeError, NotImplementedError, RuntimeError):  # numbers, strings and sparse tensors cannot be tracked
         return None
-    return lambda: held() is None
+    return lambda: reference() is None
 
 
-class ReadAhead:
+class PrefetchTracker:
     """Tracks which batch a script trains on, even if it prefetches from its loaders.
 
-    ``marks()`` returns a value that changes with each new gradient. ``tell(loader, samples, ahead)`` is called when
-    prefetching is detected: the script trains on ``samples`` samples, and has read ``ahead`` more.
-    ``is_within(loader)``: True if the script reads this loader inside a loop over another one, as for an evaluation.
+    ``gradient_version()`` returns a value that changes with each new gradient. ``report_prefetched_batches(loader,
+    samples, ahead)`` is called when prefetching is detected: the script trains on ``samples`` samples, and has read
+    ``ahead`` more. ``is_nested_loop(loader)``: True if the script reads this loader inside a loop over another one, as
+    for an evaluation.
     """
 
     def __init__(
         self,
-        marks: Callable[[], object] = lambda: None,
-        tell: Callable[[int, int, int], None] = lambda *_: None,
-        is_within: Callable[[int], bool] = lambda _: False,
+        gradient_version: Callable[[], object] = lambda: None,
+        on_prefetch: Callable[[int, int, int], None] = lambda *_: None,
+        is_nested_loop: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        self._marks, self._tell, self._is_within = marks, tell, is_within
-        self._first: dict[int, list[_ReadBatch]] = {}  # loader -> batches read before an epoch's first gradient
-        self._before: object = None  # ``marks()`` at the epoch's start; its value changes with each new gradient
-        self._held: dict[
-            int, deque[_ReadBatch]
+        self._gradient_version, self._on_prefetch, self._is_nested_loop = gradient_version, on_prefetch, is_nested_loop
+        # Loader -> batches read before an epoch's first gradient.
+        self._batches_before_gradient: dict[int, list[_WeakBatchRef]] = {}
+        # ``gradient_version()`` at the epoch's start; its value changes with each new gradient.
+        self._version_at_epoch_start: object = None
+        self._prefetched_batches: dict[
+            int, deque[_WeakBatchRef]
         ] = {}  # loader -> batches that the script has read, and will train on later
         # Exhausted loader -> (the batch that the script trains on, a function to call with the next batch's size).
-        self._last: dict[int, tuple[_ReadBatch, Callable[[int], None]]] = {}
-        self._ends: list[Callable[[], None]] = []
-        self._sums: set[int] = set()  # source lines from which the script has called ``run.sum`` in this epoch
+        self._draining_loaders: dict[int, tuple[_WeakBatchRef, Callable[[int], None]]] = {}
+        self._deferred_epoch_ends: list[Callable[[], None]] = []
+        # Source lines from which the script has called ``run.sum`` in this epoch.
+        self._sum_call_sites: set[int] = set()
 
-    def begin_reading(self, loader: int) -> None:
-        self.end_deferred()
-        self._sums.clear()
-        self._held.pop(loader, None)
+    def start_reading(self, loader: int) -> None:
+        self.end_deferred_epochs()
+        self._sum_call_sites.clear()
+        self._prefetched_batches.pop(loader, None)
         if torch.is_grad_enabled():
-            self._first[loader] = []
-            self._before = self._marks()
+            self._batches_before_gradient[loader] = []
+            self._version_at_epoch_start = self._gradient_version()
 
-    def note_batch(self, loader: int, batch: Any, samples: int) -> int:
+    def record_batch(self, loader: int, batch: Any, samples: int) -> int:
         """Records that the script has read a batch. Returns the size of the batch that it now trains on, which is an
         earlier one if it prefetches.
         """
-        if held := self._held.get(loader):
-            held.append(_ReadBatch(batch, samples))
-            return held.popleft().samples
-        first = self._first.get(loader)
-        if first is not None:
-            if (len(first) >= _MOST and first[0].is_gone) or (first and self._marks() != self._before):
-                del self._first[loader]  # this script does not read ahead, or does not train
+        if prefetched := self._prefetched_batches.get(loader):
+            prefetched.append(_WeakBatchRef(batch, samples))
+            return prefetched.popleft().num_samples
+        early_batches = self._batches_before_gradient.get(loader)
+        if early_batches is not None:
+            if (len(early_batches) >= _MAX_BATCHES_WITHOUT_GRAD and early_batches[0].is_freed) or (
+                early_batches and self._gradient_version() != self._version_at_epoch_start
+            ):
+                del self._batches_before_gradient[loader]  # this script does not read ahead, or does not train
             else:
-                first.append(_ReadBatch(batch, samples))
+                early_batches.append(_WeakBatchRef(batch, samples))
         return samples
 
-    def use(self) -> None:
+    def detect_prefetch(self) -> None:
         """Detects whether the script prefetches batches. Called before it zeroes or clips gradients, or steps."""
-        for loader, first in self._first.items():
-            while len(first) > 1 and first[0].is_gone:
-                del first[0]  # the script has dropped this batch without training
-            if len(first) > 1:
-                current, *rest = first
-                self._held[loader] = deque(rest)
-                self._tell(loader, current.samples, sum(one.samples for one in rest))
-        self._first.clear()
-        for loader, (current, come) in list(self._last.items()):
-            if self._held[loader] and current.is_gone:
-                self._compute_on_next(loader, come)
+        for loader, early_batches in self._batches_before_gradient.items():
+            while len(early_batches) > 1 and early_batches[0].is_freed:
+                del early_batches[0]  # the script has dropped this batch without training
+            if len(early_batches) > 1:
+                current, *rest = early_batches
+                self._prefetched_batches[loader] = deque(rest)
+                self._on_prefetch(loader, current.num_samples, sum(batch.num_samples for batch in rest))
+        self._batches_before_gradient.clear()
+        for loader, (current, on_batch) in list(self._draining_loaders.items()):
+            if self._prefetched_batches[loader] and current.is_freed:
+                self._advance_to_next_batch(loader, on_batch)
 
     def end_reading(self, loader: int) -> bool:
         """Called at the end of an epoch over the loader. Returns True if the script has kept all batches and has not
         trained on any yet, as after ``batches = list(loader)``: then it trains on them later."""
-        first = self._first.pop(loader, [])
-        is_untouched = bool(first) and self._marks() == self._before and not self._is_within(loader)
-        is_kept = is_untouched and not any(one.is_gone for one in first)
-        if is_kept:
-            self._held[loader] = deque(first)
-            self._tell(loader, 0, sum(one.samples for one in first))
-        return is_kept
+        early_batches = self._batches_before_gradient.pop(loader, [])
+        is_untouched = (
+            bool(early_batches)
+            and self._gradient_version() == self._version_at_epoch_start
+            and not self._is_nested_loop(loader)
+        )
+        keeps_all_batches = is_untouched and not any(batch.is_freed for batch in early_batches)
+        if keeps_all_batches:
+            self._prefetched_batches[loader] = deque(early_batches)
+            self._on_prefetch(loader, 0, sum(batch.num_samples for batch in early_batches))
+        return keeps_all_batches
 
-    def held(self, loader: int) -> int:
+    def num_prefetched(self, loader: int) -> int:
         """Returns how many batches the script has read ahead, and will train on later."""
-        return len(self._held.get(loader, ()))
+        return len(self._prefetched_batches.get(loader, ()))
 
-    def defer_end(self, loader: int, come: Callable[[int], None], end: Callable[[], None]) -> None:
-        """Postpones the end of an epoch whose loader is exhausted while prefetched batches remain. Calls ``come`` with
-        the size of each of these batches, and ``end`` after the last one.
+    def defer_epoch_end(self, loader: int, on_batch: Callable[[int], None], on_end: Callable[[], None]) -> None:
+        """Postpones the end of an epoch whose loader is exhausted while prefetched batches remain. Calls ``on_batch``
+        with the size of each of these batches, and ``on_end`` after the last one.
         """
-        self._compute_on_next(loader, come)
-        self._ends.append(end)
+        self._advance_to_next_batch(loader, on_batch)
+        self._deferred_epoch_ends.append(on_end)
 
-    def _compute_on_next(self, loader: int, come: Callable[[int], None]) -> None:
-        current = self._held[loader].popleft()
-        self._last[loader] = current, come
-        come(current.samples)
+    def _advance_to_next_batch(self, loader: int, on_batch: Callable[[int], None]) -> None:
+        current = self._prefetched_batches[loader].popleft()
+        self._draining_loaders[loader] = current, on_batch
+        on_batch(current.num_samples)
 
-    def end_deferred(self) -> None:
+    def end_deferred_epochs(self) -> None:
         """Ends epochs whose last batch was read. Called when the script does something other than training."""
-        self._last.clear()
-        while self._ends:
-            self._ends.pop(0)()
+        self._draining_loaders.clear()
+        while self._deferred_epoch_ends:
+            self._deferred_epoch_ends.pop(0)()
 
-    def reach(self, line: int) -> None:
+    def on_sum_call(self, call_site: int) -> None:
         """Called at each ``run.sum``. The first call from a source line in this epoch is taken to mean that the
         training loop is over, so any epoch that was kept open for prefetched batches ends now.
         """
-        if line not in self._sums:
-            self.end_deferred()
-        self._sums.add(line)
+        if call_site not in self._sum_call_sites:
+            self.end_deferred_epochs()
+        self._sum_call_sites.add(call_site)

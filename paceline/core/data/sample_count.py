@@ -14,8 +14,8 @@ def count_samples(batch: Any) -> int:
     If all other tensors are as long as the first tensor's second dimension, the first tensor has the dimensions (time,
     batch, features), and the second dimension is returned. Raises ConfigError if the batch has no tensor.
     """
-    found = (getattr(value, "shape", None) for value in values_in(batch))
-    shapes: Iterator[tuple[int, ...]] = (shape for shape in found if shape and isinstance(shape[0], int))
+    all_shapes = (getattr(value, "shape", None) for value in iter_leaves(batch))
+    shapes: Iterator[tuple[int, ...]] = (shape for shape in all_shapes if shape and isinstance(shape[0], int))
     first = next(shapes, None)
     if first is None:
         raise ConfigError(
@@ -33,20 +33,21 @@ def count_samples(batch: Any) -> int:
     return first[0]
 
 
-def samples_kept(batch: Any, drawn: int) -> int:
-    """Returns how many of the ``drawn`` samples are in a batch: a ``collate_fn`` may drop some, such as broken images.
+def count_collated_samples(batch: Any, num_sampled: int) -> int:
+    """Returns how many of the ``num_sampled`` samples are in a batch: a ``collate_fn`` may drop some, such as broken
+    images.
 
-    The result is below ``drawn`` only if all tensors have the same, smaller first dimension, and the batch does not
-    look like a list of images or like sequences with time first.
+    The result is below ``num_sampled`` only if all tensors have the same, smaller first dimension, and the batch does
+    not look like a list of images or like sequences with time first.
     """
-    shapes = [shape for value in values_in(batch) if (shape := tuple(getattr(value, "shape", ())))]
+    shapes = [shape for value in iter_leaves(batch) if (shape := tuple(getattr(value, "shape", ())))]
     lengths = {shape[0] for shape in shapes}
-    if len(lengths) != 1 or len(shapes) == drawn or any(drawn in shape for shape in shapes):
-        return drawn
-    return min(drawn, *lengths) or drawn
+    if len(lengths) != 1 or len(shapes) == num_sampled or any(num_sampled in shape for shape in shapes):
+        return num_sampled
+    return min(num_sampled, *lengths) or num_sampled
 
 
-def values_in(batch: Any, depth: int = 4) -> Iterator[Any]:
+def iter_leaves(batch: Any, depth: int = 4) -> Iterator[Any]:
     """Yields the tensors, arrays and other values in tuples, lists, mappings and objects with a ``__dict__``."""
     inner: Any = None
     if depth and not isinstance(getattr(batch, "shape", None), tuple):  # neither tensor nor array
@@ -60,4 +61,4 @@ def values_in(batch: Any, depth: int = 4) -> Iterator[Any]:
         yield batch
     else:
         for value in inner:
-            yield from values_in(value, depth - 1)
+            yield from iter_leaves(value, depth - 1)

@@ -12,7 +12,7 @@ import torch
 
 T = TypeVar("T")
 # Offset between derived seeds. It is large, so they do not collide if a script uses seeds 42, 43, ...
-_APART = 0x9E3779B97F4A7C15
+_SEED_STRIDE = 0x9E3779B97F4A7C15
 
 
 def seed_all(seed: int) -> None:
@@ -22,41 +22,42 @@ def seed_all(seed: int) -> None:
     np.random.seed(seed % 2**32)
 
 
-def seed_draws(seed: int, stream: int) -> None:
+def seed_stream(seed: int, stream: int) -> None:
     """Seeds torch, numpy and Python with random stream number ``stream`` of ``seed``. Takes a twentieth of the time of
     ``seed_all``, which also prepares devices that are not in use."""
-    drawn = (seed + (stream + 1) * _APART) % 2**63  # RNGs use only the low 32 bits, which differ between streams
-    torch.default_generator.manual_seed(drawn)
-    random.seed(drawn)
-    np.random.seed(drawn % 2**32)
+    # RNGs use only the low 32 bits, which differ between streams.
+    stream_seed = (seed + (stream + 1) * _SEED_STRIDE) % 2**63
+    torch.default_generator.manual_seed(stream_seed)
+    random.seed(stream_seed)
+    np.random.seed(stream_seed % 2**32)
     for device in (torch.cuda, torch.xpu):
         if device.is_initialized():
-            device.manual_seed_all(drawn)
+            device.manual_seed_all(stream_seed)
 
 
-class OwnSeeds:
+class PerRankSeeder:
     """Gives each worker its own reproducible RNG seeds. Worker 0 keeps the script's seeds."""
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
-        self._seed: int | None = None  # the torch seed that this object set last
+        self._last_seed: int | None = None  # the torch seed that this object set last
 
-    def draw(self) -> None:
+    def reseed(self) -> None:
         """Reseeds the global RNGs by rank, unless already done. Call it again after the script may have set a seed."""
-        if self._rank and torch.initial_seed() != self._seed:
-            self._seed = (torch.initial_seed() + self._rank * _APART) % 2**63
-            torch.manual_seed(self._seed)
+        if self._rank and torch.initial_seed() != self._last_seed:
+            self._last_seed = (torch.initial_seed() + self._rank * _SEED_STRIDE) % 2**63
+            torch.manual_seed(self._last_seed)
             random.seed(random.getrandbits(63) + self._rank)
             np.random.seed((np.random.randint(2**31) + self._rank) % 2**32)
 
 
 @contextmanager
-def seeded(seed: int, *generators: torch.Generator) -> Iterator[None]:
+def temporary_seed(seed: int, *generators: torch.Generator) -> Iterator[None]:
     """Seeds the CPU random generators with ``seed`` within the block, and restores their states afterwards.
 
     ``generators`` get ``seed`` plus their own seed. GPU generators do not change: dropout must differ between workers.
     """
-    with _kept(generators):
+    with _preserve_rng_states(generators):
         torch.default_generator.manual_seed(seed)
         random.seed(seed)
         np.random.seed(seed % 2**32)
@@ -65,40 +66,42 @@ def seeded(seed: int, *generators: torch.Generator) -> Iterator[None]:
         yield
 
 
-def drawn_alike(start: Callable[[], Iterator[T]], seed: int, *generators: torch.Generator) -> Iterator[T]:
-    """Yields the items of ``start()`` under a separate RNG state, seeded with ``seed``. So all workers get the same
-    items, whatever random numbers their scripts draw between two items.
+def iter_with_isolated_rng(
+    make_iterator: Callable[[], Iterator[T]], seed: int, *generators: torch.Generator
+) -> Iterator[T]:
+    """Yields the items of ``make_iterator()`` under a separate RNG state, seeded with ``seed``. So all workers get the
+    same items, whatever random numbers their scripts draw between two items.
     """
-    with seeded(seed, *generators):
-        iterator = start()
-        own = _states(generators)
+    with temporary_seed(seed, *generators):
+        iterator = make_iterator()
+        isolated_states = _get_rng_states(generators)
     while True:
-        with _kept(generators):
-            _restore(own, generators)
+        with _preserve_rng_states(generators):
+            _set_rng_states(isolated_states, generators)
             try:
                 item = next(iterator)
             except StopIteration:
                 return
-            own = _states(generators)
+            isolated_states = _get_rng_states(generators)
         yield item
 
 
 @contextmanager
-def _kept(generators: Sequence[torch.Generator]) -> Iterator[None]:
+def _preserve_rng_states(generators: Sequence[torch.Generator]) -> Iterator[None]:
     """Restores the states of all CPU random generators, and of ``generators``, after the block."""
-    before = _states(generators)
+    before = _get_rng_states(generators)
     try:
         yield
     finally:
-        _restore(before, generators)
+        _set_rng_states(before, generators)
 
 
-def _states(generators: Sequence[torch.Generator]) -> tuple[Any, ...]:
-    own = [generator.get_state() for generator in generators]
-    return random.getstate(), np.random.get_state(), torch.default_generator.get_state(), own
+def _get_rng_states(generators: Sequence[torch.Generator]) -> tuple[Any, ...]:
+    generator_states = [generator.get_state() for generator in generators]
+    return random.getstate(), np.random.get_state(), torch.default_generator.get_state(), generator_states
 
 
-def _restore(states: tuple[Any, ...], generators: Sequence[torch.Generator]) -> None:
+def _set_rng_states(states: tuple[Any, ...], generators: Sequence[torch.Generator]) -> None:
     random.setstate(states[0])
     np.random.set_state(states[1])
     torch.default_generator.set_state(states[2])

@@ -1,4 +1,4 @@
-"""Splits each of the script's batches into slices (*pieces*), one for each worker (``--split-batches``).
+"""Splits each of the script's batches into slices, one for each worker (``--split-batches``).
 
 If the last batch of an epoch has fewer samples than there are workers, some of its slices are empty.
 """
@@ -19,52 +19,52 @@ from paceline.core.data.sample_count import count_samples
 from paceline.errors import ConfigError
 
 
-def cut_into_pieces(bounds: NDArray[np.int64], pieces: int) -> NDArray[np.int64]:
-    """Splits each batch [bounds[i], bounds[i + 1]) into ``pieces`` slices, and returns the bounds of all slices."""
+def slice_bounds(bounds: NDArray[np.int64], num_slices: int) -> NDArray[np.int64]:
+    """Splits each batch [bounds[i], bounds[i + 1]) into ``num_slices`` slices, and returns the bounds of all slices."""
     sizes = np.diff(bounds)
-    _check(int(sizes[:-1].min(initial=pieces)), pieces)
-    return np.append(bounds[:-1, None] + np.arange(pieces) * sizes[:, None] // pieces, bounds[-1])
+    _check_batch_size(int(sizes[:-1].min(initial=num_slices)), num_slices)
+    return np.append(bounds[:-1, None] + np.arange(num_slices) * sizes[:, None] // num_slices, bounds[-1])
 
 
-def in_pieces(batches: Iterable[Sequence[Any]], pieces: int) -> Iterator[Sequence[Any]]:
-    """Splits each batch, a list of samples or of their indices, into ``pieces`` slices, and yields the slices."""
-    before = pieces
+def split_index_batches(batches: Iterable[Sequence[Any]], num_slices: int) -> Iterator[Sequence[Any]]:
+    """Splits each batch, a list of samples or of their indices, into ``num_slices`` slices, and yields the slices."""
+    previous_size = num_slices
     for batch in batches:
-        _check(before, pieces)
-        before = len(batch)
-        yield from (batch[start:end] for start, end in pairwise(_bounds(len(batch), pieces)))
+        _check_batch_size(previous_size, num_slices)
+        previous_size = len(batch)
+        yield from (batch[start:end] for start, end in pairwise(_even_bounds(len(batch), num_slices)))
 
 
-def collated_in_pieces(batches: Iterable[Any], pieces: int, empty: list[Any]) -> Iterator[Any]:
-    """Splits each collated batch into ``pieces`` slices, and yields them. An empty slice is replaced by one dummy
-    sample, which is also appended to ``empty``.
+def split_collated_batches(batches: Iterable[Any], num_slices: int, dummy_slices: list[Any]) -> Iterator[Any]:
+    """Splits each collated batch into ``num_slices`` slices, and yields them. An empty slice is replaced by one dummy
+    sample, which is also appended to ``dummy_slices``.
     """
-    size = pieces
+    size = num_slices
     for batch in batches:
-        _check(size, pieces)
+        _check_batch_size(size, num_slices)
         size = count_samples(batch)
-        for start, end in pairwise(_bounds(size, pieces)):
-            piece = take(batch, size, range(start, max(end, start + 1)))
+        for start, end in pairwise(_even_bounds(size, num_slices)):
+            batch_slice = select_samples(batch, size, range(start, max(end, start + 1)))
             if start == end:
-                empty.append(piece)
-            yield piece
+                dummy_slices.append(batch_slice)
+            yield batch_slice
 
 
-def _bounds(size: int, pieces: int) -> list[int]:
-    return [size * piece // pieces for piece in range(pieces + 1)]
+def _even_bounds(size: int, num_slices: int) -> list[int]:
+    return [size * index // num_slices for index in range(num_slices + 1)]
 
 
-def _check(size: int, pieces: int) -> None:
+def _check_batch_size(size: int, num_slices: int) -> None:
     """Raises ConfigError if a batch that is not the last one has too few samples for the workers."""
-    if size < pieces:
+    if size < num_slices:
         raise ConfigError(
-            f"a batch of {size} cannot be divided among {pieces} workers",
+            f"a batch of {size} cannot be divided among {num_slices} workers",
             why="--split-batches gives each worker a part of the script's batch",
-            fix=f"a batch_size of {pieces} or more; or --workers {size}",
+            fix=f"a batch_size of {num_slices} or more; or --workers {size}",
         )
 
 
-def take(batch: Any, size: int, rows: Sequence[int]) -> Any:
+def select_samples(batch: Any, size: int, rows: Sequence[int]) -> Any:
     """Selects the samples ``rows`` from a batch of ``size`` samples, in its tensors, arrays and per-sample lists."""
 
     def is_list_of_samples(value: Any) -> bool:
@@ -72,11 +72,11 @@ def take(batch: Any, size: int, rows: Sequence[int]) -> Any:
             return False
         return not (value and isinstance(value[0], Tensor | np.ndarray) and size in value[0].shape)
 
-    def chosen(value: Any) -> Any:
+    def select(value: Any) -> Any:
         if isinstance(value, Tensor) and size in value.shape:
             return value.index_select(value.shape.index(size), torch.tensor(rows))
         if isinstance(value, np.ndarray) and size in value.shape:
             return value.take(rows, value.shape.index(size))
         return type(value)(value[row] for row in rows) if isinstance(value, list | tuple) else value
 
-    return pytree.tree_map(chosen, batch, is_leaf=is_list_of_samples)
+    return pytree.tree_map(select, batch, is_leaf=is_list_of_samples)

@@ -7,37 +7,37 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
-from paceline.core.data.load_balancing import Cuts, Meter, SizesOf, Windows
-from paceline.core.data.load_balancing import Sizes as BatchSizes
-from paceline.core.epochs.data_position import loader_of, make_epoch_id
-from paceline.core.process.context import Context
-from paceline.errors import warning
+from paceline.core.data.load_balancing import BatchCostEstimator, BatchSizesFn, BatchSizeTable, SplitSizeChanges
+from paceline.core.data.load_balancing import WorkerBatchSizes as BatchSizes
+from paceline.core.epochs.data_position import make_epoch_id, unpack_loader
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import format_warning
 from paceline.protocol import messages
 
-_TOGETHER = (
+_TWO_LOADERS_NOTICE = (
     "balance: the script now trains on two data loaders at once, so batches are equal again; the steps just before "
     "weighted samples unequally"
 )
 
 
 def have_batch_norm(models: Sequence[nn.Module]) -> bool:
-    return any(isinstance(one, nn.modules.batchnorm._BatchNorm) for model in models for one in model.modules())
+    return any(isinstance(module, nn.modules.batchnorm._BatchNorm) for model in models for module in model.modules())
 
 
-class Sizes:
-    """Chooses each worker's batch size by its speed (implements ``data.part.BatchSizes``).
+class BatchSizeBalancer:
+    """Chooses each worker's batch size by its speed (implements ``data_shard.BalancedBatchSizes``).
 
-    ``trains(loader)``: True if the loader's current epoch is for training. ``may_differ(loader)``: True if workers may
-    get batches of unequal size now. ``size_of(loader)``: the loader's batch size.
+    ``is_training(loader)``: True if the loader's current epoch is for training. ``allows_unequal(loader)``: True if
+    workers may get batches of unequal size now. ``get_batch_size(loader)``: the loader's batch size.
     """
 
     def __init__(
         self,
-        context: Context,
+        context: ProcessContext,
         *,
-        trains: Callable[[int], bool],
-        may_differ: Callable[[int], bool],
-        size_of: Callable[[int], int],
+        is_training: Callable[[int], bool],
+        allows_unequal: Callable[[int], bool],
+        get_batch_size: Callable[[int], int],
     ) -> None:
         self._run_state, self._lock, self._rank, self._channel = (
             context.run_state,
@@ -45,88 +45,99 @@ class Sizes:
             context.rank,
             context.channel,
         )
-        self._windows = Windows(context.run_state.windows, context.run_state.workers)
-        self._meter = Meter()
-        self._trains, self._may_differ, self._size_of = trains, may_differ, size_of
-        self._loaders: set[int] = set()  # loaders with batch sizes chosen by speed, or with a warning why not
-        self._place = (0, 0)  # ID of the epoch, and number of batches read, at the last step
-        self._computed_s = 0.0  # total computing time up to the last step, in seconds
-        self._batches: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
+        self._global_batches = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
+        self._speed_meter = BatchCostEstimator()
+        self._is_training, self._allows_unequal_sizes, self._get_batch_size = (
+            is_training,
+            allows_unequal,
+            get_batch_size,
+        )
+        self._seen_loaders: set[int] = set()  # loaders with batch sizes chosen by speed, or with a warning why not
+        self._last_position = (0, 0)  # ID of the epoch, and number of batches read, at the last step
+        self._last_compute_s = 0.0  # total computing time up to the last step, in seconds
+        self._batches_per_step: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
 
-    def window_sizes(self, loader: int, epoch: int, sharding: int) -> SizesOf | None:
-        dealt = self._run_state.shares.dealt(loader, epoch)
-        self._loaders.add(loader)
-        if dealt is None or not self._trains(loader):
+    def global_batch_splitter(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+        history = self._run_state.sharding_state.sharding_history(loader_id, epoch)
+        self._seen_loaders.add(loader_id)
+        if history is None or not self._is_training(loader_id):
             return None
-        workers, key, size = (
-            dealt.shard_owners_of(dealt.first + sharding),
-            make_epoch_id(loader, epoch, sharding),
-            self._size_of(loader),
+        workers, epoch_id, size = (
+            history.owners_in_sharding(history.first_id + sharding_id),
+            make_epoch_id(loader_id, epoch, sharding_id),
+            self._get_batch_size(loader_id),
         )
 
-        def sizes_of(window: int) -> BatchSizes:
-            windows, may_differ = self._windows, self._may_differ(loader)
+        def split_global_batch(global_batch: int) -> BatchSizes:
+            global_batches, allows_unequal = self._global_batches, self._allows_unequal_sizes(loader_id)
             with self._lock:
-                before = windows.changes
-                sizes = windows.divide(key, window, workers, size, may_differ=may_differ)
-                after = windows.changes
-            if after > before and not may_differ:
-                self._channel.send(messages.UserNotice(_TOGETHER))
+                before = global_batches.num_changes
+                sizes = global_batches.choose_batch_sizes(
+                    epoch_id, global_batch, workers, size, may_differ=allows_unequal
+                )
+                after = global_batches.num_changes
+            if after > before and not allows_unequal:
+                self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))
             elif after > before == 0:
-                self._tell_change(workers, sizes, size)
+                self._announce_new_sizes(workers, sizes, size)
             return sizes
 
-        return sizes_of
+        return split_global_batch
 
-    def cuts(self, loader: int, epoch: int, sharding: int) -> Cuts:
-        return self._windows.cuts(make_epoch_id(loader, epoch, sharding))
+    def split_sizes(self, loader_id: int, epoch: int, sharding_id: int) -> SplitSizeChanges:
+        return self._global_batches.split_sizes(make_epoch_id(loader_id, epoch, sharding_id))
 
-    def measure_step(self, place: tuple[int, int], computed_s: float, samples: int) -> None:
-        """Measures this worker's speed after each step. ``place``: (ID of the epoch, number of batches read).
+    def measure_step(self, position: tuple[int, int], computed_s: float, samples: int) -> None:
+        """Measures this worker's speed after each step. ``position``: (ID of the epoch, number of batches read).
         ``computed_s``: total computing time so far. ``samples``: number of this worker's samples in the step.
         """
-        (key, read), (key_before, read_before) = place, self._place
-        took_s, self._place, self._computed_s = computed_s - self._computed_s, place, computed_s
-        if key and loader_of(key) not in self._loaders:
-            self._loaders.add(loader_of(key))
-            self._tell(
-                f"--balance leaves the batches of data loader {loader_of(key)} equal: it is not a DataLoader that cuts "
+        (epoch_id, num_read), (previous_epoch_id, previous_num_read) = position, self._last_position
+        elapsed_s, self._last_position, self._last_compute_s = computed_s - self._last_compute_s, position, computed_s
+        if epoch_id and unpack_loader(epoch_id) not in self._seen_loaders:
+            self._seen_loaders.add(unpack_loader(epoch_id))
+            self._notify_user(
+                f"--balance leaves the batches of data loader {unpack_loader(epoch_id)} equal: it is not a DataLoader "
+                f"that cuts "
                 "batches of batch_size from numbered samples"
             )
-        batches = read - (read_before if key == key_before else 0)
-        if batches <= 0 or not key_before:  # no earlier step to compare with, as after a restart within an epoch
+        batches = num_read - (previous_num_read if epoch_id == previous_epoch_id else 0)
+        if batches <= 0 or not previous_epoch_id:  # no earlier step to compare with, as after a restart within an epoch
             return
-        self._batches = batches if self._batches is None else self._batches
-        if self._batches and (read_before % self._batches if key == key_before else batches != self._batches):
-            self._batches = 0  # only the last step of an epoch may have fewer batches
+        self._batches_per_step = batches if self._batches_per_step is None else self._batches_per_step
+        if self._batches_per_step and (
+            previous_num_read % self._batches_per_step
+            if epoch_id == previous_epoch_id
+            else batches != self._batches_per_step
+        ):
+            self._batches_per_step = 0  # only the last step of an epoch may have fewer batches
             with self._lock:
-                self._windows.steps_vary(self._rank)
-        if batches != self._batches or samples < batches:
+                self._global_batches.mark_irregular_steps(self._rank)
+        if batches != self._batches_per_step or samples < batches:
             return
-        cost = self._meter.add_step_time(took_s, samples // batches, time.monotonic())
+        cost = self._speed_meter.add_step_time(elapsed_s, samples // batches, time.monotonic())
         if cost is not None:
             with self._lock:
-                self._windows.measured(self._rank, cost, batches)
+                self._global_batches.record_cost(self._rank, cost, batches)
 
     # --- messages to the user ---
 
     def warn_of_batch_norm(self) -> None:
-        self._tell(
-            warning(
+        self._notify_user(
+            format_warning(
                 "the model has batch norm, and --balance gives workers batches of unequal size",
                 why="each worker normalizes by its own batch, so the result then depends on the workers' speeds",
                 fix="use GroupNorm or LayerNorm, or train without --balance",
             )
         )
 
-    def _tell_change(self, workers: Sequence[int], sizes: BatchSizes, size: int) -> None:
-        costs = self._windows.costs(workers) or []
+    def _announce_new_sizes(self, workers: Sequence[int], sizes: BatchSizes, size: int) -> None:
+        costs = self._global_batches.worker_costs(workers) or []
         times_s = [cost.time_s(size) for cost in costs]
         slowest = max(range(len(times_s)), key=times_s.__getitem__)
         text = f"worker {workers[slowest]} is {times_s[slowest] / min(times_s):.1f} times slower than the fastest"
         batches = " + ".join(map(str, sizes))
         self._channel.send(messages.UserNotice(f"balance: {text}; batches of {batches} samples instead of {size} each"))
 
-    def _tell(self, text: str) -> None:
+    def _notify_user(self, text: str) -> None:
         if self._rank == 0:
             self._channel.send(messages.UserNotice(text))

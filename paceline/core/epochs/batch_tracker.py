@@ -6,281 +6,332 @@ import time
 from typing import Any
 
 from paceline.core.data.consumed_batches import TrainedBatches
-from paceline.core.epochs.batch_sizes import Sizes
-from paceline.core.epochs.data_position import make_epoch_id, steps_done
+from paceline.core.epochs.batch_sizes import BatchSizeBalancer
+from paceline.core.epochs.data_position import make_epoch_id, num_steps_in_epoch
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_sharding import EpochSharding
-from paceline.core.epochs.leases import Leases
+from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.epochs.membership import Membership
 from paceline.core.epochs.unsynced_epochs import UnsyncedEpochs
 from paceline.core.epochs.worker_components import WorkerComponents
-from paceline.core.memory.run_state import COLLECTIVES
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.sharding import ShardAssignment
-from paceline.protocol.sync_steps import APART
+from paceline.protocol.sync_steps import UNSYNCED
 
 
 class BatchTracker:
     """Follows which batches of the wrapped loaders a worker has read and trained on. Loaders are numbered from 0."""
 
-    def __init__(self, parts: WorkerComponents, parking: EpochBarrier, membership: Membership) -> None:
-        context = parts.context
+    def __init__(self, components: WorkerComponents, epoch_barrier: EpochBarrier, membership: Membership) -> None:
+        context = components.context
         self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._dist_optimizers, self._leases, self._periods = parts.dist_optimizers, parts.leases, parts.periods
-        self._progress, self._catching_up, self._ending = parts.progress, parts.catching_up, parts.ending
-        self._saving, self._parking, self._membership = parts.saving, parking, membership
-        self._record, self._settling, self._gradients = parts.own_record, parts.settling, parts.batch_gradients
-        self._marks = 0  # version counter of the gradients, as last reported; each backward pass changes it
-        self._held: dict[int, int] = {}  # loader -> number of batches that the script prefetched but has not trained on
-        self.sizes: list[int] = []  # batch size of each loader, 0 if unknown
-        # ``dealt_anew``: loaders whose unfinished epoch is resharded, because the run resumed with another batch size.
-        self.dealt_anew: dict[int, TrainedBatches] = {}
-        self._shardings = EpochSharding(context, parts.leases)
-        self._own = UnsyncedEpochs()
-        self._latest = self._own.latest
+        self._dist_optimizers, self._leases, self._period_flusher = (
+            components.dist_optimizers,
+            components.leases,
+            components.period_flusher,
+        )
+        self._progress, self._fast_forward, self._termination = (
+            components.progress,
+            components.fast_forward,
+            components.termination,
+        )
+        self._checkpointer, self._epoch_barrier, self._membership = components.checkpointer, epoch_barrier, membership
+        self._script_counters, self._reconciler, self._batch_gradients = (
+            components.script_counters,
+            components.reconciler,
+            components.batch_gradients,
+        )
+        self._grad_version = 0  # version counter of the gradients, as last reported; each backward pass changes it
+        # Loader -> number of batches that the script prefetched but has not trained on.
+        self._num_prefetched: dict[int, int] = {}
+        self.batch_sizes: list[int] = []  # batch size of each loader, 0 if unknown
+        # ``resharded_on_resume``: loaders whose unfinished epoch is resharded, because the run resumed with another
+        # batch size.
+        self.resharded_on_resume: dict[int, TrainedBatches] = {}
+        self._epoch_sharding = EpochSharding(context, components.leases)
+        self._unsynced_epochs = UnsyncedEpochs()
+        self._latest_loops = self._unsynced_epochs.latest_loops
         # True if this worker waited for the others, and copied newer parameters, when it last ran out of batches or
         # ended a loop.
-        self.has_waited = False
-        self.in_progress: set[int] = set()  # loaders that the script is iterating over
-        self._together: set[int] = set()  # loaders that the script has read while it also trained on another one
-        self._leasing: set[int] = set()  # loaders whose batches workers reserve one by one in the current epoch
-        self._in_steps: int | None = None  # with ``--batches-per-step``: the loader whose batches make up the steps
-        # ``_places``: loader -> (ID of its current epoch, how many of this worker's batches were read).
-        self._places: dict[int, tuple[int, int]] = {}
-        self._reading: int | None = None  # number of the loader whose batches the script trains on
-        self._stepped_from: int | None = None  # the loader that the last step trained on
-        self._verdicts: dict[int, bool] = {}  # loader -> True if a gradient computed from its batches was applied
-        parts.stored_variables.places, parts.stored_variables.epoch_of = self._places, self.epoch
-        self.balance: Sizes | None = None  # chooses batch sizes by speed; None without ``--balance``
+        self.has_waited_for_peers = False
+        self.active_loaders: set[int] = set()  # loaders that the script is iterating over
+        # Loaders that the script has read while it also trained on another one.
+        self._interleaved_loaders: set[int] = set()
+        self._leased_loaders: set[int] = set()  # loaders whose batches workers reserve one by one in the current epoch
+        self._step_loader: int | None = None  # with ``--batches-per-step``: the loader whose batches make up the steps
+        # ``_positions``: loader -> (ID of its current epoch, how many of this worker's batches were read).
+        self._positions: dict[int, tuple[int, int]] = {}
+        self._training_loader: int | None = None  # number of the loader whose batches the script trains on
+        self._last_step_loader: int | None = None  # the loader that the last step trained on
+        # Loader -> True if a gradient computed from its batches was applied.
+        self._gradient_applied: dict[int, bool] = {}
+        components.stored_variables.positions, components.stored_variables.get_epoch = self._positions, self.epoch
+        self.batch_balancer: BatchSizeBalancer | None = None  # chooses batch sizes by speed; None without ``--balance``
         if context.job.balance and context.job.workers > 1:
-            self.balance = Sizes(
+            self.batch_balancer = BatchSizeBalancer(
                 context,
-                trains=lambda loader: self._shardings.number(loader) is not None,
-                may_differ=self._may_differ,
-                size_of=self.sizes.__getitem__,
+                is_training=lambda loader: self._epoch_sharding.sharding_id(loader) is not None,
+                allows_unequal=self._allows_unequal_sizes,
+                get_batch_size=self.batch_sizes.__getitem__,
             )
 
     @property
-    def count(self) -> int:
-        """Number of wrapped loaders."""
-        return len(self.sizes)
+    def num_loaders(self) -> int:
+        return len(self.batch_sizes)
 
     def add_loader(self, size: int) -> int:
         """Returns the number of a new loader with batch size ``size``. Raises ConfigError if there are too many."""
-        if self.count == COLLECTIVES:
-            raise ConfigError(f"run.wrap got {COLLECTIVES + 1} loaders; a run has at most {COLLECTIVES}")
-        self.sizes.append(size)
-        return self.count - 1
+        if self.num_loaders == COLLECTIVES_LOADER_ID:
+            raise ConfigError(
+                f"run.wrap got {COLLECTIVES_LOADER_ID + 1} loaders; a run has at most {COLLECTIVES_LOADER_ID}"
+            )
+        self.batch_sizes.append(size)
+        return self.num_loaders - 1
 
     def epoch(self, loader: int) -> int:
-        if self._catching_up.is_replaying_epoch(loader):
-            return self._catching_up.num_replayed_epochs(loader)
-        own = self._own.number(loader)
-        return self._number(loader) if own is None or not self._latest[loader].trains else own
+        if self._fast_forward.is_replaying_epoch(loader):
+            return self._fast_forward.num_replayed_epochs(loader)
+        unsynced_epoch = self._unsynced_epochs.next_epoch(loader)
+        return (
+            self._num_synced_epochs(loader)
+            if unsynced_epoch is None or not self._latest_loops[loader].in_training_mode
+            else unsynced_epoch
+        )
 
-    def _number(self, loader: int) -> int:
+    def _num_synced_epochs(self, loader: int) -> int:
         """Returns how many epochs of this loader the worker has finished. Counts only epochs that end in a barrier."""
-        return self._run_state.passes(loader)[self._rank]
+        return self._run_state.finished_epochs(loader)[self._rank]
 
-    def leases(self, loader: int) -> Leases | None:
+    def leases(self, loader: int) -> WorkerLeases | None:
         """Returns this worker's reserved batches in a training epoch with ``--assign lease``, otherwise None."""
-        return self._leases[loader] if loader in self._leasing else None
+        return self._leases[loader] if loader in self._leased_loaders else None
 
     def _open_leases(self, loader: int) -> bool:
-        if loader not in self._leases or self._ending.over or self._own.number(loader) is not None:
+        if (
+            loader not in self._leases
+            or self._termination.finished
+            or self._unsynced_epochs.next_epoch(loader) is not None
+        ):
             return False
-        self._leases[loader].open(self._number(loader), self._run_state.gone)
-        self._leasing.add(loader)
+        self._leases[loader].start_epoch(self._num_synced_epochs(loader), self._run_state.worker_state)
+        self._leased_loaders.add(loader)
         return True
 
-    def _open_steps(self, loader: int) -> int | None:
+    def _start_step_loop(self, loader: int) -> int | None:
         """With ``--batches-per-step``, makes ``loader`` the source of the steps' batches, and returns how many steps
         the run has taken in this epoch. Returns None if this loop over the loader is not the training loop.
         """
-        outer = self._in_steps
-        is_within = outer in self.in_progress - {loader} and self._progress.own_steps > self._latest[outer].steps
+        outer = self._step_loader
+        is_within = (
+            outer in self.active_loaders - {loader}
+            and self._progress.num_worker_steps > self._latest_loops[outer].start_step
+        )
         if (
             is_within
-            or not (self._dist_optimizers and self._latest[loader].trains)
-            or self._own.number(loader) is not None
+            or not (self._dist_optimizers and self._latest_loops[loader].in_training_mode)
+            or self._unsynced_epochs.next_epoch(loader) is not None
         ):
-            self._close_steps(loader)
+            self._end_step_loop(loader)
             return None
-        self._in_steps = loader
+        self._step_loader = loader
         with self._context.lock:
-            self._settling.settle_places()
-            return steps_done(self._run_state.places, make_epoch_id(loader, self._number(loader)))
+            self._reconciler.commit_all_positions()
+            return num_steps_in_epoch(
+                self._run_state.data_positions, make_epoch_id(loader, self._num_synced_epochs(loader))
+            )
 
-    def _close_steps(self, loader: int) -> None:
-        if self._gradients is not None and self._in_steps == loader:
-            self._in_steps = None
-            self._gradients.withdraw()
+    def _end_step_loop(self, loader: int) -> None:
+        if self._batch_gradients is not None and self._step_loader == loader:
+            self._step_loader = None
+            self._batch_gradients.release_claim()
 
-    def claim(self, count: int, reads_ahead: bool) -> BatchClaim:
+    def claim_batch(self, count: int, prefetches: bool) -> BatchClaim:
         """With ``--batches-per-step``, begins a step of ``count`` batches, and claims this worker's first batch."""
-        if self._gradients is None or self._in_steps is None or not 0 < count <= self._gradients.per_step:
+        if (
+            self._batch_gradients is None
+            or self._step_loader is None
+            or not 0 < count <= self._batch_gradients.batches_per_step
+        ):
             raise ConfigError(f"worker {self._rank} asked for one of {count} batches, which no step has now")
-        place = self._places[self._in_steps]
-        self._gradients.open(place[0], count, reads_ahead=reads_ahead)
-        self._membership.enter_step(self._gradients, place)
-        return self._gradients.claim()
+        position = self._positions[self._step_loader]
+        self._batch_gradients.start_step(position[0], count, prefetches=prefetches)
+        self._membership.sync_state_before_step(self._batch_gradients, position)
+        return self._batch_gradients.claim_first_batch()
 
-    def _skip(self, loader: int) -> int:
+    def _num_batches_to_skip(self, loader: int) -> int:
         """Returns how many batches to skip, since the process that this worker replaces has trained on them."""
-        key, count = self._places[loader]
-        before = self.dealt_anew.get(loader)
-        if before is None or key != make_epoch_id(loader, before.epoch) or self._rank >= len(before.done):
+        epoch_id, count = self._positions[loader]
+        trained = self.resharded_on_resume.get(loader)
+        if (
+            trained is None
+            or epoch_id != make_epoch_id(loader, trained.epoch)
+            or self._rank >= len(trained.batches_per_worker)
+        ):
             return count
-        return max(count - before.done[self._rank], 0)
+        return max(count - trained.batches_per_worker[self._rank], 0)
 
-    def deal(self, loader: int) -> ShardAssignment | None:
-        return self._shardings.current_sharding(loader)
+    def shard_assignment(self, loader: int) -> ShardAssignment | None:
+        return self._epoch_sharding.current_assignment(loader)
 
-    def _may_differ(self, loader: int) -> bool:
+    def _allows_unequal_sizes(self, loader: int) -> bool:
         """True if workers may get batches of unequal size, which requires that the script trains on this loader alone.
         While another loader might also be used for training, returns False until the epoch's first step.
         """
-        begun = self._latest[loader]
-        others = [index for index in range(self.count) if index != loader]
-        if any(index in self._latest and self._own.is_beside(index, begun) for index in others):
-            self._together.add(loader)
-        if self.in_progress != {loader} or loader in self._together:
+        loop = self._latest_loops[loader]
+        other_loaders = [index for index in range(self.num_loaders) if index != loader]
+        if any(
+            index in self._latest_loops and self._unsynced_epochs.was_read_during_loop(index, loop)
+            for index in other_loaders
+        ):
+            self._interleaved_loaders.add(loader)
+        if self.active_loaders != {loader} or loader in self._interleaved_loaders:
             return False
-        trained, evaluated = self._run_state.trained, self._run_state.evaluated
-        has_stepped = self._progress.own_steps > begun.steps
-        return has_stepped or all(evaluated[index] and not trained[index] for index in others)
+        trained, evaluated = self._run_state.loader_trained, self._run_state.loader_evaluated
+        has_stepped = self._progress.num_worker_steps > loop.start_step
+        return has_stepped or all(evaluated[index] and not trained[index] for index in other_loaders)
 
-    def fetching(self) -> None:
-        self._catching_up.restore_once()
-        self._membership.answer()
+    def before_first_fetch(self) -> None:
+        self._fast_forward.restore_if_pending()
+        self._membership.serve_state_requests()
 
-    def report_data_fingerprint(self, loader: int, mark: int) -> None:
-        is_current = self._own.number(loader) is None and not self._catching_up.is_replaying_epoch(loader)
-        if mark and self._shardings.is_shared and is_current:
+    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
+        is_current = self._unsynced_epochs.next_epoch(loader) is None and not self._fast_forward.is_replaying_epoch(
+            loader
+        )
+        if fingerprint and self._epoch_sharding.is_data_shared and is_current:
             self._context.channel.send(
-                messages.DataFingerprint(loader, mark, is_batch=True, epoch=self._number(loader))
+                messages.DataFingerprint(
+                    loader, fingerprint, is_first_batch=True, epoch=self._num_synced_epochs(loader)
+                )
             )
 
-    def fetched(self, loader: int) -> None:
-        key, count = self._places[loader]
-        self._places[loader] = (key, count + 1)
-        if not self._is_beside(loader):
-            self._reading = loader
-        self._latest[loader].has_batch = True
+    def on_batch_fetched(self, loader: int) -> None:
+        epoch_id, count = self._positions[loader]
+        self._positions[loader] = (epoch_id, count + 1)
+        if not self._is_secondary_loader(loader):
+            self._training_loader = loader
+        self._latest_loops[loader].has_batch = True
 
-    def _is_beside(self, loader: int) -> bool:
+    def _is_secondary_loader(self, loader: int) -> bool:
         """True if the script restarts this loader while it iterates over a longer loader."""
-        shorter = self._own.find_beside(loader, self.in_progress)
+        shorter = self._unsynced_epochs.detect_secondary_loader(loader, self.active_loaders)
         if shorter is not None:
             # Treat the short loader like an evaluation: no worker waits at its end, and no new worker replays it.
-            self._run_state.trained[shorter], self._run_state.evaluated[shorter] = 0, APART
-            self._context.notify()
-        return loader in self._own.beside
+            self._run_state.loader_trained[shorter], self._run_state.loader_evaluated[shorter] = 0, UNSYNCED
+            self._context.notify_waiters()
+        return loader in self._unsynced_epochs.secondary_loaders
 
     def on_batch(self, loader: int, samples: int) -> None:
-        if self._latest[loader].trains:
-            self._record.write_record(self._places[loader])
-        self._catching_up.begin_batch()
-        self._progress.begin_batch(loader, samples)
-        self._latest[loader].last = self._progress.batches
+        if self._latest_loops[loader].in_training_mode:
+            self._script_counters.write_record(self._positions[loader])
+        self._fast_forward.on_real_batch()
+        self._progress.start_batch(loader, samples)
+        self._latest_loops[loader].last_batch = self._progress.num_batches
 
-    def read_ahead(self, loader: int, samples: int, ahead: int) -> None:
-        self._progress.weights.read_ahead(loader, samples, ahead)
+    def report_prefetched_samples(self, loader: int, samples: int, prefetched: int) -> None:
+        self._progress.sample_counter.discount_prefetched(loader, samples, prefetched)
 
-    def on_prefetch(self, loader: int, batches: int) -> None:
-        self._held[loader] = batches
+    def report_prefetched_batches(self, loader: int, batches: int) -> None:
+        self._num_prefetched[loader] = batches
 
     def needs_dummy_batch(self, loader: int) -> bool:
-        latest = self._latest[loader]
-        may_be_empty = loader == self._catching_up.joined_in or latest.may_be_empty
-        needs = self._catching_up.needs_dummy_batch(is_first=not latest.has_batch, may_be_empty=may_be_empty)
-        if needs:
-            self._shardings.take_any(loader)
-        return needs
+        latest = self._latest_loops[loader]
+        may_be_empty = loader == self._fast_forward.join_loader or latest.may_be_empty
+        is_needed = self._fast_forward.needs_dummy_batch(is_first=not latest.has_batch, may_be_empty=may_be_empty)
+        if is_needed:
+            self._epoch_sharding.assign_any_shard(loader)
+        return is_needed
 
-    def tell_returned(self, loader: int, count: int) -> None:
+    def publish_returned_batches(self, loader: int, count: int) -> None:
         """Publishes the number of unused batches that workers have given back. Call it under the run's lock."""
         run_state = self._run_state
-        if run_state.returned[loader] != count:
-            run_state.returned[loader] = count
-            run_state.notify(run_state.common)
+        if run_state.returned_batches[loader] != count:
+            run_state.returned_batches[loader] = count
+            run_state.notify(run_state.any_rank)
 
     def wait_for_more_batches(self, loader: int) -> bool:
-        self.has_waited = False
-        latest, sharding = self._latest[loader], self._shardings.number(loader)
-        if latest.trains and not self._catching_up.is_to_restore:
-            self._record.write_record()
-        is_trained = self._progress.own_steps > latest.steps or self._parking.is_trained(loader)
-        if self._is_beside(loader) or self._ending.over:
+        self.has_waited_for_peers = False
+        latest, sharding = self._latest_loops[loader], self._epoch_sharding.sharding_id(loader)
+        if latest.in_training_mode and not self._fast_forward.is_restore_pending:
+            self._script_counters.write_record()
+        is_trained = self._progress.num_worker_steps > latest.start_step or self._epoch_barrier.is_training_loader(
+            loader
+        )
+        if self._is_secondary_loader(loader) or self._termination.finished:
             return False
-        if (not is_trained and latest.has_batch) or (sharding is None and loader not in self._leasing):
+        if (not is_trained and latest.has_batch) or (sharding is None and loader not in self._leased_loaders):
             return False
         if is_trained:
-            self._periods.close_period()
-            self._progress.close_row()
-        self._saving.at_step_boundary()  # other workers may step while this worker waits, so save a due checkpoint now
-        self.has_waited = True
-        begun = time.monotonic()
+            self._period_flusher.flush_local_steps()
+            self._progress.queue_step_metrics()
+        self._checkpointer.save_if_due()  # other workers may step while this worker waits, so save a due checkpoint now
+        self.has_waited_for_peers = True
+        start_s = time.monotonic()
         if sharding is None:
-            more = self._parking.wait_at_end_of_shard(loader, is_trained=is_trained)
+            has_more = self._epoch_barrier.wait_for_returned_batches(loader, is_trained=is_trained)
         else:
-            more = self._parking.at_tail_of(loader, sharding, is_trained=is_trained) and self._begin_next_sharding(
-                loader
-            )
-        self._progress.waited_since(begun)
-        return more
+            has_more = self._epoch_barrier.wait_for_reshard(
+                loader, sharding, is_trained=is_trained
+            ) and self._start_next_shard(loader)
+        self._progress.record_wait_time(start_s)
+        return has_more
 
-    def _begin_next_sharding(self, loader: int) -> bool:
+    def _start_next_shard(self, loader: int) -> bool:
         """Begins this worker's new shard after a dead worker's batches were divided among the others. Returns False if
         training or the epoch is over.
         """
-        if self._ending.others or not self._shardings.go_on(loader):
+        if self._termination.global_end_status or not self._epoch_sharding.advance_to_next_shard(loader):
             return False
-        self._places[loader] = (make_epoch_id(loader, self._number(loader), self._shardings.number(loader) or 0), 0)
+        self._positions[loader] = (
+            make_epoch_id(loader, self._num_synced_epochs(loader), self._epoch_sharding.sharding_id(loader) or 0),
+            0,
+        )
         return True
 
     # --- which batches count as trained on ---
 
     @property
-    def may_drop(self) -> bool:
+    def may_drop_gradients(self) -> bool:
         return self._context.job.pace.quorum > 0
 
-    def on_step_result(self, *, counted: bool) -> None:
-        """Records whether the last gradient that this worker has sent was applied to the parameters (``counted``)."""
-        loader, own_steps = self._stepped_from, self._progress.own_steps
+    def on_step_result(self, *, applied: bool) -> None:
+        """Records whether the last gradient that this worker has sent was applied to the parameters (``applied``)."""
+        loader, num_steps = self._last_step_loader, self._progress.num_worker_steps
         if loader is not None:
-            if counted and not self._run_state.trained[loader]:
-                self._run_state.trained[loader] = 1
-            self._verdicts[loader] = counted or self._verdicts.get(loader, False)
-        if counted and self._progress.in_rounds:
+            if applied and not self._run_state.loader_trained[loader]:
+                self._run_state.loader_trained[loader] = 1
+            self._gradient_applied[loader] = applied or self._gradient_applied.get(loader, False)
+        if applied and self._progress.is_synchronous:
             for leased, leases in self._leases.items():
-                if leased in self._latest and own_steps > self._latest[leased].steps:
+                if leased in self._latest_loops and num_steps > self._latest_loops[leased].start_step:
                     leases.commit()
 
-    def tell_trained(self) -> None:
+    def publish_training_loader(self) -> None:
         """Publishes that the loader is used for training. Needed after a local-SGD step, which sends no gradient."""
-        loader, run_state = self._stepped_from, self._run_state
-        if loader is not None and not run_state.trained[loader]:
+        loader, run_state = self._last_step_loader, self._run_state
+        if loader is not None and not run_state.loader_trained[loader]:
             # Take the lock: other workers read these two flags under it, to decide whether they wait for this worker.
             with self._context.lock:
-                if not run_state.evaluated[loader]:
-                    run_state.trained[loader] = 1
+                if not run_state.loader_evaluated[loader]:
+                    run_state.loader_trained[loader] = 1
 
-    def verdict(self, loader: int) -> bool | None:
-        return self._verdicts.pop(loader, None)
+    def was_gradient_applied(self, loader: int) -> bool | None:
+        return self._gradient_applied.pop(loader, None)
 
-    def position(self) -> tuple[int, int]:
+    def data_position(self) -> tuple[int, int]:
         """Returns this worker's position in its data: (ID of the epoch, number of batches read). The position is sent
         with the gradient, so the batches count as trained on only if the gradient is applied."""
-        self._stepped_from = self._reading
-        if self._reading is None:
+        self._last_step_loader = self._training_loader
+        if self._training_loader is None:
             return (0, 0)
-        key, fetched = self._places[self._reading]
-        leases = self._leases.get(self._reading)
-        fetched = max(fetched - self._held.get(self._reading, 0), 0)  # leaves out batches read ahead of training
-        return (key, fetched) if leases is None else (key, leases.place)
+        epoch_id, fetched = self._positions[self._training_loader]
+        leases = self._leases.get(self._training_loader)
+        # Leaves out batches read ahead of training.
+        fetched = max(fetched - self._num_prefetched.get(self._training_loader, 0), 0)
+        return (epoch_id, fetched) if leases is None else (epoch_id, leases.total_batches_read)
 
     # --- checkpoints ---
 
@@ -288,10 +339,10 @@ class BatchTracker:
         """Returns this worker's progress for a checkpoint: its losses since the stop rules last checked the loss, and
         its number of samples in each loader's current epoch.
         """
-        inside = {
-            str(loader): self._progress.samples - before
-            for loader, before in self._progress.samples_before.items()
-            if loader in self._places
+        epoch_samples = {
+            str(loader): self._progress.num_samples - before
+            for loader, before in self._progress.samples_at_epoch_start.items()
+            if loader in self._positions
         }
-        own = {"look": list(self._progress.look), "pass_samples": inside}
-        return own | {"is_behind": self._membership.is_new_to_steps}
+        state = {"look": list(self._progress.unchecked_loss), "pass_samples": epoch_samples}
+        return state | {"is_behind": self._membership.has_stale_script_state}

@@ -10,151 +10,176 @@ import msgspec
 
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
-from paceline.core.data.data_shard import DataShard, since_resume
-from paceline.core.data.load_balancing import Cuts
-from paceline.core.epochs.leases import Leases
-from paceline.core.process.context import Context
+from paceline.core.data.data_shard import DataShard, counts_since_resume
+from paceline.core.data.load_balancing import SplitSizeChanges
+from paceline.core.epochs.leases import WorkerLeases
+from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
-from paceline.protocol.sharding import ALL, ShardingHistory
-from paceline.protocol.sync_steps import LEFT
+from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory
+from paceline.protocol.sync_steps import EXITED
 
 
-def make_epoch_id(loader: int, number: int, sharding: int = 0) -> int:
+def make_epoch_id(loader: int, epoch: int, sharding: int = 0) -> int:
     """Packs a loader's number, an epoch's number and ``sharding`` into a nonzero ID. ``sharding`` counts how often the
     epoch's batches were divided again among the workers.
     """
-    return loader + 1 << 48 | (sharding & 0xFFFF) << 32 | number
+    return loader + 1 << 48 | (sharding & 0xFFFF) << 32 | epoch
 
 
-def loader_of(key: int) -> int:
-    return (key >> 48) - 1
+def unpack_loader(epoch_id: int) -> int:
+    return (epoch_id >> 48) - 1
 
 
-def number_of(key: int) -> int:
-    return key & 0xFFFFFFFF
+def unpack_epoch(epoch_id: int) -> int:
+    return epoch_id & 0xFFFFFFFF
 
 
-_FINISHED = ALL >> 1  # special batch count: the whole shard was trained on before the run was resumed
+_SHARD_FINISHED = ALL_BATCHES >> 1  # special batch count: the whole shard was trained on before the run was resumed
 
 
 def data_state_dict(
-    context: Context, sizes: Sequence[int], leases: Mapping[int, Leases], trained: Set[int], part: DataShard
+    context: ProcessContext,
+    sizes: Sequence[int],
+    leases: Mapping[int, WorkerLeases],
+    trained: Set[int],
+    data_shard: DataShard,
 ) -> dict[str, Any]:
-    """Returns how far all workers are in their data. Call it under the run's lock, after ``Reconciler.settle_places``.
+    """Returns how far all workers are in their data. Call it under the run's lock, after
+    ``Reconciler.commit_all_positions``.
 
     ``sizes``: batch size of each loader, 0 if unknown. ``trained``: loaders that are trained on.
     """
     run_state, job = context.run_state, context.job
-    workers = [w for w in range(run_state.width) if run_state.gone[w] != LEFT]
-    told = []
+    workers = [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
+    loader_states = []
     for loader, size in enumerate(sizes):
-        passes = list(run_state.passes(loader))
-        # ``now``: the epoch of the slowest worker. Faster workers have finished this epoch and wait at its end.
-        now = min((passes[w] for w in workers), default=0)
+        finished_epochs = list(run_state.finished_epochs(loader))
+        # ``epoch``: the epoch of the slowest worker. Faster workers have finished this epoch and wait at its end.
+        epoch = min((finished_epochs[w] for w in workers), default=0)
         # Only with ``--data shared`` can workers join and leave. Otherwise, all initial workers share the epoch.
-        everybody = tuple(range(job.workers) if job.data != "shared" else workers)
-        dealt = run_state.shares.dealt(loader, now) or ShardingHistory(0, 0, everybody, {})
-        shard_owners = dealt.shard_owners_of(dealt.newest)
-        before = replace(part, before=dealt.before(dealt.newest)).trained_in(loader, now)
-        before = tuple(msgspec.structs.replace(one, size=one.size or size, is_shared_alike=False) for one in before)
+        initial_owners = tuple(range(job.workers) if job.data != "shared" else workers)
+        history = run_state.sharding_state.sharding_history(loader, epoch) or ShardingHistory(0, 0, initial_owners, {})
+        shard_owners = history.owners_in_sharding(history.latest_id)
+        before = replace(
+            data_shard, trained_before_reshard=history.earlier_progress(history.latest_id)
+        ).trained_records(loader, epoch)
+        before = tuple(
+            msgspec.structs.replace(batches, batch_size=batches.batch_size or size, has_same_sharding=False)
+            for batches in before
+        )
         # ``done``: how many batches of its latest shard of the epoch each worker has trained on.
-        done = tuple(0 if loader in leases else _done(context, loader, now, dealt, w) for w in shard_owners)
-        if dealt.newest == dealt.first:
-            done = since_resume(part.dealt_anew(loader), now, done)
+        done = tuple(
+            0 if loader in leases else _num_trained_in_shard(context, loader, epoch, history, w) for w in shard_owners
+        )
+        if history.latest_id == history.first_id:
+            done = counts_since_resume(data_shard.trained_at_old_batch_size(loader), epoch, done)
         if job.batches_per_step:
-            done = (steps_done(run_state.places, make_epoch_id(loader, now)),) * len(done)
-        known = {
-            "passes": now,
+            done = (num_steps_in_epoch(run_state.data_positions, make_epoch_id(loader, epoch)),) * len(done)
+        loader_state = {
+            "passes": epoch,
             # For each resharding of the epoch: the batches that had been trained on by then.
-            "before": [msgspec.to_builtins(one) for one in before],
+            "before": [msgspec.to_builtins(batches) for batches in before],
             "done": done,
-            "cuts": part.sizes.cuts(loader, now, dealt.newest - dealt.first) if part.sizes and len({*done}) > 1 else (),
+            "cuts": data_shard.balanced_sizes.split_sizes(loader, epoch, history.latest_id - history.first_id)
+            if data_shard.balanced_sizes and len({*done}) > 1
+            else (),
             "size": size,
-            "ledger": leases[loader].lease_table.left() if loader in leases else None,
-            "decided": run_state.decided[loader],
-            "evaluated": run_state.evaluated[loader],
+            "ledger": leases[loader].lease_table.epoch_progress() if loader in leases else None,
+            "decided": run_state.last_stop_check_epoch[loader],
+            "evaluated": run_state.loader_evaluated[loader],
             "trained": loader in trained,
-            "uncut": not part.averages,
+            "uncut": not data_shard.averages_all_workers,
         }
-        told.append(known)
-    known_of_all = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
-    known_of_all["per_step"] = job.batches_per_step
+        loader_states.append(loader_state)
+    job_state = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
+    job_state["per_step"] = job.batches_per_step
     progress = {
-        "loaders": told,
-        "accounts": run_state.stop_stats.words(),
-        "trained_batches": trained_batches(context, leases),
+        "loaders": loader_states,
+        "accounts": run_state.stop_stats.to_words(),
+        "trained_batches": trained_batches_state(context, leases),
     }
-    return known_of_all | progress
+    return job_state | progress
 
 
-def trained_batches(context: Context, leases: Mapping[int, Leases]) -> dict[str, Any]:
-    """Returns how many batches each worker has trained on, for ``variable_files.missed_batches``. Call it under the
-    run's lock, after ``Reconciler.settle_places``."""
+def trained_batches_state(context: ProcessContext, leases: Mapping[int, WorkerLeases]) -> dict[str, Any]:
+    """Returns how many batches each worker has trained on, for ``variable_files.count_missed_batches``. Call it under
+    the run's lock, after ``Reconciler.commit_all_positions``."""
     run_state = context.run_state
     return {
-        "places": [run_state.places[index] for index in range(2 * run_state.width)],
+        "places": [run_state.data_positions[index] for index in range(2 * run_state.rank_limit)],
         "leases": {
-            str(loader): [*map(one.lease_table.trained, range(run_state.width))] for loader, one in leases.items()
+            str(loader): [*map(loader_leases.lease_table.num_trained, range(run_state.rank_limit))]
+            for loader, loader_leases in leases.items()
         },
         "in_steps": bool(context.job.batches_per_step),
     }
 
 
-def _done(context: Context, loader: int, number: int, dealt: ShardingHistory, worker: int) -> int:
+def _num_trained_in_shard(
+    context: ProcessContext, loader: int, epoch: int, history: ShardingHistory, worker: int
+) -> int:
     """Returns how many batches of its latest shard ``worker`` has trained on."""
     run_state = context.run_state
-    if worker in dealt.outs:
-        return dealt.outs[worker][1]
+    if worker in history.removed_workers:
+        return history.removed_workers[worker][1]
     # If training has ended within the epoch, a fast worker may have left the epoch without training on its whole shard.
-    done = done_in(run_state.places, worker, make_epoch_id(loader, number, dealt.newest))
-    passes = run_state.passes(loader)[worker]
-    if not done and passes > number and run_state.epoch_stats(loader, passes, worker)[2]:  # [2]: number of steps
-        return ALL
+    done = num_trained_batches(run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_id))
+    finished_epochs = run_state.finished_epochs(loader)[worker]
+    # [2]: number of steps.
+    if not done and finished_epochs > epoch and run_state.epoch_stats(loader, finished_epochs, worker)[2]:
+        return ALL_BATCHES
     return done
 
 
-def done_in(places: Sequence[int], worker: int, key: int) -> int:
-    """Returns how many batches a worker has trained on in the epoch with ID ``key``. ``places``: a flat list with
-    (epoch ID, number of batches) of each worker.
+def num_trained_batches(positions: Sequence[int], worker: int, epoch_id: int) -> int:
+    """Returns how many batches a worker has trained on in the epoch with ID ``epoch_id``. ``positions``: a flat list
+    with (epoch ID, number of batches) of each worker.
     """
-    return places[2 * worker + 1] if places[2 * worker] == key else 0
+    return positions[2 * worker + 1] if positions[2 * worker] == epoch_id else 0
 
 
-def steps_done(places: Sequence[int], key: int) -> int:
-    """With ``--batches-per-step``, returns how many steps the run has taken in the epoch with ID ``key``. ``places``:
-    (epoch ID, number of steps) of each worker.
+def num_steps_in_epoch(positions: Sequence[int], epoch_id: int) -> int:
+    """With ``--batches-per-step``, returns how many steps the run has taken in the epoch with ID ``epoch_id``.
+    ``positions``: (epoch ID, number of steps) of each worker.
     """
-    return max(done_in(places, worker, key) for worker in range(len(places) // 2))
+    return max(num_trained_batches(positions, worker, epoch_id) for worker in range(len(positions) // 2))
 
 
-def done_before(known: Mapping[str, Any]) -> tuple[int, ...]:
+def saved_batch_counts(loader_state: Mapping[str, Any]) -> tuple[int, ...]:
     """Returns, for each worker's shard of the current epoch, how many batches the checkpoint counts as trained on."""
-    return tuple(min(count, _FINISHED) for count in known["done"])
+    return tuple(min(count, _SHARD_FINISHED) for count in loader_state["done"])
 
 
-def has_same_sharding(state: Mapping[str, Any], known: Mapping[str, Any], job: Job) -> bool:
+def has_same_sharding(state: Mapping[str, Any], loader_state: Mapping[str, Any], job: Job) -> bool:
     """True if this job divides the epoch among workers in the same way as the run that saved the checkpoint."""
-    is_cut_anew = _is_uncut(known) is job.pace.waits_for_all(job.workers)
-    if is_cut_anew and job.data != "own" and state["assign"] == "round_robin" and len({*known["done"]}) > 1:
+    splits_differently = _has_unsplit_last_batches(loader_state) is job.pace.waits_for_all(job.workers)
+    if (
+        splits_differently
+        and job.data != "own"
+        and state["assign"] == "round_robin"
+        and len({*loader_state["done"]}) > 1
+    ):
         return False  # some workers may be in the epoch's last batches, which the resumed job splits differently
-    return (len(known["done"]), state["assign"]) == (job.workers, job.assign) and not known.get("cuts")
+    return (len(loader_state["done"]), state["assign"]) == (job.workers, job.assign) and not loader_state.get("cuts")
 
 
-def _is_uncut(known: Mapping[str, Any]) -> bool:
-    return bool(known.get("uncut", False)) or _is_old(known)
+def _has_unsplit_last_batches(loader_state: Mapping[str, Any]) -> bool:
+    return bool(loader_state.get("uncut", False)) or _is_legacy_checkpoint(loader_state)
 
 
-def _is_old(known: Mapping[str, Any]) -> bool:
+def _is_legacy_checkpoint(loader_state: Mapping[str, Any]) -> bool:
     """True in checkpoints of version 0.1.0, which have no batch size."""
-    return "size" not in known
+    return "size" not in loader_state
 
 
-def trained_before(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBatches, ...], ...]:
+def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBatches, ...], ...]:
     """Returns, for each loader, which batches of its unfinished epoch the checkpoint counts as trained on. Raises
     ConfigError if the epoch began with another value of ``--split-batches`` or ``--batches-per-step``.
     """
-    found = []
-    if state.get("splits", False) != job.split_batches and any(sum(known["done"]) for known in state["loaders"]):
+    per_loader = []
+    if state.get("splits", False) != job.split_batches and any(
+        sum(loader_state["done"]) for loader_state in state["loaders"]
+    ):
         word = "without" if job.split_batches else "with"
         raise ConfigError(
             f"this run is in the middle of an epoch that began {word} --split-batches",
@@ -162,34 +187,50 @@ def trained_before(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBat
             fix=f"paceline resume {word} --split-batches",
         )
     per_step = state.get("per_step")
-    if per_step != job.batches_per_step and any(sum(known["done"]) or known["before"] for known in state["loaders"]):
+    if per_step != job.batches_per_step and any(
+        sum(loader_state["done"]) or loader_state["before"] for loader_state in state["loaders"]
+    ):
         began = f"with --batches-per-step {per_step}" if per_step else "without --batches-per-step"
         raise ConfigError(
             f"this run is in the middle of an epoch that began {began}",
             why="its batches cannot be grouped into other steps before the next epoch",
             fix=f"paceline resume {began}",
         )
-    for known in state["loaders"] if job.data != "own" and not job.batches_per_step else ():
-        epoch, lease_table, workers = known["passes"], known["ledger"], len(known["done"])
-        trained = msgspec.convert(known.get("before", ()), tuple[TrainedBatches, ...])
+    for loader_state in state["loaders"] if job.data != "own" and not job.batches_per_step else ():
+        epoch, lease_table, workers = loader_state["passes"], loader_state["ledger"], len(loader_state["done"])
+        trained = msgspec.convert(loader_state.get("before", ()), tuple[TrainedBatches, ...])
         last = TrainedBatches(
-            epoch, workers, state["assign"], state["seed"], sharding=len(trained), size=known.get("size", 0)
+            epoch,
+            workers,
+            state["assign"],
+            state["seed"],
+            sharding_id=len(trained),
+            batch_size=loader_state.get("size", 0),
         )
-        last = msgspec.structs.replace(last, is_uncut=_is_uncut(known))
+        last = msgspec.structs.replace(last, is_last_step_unsplit=_has_unsplit_last_batches(loader_state))
         if lease_table is None:
-            cuts = msgspec.convert(known.get("cuts", ()), Cuts)
+            split_sizes = msgspec.convert(loader_state.get("cuts", ()), SplitSizeChanges)
             last = msgspec.structs.replace(
-                last, done=done_before(known), is_shared_alike=has_same_sharding(state, known, job), cuts=cuts
+                last,
+                batches_per_worker=saved_batch_counts(loader_state),
+                has_same_sharding=has_same_sharding(state, loader_state, job),
+                split_sizes=split_sizes,
             )
             trained += (last,)
         elif lease_table[0] == epoch:
-            alike = job.assign == "lease"
+            is_identical = job.assign == "lease"
             trained += (
                 msgspec.structs.replace(
-                    last, first=lease_table[1], before=tuple(lease_table[2]), is_shared_alike=alike
+                    last,
+                    first_unleased=lease_table[1],
+                    untrained_leases=tuple(lease_table[2]),
+                    has_same_sharding=is_identical,
                 ),
             )
-        if _is_old(known):
-            trained = tuple(msgspec.structs.replace(one, is_uncut=True, has_old_order=True) for one in trained)
-        found.append(trained)
-    return tuple(found)
+        if _is_legacy_checkpoint(loader_state):
+            trained = tuple(
+                msgspec.structs.replace(batches, is_last_step_unsplit=True, has_legacy_shuffle=True)
+                for batches in trained
+            )
+        per_loader.append(trained)
+    return tuple(per_loader)

@@ -17,8 +17,9 @@ import torch
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.epochs import reduce_history
 
-NAME = "passes"
-_ROW = struct.Struct("=QQQ")  # hash of the parameters, number of the loader, size of the file of ``run.sum`` results
+FILE_NAME = "passes"
+# Hash of the parameters, number of the loader, size of the file of ``run.sum`` results.
+_RECORD_STRUCT = struct.Struct("=QQQ")
 
 
 class EpochHashes:
@@ -26,39 +27,39 @@ class EpochHashes:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._last: tuple[int, int, int] | None = None
+        self._last_record: tuple[int, int, int] | None = None
 
-    def record_epoch(self, number: int, loader: int, parameters: Sequence[torch.Tensor]) -> None:
-        """Records that epoch ``number`` of the run (from 1) ended with these parameters."""
-        self._last = number, mark_of(parameters), loader
-        self.write_sums()
+    def record_epoch(self, epoch: int, loader: int, parameters: Sequence[torch.Tensor]) -> None:
+        """Records that epoch ``epoch`` of the run (from 1) ended with these parameters."""
+        self._last_record = epoch, params_fingerprint(parameters), loader
+        self.write_last_record()
 
-    def write_sums(self) -> None:
+    def write_last_record(self) -> None:
         """Records that all ``run.sum`` results so far belong to the last epoch, not to the one that now begins."""
-        if self._last is None:
+        if self._last_record is None:
             return
-        number, mark, loader = self._last
-        sums = self._directory / reduce_history.NAME
-        row = _ROW.pack(mark, loader, sums.stat().st_size if sums.exists() else 0)
+        epoch, fingerprint, loader = self._last_record
+        history_path = self._directory / reduce_history.FILE_NAME
+        row = _RECORD_STRUCT.pack(fingerprint, loader, history_path.stat().st_size if history_path.exists() else 0)
         with suppress(OSError):  # if the disk is full, the script's checkpoint of this epoch is not recognized later
-            file = os.open(self._directory / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            file = os.open(self._directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
-                os.pwrite(file, row, (number - 1) * _ROW.size)
+                os.pwrite(file, row, (epoch - 1) * _RECORD_STRUCT.size)
             finally:
                 os.close(file)
 
-    def find(self, mark: int) -> tuple[list[int], int] | None:
-        """Finds the epoch that ended with parameters whose hash is ``mark``; None if there is no such epoch.
+    def find_epoch(self, fingerprint: int) -> tuple[list[int], int] | None:
+        """Finds the epoch that ended with parameters whose hash is ``fingerprint``; None if there is no such epoch.
 
         Returns the loader of each epoch up to that one, and the size in bytes of the stored ``run.sum`` results then.
         """
-        path = self._directory / NAME
+        path = self._directory / FILE_NAME
         data = path.read_bytes() if path.exists() else b""
-        rows = list(_ROW.iter_unpack(data[: len(data) // _ROW.size * _ROW.size]))
-        last = max((number for number, row in enumerate(rows) if row[0] == mark), default=None)
+        rows = list(_RECORD_STRUCT.iter_unpack(data[: len(data) // _RECORD_STRUCT.size * _RECORD_STRUCT.size]))
+        last = max((epoch for epoch, row in enumerate(rows) if row[0] == fingerprint), default=None)
         return None if last is None else ([loader for _, loader, _ in rows[: last + 1]], rows[last][2])
 
 
-def mark_of(parameters: Sequence[torch.Tensor]) -> int:
+def params_fingerprint(parameters: Sequence[torch.Tensor]) -> int:
     """Returns a hash of some values of each parameter."""
     return fingerprint_of_batch([parameter.detach() for parameter in parameters])

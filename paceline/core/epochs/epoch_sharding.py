@@ -10,88 +10,92 @@ from __future__ import annotations
 from collections.abc import Container
 
 from paceline.core.epochs.data_position import make_epoch_id
-from paceline.core.process.context import Context
-from paceline.protocol.sharding import ShardAssignment, ShardingHistory, may_settle
-from paceline.protocol.sync_steps import LEFT
+from paceline.core.process.process_context import ProcessContext
+from paceline.protocol.sharding import ShardAssignment, ShardingHistory, can_shard_epoch
+from paceline.protocol.sync_steps import EXITED
 
 
 class EpochSharding:
     """Knows this worker's shard of each epoch. ``leased``: loaders without shards, as with ``--assign lease``."""
 
-    def __init__(self, context: Context, leased: Container[int]) -> None:
+    def __init__(self, context: ProcessContext, leased: Container[int]) -> None:
         self._run_state, self._lock, self._rank = context.run_state, context.lock, context.rank
-        self.is_shared = context.job.data == "shared"
-        self._leased, self._is_in_steps = leased, context.job.batches_per_step is not None
-        self._shardings: dict[int, ShardAssignment | None] = {}  # loader -> this worker's shard of the current epoch
-        self._reading: dict[int, tuple[int, int]] = {}  # loader -> (epoch, number of times it was resharded)
+        self.is_data_shared = context.job.data == "shared"
+        self._leased_loaders, self._uses_batches_per_step = leased, context.job.batches_per_step is not None
+        self._assignments: dict[int, ShardAssignment | None] = {}  # loader -> this worker's shard of the current epoch
+        # Loader -> (epoch, number of times it was resharded).
+        self._epoch_and_sharding_ids: dict[int, tuple[int, int]] = {}
 
-    def current_sharding(self, loader: int) -> ShardAssignment | None:
+    def current_assignment(self, loader: int) -> ShardAssignment | None:
         """Returns this worker's shard of the current epoch, or of an epoch that would begin now. Returns None unless
         all workers read the same data set (``--data shared``)."""
-        return self._shardings[loader] if loader in self._shardings else self._undealt()
+        return self._assignments[loader] if loader in self._assignments else self._default_assignment()
 
-    def number(self, loader: int) -> int | None:
+    def sharding_id(self, loader: int) -> int | None:
         """Returns how often the epoch had been resharded when this worker got its shard; None without shards."""
-        return self._reading[loader][1] if loader in self._reading else None
+        return self._epoch_and_sharding_ids[loader][1] if loader in self._epoch_and_sharding_ids else None
 
-    def settle(self, loader: int, number: int, *, trains: bool) -> bool:
-        """Finds this worker's shard of epoch ``number``. Returns False if the worker has none. ``trains``: True for
+    def assign_shard(self, loader: int, epoch: int, *, is_training: bool) -> bool:
+        """Finds this worker's shard of epoch ``epoch``. Returns False if the worker has none. ``is_training``: True for
         training, where workers agree on the shards; in an evaluation, each worker computes its shard alone."""
         self.forget_sharding(loader)
-        dealt = self._agree(loader, number) if trains and self.must_finish(loader) else None
-        if dealt is None:
-            self._shardings[loader] = self._undealt()
+        history = self._get_or_create_history(loader, epoch) if is_training and self.must_finish_shard(loader) else None
+        if history is None:
+            self._assignments[loader] = self._default_assignment()
             return True
-        sharding = self._first_to_read(loader, number, dealt)
-        self._reading[loader] = number, sharding
-        part = self._shardings[loader] = dealt.part(self._rank, sharding)
-        return part.rank >= 0
+        sharding = self._first_sharding_id(loader, epoch, history)
+        self._epoch_and_sharding_ids[loader] = epoch, sharding
+        assignment = self._assignments[loader] = history.shard_assignment(self._rank, sharding)
+        return assignment.shard_index >= 0
 
-    def _agree(self, loader: int, number: int) -> ShardingHistory | None:
-        shares = self._run_state.shares
+    def _get_or_create_history(self, loader: int, epoch: int) -> ShardingHistory | None:
+        shardings = self._run_state.sharding_state
         with self._lock:
-            if shares.dealt(loader, number) is None and may_settle(loader, number, self._run_state):
-                shares.settle(loader, number, self._shard_owners(leaving=False) or self._shard_owners(leaving=True))
-            return shares.dealt(loader, number)
+            if shardings.sharding_history(loader, epoch) is None and can_shard_epoch(loader, epoch, self._run_state):
+                shardings.assign_epoch(
+                    loader, epoch, self._shard_owners(include_leaving=False) or self._shard_owners(include_leaving=True)
+                )
+            return shardings.sharding_history(loader, epoch)
 
-    def go_on(self, loader: int) -> bool:
+    def advance_to_next_shard(self, loader: int) -> bool:
         """Finds this worker's new shard after batches were divided again. Returns False if the epoch is over."""
-        number, sharding = self._reading[loader]
+        epoch, sharding = self._epoch_and_sharding_ids[loader]
         with self._lock:
-            dealt = self._run_state.shares.dealt(loader, number)
-        if dealt is None:
+            history = self._run_state.sharding_state.sharding_history(loader, epoch)
+        if history is None:
             return False
-        self._reading[loader] = number, sharding + 1
-        self._shardings[loader] = dealt.part(self._rank, sharding + 1)
+        self._epoch_and_sharding_ids[loader] = epoch, sharding + 1
+        self._assignments[loader] = history.shard_assignment(self._rank, sharding + 1)
         return True
 
-    def take_any(self, loader: int) -> None:
+    def assign_any_shard(self, loader: int) -> None:
         """Lets this worker read a dummy batch from any shard, as its own shard may be empty."""
-        if self.is_shared:
-            self._shardings[loader] = ShardAssignment(0, 1)
+        if self.is_data_shared:
+            self._assignments[loader] = ShardAssignment(0, 1)
 
     def forget_sharding(self, loader: int) -> None:
-        self._shardings.pop(loader, None)
-        self._reading.pop(loader, None)
+        self._assignments.pop(loader, None)
+        self._epoch_and_sharding_ids.pop(loader, None)
 
-    def must_finish(self, loader: int) -> bool:
+    def must_finish_shard(self, loader: int) -> bool:
         """True if a worker must finish its shard of an epoch over this loader before it may leave the run."""
-        return self.is_shared and loader not in self._leased and not self._is_in_steps
+        return self.is_data_shared and loader not in self._leased_loaders and not self._uses_batches_per_step
 
-    def _first_to_read(self, loader: int, number: int, dealt: ShardingHistory) -> int:
+    def _first_sharding_id(self, loader: int, epoch: int, history: ShardingHistory) -> int:
         """Returns the index of the first sharding of this epoch that this worker reads.
 
         An epoch is resharded whenever a worker is lost. A restarted worker continues with the sharding that its dead
         predecessor had reached.
         """
-        key = self._run_state.places[2 * self._rank]
-        for sharding in range(dealt.newest, dealt.first, -1):
-            if key == make_epoch_id(loader, number, sharding):
+        epoch_id = self._run_state.data_positions[2 * self._rank]
+        for sharding in range(history.latest_id, history.first_id, -1):
+            if epoch_id == make_epoch_id(loader, epoch, sharding):
                 return sharding
-        return dealt.first if dealt.is_in(self._rank) else dealt.newest
+        return history.first_id if history.has_shard(self._rank) else history.latest_id
 
-    def _shard_owners(self, *, leaving: bool) -> tuple[int, ...]:
-        """Returns the workers that share a new epoch. ``leaving``: include workers that were asked to leave the run.
+    def _shard_owners(self, *, include_leaving: bool) -> tuple[int, ...]:
+        """Returns the workers that share a new epoch. ``include_leaving``: include workers that were asked to leave the
+        run.
 
         A worker whose script has ended still gets a shard, which nobody reads. Without this, the division would depend
         on which script ends first.
@@ -99,16 +103,18 @@ class EpochSharding:
         run_state = self._run_state
         return tuple(
             worker
-            for worker in range(run_state.width)
-            if (worker == self._rank and leaving)
+            for worker in range(run_state.rank_limit)
+            if (worker == self._rank and include_leaving)
             or (
-                not (run_state.coming[worker] or run_state.given_up[worker])
-                and (not run_state.leaving[worker] or (leaving and run_state.gone[worker] != LEFT))
+                not (run_state.joining[worker] or run_state.permanently_lost[worker])
+                and (not run_state.leaving[worker] or (include_leaving and run_state.worker_state[worker] != EXITED))
             )
         )
 
-    def _undealt(self) -> ShardAssignment | None:
+    def _default_assignment(self) -> ShardAssignment | None:
         """Computes this worker's shard without asking the other workers, as for an evaluation."""
         return (
-            ShardingHistory(0, 0, self._shard_owners(leaving=True), {}).part(self._rank, 0) if self.is_shared else None
+            ShardingHistory(0, 0, self._shard_owners(include_leaving=True), {}).shard_assignment(self._rank, 0)
+            if self.is_data_shared
+            else None
         )

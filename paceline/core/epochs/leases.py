@@ -5,81 +5,99 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from paceline.core.data.lease_table import RING, LeaseTable, words_needed
-from paceline.core.memory.lock import Lock
+from paceline.core.data.lease_table import RING_SIZE, LeaseTable, words_needed
+from paceline.core.memory.process_lock import InterProcessLock
 from paceline.errors import ConfigError
-from paceline.system.segment import Memory
+from paceline.system.segment import MappedMemory
 
 
-def size_bytes(workers: int) -> int:
-    return words_needed(workers) * 8
+def size_bytes(max_workers: int) -> int:
+    return words_needed(max_workers) * 8
 
 
-class Leases:
+class WorkerLeases:
     """Reserves batches of one loader for this worker.
 
-    ``tell``: called under the run's lock with the number of batches that workers have given back unused.
+    ``on_returned``: called under the run's lock with the number of batches that workers have given back unused.
     """
 
     def __init__(
-        self, memory: Memory, segment: int, lock: Lock, rank: int, workers: int, tell: Callable[[int], None]
+        self,
+        memory: MappedMemory,
+        segment: int,
+        lock: InterProcessLock,
+        rank: int,
+        max_workers: int,
+        on_returned: Callable[[int], None],
     ) -> None:
         assert lock.journal is not None
-        lock.journal.map(segment, memoryview(memory).cast("Q"))
-        self._segment = segment
-        self.lease_table = LeaseTable(lock.journal.watch(segment, 0, words_needed(workers)), workers)
-        self._memory, self._lock, self._rank, self._workers, self._tell = memory, lock, rank, workers, tell
-        self._begun = 0  # how many batches the script has read in this epoch
-        self._total: int | None = None  # number of batches in the epoch; None if unknown
-        self._secured: int | None = None  # number of the batch that the next ``draw`` returns, if already reserved
+        lock.journal.register_segment(segment, memoryview(memory).cast("Q"))
+        self._segment_id = segment
+        self.lease_table = LeaseTable(lock.journal.journaled_view(segment, 0, words_needed(max_workers)), max_workers)
+        self._memory, self._lock, self._rank, self._max_workers, self._on_returned = (
+            memory,
+            lock,
+            rank,
+            max_workers,
+            on_returned,
+        )
+        self._num_read = 0  # how many batches the script has read in this epoch
+        self._num_batches: int | None = None  # number of batches in the epoch; None if unknown
+        # Number of the batch that the next ``acquire`` returns, if already reserved.
+        self._reserved_batch: int | None = None
         self._is_exhausted = False  # True if no batch was left when this worker last asked for one
 
-    def for_worker(self, rank: int) -> Leases:
+    def for_worker(self, rank: int) -> WorkerLeases:
         """Returns the reservations of worker ``rank``. Worker 0 needs them if it reads the data for all workers."""
-        return Leases(self._memory, self._segment, self._lock, rank, self._workers, self._tell)
+        return WorkerLeases(self._memory, self._segment_id, self._lock, rank, self._max_workers, self._on_returned)
 
     @contextmanager
-    def _changing(self) -> Iterator[LeaseTable]:
+    def _locked_table(self) -> Iterator[LeaseTable]:
         with self._lock:
             yield self.lease_table
-            self._tell(self.lease_table.returned)
+            self._on_returned(self.lease_table.num_released)
 
-    def open(self, epoch: int, gone: Sequence[int] | memoryview[int]) -> None:
-        """Begins an epoch, and reserves a first batch for each worker. Skips ranks for which ``gone`` is nonzero."""
-        with self._changing() as lease_table:
-            lease_table.open(epoch, self._rank, [worker for worker in range(len(gone)) if not gone[worker]])
-        self._begun, self._secured, self._total, self._is_exhausted = 0, None, None, False
+    def start_epoch(self, epoch: int, worker_states: Sequence[int] | memoryview[int]) -> None:
+        """Begins an epoch, and reserves a first batch for each worker. Skips ranks for which ``worker_states`` is
+        nonzero."""
+        with self._locked_table() as lease_table:
+            lease_table.start_epoch(
+                epoch, self._rank, [worker for worker in range(len(worker_states)) if not worker_states[worker]]
+            )
+        self._num_read, self._reserved_batch, self._num_batches, self._is_exhausted = 0, None, None, False
 
-    def draw(self, total: int | None, at_least: int = 0) -> int | None:
-        self._total = total
-        drawn, self._secured = self._secured, None
-        if drawn is None:
-            with self._changing() as lease_table:
-                drawn = lease_table.draw(self._rank, total, at_least)
-        self._is_exhausted = drawn is None
-        return drawn
+    def acquire(self, total: int | None, min_index: int = 0) -> int | None:
+        self._num_batches = total
+        batch, self._reserved_batch = self._reserved_batch, None
+        if batch is None:
+            with self._locked_table() as lease_table:
+                batch = lease_table.acquire(self._rank, total, min_index)
+        self._is_exhausted = batch is None
+        return batch
 
-    def draw_ahead(self) -> None:
+    def enable_prefetch(self) -> None:
         """Does nothing: a worker on this host reserves batches without delay, so it need not prefetch a reservation."""
 
-    def begin_lease(self) -> bool:
+    def start_lease(self) -> bool:
         with self._lock:
-            mine = self.lease_table.begin_lease(self._rank)
-        self._begun += mine
-        return mine
+            is_held = self.lease_table.start_lease(self._rank)
+        self._num_read += is_held
+        return is_held
 
-    def has_more(self) -> bool | None:
-        if self._total is None:
+    def has_next_batch(self) -> bool | None:
+        if self._num_batches is None:
             return None
-        with self._changing() as lease_table:
-            # Reserve no batch once ``draw`` has returned None, even if another worker has returned a batch since.
-            has_more, drawn = lease_table.secure(self._rank, None if self._is_exhausted else self._total)
-        self._secured = drawn if drawn is not None else self._secured
+        with self._locked_table() as lease_table:
+            # Reserve no batch once ``acquire`` has returned None, even if another worker has returned a batch since.
+            has_more, batch = lease_table.guarantee_next_batch(
+                self._rank, None if self._is_exhausted else self._num_batches
+            )
+        self._reserved_batch = batch if batch is not None else self._reserved_batch
         return has_more
 
-    def drop(self) -> None:
+    def cancel_last_lease(self) -> None:
         with self._lock:
-            self.lease_table.drop(self._rank)
+            self.lease_table.cancel_last_lease(self._rank)
 
     def commit(self) -> None:
         """Counts all batches that the script has read as trained on."""
@@ -87,45 +105,45 @@ class Leases:
             self.lease_table.commit(self._rank)
 
     @property
-    def place(self) -> int:
+    def total_batches_read(self) -> int:
         """How many batches of this loader the script has read, in all epochs."""
-        return self.lease_table.begun(self._rank)
+        return self.lease_table.num_started(self._rank)
 
     @property
-    def is_new(self) -> bool:
+    def is_unused(self) -> bool:
         """True if no worker has ever begun an epoch over this loader."""
         with self._lock:
-            return self.lease_table.is_new
+            return self.lease_table.is_unused
 
-    def refill(self, epoch: int, first: int, before: Sequence[int], committed: int = 0) -> None:
+    def restore_from_checkpoint(self, epoch: int, first: int, before: Sequence[int], committed: int = 0) -> None:
         """Restores the list of untrained batches of a checkpoint's unfinished epoch, unless another worker has done so.
-        The arguments are what ``LeaseTable.left`` returned when the checkpoint was saved.
+        The arguments are what ``LeaseTable.epoch_progress`` returned when the checkpoint was saved.
         """
-        with self._changing() as lease_table:
-            if epoch >= 0 and lease_table.is_new:
-                lease_table.refill(epoch, first, before, committed)
+        with self._locked_table() as lease_table:
+            if epoch >= 0 and lease_table.is_unused:
+                lease_table.restore_progress(epoch, first, before, committed)
 
-    def release_leases(self, *, trained: bool, is_over: bool = False) -> None:
+    def release_leases(self, *, trained: bool, is_finished: bool = False) -> None:
         """Ends this worker's epoch, and lets other workers take its unread batches.
 
         Also gives back batches that were read but not trained on, if ``trained`` is False or training has ended
-        (``is_over``). Raises ConfigError if there are more such batches than can be tracked (``RING``).
+        (``is_finished``). Raises ConfigError if there are more such batches than can be tracked (``RING_SIZE``).
         """
-        if not trained and self._begun > RING:
+        if not trained and self._num_read > RING_SIZE:
             raise ConfigError(
-                f"the script read {self._begun} batches of a wrapped data loader without an optimizer step; at most "
-                f"{RING} are possible with --assign lease",
+                f"the script read {self._num_read} batches of a wrapped data loader without an optimizer step; at most "
+                f"{RING_SIZE} are possible with --assign lease",
                 why="other workers cannot read this worker's batches, so the worker must return each batch that it "
                 "does not train on",
                 fix="call model.eval() or use torch.no_grad() if this is an evaluation; or --assign round_robin",
             )
         with self._lock:
-            self.give_back(self._rank, begun=not trained or is_over)
+            self.return_batches(self._rank, include_read=not trained or is_finished)
             if trained:
                 self.lease_table.commit(self._rank)
 
-    def give_back(self, worker: int, *, begun: bool) -> None:
-        """Returns a worker's reserved batches, so that other workers can take them; with ``begun``, also batches that
-        were read but not trained on. Call it under the run's lock."""
-        self.lease_table.release(worker, begun=begun)
-        self._tell(self.lease_table.returned)
+    def return_batches(self, worker: int, *, include_read: bool) -> None:
+        """Returns a worker's reserved batches, so that other workers can take them; with ``include_read``, also batches
+        that were read but not trained on. Call it under the run's lock."""
+        self.lease_table.release(worker, include_started=include_read)
+        self._on_returned(self.lease_table.num_released)

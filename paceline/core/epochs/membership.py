@@ -10,21 +10,21 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from paceline.core.checkpoint.snapshot import Own, ResumeState
+from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.state_transfer import StateTransfer
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.steps import determinism_errors
-from paceline.core.steps.termination import Leave
-from paceline.errors import warning
+from paceline.core.steps.termination import WorkerExit
+from paceline.errors import format_warning
 from paceline.protocol import messages
-from paceline.protocol.sync_steps import LEFT, PRESENT, Waiting, is_parked
+from paceline.protocol.sync_steps import ALIVE, EXITED, Waiting, is_at_barrier
 
 
-def _lost(kinds: list[str]) -> str:
-    return warning(
+def _state_lost_warning(kinds: list[str]) -> str:
+    return format_warning(
         f"the state of the {', '.join(kinds)} begins anew",
         why="no worker is left that has it: all were lost at once",
         fix="start again with --restarts 0: a death then ends the run, and paceline resume continues from a checkpoint",
@@ -32,276 +32,306 @@ def _lost(kinds: list[str]) -> str:
 
 
 class Membership:
-    def __init__(self, parts: WorkerComponents, parking: EpochBarrier) -> None:
-        context = parts.context
+    def __init__(self, components: WorkerComponents, epoch_barrier: EpochBarrier) -> None:
+        context = components.context
         self._context, self._run_state, self._lock, self._rank = context, context.run_state, context.lock, context.rank
-        self._dist_optimizers, self._progress, self._catching_up = (
-            parts.dist_optimizers,
-            parts.progress,
-            parts.catching_up,
+        self._dist_optimizers, self._progress, self._fast_forward = (
+            components.dist_optimizers,
+            components.progress,
+            components.fast_forward,
         )
-        self._settling, self._ending, self._saving = parts.settling, parts.ending, parts.saving
-        self._collectives, self._parking, self._periods = parts.collectives, parking, parts.periods
-        self._record = parts.own_record
-        self._state_transfer = StateTransfer(context, parts.dist_optimizers, parts.saving.keeper)
-        self._handled_alarms = 0
+        self._reconciler, self._termination, self._checkpointer = (
+            components.reconciler,
+            components.termination,
+            components.checkpointer,
+        )
+        self._collectives, self._epoch_barrier, self._period_flusher = (
+            components.collectives,
+            epoch_barrier,
+            components.period_flusher,
+        )
+        self._script_counters = components.script_counters
+        self._state_transfer = StateTransfer(context, components.dist_optimizers, components.checkpointer.script_state)
+        self._handled_wakeups = 0
         # With ``--batches-per-step``: True until a restarted worker has copied the other workers' script state
         # (schedulers, hyper-parameters) before its first step.
-        self.is_new_to_steps = bool(context.job.batches_per_step and context.run_state.deaths[context.rank])
-        self._is_asked = False  # True if joining workers may be waiting for this script's state
-        self._own: Own | None = None  # script state from another worker or a checkpoint, to load with the next batch
+        self.has_stale_script_state = bool(context.job.batches_per_step and context.run_state.num_deaths[context.rank])
+        self._may_have_requests = False  # True if joining workers may be waiting for this script's state
+        # Script state from another worker or a checkpoint, to load with the next batch.
+        self._pending_state: SavedWorkerState | None = None
 
-    def hear(self, ask: Callable[[], object] = lambda: None) -> None:
+    def on_wakeup(self, poll: Callable[[], object] = lambda: None) -> None:
         """Cleans up after dead workers, and sends this script's state to joining workers. If this worker waits between
-        two steps, also saves its part of a due checkpoint. ``ask``: returns Waiting while this worker must wait."""
-        run_state, joined = self._run_state, self._catching_up.joined
+        two steps, also saves its part of a due checkpoint. ``poll``: returns Waiting while this worker must wait."""
+        run_state, joined = self._run_state, self._fast_forward.has_joined
         for dist_optimizer in self._dist_optimizers if joined else ():
-            dist_optimizer.serve()
-        in_run = joined or self._catching_up.resumed is not None  # in a resumed run, workers take part from the start
+            dist_optimizer.serve_parameter_requests()
+        # In a resumed run, workers take part from the start.
+        in_run = joined or self._fast_forward.resume_state is not None
         if in_run:
-            self._is_asked = True
-            self.answer()
-        if joined and is_parked(run_state.parked[self._rank]):
+            self._may_have_requests = True
+            self.serve_state_requests()
+        if joined and is_at_barrier(run_state.wait_state[self._rank]):
             for dist_optimizer in self._dist_optimizers:
                 dist_optimizer.mark_idle()
-            self._saving.at_step_boundary()
+            self._checkpointer.save_if_due()
         with self._lock:
             if not in_run:
-                self._settling.exclude_dead()
+                self._reconciler.exclude_dead()
                 return
-            changed = self._settling.reconcile()
+            changed = self._reconciler.reconcile()
         if changed:
-            self._context.notify()
+            self._context.notify_waiters()
         # Clean up once the dead workers' last steps are over.
-        while run_state.owes and is_parked(run_state.parked[self._rank]):
+        while run_state.is_recovery_pending and is_at_barrier(run_state.wait_state[self._rank]):
             for dist_optimizer in self._dist_optimizers:
-                run_state.wait(lambda one=dist_optimizer.synchronizer: _is_free(ask) or one.is_between_rounds())  # type: ignore[misc]
-            if _is_free(ask):
+                run_state.wait_until(
+                    lambda synchronizer=dist_optimizer.synchronizer: (  # type: ignore[misc]
+                        _is_wait_over(poll) or synchronizer.is_between_steps()
+                    )
+                )
+            if _is_wait_over(poll):
                 return  # stop waiting: the dead worker's last step may need this worker's gradient
             with self._lock:
-                self._settling.reconcile()
-            self._context.notify()
+                self._reconciler.reconcile()
+            self._context.notify_waiters()
 
     def at_step_boundary(self) -> None:
         """Sends this script's state to joining workers that have asked for it, between two steps."""
-        if self._run_state.alarms != self._handled_alarms:
-            self._handled_alarms = self._run_state.alarms
-            self._is_asked = True
-            self.answer()
+        if self._run_state.num_wakeups != self._handled_wakeups:
+            self._handled_wakeups = self._run_state.num_wakeups
+            self._may_have_requests = True
+            self.serve_state_requests()
 
-    def answer(self) -> None:
+    def serve_state_requests(self) -> None:
         """Sends this script's schedulers and hyper-parameters to joining workers that have asked for them.
 
         If this worker has received such values but not loaded them yet, forwards those. If it has no up-to-date values,
         it answers in a later call.
         """
-        if not self._is_asked:
+        if not self._may_have_requests:
             return
-        resumed, own = self._catching_up.resumed, self._own if self._catching_up.is_to_restore else None
+        resumed, saved_state = (
+            self._fast_forward.resume_state,
+            self._pending_state if self._fast_forward.is_restore_pending else None,
+        )
         if resumed is not None:
-            own = resumed.own(self._rank, self._dist_optimizers)
-        if own is not None or self._catching_up.is_complete:
-            self._is_asked = False
-            self._state_transfer.answer(own, is_behind=self.is_new_to_steps)
+            saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
+        if saved_state is not None or self._fast_forward.is_state_current:
+            self._may_have_requests = False
+            self._state_transfer.serve_requests(saved_state, is_stale=self.has_stale_script_state)
 
     # --- joining ---
 
-    def join(self, loaders: int, *, begins: int | None = None) -> bool:
+    def join(self, num_loaders: int, *, next_loader: int | None = None) -> bool:
         """Joins the run: from now on, the other workers wait for this worker. Returns False if this worker must first
         replay epochs that the others have finished in the meantime.
 
-        ``loaders``: number of wrapped loaders. ``begins``: the loader over which a training epoch begins now.
+        ``num_loaders``: number of wrapped loaders. ``next_loader``: the loader over which a training epoch begins now.
         """
-        run_state, rank, catching_up = self._run_state, self._rank, self._catching_up
-        resumed, is_added = catching_up.resumed, catching_up.is_added
+        run_state, rank, fast_forward = self._run_state, self._rank, self._fast_forward
+        resumed, is_added = fast_forward.resume_state, fast_forward.is_added_worker
         # If a dead worker had finished an epoch before the others, its replacement waits for them at the epoch's end.
-        ended = catching_up.last if resumed is None and not is_added else None
+        finished_loader = fast_forward.last_replayed_loader if resumed is None and not is_added else None
         while True:
-            alarms = run_state.alarms
+            wakeups = run_state.num_wakeups
             with self._lock:
-                self._settling.reconcile()
-                if run_state.settled[rank] == run_state.deaths[rank]:
-                    if is_added and not self._begin_as_slowest(loaders, begins):
+                self._reconciler.reconcile()
+                if run_state.reconciled_deaths[rank] == run_state.num_deaths[rank]:
+                    if is_added and not self._adopt_slowest_epochs(num_loaders, next_loader):
                         return False
-                    if ended is not None:
-                        run_state.roll.enter_barrier(rank, self._parking.barrier_id(ended))
+                    if finished_loader is not None:
+                        run_state.participants.enter_barrier(rank, self._epoch_barrier.barrier_id(finished_loader))
                     if resumed is None:
                         self._state_transfer.announce_request()
-                    run_state.roll.set_worker_state(rank, PRESENT)
+                    run_state.participants.set_worker_state(rank, ALIVE)
                     break
             for dist_optimizer in self._dist_optimizers:  # wait until the dead worker's last step is complete
                 # Stop waiting when another worker dies: only this worker may be left to clean up after it.
-                run_state.wait(partial(self._is_step_recovered, dist_optimizer.synchronizer, alarms))
-        is_applied = self._has_last_changes()
-        keeps_changes = catching_up.has_newest_parameters and catching_up.last is not None and not is_applied
-        catching_up.joined = self._collectives.takes_part = True
-        catching_up.is_to_ask = resumed is None
+                run_state.wait_until(partial(self._is_step_recovered, dist_optimizer.synchronizer, wakeups))
+        is_applied = self._run_has_script_changes()
+        keeps_changes = (
+            fast_forward.has_latest_parameters and fast_forward.last_replayed_loader is not None and not is_applied
+        )
+        fast_forward.has_joined = self._collectives.is_participating = True
+        fast_forward.needs_peer_state = resumed is None
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.synchronizer.catch_up()
-            dist_optimizer.forget_gradients()
-        self._context.notify()
+            dist_optimizer.synchronizer.catch_up_clock()
+            dist_optimizer.clear_gradients()
+        self._context.notify_waiters()
         if is_added:
-            self._context.channel.send(messages.Joined(self._progress.passes + 1))
-        if ended is not None:
-            if ended in self._parking.trained_on:
-                self._progress.passes -= 1
-            self._parking.at_end(ended)
-        for dist_optimizer in self._dist_optimizers if is_applied and catching_up.has_newest_parameters else ():
-            dist_optimizer.loads.catch_up()
+            self._context.channel.send(messages.ProcessJoined(self._progress.num_finished_epochs + 1))
+        if finished_loader is not None:
+            if finished_loader in self._epoch_barrier.training_loaders:
+                self._progress.num_finished_epochs -= 1
+            self._epoch_barrier.wait_at_epoch_end(finished_loader)
+        for dist_optimizer in self._dist_optimizers if is_applied and fast_forward.has_latest_parameters else ():
+            dist_optimizer.load_broadcaster.catch_up_load_count()
         if resumed is not None:
             if is_applied:
-                catching_up.discard_changes()
+                fast_forward.discard_changes()
             self._restore_checkpoint(resumed)
-            self._ending.stop_if_done()
+            self._termination.stop_if_done()
             return True
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.join(keeps_changes=keeps_changes)
-        if run_state.owes:
-            self.hear()
-        self._progress.catch_up()
-        if self._progress.passes:
-            self._parking.average_buffers([w for w in range(run_state.width) if run_state.gone[w] != LEFT])
-        if self._ending.others:
-            self._state_transfer.forgo()
+        if run_state.is_recovery_pending:
+            self.on_wakeup()
+        self._progress.refresh_step_count()
+        if self._progress.num_finished_epochs:
+            self._epoch_barrier.average_buffers(
+                [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
+            )
+        if self._termination.global_end_status:
+            self._state_transfer.cancel_request()
         else:
-            self._copy_state(later=begins is not None)
-        catching_up.is_to_ask = False
-        self.answer()
+            self._copy_peer_state(defer=next_loader is not None)
+        fast_forward.needs_peer_state = False
+        self.serve_state_requests()
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.await_slower()
+            dist_optimizer.await_slower_workers()
         self._progress.start_clock()
-        self._ending.follow()
+        self._termination.end_if_peers_ended()
         return True
 
     def _is_step_recovered(self, synchronizer: Synchronizer, num_wakeups: int) -> object:
-        return self._run_state.alarms != num_wakeups or synchronizer.no_dead_in_round()
+        return self._run_state.num_wakeups != num_wakeups or synchronizer.are_dead_workers_steps_done()
 
-    def _has_last_changes(self) -> bool:
+    def _run_has_script_changes(self) -> bool:
         """True if the run's parameters may include the script's changes after the last finished epoch."""
-        catching_up, job = self._catching_up, self._context.job
-        if catching_up.resumed is not None or job.assign == "lease" or job.batches_per_step:
-            return catching_up.had_begun_next()
+        fast_forward, job = self._fast_forward, self._context.job
+        if fast_forward.resume_state is not None or job.assign == "lease" or job.batches_per_step:
+            return fast_forward.had_started_next_epoch()
         with self._lock:
-            self._settling.settle_places()
-        return catching_up.had_stepped_in_next
+            self._reconciler.commit_all_positions()
+        return fast_forward.had_stepped_in_next_epoch
 
-    def _begin_as_slowest(self, loaders: int, begins: int | None) -> bool:
+    def _adopt_slowest_epochs(self, num_loaders: int, next_loader: int | None) -> bool:
         """Sets this new worker's counts of finished epochs to those of the slowest worker. Returns False if this worker
         must first replay more finished epochs. Call it under the run's lock.
         """
-        run_state, rank, catching_up = self._run_state, self._rank, self._catching_up
-        if catching_up.count_behind(begins):
+        run_state, rank, fast_forward = self._run_state, self._rank, self._fast_forward
+        if fast_forward.recount_epochs_to_replay(next_loader):
             return False
-        others = catching_up.others
-        if not others:  # all other workers have left the run, so there is nothing to join
-            self._ending.depart()
+        peers = fast_forward.active_peers
+        if not peers:  # all other workers have left the run, so there is nothing to join
+            self._termination.mark_left_run()
             return False
-        for loader in range(loaders):
-            number = catching_up.least_passes(others, loader)
-            for look in (run_state.epoch_stats(loader, number, rank), run_state.epoch_stats(loader, number + 1, rank)):
-                look[0] = look[1] = look[2] = 0.0  # clears the loss and steps of an earlier worker with this rank
-            run_state.passes(loader)[rank] = number
-        for one in self._parking.buffers:
-            one.forget()
-        run_state.coming[rank] = 0
-        run_state.joins += 1
+        for loader in range(num_loaders):
+            epoch = fast_forward.min_finished_epochs(peers, loader)
+            for stats in (run_state.epoch_stats(loader, epoch, rank), run_state.epoch_stats(loader, epoch + 1, rank)):
+                stats[0] = stats[1] = stats[2] = 0.0  # clears the loss and steps of an earlier worker with this rank
+            run_state.finished_epochs(loader)[rank] = epoch
+        for buffers in self._epoch_barrier.model_buffers:
+            buffers.discard_published()
+        run_state.joining[rank] = 0
+        run_state.num_joins += 1
         return True
 
-    def _copy_state(self, *, later: bool) -> None:
-        """Copies another worker's schedulers and hyper-parameters: now, or ``later`` before the next batch."""
-        told = self._state_transfer.request_state()
-        if told is None:
-            self._record.restore(None)
-            keeper = self._saving.keeper
-            if not keeper.is_in_snapshot and (kinds := keeper.kinds_of_history(self._dist_optimizers)):
-                self._context.channel.send(messages.UserNotice(_lost(kinds)))
+    def _copy_peer_state(self, *, defer: bool) -> None:
+        """Copies another worker's schedulers and hyper-parameters: now, or ``defer`` before the next batch."""
+        peer_state = self._state_transfer.request_state()
+        if peer_state is None:
+            self._script_counters.restore(None)
+            script_state = self._checkpointer.script_state
+            if not script_state.is_in_variable_snapshot and (
+                kinds := script_state.stateful_class_names(self._dist_optimizers)
+            ):
+                self._context.channel.send(messages.UserNotice(_state_lost_warning(kinds)))
             return
-        restore = partial(self._record.restore, partial(self._state_transfer.load_state, told))
-        if later:
-            self._own = told
-            self._catching_up.restore_later(restore)
+        restore = partial(self._script_counters.restore, partial(self._state_transfer.load_state, peer_state))
+        if defer:
+            self._pending_state = peer_state
+            self._fast_forward.defer_restore(restore)
         else:
             restore()
 
-    def _restore_checkpoint(self, resumed: ResumeState) -> None:
+    def _restore_checkpoint(self, resumed: ResumeCheckpoint) -> None:
         """Restores the parameters from a checkpoint now, and the script's state with the next batch."""
-        own, progress = resumed.own(self._rank, self._dist_optimizers), self._progress
-        self._own = own
-        if own is not None:
-            document, tensors, is_its_own = own
+        saved_state, progress = resumed.worker_state(self._rank, self._dist_optimizers), self._progress
+        self._pending_state = saved_state
+        if saved_state is not None:
+            document, tensors, is_same_rank = saved_state
             loss, samples = document["look"]
-            progress.look = (math.nan if loss is None else loss, samples)  # JSON has null for NaN and infinity
+            # JSON has null for NaN and infinity.
+            progress.unchecked_loss = (math.nan if loss is None else loss, samples)
 
-            def take() -> None:
+            def restore() -> None:
                 # Restore the RNG state only if this rank has saved it: two workers must not draw the same random
                 # numbers.
-                self._saving.keeper.load(document, tensors, self._dist_optimizers, random=is_its_own)
-                if is_its_own and "record" in document:  # only checkpoints of version 0.2.0 have this entry
-                    self._record.resume(document["record"])
-                for loader, samples in document["pass_samples"].items() if is_its_own else ():
-                    if int(loader) in progress.samples_before:
-                        progress.samples_before[int(loader)] = progress.samples - samples
+                self._checkpointer.script_state.load_state(
+                    document, tensors, self._dist_optimizers, with_rng=is_same_rank
+                )
+                if is_same_rank and "record" in document:  # only checkpoints of version 0.2.0 have this entry
+                    self._script_counters.load_legacy_record(document["record"])
+                for loader, samples in document["pass_samples"].items() if is_same_rank else ():
+                    if int(loader) in progress.samples_at_epoch_start:
+                        progress.samples_at_epoch_start[int(loader)] = progress.num_samples - samples
 
-            self._catching_up.restore_later(take)
-        self._catching_up.resumed = None
+            self._fast_forward.defer_restore(restore)
+        self._fast_forward.resume_state = None
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.refresh()
-        progress.catch_up()
+            dist_optimizer.refresh_parameters()
+        progress.refresh_step_count()
         progress.start_clock()
 
-    def enter_step(self, gradients: BatchGradients, place: tuple[int, int]) -> None:
+    def sync_state_before_step(self, gradients: BatchGradients, position: tuple[int, int]) -> None:
         """With ``--batches-per-step``, copies the other workers' current script state to a restarted worker before its
-        first step. The state that it copied when it joined may be a step or an epoch older. ``place``: the step's
+        first step. The state that it copied when it joined may be a step or an epoch older. ``position``: the step's
         position in the data, as (ID of the epoch, count within the epoch).
         """
-        if not self.is_new_to_steps:
+        if not self.has_stale_script_state:
             return
         while True:  # repeats if the answer came from another new worker, whose own state is out of date
             with self._lock:
                 self._state_transfer.announce_request()
-            gradients.await_others()
-            told = self._state_transfer.request_state()
-            if told is None or not told[0]["is_behind"]:
+            gradients.wait_for_peers()
+            peer_state = self._state_transfer.request_state()
+            if peer_state is None or not peer_state[0]["is_behind"]:
                 break
-        told = told or self._of_checkpoint()
-        if not self._record.follow_run(place, None if told is None else partial(self._state_transfer.load_state, told)):
-            gradients.tell_once("schedule", determinism_errors.schedule_unknown())
-        gradients.take_last_buffers()
-        self.is_new_to_steps, self._is_asked = False, True
-        self.answer()
+        peer_state = peer_state or self._state_from_checkpoint()
+        if not self._script_counters.advance_to_run_step(
+            position, None if peer_state is None else partial(self._state_transfer.load_state, peer_state)
+        ):
+            gradients.warn_once("schedule", determinism_errors.schedule_lost_warning())
+        gradients.load_latest_buffers()
+        self.has_stale_script_state, self._may_have_requests = False, True
+        self.serve_state_requests()
 
-    def _of_checkpoint(self) -> Own | None:
+    def _state_from_checkpoint(self) -> SavedWorkerState | None:
         """Returns the script state saved in the checkpoint from which the run was resumed. Returns None if there is no
         such checkpoint, or the run has taken a step since.
         """
-        path = self._context.resume
-        if path is None or self._run_state.checkpoint:
+        path = self._context.resume_checkpoint
+        if path is None or self._run_state.checkpoint_step:
             return None
-        resumed = ResumeState(path, self._context.job.pace)
-        is_newest = resumed.state["step"] == self._progress.step_number
-        return resumed.own(self._rank, self._dist_optimizers) if is_newest else None
+        resumed = ResumeCheckpoint(path, self._context.job.pace)
+        is_latest = resumed.training_state["step"] == self._progress.step_number
+        return resumed.worker_state(self._rank, self._dist_optimizers) if is_latest else None
 
     # --- leaving ---
 
-    def depart(self) -> None:
-        """Makes this worker leave the run, as ``paceline scale`` has asked. Raises Leave if other workers remain;
+    def leave_run(self) -> None:
+        """Makes this worker leave the run, as ``paceline scale`` has asked. Raises WorkerExit if other workers remain;
         otherwise this worker keeps running. Call it between two steps."""
         run_state = self._run_state
-        staying = (run_state.gone[w] != LEFT and not run_state.leaving[w] for w in range(run_state.width))
-        if not self._catching_up.joined or not any(staying):
+        staying = (
+            run_state.worker_state[w] != EXITED and not run_state.leaving[w] for w in range(run_state.rank_limit)
+        )
+        if not self._fast_forward.has_joined or not any(staying):
             return
-        self._periods.close_period()
-        self._progress.close_row()
+        self._period_flusher.flush_local_steps()
+        self._progress.queue_step_metrics()
         self._progress.send_metrics()
-        self._saving.at_step_boundary()
-        self._ending.depart()
+        self._checkpointer.save_if_due()
+        self._termination.mark_left_run()
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.prepare_to_leave()
         with self._lock:
-            self._settling.leave(self._rank, begun=True)
-        self._context.notify()
-        raise Leave
+            self._reconciler.remove_worker(self._rank, include_read=True)
+        self._context.notify_waiters()
+        raise WorkerExit
 
 
-def _is_free(ask: Callable[[], object]) -> bool:
-    return not isinstance(ask(), Waiting)
+def _is_wait_over(poll: Callable[[], object]) -> bool:
+    return not isinstance(poll(), Waiting)

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from paceline.core.epochs.data_position import done_in, loader_of, make_epoch_id, number_of
-from paceline.core.epochs.leases import Leases
+from paceline.core.epochs.data_position import make_epoch_id, num_trained_batches, unpack_epoch, unpack_loader
+from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.process.context import Context
-from paceline.protocol.sharding import ALL, is_at_tail, sharding_over
-from paceline.protocol.sync_steps import AWAY, LEFT, Waiting, is_drained, place_of
+from paceline.core.process.process_context import ProcessContext
+from paceline.protocol.sharding import ALL_BATCHES, is_at_end_of_shard, needs_reshard
+from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting, epoch_slot, is_epoch_drained
 
 
 class Reconciler:
@@ -21,10 +21,10 @@ class Reconciler:
 
     def __init__(
         self,
-        context: Context,
+        context: ProcessContext,
         dist_optimizers: Sequence[DistOptimizer],
         stores: Sequence[DistOptimizer],
-        leases: Mapping[int, Leases],
+        leases: Mapping[int, WorkerLeases],
     ) -> None:
         self._run_state, self._dist_optimizers, self._stores, self._leases = (
             context.run_state,
@@ -32,169 +32,193 @@ class Reconciler:
             stores,
             leases,
         )
-        self._in_rounds = context.job.pace.meets_in_rounds
+        self._is_synchronous = context.job.pace.is_synchronous
 
     def exclude_dead(self) -> list[int]:
         """Excludes dead workers from further steps. Returns the dead workers that ``reconcile`` has not handled yet."""
         run_state = self._run_state
-        dead = [w for w in range(run_state.width) if run_state.settled[w] < run_state.deaths[w]]
+        dead = [w for w in range(run_state.rank_limit) if run_state.reconciled_deaths[w] < run_state.num_deaths[w]]
         for worker in dead:
             for dist_optimizer in (*self._dist_optimizers, *self._stores):
-                dist_optimizer.synchronizer.bury(worker, run_state.deaths[worker])
+                dist_optimizer.synchronizer.exclude_dead_worker(worker, run_state.num_deaths[worker])
         return dead
 
     def reconcile(self) -> bool:
         """Cleans up after dead workers whose last step is complete. Returns True if anything has changed."""
         run_state = self._run_state
         dead = self.exclude_dead()
-        for dist_optimizer in (*self._dist_optimizers, *self._stores) if dead or run_state.owes else ():
-            dist_optimizer.synchronizer.finish_abandoned()
+        for dist_optimizer in (*self._dist_optimizers, *self._stores) if dead or run_state.is_recovery_pending else ():
+            dist_optimizer.synchronizer.finish_abandoned_step()
         # Skip dead workers whose last optimizer step is not complete. Other workers may take over their batches only
         # after this step.
-        owed = [
+        pending = [
             worker
             for worker in dead
-            if any(dist_optimizer.synchronizer.is_in_round(worker) for dist_optimizer in self._dist_optimizers)
+            if any(dist_optimizer.synchronizer.has_unfinished_step(worker) for dist_optimizer in self._dist_optimizers)
         ]
-        dead = [worker for worker in dead if worker not in owed]
+        dead = [worker for worker in dead if worker not in pending]
         for worker in dead:
             run_state.notify(worker)  # wakes processes that wait for the dead worker
-            for dist_optimizer in self._dist_optimizers if self._in_rounds else ():
+            for dist_optimizer in self._dist_optimizers if self._is_synchronous else ():
                 self.commit_position(worker, dist_optimizer.memory.data_position(worker))
             for leases in self._leases.values():
-                leases.give_back(worker, begun=True)
-            run_state.roll.unpark(worker)
-            run_state.answers[worker] = run_state.asks[worker] + (run_state.asks[worker] & 1)
-            run_state.settled[worker] = run_state.deaths[worker]
-            if run_state.gone[worker] != LEFT:
-                run_state.roll.set_worker_state(worker, AWAY)
-        lost = self._stop_waiting(
-            [w for w in range(run_state.width) if run_state.given_up[w] and run_state.gone[w] == AWAY]
+                leases.return_batches(worker, include_read=True)
+            run_state.participants.leave_barrier(worker)
+            run_state.state_responses[worker] = run_state.state_requests[worker] + (
+                run_state.state_requests[worker] & 1
+            )
+            run_state.reconciled_deaths[worker] = run_state.num_deaths[worker]
+            if run_state.worker_state[worker] != EXITED:
+                run_state.participants.set_worker_state(worker, RESTARTING)
+        lost = self._drop_lost_workers(
+            [
+                w
+                for w in range(run_state.rank_limit)
+                if run_state.permanently_lost[w] and run_state.worker_state[w] == RESTARTING
+            ]
         )
-        run_state.owes = bool(owed) or any(
-            run_state.given_up[w] and run_state.gone[w] == AWAY for w in range(run_state.width)
+        run_state.is_recovery_pending = bool(pending) or any(
+            run_state.permanently_lost[w] and run_state.worker_state[w] == RESTARTING
+            for w in range(run_state.rank_limit)
         )
         for loader in self._leases if dead else ():
-            self.drain(loader)
+            self.update_drained_epochs(loader)
         return bool(dead or lost)
 
-    def _stop_waiting(self, given_up: Sequence[int]) -> bool:
+    def _drop_lost_workers(self, lost_workers: Sequence[int]) -> bool:
         """Stops waiting for replacements of these dead workers, so that other workers take over their batches. Does
         nothing and returns False while a synchronous step is in progress.
         """
         run_state = self._run_state
-        for worker in given_up:
+        for worker in lost_workers:
             # Makes steps wait for this worker, so none ends during the check below.
-            run_state.roll.hold_steps_for(worker)
+            run_state.participants.block_steps_on_worker(worker)
         lost = (
-            all(dist_optimizer.synchronizer.is_between_rounds() is True for dist_optimizer in self._dist_optimizers)
-            if given_up
+            all(dist_optimizer.synchronizer.is_between_steps() is True for dist_optimizer in self._dist_optimizers)
+            if lost_workers
             else False
         )
-        for worker in given_up if lost else ():
-            self._lose(worker)
-            run_state.roll.set_worker_state(worker, LEFT)
+        for worker in lost_workers if lost else ():
+            self._release_lost_shard(worker)
+            run_state.participants.set_worker_state(worker, EXITED)
         if lost:
-            self._decide()
+            self._reassign_or_end_epochs()
         return lost
 
-    def commit_position(self, worker: int, place: tuple[int, int]) -> None:
-        """Counts the batches that ``worker`` has read as trained on. ``place``: (epoch ID, number of batches read)."""
-        key, position = place
-        if not key:
+    def commit_position(self, worker: int, data_position: tuple[int, int]) -> None:
+        """Counts the batches that ``worker`` has read as trained on. ``data_position``: (epoch ID, number of batches
+        read)."""
+        epoch_id, num_batches = data_position
+        if not epoch_id:
             return
-        loader, places, leases = loader_of(key), self._run_state.places, self._leases.get(loader_of(key))
-        if self._run_state.passes(loader)[worker] > number_of(key):
+        loader, positions, leases = (
+            unpack_loader(epoch_id),
+            self._run_state.data_positions,
+            self._leases.get(unpack_loader(epoch_id)),
+        )
+        if self._run_state.finished_epochs(loader)[worker] > unpack_epoch(epoch_id):
             # The worker has finished this epoch since it sent the gradient. Do not overwrite a newer position.
-            known = places[2 * worker]
-            if leases is not None or (known and (loader_of(known) != loader or number_of(known) > number_of(key))):
+            stored_epoch_id = positions[2 * worker]
+            if leases is not None or (
+                stored_epoch_id
+                and (unpack_loader(stored_epoch_id) != loader or unpack_epoch(stored_epoch_id) > unpack_epoch(epoch_id))
+            ):
                 return
-        if not self._run_state.trained[loader]:
-            self._run_state.trained[loader] = 1  # a dead worker may not have published that it trains on this loader
+        if not self._run_state.loader_trained[loader]:
+            # A dead worker may not have published that it trains on this loader.
+            self._run_state.loader_trained[loader] = 1
         if leases is not None:
-            leases.lease_table.commit(worker, position)
+            leases.lease_table.commit(worker, num_batches)
             return
-        if places[2 * worker] != key:
-            places[2 * worker], places[2 * worker + 1] = key, 0
-        places[2 * worker + 1] = max(places[2 * worker + 1], position)
+        if positions[2 * worker] != epoch_id:
+            positions[2 * worker], positions[2 * worker + 1] = epoch_id, 0
+        positions[2 * worker + 1] = max(positions[2 * worker + 1], num_batches)
 
-    def settle_places(self) -> None:
+    def commit_all_positions(self) -> None:
         """Counts batches as trained on if a finished synchronous step has used their gradients."""
-        for dist_optimizer in self._dist_optimizers if self._in_rounds else ():
-            for worker in range(self._run_state.width):
+        for dist_optimizer in self._dist_optimizers if self._is_synchronous else ():
+            for worker in range(self._run_state.rank_limit):
                 self.commit_position(worker, dist_optimizer.memory.data_position(worker, dist_optimizer.step))
 
-    def leave(self, worker: int, *, begun: bool = False) -> None:
+    def remove_worker(self, worker: int, *, include_read: bool = False) -> None:
         """Removes this process, which is ``worker``, from the run, and lets other workers take its unread batches.
-        ``begun``: True to include batches that were read but not trained on."""
-        for leases in self._leases.values() if begun else ():
-            leases.give_back(worker, begun=True)
+        ``include_read``: True to include batches that were read but not trained on."""
+        for leases in self._leases.values() if include_read else ():
+            leases.return_batches(worker, include_read=True)
         self.reconcile()
         for leases in self._leases.values():
-            leases.give_back(worker, begun=False)
-        self._run_state.roll.set_worker_state(worker, LEFT)
-        self._decide()
+            leases.return_batches(worker, include_read=False)
+        self._run_state.participants.set_worker_state(worker, EXITED)
+        self._reassign_or_end_epochs()
 
-    def _decide(self) -> None:
+    def _reassign_or_end_epochs(self) -> None:
         """Lets waiting workers take the batches of workers that have left, or ends the epoch if no batch is left."""
         run_state = self._run_state
         for loader in self._leases:
-            self.drain(loader)
-        for loader, number in run_state.shares.passes():
-            self.end_sharding(loader, number + 1, run_state.shardings[place_of(loader, number)])
+            self.update_drained_epochs(loader)
+        for loader, epoch in run_state.sharding_state.stored_epochs():
+            self.reshard_or_end_epoch(loader, epoch + 1, run_state.sharding_ids[epoch_slot(loader, epoch)])
 
-    def drain(self, loader: int) -> None:
+    def update_drained_epochs(self, loader: int) -> None:
         """Publishes that the epoch over ``loader`` is over, if no worker has batches left. Call it after any change
         that may end the epoch."""
         run_state = self._run_state
-        before = run_state.drained[loader]
-        while is_drained(loader, run_state.drained[loader] + 1, run_state):
-            run_state.drained[loader] += 1
-        if run_state.drained[loader] > before:
-            run_state.notify(run_state.common)
+        before = run_state.drained_epochs[loader]
+        while is_epoch_drained(loader, run_state.drained_epochs[loader] + 1, run_state):
+            run_state.drained_epochs[loader] += 1
+        if run_state.drained_epochs[loader] > before:
+            run_state.notify(run_state.any_rank)
 
-    def end_leases(self, loader: int, worker: int) -> bool | Waiting:
+    def check_returned_batches(self, loader: int, worker: int) -> bool | Waiting:
         """For a worker without batches: returns True if it may take batches that others have returned, False if the
         epoch is over, and ``Waiting`` if neither is known yet.
         """
         run_state = self._run_state
-        self.drain(loader)
-        if run_state.returned[loader] or run_state.drained[loader] > run_state.passes(loader)[worker]:
-            return run_state.returned[loader] > 0
-        return Waiting(run_state.common, "other workers may still return unused batches")
+        self.update_drained_epochs(loader)
+        if (
+            run_state.returned_batches[loader]
+            or run_state.drained_epochs[loader] > run_state.finished_epochs(loader)[worker]
+        ):
+            return run_state.returned_batches[loader] > 0
+        return Waiting(run_state.any_rank, "other workers may still return unused batches")
 
     # --- epochs that are divided into fixed shards ---
 
-    def _lose(self, worker: int) -> None:
+    def _release_lost_shard(self, worker: int) -> None:
         """Records how many batches of its shard a dead worker has trained on. Called if the worker is not replaced."""
         run_state = self._run_state
-        for loader, number in run_state.shares.passes():
-            dealt = run_state.shares.dealt(loader, number)
-            if dealt is not None and dealt.is_in(worker) and run_state.passes(loader)[worker] <= number:
-                done = done_in(run_state.places, worker, make_epoch_id(loader, number, dealt.newest))
-                run_state.shares.take_out(loader, number, worker, done)
-                run_state.shares.lose(loader, number)
+        for loader, epoch in run_state.sharding_state.stored_epochs():
+            history = run_state.sharding_state.sharding_history(loader, epoch)
+            if history is not None and history.has_shard(worker) and run_state.finished_epochs(loader)[worker] <= epoch:
+                done = num_trained_batches(
+                    run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_id)
+                )
+                run_state.sharding_state.exclude_worker(loader, epoch, worker, done)
+                run_state.sharding_state.request_reshard(loader, epoch)
 
-    def end_sharding(self, loader: int, number: int, sharding: int) -> bool | Waiting:
+    def reshard_or_end_epoch(self, loader: int, epoch: int, sharding: int) -> bool | Waiting:
         """Decides what follows once the workers have read their shards. Returns True if a lost worker's batches are
         divided among the others, False if the epoch is over, and ``Waiting`` if it is too early to decide.
         """
         run_state = self._run_state
-        if run_state.drained[loader] >= number:
+        if run_state.drained_epochs[loader] >= epoch:
             return False
-        if run_state.shardings[place_of(loader, number - 1)] > sharding:
+        if run_state.sharding_ids[epoch_slot(loader, epoch - 1)] > sharding:
             return True
-        over = sharding_over(loader, number, run_state)
-        if isinstance(over, Waiting):
-            return over
-        dealt = run_state.shares.dealt(loader, number - 1)
-        share = [w for w in dealt.shard_owners if dealt.is_in(w)] if over and dealt is not None else []
-        stand = [w for w in share if is_at_tail(w, loader, number, run_state)]
-        if stand:
-            for worker in set(share) - set(stand):
-                run_state.shares.take_out(loader, number - 1, worker, ALL)  # this worker has finished its shard
-            run_state.shares.reshard(loader, number - 1)
+        should_reshard = needs_reshard(loader, epoch, run_state)
+        if isinstance(should_reshard, Waiting):
+            return should_reshard
+        history = run_state.sharding_state.sharding_history(loader, epoch - 1)
+        owners = (
+            [w for w in history.shard_owners if history.has_shard(w)] if should_reshard and history is not None else []
+        )
+        waiting = [w for w in owners if is_at_end_of_shard(w, loader, epoch, run_state)]
+        if waiting:
+            for worker in set(owners) - set(waiting):
+                # This worker has finished its shard.
+                run_state.sharding_state.exclude_worker(loader, epoch - 1, worker, ALL_BATCHES)
+            run_state.sharding_state.reshard(loader, epoch - 1)
         else:
-            run_state.drained[loader] = number
-        run_state.notify(run_state.common)
-        return bool(stand)
+            run_state.drained_epochs[loader] = epoch
+        run_state.notify(run_state.any_rank)
+        return bool(waiting)

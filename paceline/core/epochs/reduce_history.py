@@ -14,90 +14,92 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.core.memory.reduce_buffer import Numbers
-from paceline.system.system_calls import reserve
+from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.system.system_calls import reserve_disk_space
 
-NAME = "sums"
+FILE_NAME = "sums"
 # Header of one stored ``run.sum`` result: ID of the calling script line, step, 1 if that line already had a result in
 # this epoch, number of integers, number of floats.
 _HEADER = struct.Struct("=QQQII")
-_AHEAD_BYTES = 1 << 16  # disk space reserved ahead: enough for about a thousand results of a few numbers
+_PREALLOCATE_BYTES = 1 << 16  # disk space reserved ahead: enough for about a thousand results of a few numbers
 
 
-class PastSums:
+class ReduceHistory:
     """The results of all ``run.sum`` calls, in a file. ``end``: size in bytes up to the last complete result."""
 
     def __init__(self, directory: Path) -> None:
-        self._file = os.open(directory / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
-        weakref.finalize(self, os.close, self._file)
-        self._read = 0
+        self._fd = os.open(directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        weakref.finalize(self, os.close, self._fd)
+        self._read_offset = 0
         # ID of a script line -> its unread results.
-        self._left: defaultdict[int, list[list[Numbers]]] = defaultdict(list)
-        self._reserved = 0
-        self._reserve(self.size_bytes)
+        self._unread_results: defaultdict[int, list[list[ReduceValues]]] = defaultdict(list)
+        self._preallocated_end = 0
+        self._preallocate(self.size_bytes)
 
     @property
     def size_bytes(self) -> int:
-        return os.fstat(self._file).st_size
+        return os.fstat(self._fd).st_size
 
-    def skip(self, end: int) -> None:
+    def skip_to_offset(self, end: int) -> None:
         """Skips all results before byte ``end`` of the file: the script does not repeat the calls that made them."""
-        self._read = max(self._read, end)
+        self._read_offset = max(self._read_offset, end)
 
-    def write_sum(self, end: int, place: int, step: int, total: Numbers, *, goes_on: bool) -> int:
-        """Writes one result at byte ``end`` of the file and returns the new end. ``goes_on``: the same line of the
-        script has already computed a sum in this epoch. Raises OSError, for example if the disk is full."""
-        header = _HEADER.pack(place, step, goes_on, len(total.integers), len(total.others))
+    def write_sum(self, end: int, call_site_id: int, step: int, total: ReduceValues, *, is_repeat_call: bool) -> int:
+        """Writes one result at byte ``end`` of the file and returns the new end. ``is_repeat_call``: the same line of
+        the script has already computed a sum in this epoch. Raises OSError, for example if the disk is full."""
+        header = _HEADER.pack(call_site_id, step, is_repeat_call, len(total.integers), len(total.floats))
         data = header + total.to_bytes()
-        self._reserve(end + len(data))
-        if os.pwrite(self._file, data, end) < len(data):
+        self._preallocate(end + len(data))
+        if os.pwrite(self._fd, data, end) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return end + len(data)
 
-    def _reserve(self, end: int) -> None:
+    def _preallocate(self, end: int) -> None:
         """Reserves disk space after byte ``end``, so that the next results can be written even if the disk fills up."""
-        if end + _AHEAD_BYTES // 2 > self._reserved:
+        if end + _PREALLOCATE_BYTES // 2 > self._preallocated_end:
             with suppress(OSError):
-                reserve(self._file, end, _AHEAD_BYTES)
-                self._reserved = end + _AHEAD_BYTES
+                reserve_disk_space(self._fd, end, _PREALLOCATE_BYTES)
+                self._preallocated_end = end + _PREALLOCATE_BYTES
 
-    def next(self, end: int, place: int, *, of_pass: bool) -> Numbers | None:
-        """Returns the next stored ``run.sum`` result of the script line with ID ``place``; None if none is left.
-        ``end``: size in bytes of the complete results. ``of_pass``: True to return the total of the line's results in
-        one epoch.
+    def pop_result(self, end: int, call_site_id: int, *, whole_epoch: bool) -> ReduceValues | None:
+        """Returns the next stored ``run.sum`` result of the script line with ID ``call_site_id``; None if none is left.
+        ``end``: size in bytes of the complete results. ``whole_epoch``: True to return the total of the line's results
+        in one epoch.
         """
-        self._read_up_to(end)
-        passes = self._left[place]
-        while passes and not passes[0]:
-            passes.pop(0)
-        if not passes:
+        self._load_results(end)
+        epochs = self._unread_results[call_site_id]
+        while epochs and not epochs[0]:
+            epochs.pop(0)
+        if not epochs:
             return None
-        if not of_pass:
-            return passes[0].pop(0)
-        total, *more = passes.pop(0)
-        for one in more:
-            total += one
+        if not whole_epoch:
+            return epochs[0].pop(0)
+        total, *rest = epochs.pop(0)
+        for result in rest:
+            total += result
         return total
 
-    def _read_up_to(self, end: int) -> None:
-        while self._read < end:
-            place, _, goes_on, integers, others = _HEADER.unpack(os.pread(self._file, _HEADER.size, self._read))
-            data = os.pread(self._file, 8 * (integers + others), self._read + _HEADER.size)
-            passes = self._left[place]
-            if not (goes_on and passes):
-                passes.append([])
-            passes[-1].append(Numbers.of(data, integers, others))
-            self._read += _HEADER.size + len(data)
+    def _load_results(self, end: int) -> None:
+        while self._read_offset < end:
+            call_site_id, _, is_repeat_call, num_integers, num_floats = _HEADER.unpack(
+                os.pread(self._fd, _HEADER.size, self._read_offset)
+            )
+            data = os.pread(self._fd, 8 * (num_integers + num_floats), self._read_offset + _HEADER.size)
+            epochs = self._unread_results[call_site_id]
+            if not (is_repeat_call and epochs):
+                epochs.append([])
+            epochs[-1].append(ReduceValues.from_bytes(data, num_integers, num_floats))
+            self._read_offset += _HEADER.size + len(data)
 
 
-def cut(directory: Path, step: int) -> None:
+def truncate_after_step(directory: Path, step: int) -> None:
     """Removes all results after ``step``, because the run is resumed from a checkpoint of that step."""
-    path, end = directory / NAME, 0
+    path, end = directory / FILE_NAME, 0
     data = path.read_bytes() if path.exists() else b""
     while end + _HEADER.size <= len(data):
-        _, at, _, integers, others = _HEADER.unpack_from(data, end)
-        if at > step:
+        _, result_step, _, num_integers, num_floats = _HEADER.unpack_from(data, end)
+        if result_step > step:
             break
-        end += _HEADER.size + 8 * (integers + others)
+        end += _HEADER.size + 8 * (num_integers + num_floats)
     if data:
         os.truncate(path, min(end, len(data)))

@@ -1,9 +1,9 @@
 """Follows a script's loops over its wrapped loaders, and does the work that needs the script's models and gradients.
 
-    script --> core/data/loader_iterator.py --> ScriptLoops --> Passes: which batches the worker reads, and where it
-    waits
+    script --> core/data/loader_iterator.py --> ScriptLoops --> EpochTracker: which batches the worker reads, and where
+    it waits
 
-``EpochTracker`` (``epoch_tracker.py``) is in the same process. For a worker on another machine it is in the worker's
+``EpochTracker`` (``epoch_tracker.py``) is in the same process. For a worker on another host it is in the worker's
 proxy, and gets the same calls as messages.
 """
 
@@ -16,14 +16,14 @@ from typing import Protocol
 import torch
 from torch import nn
 
-from paceline.core.data.indexed_batches import Turns
-from paceline.core.data.loader_iterator import LeaseCalls, Pending, Restoring
-from paceline.core.data.prefetch_tracker import ReadAhead
+from paceline.core.data.indexed_batches import BatchClaimSource
+from paceline.core.data.loader_iterator import LeaseSource, LoopRestorer, PendingBatches
+from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.script_variables import ScriptVariables
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.process.script_signals import call_late_handlers
-from paceline.core.steps.sample_weights import gradient_marks
-from paceline.core.variables.frames import is_item_needed
+from paceline.core.process.script_signals import call_deferred_handlers
+from paceline.core.steps.sample_weights import gradient_versions
+from paceline.core.variables.stack_frames import is_in_unguarded_next
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
 
@@ -32,301 +32,320 @@ class LoopState(Protocol):
     """The run's state that controls a worker's loops. A remote worker sees the values of its latest reply."""
 
     @property
-    def over(self) -> bool:
-        """True once training is over."""
+    def finished(self) -> bool: ...
 
     @property
-    def saves(self) -> bool:
+    def is_checkpoint_due(self) -> bool:
         """True if the worker must save its part of a checkpoint before its next step."""
 
     @property
-    def takes(self) -> bool:
+    def needs_restore(self) -> bool:
         """True if the state of the script's schedulers must be restored before the next batch."""
 
     @property
-    def may_drop(self) -> bool:
+    def may_drop_gradients(self) -> bool:
         """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
 
     def epoch(self, loader: int) -> int: ...
 
-    def deal(self, loader: int) -> ShardAssignment | None: ...
+    def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
 
-    def verdict(self, loader: int) -> bool | None: ...
+    def was_gradient_applied(self, loader: int) -> bool | None: ...
 
-    def leases(self, loader: int) -> LeaseCalls | None: ...
+    def leases(self, loader: int) -> LeaseSource | None: ...
 
 
-class PassTurns(Turns, Protocol):
+class EpochClaims(BatchClaimSource, Protocol):
     """Gives a loop the batches that this worker claims with ``--batches-per-step``. ``StepClaims``
     (``core/worker/step_claims.py``) documents the methods.
     """
 
     stepped: bool
 
-    def begin_pass(self) -> None: ...
+    def start_epoch(self) -> None: ...
 
-    def end_pass(self) -> None: ...
+    def end_epoch(self) -> None: ...
 
 
 class ScriptLoops:
-    """Receives the wrapped loaders' calls in the script's process (``LoaderCalls`` of
+    """Receives the wrapped loaders' calls in the script's process (``LoaderHooks`` of
     ``core/data/loader_iterator.py``).
 
-    ``dist_optimizers``: the wrapped optimizers. ``turns``: claims batches with ``--batches-per-step``, otherwise None.
-    ``before_batch``: called before the script gets a batch.
+    ``dist_optimizers``: the wrapped optimizers. ``step_claims``: claims batches with ``--batches-per-step``, otherwise
+    None. ``before_batch``: called before the script gets a batch.
     """
 
     def __init__(
         self,
-        run: LoopCalls,
-        decided: LoopState,
+        loop_calls: LoopCalls,
+        loop_state: LoopState,
         dist_optimizers: Sequence[DistOptimizerBase],
-        turns: PassTurns | None,
+        step_claims: EpochClaims | None,
         before_batch: Callable[[], None],
     ) -> None:
-        self._run, self._decided, self._dist_optimizers = run, decided, dist_optimizers
-        self._turns, self._before_batch = turns, before_batch
+        self._loop_calls, self._loop_state, self._dist_optimizers = loop_calls, loop_state, dist_optimizers
+        self._step_claims, self._before_batch = step_claims, before_batch
         self._in_training_mode: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
         self.models: list[nn.Module] = []
-        self.variables: ScriptVariables | None = None  # None if the script's variables are not saved
-        self.after_catching_up: Callable[[], object] = lambda: None  # called when a restarted script may have done so
+        self.script_variables: ScriptVariables | None = None  # None if the script's variables are not saved
+        self.after_fast_forward: Callable[[], object] = lambda: None  # called when a restarted script may have done so
         self.before_loop: Callable[[], None] = lambda: None
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
-        self.ahead = ReadAhead(self._version, run.read_ahead, self._is_within)
-        self.has_begun = False  # True once the script has iterated over a wrapped loader
-        self.batches = 0  # how many batches the script has got, of all loaders
+        self.prefetch_tracker = PrefetchTracker(
+            self._grad_version, loop_calls.report_prefetched_samples, self._is_nested_loop
+        )
+        self.has_started = False  # True once the script has iterated over a wrapped loader
+        self.num_batches = 0  # how many batches the script has got, of all loaders
         self.has_dummy_batch = False  # True while the script computes on a dummy batch
-        self._in_progress: set[int] = set()  # loaders that the script is iterating over
-        self._has_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
-        self._stepped_in: set[int] = set()  # loaders in whose last loop the script has stepped
-        self._last, self._is_real = -1, True  # the loader that gave the last batch, and whether that batch was real
+        self._active_loaders: set[int] = set()  # loaders that the script is iterating over
+        self._loaders_with_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
+        self._stepped_loaders: set[int] = set()  # loaders in whose last loop the script has stepped
+        # The loader that gave the last batch, and whether that batch was real.
+        self._last_loader, self._last_batch_is_real = -1, True
         # The optimizers whose next step is on a dummy batch that the script has prefetched from a loop that is over.
-        self._prefetched_dummy = set[int]()
-        self._prefetching = set[int]()  # loaders of which the script has taken two dummy batches before it used one
-        self._skips: dict[int, int] = {}
+        self._optimizers_on_dummy = set[int]()
+        # Loaders of which the script has taken two dummy batches before it used one.
+        self._prefetching_loaders = set[int]()
+        self._batches_to_skip: dict[int, int] = {}
         self._is_leased: dict[int, bool] = {}
-        self._pending: defaultdict[int, Pending] = defaultdict(Pending)
-        self._held: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
-        self._version_before: dict[int, int] = {}  # loader -> version counter of the gradients when its loop began
-        self._marks: tuple[int, object] = (0, None)  # (version counter of the gradients, their last fingerprint)
+        self._pending_batches: defaultdict[int, PendingBatches] = defaultdict(PendingBatches)
+        self._num_prefetched: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
+        self._loop_start_versions: dict[int, int] = {}  # loader -> version counter of the gradients when its loop began
+        # (version counter of the gradients, their last fingerprint).
+        self._grad_version_cache: tuple[int, object] = (0, None)
 
     @property
-    def over(self) -> bool:
-        return self._decided.over
+    def finished(self) -> bool:
+        return self._loop_state.finished
 
     @property
-    def has_dummy(self) -> bool:
+    def is_on_dummy_batch(self) -> bool:
         """True while the script computes on a dummy batch, including in a finished epoch that it only replays."""
-        return self.has_dummy_batch or (not self._is_real and self._last in self._in_progress)
+        return self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader in self._active_loaders)
 
     @property
-    def is_muted(self) -> bool:
+    def is_replaying_batches(self) -> bool:
         """True while a restarted script replays the batches after its snapshot, up to an evaluation after the last."""
-        return self.variables is not None and self.variables.is_muted
+        return self.script_variables is not None and self.script_variables.is_muted
 
-    def epoch(self, loader: int) -> int:
-        return self._decided.epoch(loader)
+    def current_epoch(self, loader: int) -> int:
+        return self._loop_state.epoch(loader)
 
-    def deal(self, loader: int) -> ShardAssignment | None:
-        return self._decided.deal(loader)
+    def shard_assignment(self, loader: int) -> ShardAssignment | None:
+        return self._loop_state.shard_assignment(loader)
 
-    def verdict(self, loader: int) -> bool | None:
-        return self._decided.verdict(loader)
+    def pop_gradient_applied(self, loader: int) -> bool | None:
+        return self._loop_state.was_gradient_applied(loader)
 
-    def pending(self, loader: int) -> Pending | None:
-        return self._pending[loader] if self._decided.may_drop else None
+    def pending_batches(self, loader: int) -> PendingBatches | None:
+        return self._pending_batches[loader] if self._loop_state.may_drop_gradients else None
 
-    def begin_loop(self, loader: int, length: int | None) -> bool:
-        self.has_begun = True
+    def start_loop(self, loader: int, length: int | None) -> bool:
+        self.has_started = True
         self.before_loop()
-        self._prefetched_dummy = set()
+        self._optimizers_on_dummy = set()
         is_training = torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
-        version = self._version_before[loader] = self._version()
-        if self.variables is not None:
-            self.variables.before_loop(loader, self.epoch)
-        is_peek = self.variables is not None and self.variables.is_peek_in_first_epoch(loader)
-        is_real, self._skips[loader], self._is_leased[loader] = self._run.begin_loop(
+        version = self._loop_start_versions[loader] = self._grad_version()
+        if self.script_variables is not None:
+            self.script_variables.before_loop(loader, self.current_epoch)
+        is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
+        is_real, self._batches_to_skip[loader], self._is_leased[loader] = self._loop_calls.begin_loop(
             loader, length, is_training and not is_peek, version
         )
-        self._keep_version()  # if this worker has just joined the run, it has cleared a dummy batch's gradients
+        # If this worker has just joined the run, it has cleared a dummy batch's gradients.
+        self._ignore_gradient_change()
         self._in_training_mode[loader] = is_training
-        if self._turns is not None and self._is_leased[loader]:
-            self._turns.begin_pass()
-        self._has_batch.discard(loader)
-        self._stepped_in.discard(loader)
-        self._last, self._is_real = loader, is_real
-        self._in_progress.add(loader)
-        if self.variables is not None:
+        if self._step_claims is not None and self._is_leased[loader]:
+            self._step_claims.start_epoch()
+        self._loaders_with_batch.discard(loader)
+        self._stepped_loaders.discard(loader)
+        self._last_loader, self._last_batch_is_real = loader, is_real
+        self._active_loaders.add(loader)
+        if self.script_variables is not None:
             if not self.has_trained:
-                self.variables.forget_initial()  # what the script sets before it trains, it sets again
-            rereads = not (self._is_leased[loader] or self._decided.may_drop)
-            self._skips[loader] = self.variables.begin_loop(
+                self.script_variables.reset_initial_values()  # what the script sets before it trains, it sets again
+            rereads = not (self._is_leased[loader] or self._loop_state.may_drop_gradients)
+            self._batches_to_skip[loader] = self.script_variables.begin_loop(
                 loader,
-                self.epoch(loader),
-                self._skips[loader],
+                self.current_epoch(loader),
+                self._batches_to_skip[loader],
                 is_real=is_real,
                 is_training=is_training,
                 rereads=rereads,
             )
-        self.after_catching_up()
+        self.after_fast_forward()
         return is_real
 
-    def restoring(self, loader: int) -> Restoring | None:
-        return self.variables.restorer if self.variables is not None and self.variables.is_in(loader) else None
+    def variable_restorer(self, loader: int) -> LoopRestorer | None:
+        return (
+            self.script_variables.restorer
+            if self.script_variables is not None and self.script_variables.is_outer_loader(loader)
+            else None
+        )
 
-    def skip(self, loader: int) -> int:
-        return self._skips[loader]
+    def num_batches_to_skip(self, loader: int) -> int:
+        return self._batches_to_skip[loader]
 
-    def leases(self, loader: int) -> LeaseCalls | None:
-        return self._decided.leases(loader) if self._is_leased[loader] and self._turns is None else None
+    def lease_client(self, loader: int) -> LeaseSource | None:
+        return self._loop_state.leases(loader) if self._is_leased[loader] and self._step_claims is None else None
 
-    def turns(self, loader: int) -> Turns | None:
-        return self._turns if self._is_leased[loader] else None
+    def step_claims(self, loader: int) -> BatchClaimSource | None:
+        return self._step_claims if self._is_leased[loader] else None
 
     def has_stepped(self, loader: int) -> bool:
-        return loader in self._stepped_in
+        return loader in self._stepped_loaders
 
     def has_evaluated(self, loader: int) -> bool:
         return not self._in_training_mode.get(loader, True)
 
-    def fetching(self) -> None:
-        if self._decided.takes:
-            self._run.fetching()
+    def before_fetch(self) -> None:
+        if self._loop_state.needs_restore:
+            self._loop_calls.before_first_fetch()
 
-    def reads(self, loader: int, mark: int) -> None:
-        self._run.report_data_fingerprint(loader, mark)
+    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
+        self._loop_calls.report_data_fingerprint(loader, fingerprint)
 
-    def fetched(self, loader: int) -> None:
-        self._has_batch.add(loader)
-        if self.variables is None or not self.variables.is_rereading(loader):
-            self._run.fetched(loader)
+    def on_batch_fetched(self, loader: int) -> None:
+        self._loaders_with_batch.add(loader)
+        if self.script_variables is None or not self.script_variables.is_rereading(loader):
+            self._loop_calls.on_batch_fetched(loader)
 
-    def drawn(self, loader: int, samples: int) -> None:
+    def on_batch_started(self, loader: int, samples: int) -> None:
         self._before_batch()
-        if self.variables is not None:
-            self.variables.before_batch(loader)
-        self.after_catching_up()
-        self._last, self._is_real = loader, True
-        self.batches += 1
-        self._run.on_batch(loader, samples)
+        if self.script_variables is not None:
+            self.script_variables.before_batch(loader)
+        self.after_fast_forward()
+        self._last_loader, self._last_batch_is_real = loader, True
+        self.num_batches += 1
+        self._loop_calls.on_batch(loader, samples)
 
-    def step_boundary(self, loader: int) -> None:
-        call_late_handlers()
-        if self.variables is not None and (self._turns is None or self._turns.stepped):
-            self.variables.after_batch(loader)
+    def on_step_boundary(self, loader: int) -> None:
+        call_deferred_handlers()
+        if self.script_variables is not None and (self._step_claims is None or self._step_claims.stepped):
+            self.script_variables.after_batch(loader)
         # A checkpoint within an evaluation would have the script's variables of an earlier batch.
-        is_within = self.variables is not None and self.variables.is_within_batch(loader)
-        self._run.on_step_boundary(self._decided.saves and not is_within)
+        is_within = self.script_variables is not None and self.script_variables.is_within_batch(loader)
+        self._loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
 
     def needs_dummy_batch(self, loader: int) -> bool:
-        self.has_dummy_batch = loader not in self._has_batch and self._run.needs_dummy_batch(loader)
+        self.has_dummy_batch = loader not in self._loaders_with_batch and self._loop_calls.needs_dummy_batch(loader)
         return self.has_dummy_batch
 
-    def needs_all_batches(self, loader: int, given: int) -> bool:
-        if given == 1 and self._is_unused(loader):
-            self._prefetching.add(loader)
-        return not self.over and is_item_needed()
+    def needs_all_batches(self, loader: int, num_yielded: int) -> bool:
+        if num_yielded == 1 and self._has_no_gradient_yet(loader):
+            self._prefetching_loaders.add(loader)
+        return not self.finished and is_in_unguarded_next()
 
-    def more(self, loader: int) -> bool:
-        more = self._run.wait_for_more_batches(loader)
-        self._skips[loader] = 0  # batches taken over from other workers are never skipped
-        return more
+    def wait_for_more_batches(self, loader: int) -> bool:
+        has_more = self._loop_calls.wait_for_more_batches(loader)
+        self._batches_to_skip[loader] = 0  # batches taken over from other workers are never skipped
+        return has_more
 
     def end_loop(self, loader: int) -> None:
         self.has_trained |= self._in_training_mode[loader]
-        self._report_loop_end(loader, self._run.end_loop, has_left=False)
+        self._report_loop_end(loader, self._loop_calls.end_loop, exited_early=False)
 
-    def leave(self, loader: int) -> None:
-        self._report_loop_end(loader, self._run.on_loop_break, has_left=True)
+    def on_loop_break(self, loader: int) -> None:
+        self._report_loop_end(loader, self._loop_calls.on_loop_break, exited_early=True)
 
-    def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, has_left: bool) -> None:
-        if self.variables is not None:
-            self.variables.end_loop(loader, has_left=has_left)
+    def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, exited_early: bool) -> None:
+        if self.script_variables is not None:
+            self.script_variables.end_loop(loader, exited_early=exited_early)
         try:
-            report(loader, self._close(loader, has_left=has_left))
+            report(loader, self._close_loop(loader, exited_early=exited_early))
         finally:
-            if self.variables is not None:
-                self.variables.after_loop(loader)
-        self.after_catching_up()
+            if self.script_variables is not None:
+                self.script_variables.after_loop(loader)
+        self.after_fast_forward()
 
-    def _is_unused(self, loader: int) -> bool:
+    def _has_no_gradient_yet(self, loader: int) -> bool:
         """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
-        is_untouched = loader not in self._stepped_in and self._version() == self._version_before[loader]
+        is_untouched = loader not in self._stepped_loaders and self._grad_version() == self._loop_start_versions[loader]
         return is_untouched and self._in_training_mode[loader]
 
-    def _close(self, loader: int, *, has_left: bool) -> int:
+    def _close_loop(self, loader: int, *, exited_early: bool) -> int:
         """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
         gradient, its batches are not queued to be read again.
         """
-        self._in_progress.discard(loader)
-        had_dummy = self.has_dummy_batch or (not self._is_real and self._last == loader)
-        if had_dummy and not has_left and (loader in self._prefetching or self._is_unused(loader)):
-            self._prefetched_dummy = set(range(len(self._dist_optimizers)))
-        if self._turns is not None and self._in_training_mode[loader] and not self._in_progress & self._stepped_in:
-            self._turns.end_pass()
+        self._active_loaders.discard(loader)
+        had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
+        if (
+            had_dummy
+            and not exited_early
+            and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader))
+        ):
+            self._optimizers_on_dummy = set(range(len(self._dist_optimizers)))
+        if (
+            self._step_claims is not None
+            and self._in_training_mode[loader]
+            and not self._active_loaders & self._stepped_loaders
+        ):
+            self._step_claims.end_epoch()
         if self.has_dummy_batch:
             self.has_dummy_batch = False
-            self.forget_gradients()
-        version = self._version()
-        if version == self._version_before[loader]:
-            self._pending[loader].forget()
+            self.discard_gradients()
+        version = self._grad_version()
+        if version == self._loop_start_versions[loader]:
+            self._pending_batches[loader].drop_if_untrained()
         return version
 
     # --- outside of loops ---
 
-    def stepping(self) -> None:
+    def before_step(self) -> None:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
-        call_late_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
-        self._stepped_in |= {self._last} & self._in_progress
-        if not self._is_real:
-            self._version()  # notices a dummy batch's gradients before the script clears them
-        self.ahead.use()
-        for loader in self._version_before:
-            if (held := self.ahead.held(loader)) != self._held.get(loader, 0):
-                self._held[loader] = held
-                self._run.on_prefetch(loader, held)
-        if self.variables is not None:
-            self.variables.stepping(reads_ahead=any(self._held.values()))
+        call_deferred_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
+        self._stepped_loaders |= {self._last_loader} & self._active_loaders
+        if not self._last_batch_is_real:
+            self._grad_version()  # notices a dummy batch's gradients before the script clears them
+        self.prefetch_tracker.detect_prefetch()
+        for loader in self._loop_start_versions:
+            if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != self._num_prefetched.get(loader, 0):
+                self._num_prefetched[loader] = num_prefetched
+                self._loop_calls.report_prefetched_batches(loader, num_prefetched)
+        if self.script_variables is not None:
+            self.script_variables.before_step(prefetches=any(self._num_prefetched.values()))
         if not self.has_trained:
             self.has_trained = True
-            self.after_catching_up()
+            self.after_fast_forward()
 
-    def is_step_void(self, index: int, *, takes_it: bool = False) -> bool:
+    def should_skip_step(self, index: int, *, consume: bool = False) -> bool:
         """True if the next step of optimizer ``index`` is on a replayed batch, or on a prefetched dummy batch."""
-        is_dummy = index in self._prefetched_dummy and not self.over
-        if is_dummy and takes_it:
-            self._prefetched_dummy.remove(index)
-            self._dist_optimizers[index].forget_gradients()
-        return is_dummy or (self.variables is not None and self.variables.is_replaying)
+        is_dummy = index in self._optimizers_on_dummy and not self.finished
+        if is_dummy and consume:
+            self._optimizers_on_dummy.remove(index)
+            self._dist_optimizers[index].clear_gradients()
+        return is_dummy or (self.script_variables is not None and self.script_variables.is_replaying)
 
-    def script_ended(self) -> None:
+    def on_script_end(self) -> None:
         """Ends the loops that are still open. Called when the script has ended."""
-        self.ahead.end_deferred()
-        if self.variables is not None:
-            self.variables.finish()
-        self._run.ended(self._version())
+        self.prefetch_tracker.end_deferred_epochs()
+        if self.script_variables is not None:
+            self.script_variables.finish()
+        self._loop_calls.on_script_end(self._grad_version())
 
-    def forget_gradients(self) -> None:
+    def discard_gradients(self) -> None:
         """Clears gradients that must not be applied: those of a dummy batch, or of outdated parameters."""
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.forget_gradients()
-        self._keep_version()
+            dist_optimizer.clear_gradients()
+        self._ignore_gradient_change()
 
-    def _keep_version(self) -> None:
+    def _ignore_gradient_change(self) -> None:
         """Keeps the gradients' version counter unchanged after paceline itself has cleared gradients. Otherwise an
         evaluation would look like training.
         """
-        self._marks = (self._marks[0], self._gradient_marks())
+        self._grad_version_cache = (self._grad_version_cache[0], self._gradient_versions())
 
-    def _is_within(self, loader: int) -> bool:
-        return bool(self._in_progress - {loader})
+    def _is_nested_loop(self, loader: int) -> bool:
+        return bool(self._active_loaders - {loader})
 
-    def _version(self) -> int:
+    def _grad_version(self) -> int:
         """Returns a number that changes whenever ``backward()`` has added to a gradient."""
-        marks = self._gradient_marks()
-        if marks != self._marks[1]:
-            self._marks = (self._marks[0] + 1, marks)
-        return self._marks[0]
+        versions = self._gradient_versions()
+        if versions != self._grad_version_cache[1]:
+            self._grad_version_cache = (self._grad_version_cache[0] + 1, versions)
+        return self._grad_version_cache[0]
 
-    def _gradient_marks(self) -> object:
-        return gradient_marks([p for dist_optimizer in self._dist_optimizers for p in dist_optimizer.with_windows])
+    def _gradient_versions(self) -> object:
+        return gradient_versions(
+            [p for dist_optimizer in self._dist_optimizers for p in dist_optimizer.params_with_active_rows]
+        )

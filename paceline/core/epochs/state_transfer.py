@@ -11,112 +11,123 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from paceline.core.checkpoint import snapshot
+from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.memory.channel import Closed
-from paceline.core.memory.run_state import COLLECTIVES, Aborted
-from paceline.core.params.packing import Tensors
-from paceline.core.process.context import Context
-from paceline.errors import ConfigError, PacelineError, warning
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
+from paceline.core.params.packing import TensorsByKey
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import ConfigError, PacelineError, format_warning
 from paceline.protocol import messages
-from paceline.protocol.join_rules import answer_to, asking
+from paceline.protocol.join_rules import is_request_answered, requesting_workers
 
 
 class StateTransfer:
     """Copies a script's state. The joining worker calls ``announce_request``, ``request_state`` and ``load_state``;
-    the others call ``answer``."""
+    the others call ``serve_requests``."""
 
-    def __init__(self, context: Context, dist_optimizers: Sequence[DistOptimizer], keeper: ScriptState) -> None:
+    def __init__(
+        self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer], script_state: ScriptState
+    ) -> None:
         self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._dist_optimizers, self._keeper = dist_optimizers, keeper
+        self._dist_optimizers, self._script_state = dist_optimizers, script_state
 
     def announce_request(self) -> None:
         """Announces that this joining worker needs another worker's script state, so it has none to send to others."""
-        self._run_state.asks[self._rank] = self._run_state.answers[self._rank] + 1
+        self._run_state.state_requests[self._rank] = self._run_state.state_responses[self._rank] + 1
 
-    def forgo(self) -> None:
+    def cancel_request(self) -> None:
         """Announces that this worker no longer needs another worker's script state (schedulers, hyper-parameters)."""
-        self._run_state.asks[self._rank] = self._run_state.answers[self._rank]
+        self._run_state.state_requests[self._rank] = self._run_state.state_responses[self._rank]
 
-    def request_state(self) -> snapshot.Own | None:
+    def request_state(self) -> checkpoint_tensors.SavedWorkerState | None:
         """Asks the other workers for the state of their scripts, and blocks until one answers. Returns None if no other
         worker is left."""
         run_state, rank = self._run_state, self._rank
-        run_state.asks[rank] = run_state.answers[rank] + 2
-        self._alarm_all()
-        answered = run_state.wait(lambda: answer_to(rank, run_state, COLLECTIVES))
+        run_state.state_requests[rank] = run_state.state_responses[rank] + 2
+        self._wake_all_workers()
+        answered = run_state.wait_until(lambda: is_request_answered(rank, run_state, COLLECTIVES_LOADER_ID))
         if not answered:
-            self.forgo()
-        if asking(run_state):
-            self._alarm_all()  # makes running workers answer the other joining workers, too
-        return self._receive() if answered else None
+            self.cancel_request()
+        if requesting_workers(run_state):
+            self._wake_all_workers()  # makes running workers answer the other joining workers, too
+        return self._receive_state() if answered else None
 
-    def _receive(self) -> snapshot.Own | None:
+    def _receive_state(self) -> checkpoint_tensors.SavedWorkerState | None:
         run_state, rank = self._run_state, self._rank
         try:
-            with run_state.waiting():
+            with run_state.report_waiting():
                 message, descriptors = self._context.channel.receive()
                 # Skip answers that were meant for a dead worker with the same rank.
-                while isinstance(message, messages.Kept) and message.number != run_state.asks[rank]:
+                while (
+                    isinstance(message, messages.ScriptStateSent)
+                    and message.request_id != run_state.state_requests[rank]
+                ):
                     message, descriptors = self._context.channel.receive()
-        except Closed:
-            raise Aborted("the launcher is gone") from None
-        if not isinstance(message, messages.Kept):
-            raise Aborted("the run was stopped while this worker joined it")
+        except ChannelClosedError:
+            raise RunAbortedError("the launcher is gone") from None
+        if not isinstance(message, messages.ScriptStateSent):
+            raise RunAbortedError("the run was stopped while this worker joined it")
         if not message.layout:
             return None
-        groups, documents = snapshot.unpack(message.layout, descriptors[0])
+        groups, documents = checkpoint_tensors.unpack_from_shared_memory(message.layout, descriptors[0])
         os.close(descriptors[0])
         return documents["kept"], groups["kept"], False
 
-    def load_state(self, told: snapshot.Own) -> None:
+    def load_state(self, peer_state: checkpoint_tensors.SavedWorkerState) -> None:
         """Loads the schedulers and hyper-parameters of another worker's script into this worker's script."""
-        document, tensors, _ = told
+        document, tensors, _ = peer_state
         try:
-            self._keeper.load(document, tensors, self._dist_optimizers)
+            self._script_state.load_state(document, tensors, self._dist_optimizers)
         except ConfigError as error:
             what = f"worker {self._rank} could not take over the schedulers and settings of the other workers"
             self._warn(what, error)
 
-    def answer(self, own: snapshot.Own | None = None, *, is_behind: bool = False) -> None:
+    def serve_requests(
+        self, pending_state: checkpoint_tensors.SavedWorkerState | None = None, *, is_stale: bool = False
+    ) -> None:
         """Sends this script's state to joining workers that have asked for it, between two steps or during a wait.
 
-        ``own``: a state that this worker has received but not loaded yet; it is sent instead of the current state.
-        ``is_behind``: True to tell the receivers that the state may be from an earlier step.
+        ``pending_state``: a state that this worker has received but not loaded yet; it is sent instead of the current
+        state. ``is_stale``: True to tell the receivers that the state may be from an earlier step.
         """
         run_state, lock = self._run_state, self._context.lock
-        if not asking(run_state) or self._rank in asking(run_state):
+        if not requesting_workers(run_state) or self._rank in requesting_workers(run_state):
             return
         with lock:
-            for worker in asking(run_state):
-                self._tell(worker, run_state.asks[worker], own, is_behind=is_behind)
-                run_state.answers[worker] = run_state.asks[worker]
-            run_state.notify(run_state.common)
+            for worker in requesting_workers(run_state):
+                self._send_state(worker, run_state.state_requests[worker], pending_state, is_stale=is_stale)
+                run_state.state_responses[worker] = run_state.state_requests[worker]
+            run_state.notify(run_state.any_rank)
 
-    def _tell(self, worker: int, number: int, own: snapshot.Own | None, *, is_behind: bool) -> None:
+    def _send_state(
+        self, worker: int, request_id: int, pending_state: checkpoint_tensors.SavedWorkerState | None, *, is_stale: bool
+    ) -> None:
         channel = self._context.channel
         try:
-            document, tensors, _ = own or self._state()
-            layout, fd = snapshot.pack({"kept": tensors}, {"kept": document | {"is_behind": is_behind}})
+            document, tensors, _ = pending_state or self._capture_state()
+            layout, fd = checkpoint_tensors.pack_to_shared_memory(
+                {"kept": tensors}, {"kept": document | {"is_behind": is_stale}}
+            )
         except PacelineError as error:
             what = f"worker {worker} could not copy the schedulers and settings of worker {self._rank}"
             self._warn(what, error)
-            channel.send(messages.Kept(worker, number, b""))
+            channel.send(messages.ScriptStateSent(worker, request_id, b""))
             return
         try:
-            channel.send(messages.Kept(worker, number, layout), (fd,))
+            channel.send(messages.ScriptStateSent(worker, request_id, layout), (fd,))
         finally:
             os.close(fd)
 
-    def _state(self) -> snapshot.Own:
-        tensors: Tensors = {}
-        return self._keeper.state(self._dist_optimizers, tensors), tensors, True
+    def _capture_state(self) -> checkpoint_tensors.SavedWorkerState:
+        tensors: TensorsByKey = {}
+        return self._script_state.pack_state(self._dist_optimizers, tensors), tensors, True
 
-    def _alarm_all(self) -> None:
+    def _wake_all_workers(self) -> None:
         with self._context.lock:
             self._run_state.notify_all()
 
     def _warn(self, what: str, error: PacelineError) -> None:
-        text = warning(f"{what}: {error.what}", why=error.why, fix=error.fix)
+        text = format_warning(f"{what}: {error.what}", why=error.why, fix=error.fix)
         self._context.channel.send(messages.UserNotice(text))

@@ -9,23 +9,23 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-MAX_EMPTY = 1000  # after this many epochs in a row without a batch, a worker raises an error
-_FIRST = 1 << 31  # epochs that a worker counts without the other workers are numbered from this value
+MAX_EMPTY_EPOCHS = 1000  # after this many epochs in a row without a batch, a worker raises an error
+_UNSYNCED_EPOCH_BASE = 1 << 31  # epochs that a worker counts without the other workers are numbered from this value
 
 
 @dataclass
-class BegunPass:
+class LoaderLoop:
     """The state of one loop of this worker's script over a loader: a training epoch or an evaluation."""
 
     length: int  # ``len(loader)``; -1 if this may differ between workers
-    trains: bool  # True if the model was in training mode when the pass began
-    begun: int  # number of batches, of all loaders, that the script had read before this pass
-    steps: int  # number of this worker's optimizer steps before the pass
-    marks: int  # version counter of the gradients when this pass began; every backward pass changes it
-    trained_on: int | None  # number of the loader that the script trained on before this pass
-    last: int = 0  # like ``begun``, but counted up to this loop's latest batch
+    in_training_mode: bool  # True if the model was in training mode when the loop began
+    start_batch: int  # number of batches, of all loaders, that the script had read before this loop
+    start_step: int  # number of this worker's optimizer steps before the loop
+    start_grad_version: int  # version counter of the gradients when this loop began; every backward pass changes it
+    previous_training_loader: int | None  # number of the loader that the script trained on before this loop
+    last_batch: int = 0  # like ``start_batch``, but counted up to this loop's latest batch
     has_batch: bool = False
-    was_a_look: bool = False  # True if the script took one batch and left, as ``next(iter(loader))`` does
+    was_peek: bool = False  # True if the script took one batch and left, as ``next(iter(loader))`` does
     may_be_empty: bool = False  # True if the shard is empty, or this worker's dead predecessor had begun it
 
 
@@ -34,55 +34,62 @@ class UnsyncedEpochs:
     all workers shuffle alike and read different shards."""
 
     def __init__(self) -> None:
-        self.latest: dict[int, BegunPass] = {}  # loader -> the script's latest loop over it
-        self.beside: set[int] = set()  # short loaders that the script restarts while it iterates over a longer loader
-        self.empty: dict[int, int] = {}  # loader -> number of training epochs in a row without a batch
-        self._counts: dict[int, int] = {}  # loader -> epochs that this worker has finished alone since the last barrier
-        self._met = 0  # how many epochs the run had finished at the last barrier
+        self.latest_loops: dict[int, LoaderLoop] = {}  # loader -> the script's latest loop over it
+        # Short loaders that the script restarts while it iterates over a longer loader.
+        self.secondary_loaders: set[int] = set()
+        self.num_empty_epochs: dict[int, int] = {}  # loader -> number of training epochs in a row without a batch
+        # Loader -> epochs that this worker has finished alone since the last barrier.
+        self._epoch_counts: dict[int, int] = {}
+        self._epochs_at_last_barrier = 0  # how many epochs the run had finished at the last barrier
 
-    def number(self, loader: int) -> int | None:
+    def next_epoch(self, loader: int) -> int | None:
         """Returns the number of the next epoch over the loader if each worker counts its own epochs, otherwise None."""
-        if loader not in self._counts:
+        if loader not in self._epoch_counts:
             return None
-        return _FIRST | (self._met << 12) + self._counts[loader] & _FIRST - 1
+        return (
+            _UNSYNCED_EPOCH_BASE
+            | (self._epochs_at_last_barrier << 12) + self._epoch_counts[loader] & _UNSYNCED_EPOCH_BASE - 1
+        )
 
-    def add_pass(self, loader: int, begun: BegunPass) -> None:
-        before = self.latest.get(loader)
-        is_again = begun.trains and before is not None and before.begun == begun.begun
-        self.empty[loader] = self.empty.get(loader, 0) + 1 if is_again else 0
-        self.latest[loader] = begun
-        self.beside.discard(loader)
+    def add_loop(self, loader: int, loop: LoaderLoop) -> None:
+        previous = self.latest_loops.get(loader)
+        is_empty_repeat = loop.in_training_mode and previous is not None and previous.start_batch == loop.start_batch
+        self.num_empty_epochs[loader] = self.num_empty_epochs.get(loader, 0) + 1 if is_empty_repeat else 0
+        self.latest_loops[loader] = loop
+        self.secondary_loaders.discard(loader)
 
-    def find_beside(self, loader: int, in_progress: Collection[int]) -> int | None:
+    def detect_secondary_loader(self, loader: int, active_loaders: Collection[int]) -> int | None:
         """Detects a short loader that the script restarts while it iterates over a longer one. Adds it to
         ``self.beside`` and returns its number; returns None if there is no new one. Of two equally long loaders, the
         one that was wrapped first counts as longer.
         """
-        one = self.latest[loader]
-        for index in in_progress:
-            other = self.latest[index]
-            if index != loader and one.trains and self.is_beside(index, one):
-                shorter = min((one.length, -loader, loader), (other.length, -index, index))[-1]
-                if shorter not in self.beside:
-                    self.beside.add(shorter)
+        loop = self.latest_loops[loader]
+        for index in active_loaders:
+            other = self.latest_loops[index]
+            if index != loader and loop.in_training_mode and self.was_read_during_loop(index, loop):
+                shorter = min((loop.length, -loader, loader), (other.length, -index, index))[-1]
+                if shorter not in self.secondary_loaders:
+                    self.secondary_loaders.add(shorter)
                     return shorter
         return None
 
-    def is_beside(self, loader: int, one: BegunPass) -> bool:
-        """True if the script has read training batches from ``loader`` during ``one``, a loop over another loader."""
-        other = self.latest[loader]
-        return other.trains and other.last > one.begun
+    def was_read_during_loop(self, loader: int, loop: LoaderLoop) -> bool:
+        """True if the script has read training batches from ``loader`` during ``loop``, a loop over another loader."""
+        other = self.latest_loops[loader]
+        return other.in_training_mode and other.last_batch > loop.start_batch
 
-    def count(self, loader: int, before: int = 0) -> None:
-        """Counts a finished epoch over the loader. ``before``: the count to start from, if the loader has none yet."""
-        self._counts[loader] = self._counts.get(loader, before) + 1
+    def count_epoch(self, loader: int, initial_count: int = 0) -> None:
+        """Counts a finished epoch over the loader. ``initial_count``: the count to start from, if the loader has none
+        yet."""
+        self._epoch_counts[loader] = self._epoch_counts.get(loader, initial_count) + 1
 
-    def reset_counts(self, passes: int) -> None:
-        """Sets this worker's own epoch counts to 0 after a barrier. ``passes``: epochs that the run has finished."""
-        if passes > self._met:  # the run has finished an epoch since the last call
-            self.empty.clear()
-        self._met, self._counts = passes, dict.fromkeys(self._counts, 0)
+    def reset_counts(self, num_finished_epochs: int) -> None:
+        """Sets this worker's own epoch counts to 0 after a barrier. ``num_finished_epochs``: epochs that the run has
+        finished."""
+        if num_finished_epochs > self._epochs_at_last_barrier:  # the run has finished an epoch since the last call
+            self.num_empty_epochs.clear()
+        self._epochs_at_last_barrier, self._epoch_counts = num_finished_epochs, dict.fromkeys(self._epoch_counts, 0)
 
-    def forget(self, loader: int) -> None:
+    def forget_loader(self, loader: int) -> None:
         """Stops this worker's own epoch count for the loader, because all workers have finished an epoch together."""
-        self._counts.pop(loader, None)
+        self._epoch_counts.pop(loader, None)

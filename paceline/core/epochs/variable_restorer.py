@@ -11,162 +11,185 @@ from contextlib import ExitStack
 from itertools import zip_longest
 from typing import Any
 
-from paceline.core.checkpoint.kept_state import KeptState
 from paceline.core.checkpoint.script_state import ScriptState
-from paceline.core.data.batch_copies import copy_of
+from paceline.core.checkpoint.single_worker_state import SingleWorkerState
+from paceline.core.data.batch_copies import try_copy_batch
 from paceline.core.epochs.variable_saver import BatchLoop
-from paceline.core.variables import nodes
-from paceline.core.variables.changes import Described, VariableChange, Variables, changed_between
-from paceline.core.variables.frames import running_scopes
-from paceline.core.variables.generators import global_generators, set_generator_state
-from paceline.core.variables.loop_positions import library_of_loop, restore_loop_positions
-from paceline.core.variables.nodes import Path, Value, ValueNode
-from paceline.core.variables.restore_report import RestoreReport, name_of, names_in
+from paceline.core.variables import value_nodes
+from paceline.core.variables.loop_positions import library_running_loop, restore_loop_positions
+from paceline.core.variables.restore_report import RestoreReport, changed_variable_names, format_variable_path
+from paceline.core.variables.rng_states import global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
+from paceline.core.variables.stack_frames import running_scopes
+from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
 
-OUTDATED = "restored from another batch than the one at which training continues"
+OUTDATED_REASON = "restored from another batch than the one at which training continues"
 
 
 class VariableRestorer:
-    """Restores ``saved`` in ``loop``. Implements ``Restoring`` (``core/data/loader_iterator.py``).
+    """Restores ``saved`` in ``loop``. Implements ``LoopRestorer`` (``core/data/loader_iterator.py``).
 
-    ``missed``: how many batches to replay. ``rereads``: True if the loader begins with just these; otherwise its first
-    batch is repeated. ``muted()`` returns a context in which the script's steps have no effect.
+    ``missed``: how many batches to replay. ``rereads_batches``: True if the loader begins with just these; otherwise
+    its first batch is repeated. ``muted()`` returns a context in which the script's steps have no effect.
     """
 
     def __init__(
         self,
         saved: SavedVariables,
         loop: BatchLoop,
-        variables: Variables,
-        keeper: ScriptState,
+        variables: VariableTracker,
+        script_state: ScriptState,
         report: RestoreReport,
         *,
         missed: int,
         rereads: bool,
         muted: Callable[[], ExitStack],
     ) -> None:
-        self._saved, self._loop, self._variables, self._keeper = saved, loop, variables, keeper
-        self._report, self._missed, self.rereads, self._new_muted = report, missed, rereads, muted
-        self.left = missed  # batches still to replay
-        self.batches = 0  # how many batches of this loop the script's variables have seen
+        self._snapshot, self._loop, self._variables, self._script_state = saved, loop, variables, script_state
+        self._restore_report, self._num_missed_batches, self.rereads_batches, self._enter_muted = (
+            report,
+            missed,
+            rereads,
+            muted,
+        )
+        self.num_batches_to_replay = missed
+        self.batches_before_restart = 0  # how many batches of this loop the script's variables have seen
         # The global generators' states before training; empty if they must stay as they are.
-        self.initial_random: list[bytes] = []
-        self.kept_state: KeptState | None = None  # set if that state comes from the snapshot, too
-        self._has_values = self.is_restored = False
-        self._before_reading: Described | None = None
-        self._before_replay: Described = {}
-        self._before_dummy: Described | None = None  # set if the script gets a dummy batch with its restored values
-        self._muted: ExitStack | None = None
+        self.initial_rng_states: list[bytes] = []
+        self.kept_state: SingleWorkerState | None = None  # set if that state comes from the snapshot, too
+        self._are_values_restored = self.is_restored = False
+        self._values_before_reading: DescribedVariables | None = None
+        self._values_before_replay: DescribedVariables = {}
+        # Set if the script gets a dummy batch with its restored values.
+        self._values_before_dummy: DescribedVariables | None = None
+        self._mute_context: ExitStack | None = None
 
-    def begin(self) -> None:
+    def on_loop_start(self) -> None:
         """Called before the loader reads anything."""
-        if self._saved.batches:
-            self._before_reading = self._variables.look().live_variables()
+        if self._snapshot.num_batches:
+            self._values_before_reading = self._variables.current_view().describe_live()
         else:
             self.restore()
 
     def restore_values(self) -> None:
-        if self._has_values:
+        if self._are_values_restored:
             return
-        self._has_values, variables, spared = True, self._variables, list[Path]()
-        if self._before_reading is not None:  # the loader has begun its epoch anew, as a sampler that shuffles does
-            spared = [path for path, _, _ in changed_between(self._before_reading, variables.look().live_variables())]
-        self._before_reading = None
-        self._report.add_failures(variables.apply(self._applicable(), resets=True, spared=spared))
-        if self.initial_random:
-            states = zip_longest(self._saved.generators, self.initial_random)
-            for generator, (state, initial) in zip(global_generators(), states, strict=False):
-                set_generator_state(generator, state or initial)
+        self._are_values_restored, variables, spared = True, self._variables, list[VariablePath]()
+        # The loader has begun its epoch anew, as a sampler that shuffles does.
+        if self._values_before_reading is not None:
+            spared = [
+                path
+                for path, _, _ in diff_variables(self._values_before_reading, variables.current_view().describe_live())
+            ]
+        self._values_before_reading = None
+        self._restore_report.add_failures(
+            variables.apply_changes(self._applicable_changes(), reset_other_changes=True, spared=spared)
+        )
+        if self.initial_rng_states:
+            states = zip_longest(self._snapshot.rng_states, self.initial_rng_states)
+            for generator, (state, initial) in zip(global_rngs(), states, strict=False):
+                set_rng_state(generator, state or initial)
 
-    def _applicable(self) -> list[VariableChange]:
+    def _applicable_changes(self) -> list[VariableChange]:
         """Leaves out the changes that the user has overruled by editing the script."""
-        saved, scopes = self._saved, running_scopes()
-        if saved.source == source_checksum(scopes.values()):
+        saved, scopes = self._snapshot, running_scopes()
+        if saved.source_checksum == source_checksum(scopes.values()):
             return saved.changes
-        applicable, new_in_keep = [], self._keeper.values.state().keys() - {*saved.kept}
+        applicable, new_in_keep = [], self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}
         for change in saved.changes:
-            initial = self._variables.initial_at(change.path)
+            initial = self._variables.initial_value(change.path)
             if change.path[-1] in new_in_keep and not isinstance(change.value, ValueNode):
-                self._keeper.values.load({str(change.path[-1]): change.value})
+                self._script_state.kept_values.load_state_dict({str(change.path[-1]): change.value})
             if (
                 isinstance(change.initial, ValueNode)
                 or isinstance(initial, ValueNode)
-                or nodes.are_equal(initial, change.initial)
+                or value_nodes.are_equal(initial, change.initial)
             ):
                 applicable.append(change)
             else:
                 reason = f"begins with {initial!r:.40} in the edited script, so its saved value is not used"
-                self._report.add([name_of(change.path)], reason, suggests_keep=False)
+                self._restore_report.add_unrestored([format_variable_path(change.path)], reason, suggests_keep=False)
         return applicable
 
     def restore(self, *, can_read_loops: bool = True) -> None:
         self.restore_values()
         self.is_restored = True
         if self.kept_state is not None:
-            lost = self.kept_state.load(self._saved.kept_state or {}, with_settings=not self._missed)
-            self._report.add(lost, "not in the snapshot, and no other worker is left to copy from")
-        self.batches = self._loop.batches = self._saved.batches
+            lost = self.kept_state.load(self._snapshot.kept_state or {}, with_settings=not self._num_missed_batches)
+            self._restore_report.add_unrestored(lost, "not in the snapshot, and no other worker is left to copy from")
+        self.batches_before_restart = self._loop.num_batches = self._snapshot.num_batches
         if can_read_loops:
-            scopes, is_within = running_scopes(), self._loop.is_real and self.batches > 0
-            loops = restore_loop_positions(scopes, self._saved.positions, is_within_epoch=is_within)
-            self._report.add(loops, "has other numbers", suggests_keep=False)
-            if library := library_of_loop(scopes):
-                self._report.add(
+            scopes, is_within = running_scopes(), self._loop.is_real and self.batches_before_restart > 0
+            loops = restore_loop_positions(scopes, self._snapshot.loop_positions, is_within_epoch=is_within)
+            self._restore_report.add_unrestored(loops, "has other numbers", suggests_keep=False)
+            if library := library_running_loop(scopes):
+                self._restore_report.add_unrestored(
                     [f"what {library} counts"], "only the script's own variables are restored", suggests_keep=False
                 )
 
-    def replay(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
+    def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
         if not self.is_restored:
-            if is_dummy and not self.left:
-                self._has_values, self._before_reading = False, None  # ``end`` restores them after the dummy batch
+            if is_dummy and not self.num_batches_to_replay:
+                # ``on_loop_end`` restores them after the dummy batch.
+                self._are_values_restored, self._values_before_reading = False, None
                 return False
             self.restore()
-        if not self.left:
-            self._before_dummy = self._variables.look().live_variables(in_body=True) if is_dummy else None
+        if not self.num_batches_to_replay:
+            self._values_before_dummy = self._variables.current_view().describe_live(in_body=True) if is_dummy else None
             return False
-        if self._muted is None:
-            self._before_replay = self._variables.look().live_variables(in_body=True)
-            self._muted = self._new_muted()
-        for _ in range(1 if self.rereads else self.left):
-            self.batches = self._loop.batches = self.batches + 1
-            self.left -= 1
-            yield batch if self.rereads or (copied := copy_of(batch)) is None else copied
-        if not self.left:
+        if self._mute_context is None:
+            self._values_before_replay = self._variables.current_view().describe_live(in_body=True)
+            self._mute_context = self._enter_muted()
+        for _ in range(1 if self.rereads_batches else self.num_batches_to_replay):
+            self.batches_before_restart = self._loop.num_batches = self.batches_before_restart + 1
+            self.num_batches_to_replay -= 1
+            yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
+        if not self.num_batches_to_replay:
             self._end_replay()
-        return is_dummy or self.rereads
+        return is_dummy or self.rereads_batches
 
-    def end(self, *, has_left: bool) -> None:
-        """Called when the loop ends. ``has_left``: by ``break`` or an exception."""
+    def on_loop_end(self, *, exited_early: bool) -> None:
+        """Called when the loop ends. ``exited_early``: by ``break`` or an exception."""
         if not self.is_restored:
-            self.restore(can_read_loops=not has_left)
+            self.restore(can_read_loops=not exited_early)
         self._end_replay()
-        if self._before_dummy is not None:
-            changed = changed_between(self._before_dummy, self._variables.look().live_variables(in_body=True))
+        if self._values_before_dummy is not None:
+            changed = diff_variables(
+                self._values_before_dummy, self._variables.current_view().describe_live(in_body=True)
+            )
             reason = "changed by a dummy batch, as the other workers had trained on the whole epoch"
-            self._report.add([name_of(path) for path, _, _ in changed], reason, suggests_keep=False)
-        if self.left:
-            self.left = 0
-            self._report.add(names_in(self._saved.changes), OUTDATED)
+            self._restore_report.add_unrestored(
+                [format_variable_path(path) for path, _, _ in changed], reason, suggests_keep=False
+            )
+        if self.num_batches_to_replay:
+            self.num_batches_to_replay = 0
+            self._restore_report.add_unrestored(changed_variable_names(self._snapshot.changes), OUTDATED_REASON)
 
     def _end_replay(self) -> None:
-        if self._muted is None:
+        if self._mute_context is None:
             return
-        muted, self._muted = self._muted, None
-        replayed = {} if self.kept_state is None else self.kept_state.take()
+        muted, self._mute_context = self._mute_context, None
+        replayed = {} if self.kept_state is None else self.kept_state.capture()
         muted.close()
-        count = self._missed - self.left
-        changed = changed_between(self._before_replay, self._variables.look().live_variables(in_body=True))
-        names = [name_of(path) for path, old, new in changed if not self._is_exact(old, new, count)]
+        count = self._num_missed_batches - self.num_batches_to_replay
+        changed = diff_variables(self._values_before_replay, self._variables.current_view().describe_live(in_body=True))
+        names = [
+            format_variable_path(path) for path, old, new in changed if not self._is_weight_independent(old, new, count)
+        ]
         if self.kept_state is not None:
-            names += self.kept_state.differing(self.kept_state.take(), replayed)
+            names += self.kept_state.changed_components(self.kept_state.capture(), replayed)
             self.kept_state.load(replayed, with_settings=False)
-        how = "newer weights" if self.rereads else "newer weights and other data"
-        self._report.add(names, f"the last batches before the interruption were computed again, with {how}")
-        self._before_replay = {}
+        cause = "newer weights" if self.rereads_batches else "newer weights and other data"
+        self._restore_report.add_unrestored(
+            names, f"the last batches before the interruption were computed again, with {cause}"
+        )
+        self._values_before_replay = {}
 
-    def _is_exact(self, old: Value, new: Value, count: int) -> bool:
+    def _is_weight_independent(self, old: DescribedValue, new: DescribedValue, count: int) -> bool:
         """True for a change that cannot depend on the weights: that of a counter of batches, or of a generator."""
         if isinstance(new, ValueNode):
-            return new.kind == nodes.IGNORED or (self.rereads and new.kind in (nodes.GENERATOR, nodes.COUNTER))
-        return self.rereads and type(old) is int and type(new) is int and abs(new - old) == count
+            return new.kind == value_nodes.IGNORED or (
+                self.rereads_batches and new.kind in (value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
+            )
+        return self.rereads_batches and type(old) is int and type(new) is int and abs(new - old) == count

@@ -9,17 +9,17 @@ from dataclasses import dataclass
 
 import msgspec
 
-from paceline.core.checkpoint.kept_state import KeptState
 from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.checkpoint.single_worker_state import SingleWorkerState
 from paceline.core.epochs.stored_variables import VariableCalls
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.variables.capture import Capture
-from paceline.core.variables.changes import Variables
-from paceline.core.variables.generators import global_states
-from paceline.core.variables.log_files import LogFiles
+from paceline.core.variables.log_files import LogFileTracker
 from paceline.core.variables.loop_positions import loop_positions
-from paceline.core.variables.saved_variables import SavedVariables, TimeBudget, source_checksum
-from paceline.errors import warning
+from paceline.core.variables.rng_states import global_rng_states
+from paceline.core.variables.saved_variables import SavedVariables, SnapshotTimeBudget, source_checksum
+from paceline.core.variables.value_capture import ValueCapture
+from paceline.core.variables.variable_changes import VariableTracker
+from paceline.errors import format_warning
 
 
 @dataclass
@@ -28,88 +28,111 @@ class BatchLoop:
 
     loader: int
     epoch: int
-    ordinal: int  # how many loops over the loader this epoch had before, such as a peek at one batch
+    index_in_epoch: int  # how many loops over the loader this epoch had before, such as a peek at one batch
     is_real: bool  # False if the script only repeats a finished epoch, or training is over
-    is_for: bool = True  # False if the script takes the batches by ``next``
-    batches: int = 0  # how many the script has got, also before a restart
-    stepped_at: int | None = None  # the value of ``batches`` at the script's last ``optimizer.step()``
-    is_waiting: bool = True  # True while the script waits for a batch
-    is_over: bool = False
+    is_for_loop: bool = True  # False if the script takes the batches by ``next``
+    num_batches: int = 0  # how many the script has got, also before a restart
+    last_step_batch: int | None = None  # the value of ``num_batches`` at the script's last ``optimizer.step()``
+    is_waiting_for_batch: bool = True
+    is_finished: bool = False
 
     @property
     def key(self) -> tuple[int, int, int]:
-        return self.loader, self.epoch, self.ordinal
+        return self.loader, self.epoch, self.index_in_epoch
 
 
 class VariableSaver:
-    """Serializes the script's changed variables, up to ``limit_bytes``. ``tell`` prints a warning for the user."""
+    """Serializes the script's changed variables, up to ``limit_bytes``. ``notify_user`` prints a warning for the
+    user."""
 
     def __init__(
         self,
         calls: VariableCalls,
-        keeper: ScriptState,
+        script_state: ScriptState,
         dist_optimizers: Sequence[DistOptimizerBase],
-        logs: LogFiles,
+        logs: LogFileTracker,
         limit_bytes: int,
-        tell: Callable[[str], None],
+        notify_user: Callable[[str], None],
     ) -> None:
-        self._calls, self._keeper, self._dist_optimizers = calls, keeper, dist_optimizers
-        self._limit_bytes, self._tell = limit_bytes, tell
-        self.variables, self.logs, self.budget = Variables(self._new_capture), logs, TimeBudget()
-        self.training_began_s: float | None = None
-        self.initial_random: list[bytes] = []  # the global generators before training
-        self.kept_state = KeptState(keeper, dist_optimizers, limit_bytes)
-        self.is_alone: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
+        self._variable_calls, self._script_state, self._dist_optimizers = calls, script_state, dist_optimizers
+        self._limit_bytes, self._notify_user = limit_bytes, notify_user
+        self.variables, self.log_files, self.time_budget = (
+            VariableTracker(self._new_capture),
+            logs,
+            SnapshotTimeBudget(),
+        )
+        self.training_start_s: float | None = None
+        self.initial_rng_states: list[bytes] = []  # the global generators before training
+        self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
+        self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
         self._has_warned = False
 
-    def _new_capture(self) -> Capture:
-        keeper, optimizers = self._keeper, [dist_optimizer.optimizer for dist_optimizer in self._dist_optimizers]
-        layers = (layer for model in keeper.models for layer in model.modules())  # one walk for both kinds
-        wrapped = [t for one in layers for t in (*one._parameters.values(), *one._buffers.values()) if t is not None]
-        wrapped += [tensor for dist_optimizer in self._dist_optimizers for tensor in dist_optimizer.with_windows]
-        settings = [part for one in optimizers for part in (one.param_groups, *one.param_groups, one.state)]
-        kept = (*keeper.objects, *keeper.values, *keeper.find_schedulers(self._dist_optimizers), *optimizers, *settings)
-        return Capture(wrapped, set(map(id, kept)))
+    def _new_capture(self) -> ValueCapture:
+        script_state, optimizers = (
+            self._script_state,
+            [dist_optimizer.optimizer for dist_optimizer in self._dist_optimizers],
+        )
+        layers = (layer for model in script_state.models for layer in model.modules())  # one walk for both kinds
+        wrapped = [
+            t for owner in layers for t in (*owner._parameters.values(), *owner._buffers.values()) if t is not None
+        ]
+        wrapped += [
+            tensor for dist_optimizer in self._dist_optimizers for tensor in dist_optimizer.params_with_active_rows
+        ]
+        settings = [part for owner in optimizers for part in (owner.param_groups, *owner.param_groups, owner.state)]
+        tracked = (
+            *script_state.kept_objects,
+            *script_state.kept_values,
+            *script_state.find_schedulers(self._dist_optimizers),
+            *optimizers,
+            *settings,
+        )
+        return ValueCapture(wrapped, set(map(id, tracked)))
 
     def is_between_steps(self, loop: BatchLoop) -> bool:
         """True if every batch that the script has got would count as trained on, should the worker die now."""
-        has_local_steps = any(one.inner is not None and one.inner.steps for one in self._dist_optimizers)
-        return loop.is_waiting and loop.stepped_at == loop.batches and not has_local_steps
+        has_local_steps = any(
+            dist_optimizer.inner_optimizer is not None and dist_optimizer.inner_optimizer.steps_in_period
+            for dist_optimizer in self._dist_optimizers
+        )
+        return loop.is_waiting_for_batch and loop.last_step_batch == loop.num_batches and not has_local_steps
 
-    def save(self, loop: BatchLoop, step: int) -> None:
-        began_s = time.thread_time()  # unlike the clock, this does not count other programs on a busy machine
-        snapshot = self.take(loop)
+    def save_snapshot(self, loop: BatchLoop, step: int) -> None:
+        start_s = time.thread_time()  # unlike the clock, this does not count other programs on a busy host
+        snapshot = self.take_snapshot(loop)
         taken_s, sending_s = time.thread_time(), time.monotonic()
         if snapshot:
-            self._calls.save_variables(loop.loader, snapshot)
-        self.budget.spend(taken_s - began_s + time.monotonic() - sending_s, step)
+            self._variable_calls.save_variables(loop.loader, snapshot)
+        self.time_budget.record_snapshot(taken_s - start_s + time.monotonic() - sending_s, step)
 
-    def take(self, loop: BatchLoop) -> bytes:
+    def take_snapshot(self, loop: BatchLoop) -> bytes:
         """Returns empty bytes if the script's values cannot be read."""
-        self.training_began_s = self.training_began_s or time.time()
+        self.training_start_s = self.training_start_s or time.time()
         try:
-            look = self.variables.look()
+            captured = self.variables.current_view()
             saved = SavedVariables(
-                loop=loop.key,
-                batches=loop.batches,
-                is_loop_over=loop.is_over,
-                changes=self.variables.changes(look, self._limit_bytes),
-                positions=loop_positions(look.scopes),
-                generators=[b"" if state in self.initial_random else state for state in global_states()],
-                source=source_checksum(look.scopes.values()),
-                kept=[*self._keeper.values.state()],
-                log_sizes=self.logs.flushed_sizes(),
-                training_began_s=self.training_began_s,
-                kept_state=self.kept_state.take() if self.is_alone() else None,
+                loop_id=loop.key,
+                num_batches=loop.num_batches,
+                is_loop_finished=loop.is_finished,
+                changes=self.variables.collect_changes(captured, self._limit_bytes),
+                loop_positions=loop_positions(captured.scopes),
+                rng_states=[b"" if state in self.initial_rng_states else state for state in global_rng_states()],
+                source_checksum=source_checksum(captured.scopes.values()),
+                kept_names=[*self._script_state.kept_values.state_dict()],
+                log_sizes=self.log_files.flush_and_get_sizes(),
+                training_start_s=self.training_start_s,
+                kept_state=self.kept_state.capture() if self.is_only_worker() else None,
             )
             return msgspec.msgpack.encode(saved)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one
-            self.warn_of(error)
+            self.warn_of_error(error)
             return b""
 
-    def warn_of(self, error: Exception) -> None:
+    def warn_of_error(self, error: Exception) -> None:
         if not self._has_warned:
             self._has_warned = True
             what = f"the script's variables could not be read: {type(error).__name__}: {error}"
             why = "after a failure or a resume, the script gets older values, or none"
-            self._tell(warning(what, why=why, fix="keep what matters with run.keep, and add --save-variables 0"))
+            self._notify_user(
+                format_warning(what, why=why, fix="keep what matters with run.keep, and add --save-variables 0")
+            )

@@ -12,155 +12,182 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from paceline.core.exchange.partial_buffer_updates import MARKS, PartlyWritten, is_statistic, taken_from_one
-from paceline.core.memory.worker_slot import carve_vectors
-from paceline.core.params.flat_layout import FlatLayout, same_bits
-from paceline.system.segment import Memory, page_up
+from paceline.core.exchange.partial_buffer_updates import (
+    COPY_MASK_NAME,
+    PartialUpdateDetector,
+    has_running_stats,
+    unaveraged_buffer_indices,
+)
+from paceline.core.memory.worker_slot import vector_views
+from paceline.core.params.flat_layout import FlatLayout, is_bitwise_equal
+from paceline.system.segment import MappedMemory, round_up_to_page
 
-_COPIES = 2  # space for two epochs: a fast worker writes the next epoch's buffers while others read the current ones
+# Space for two epochs: a fast worker writes the next epoch's buffers while others read the current ones.
+_COPIES_PER_WORKER = 2
 
 
-def size_bytes(table: FlatLayout, workers: int) -> int:
-    return page_up(workers * _COPIES * 8) + workers * _COPIES * page_up(max(table.offsets_bytes()[""], 1))
+def buffer_memory_bytes(layout: FlatLayout, num_workers: int) -> int:
+    return round_up_to_page(num_workers * _COPIES_PER_WORKER * 8) + num_workers * _COPIES_PER_WORKER * round_up_to_page(
+        max(layout.offsets_bytes()[""], 1)
+    )
 
 
-def by_place(table: FlatLayout, workers: int) -> tuple[tuple[int, int, int], ...]:
+def per_worker_regions(layout: FlatLayout, num_workers: int) -> tuple[tuple[int, int, int], ...]:
     """Returns where the buffers are in shared memory: (start, bytes for each worker, number of workers)."""
-    return ((page_up(workers * _COPIES * 8), _COPIES * page_up(max(table.offsets_bytes()[""], 1)), workers),)
+    return (
+        (
+            round_up_to_page(num_workers * _COPIES_PER_WORKER * 8),
+            _COPIES_PER_WORKER * round_up_to_page(max(layout.offsets_bytes()[""], 1)),
+            num_workers,
+        ),
+    )
 
 
 class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
     """The buffers of ``model``, looked up by name at each access.
 
-    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``). If ``alike`` is True, such a
-    tensor is ignored when its shape or dtype differs from the original's.
+    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``). If ``require_same_layout`` is
+    True, such a tensor is ignored when its shape or dtype differs from the original's.
     """
 
-    def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]], *, alike: bool = False) -> None:
-        self._model, self._before, self._alike = model, list(buffers), alike
+    def __init__(
+        self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]], *, require_same_layout: bool = False
+    ) -> None:
+        self._model, self._original_buffers, self._require_same_layout = model, list(buffers), require_same_layout
 
     def __len__(self) -> int:
-        return len(self._before)
+        return len(self._original_buffers)
 
-    def __getitem__(self, place: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]  # nobody slices them
-        name, before = self._before[place]
-        now = getattr(*self._place_of(name), None)
-        if not isinstance(now, torch.Tensor):
-            return name, before
-        fits = not self._alike or (now.shape, now.dtype) == (before.shape, before.dtype)
-        return name, now if fits else before
+    def __getitem__(self, index: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]  # nobody slices them
+        name, original = self._original_buffers[index]
+        current = getattr(*self._module_and_attribute(name), None)
+        if not isinstance(current, torch.Tensor):
+            return name, original
+        fits = not self._require_same_layout or (current.shape, current.dtype) == (original.shape, original.dtype)
+        return name, current if fits else original
 
-    def set(self, place: int, value: torch.Tensor) -> None:
+    def assign(self, index: int, value: torch.Tensor) -> None:
         """Copies ``value`` into the buffer, or assigns a new tensor if the shapes differ."""
-        name, buffer = self[place]
+        name, buffer = self[index]
         if buffer.shape == value.shape:
             with torch.no_grad():
                 buffer.copy_(value)
         else:
-            setattr(*self._place_of(name), value.to(buffer))
+            setattr(*self._module_and_attribute(name), value.to(buffer))
 
-    def _place_of(self, name: str) -> tuple[nn.Module, str]:
+    def _module_and_attribute(self, name: str) -> tuple[nn.Module, str]:
         module, _, key = name.rpartition(".")
         return self._model.get_submodule(module), key
 
 
-class AlikeBuffers(ModelBuffers):
+class BuffersWithCopyMask(ModelBuffers):
     """A model's buffers, followed by one extra tensor: a mask with a byte for each buffer.
 
     A 1 in the mask means that the buffer must be copied from one worker instead of averaged over all workers.
     """
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]]) -> None:
-        super().__init__(model, buffers, alike=True)
-        self._marks = torch.zeros(len(buffers), dtype=torch.uint8)
-        self._looks = {
-            place: PartlyWritten()
-            for place, (name, buffer) in enumerate(buffers)
-            if buffer.is_floating_point() and not is_statistic(self._place_of(name)[0])
+        super().__init__(model, buffers, require_same_layout=True)
+        self._copy_mask = torch.zeros(len(buffers), dtype=torch.uint8)
+        self._detectors = {
+            index: PartialUpdateDetector()
+            for index, (name, buffer) in enumerate(buffers)
+            if buffer.is_floating_point() and not has_running_stats(self._module_and_attribute(name)[0])
         }
 
     def __len__(self) -> int:
         return super().__len__() + 1
 
-    def __getitem__(self, place: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]
-        return (MARKS, self._marks) if place == len(self._marks) else super().__getitem__(place)
+    def __getitem__(self, index: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]
+        return (COPY_MASK_NAME, self._copy_mask) if index == len(self._copy_mask) else super().__getitem__(index)
 
-    def look(self) -> None:
+    def detect_partial_updates(self) -> None:
         """Detects buffers of which a step overwrites only some values, such as a queue. Called after each step."""
-        for place, look in list(self._looks.items()):
-            if look.look(self[place][1]):
-                self._marks[place] = 1
-            if look.is_known:
-                del self._looks[place]
+        for index, detector in list(self._detectors.items()):
+            if detector.detect(self[index][1]):
+                self._copy_mask[index] = 1
+            if detector.has_decided:
+                del self._detectors[index]
 
 
-class Buffers:
-    """Averages the buffers ``named`` over all workers, through shared ``memory`` with the layout of ``table``."""
+class BufferAverager:
+    """Averages the buffers ``named_buffers`` over all workers, through shared ``memory`` with the layout of
+    ``layout``."""
 
     def __init__(
-        self, memory: Memory, table: FlatLayout, named: Sequence[tuple[str, torch.Tensor]], rank: int, workers: int
+        self,
+        memory: MappedMemory,
+        layout: FlatLayout,
+        named_buffers: Sequence[tuple[str, torch.Tensor]],
+        rank: int,
+        num_workers: int,
     ) -> None:
-        self._named, self._rank, self._workers = named, rank, workers
-        self._weights = memoryview(memory)[: workers * _COPIES * 8].cast("d")
-        first, each = page_up(workers * _COPIES * 8), page_up(max(table.offsets_bytes()[""], 1))
-        self._views = []
-        for place in range(workers * _COPIES):
-            vectors = carve_vectors(memory, first + place * each, table.sizes)
-            self._views.append([table.view(entry, vectors[entry.dtype]) for entry in table.entries])
+        self._named_buffers, self._rank, self._num_workers = named_buffers, rank, num_workers
+        self._weights = memoryview(memory)[: num_workers * _COPIES_PER_WORKER * 8].cast("d")
+        start_bytes, stride_bytes = (
+            round_up_to_page(num_workers * _COPIES_PER_WORKER * 8),
+            round_up_to_page(max(layout.offsets_bytes()[""], 1)),
+        )
+        self._shared_views = []
+        for slot in range(num_workers * _COPIES_PER_WORKER):
+            vectors = vector_views(memory, start_bytes + slot * stride_bytes, layout.vector_sizes)
+            self._shared_views.append([layout.param_view(entry, vectors[entry.dtype]) for entry in layout.entries])
 
-    def publish_buffers(self, number: int, weight: float, member: int | None = None) -> None:
-        """Copies this worker's buffers to shared memory after epoch or step ``number``.
+    def publish_buffers(self, step: int, weight: float, member: int | None = None) -> None:
+        """Copies this worker's buffers to shared memory after epoch or step ``step``.
 
         ``weight`` says how much they count in the average. ``member`` is the rank to store them under (default: this
         one).
         """
-        place = self._place(number, self._rank if member is None else member)
+        slot = self._slot_index(step, self._rank if member is None else member)
         with torch.no_grad():
-            for view, (_, tensor) in zip(self._views[place], self._named, strict=True):
+            for view, (_, tensor) in zip(self._shared_views[slot], self._named_buffers, strict=True):
                 view.copy_(tensor)
         # Written last, so that half-copied buffers are not averaged if this process is killed.
-        self._weights[place] = weight
+        self._weights[slot] = weight
 
-    def equal(self, number: int, member: int) -> bool:
-        """True if this worker's buffers are bitwise equal to those published for ``member`` after step ``number``."""
-        views = self._views[self._place(number, member)]
-        return all(same_bits(view, tensor.cpu()) for view, (_, tensor) in zip(views, self._named, strict=True))
+    def matches_published(self, step: int, member: int) -> bool:
+        """True if this worker's buffers are bitwise equal to those published for ``member`` after step ``step``."""
+        views = self._shared_views[self._slot_index(step, member)]
+        return all(
+            is_bitwise_equal(view, tensor.cpu()) for view, (_, tensor) in zip(views, self._named_buffers, strict=True)
+        )
 
-    def forget(self) -> None:
+    def discard_published(self) -> None:
         """Discards the buffers that an earlier process with this rank has stored, so that they are not averaged."""
-        for number in range(_COPIES):
-            self._weights[self._place(number, self._rank)] = 0.0
+        for copy_index in range(_COPIES_PER_WORKER):
+            self._weights[self._slot_index(copy_index, self._rank)] = 0.0
 
-    def average(self, number: int, members: Sequence[int]) -> None:
+    def average(self, step: int, members: Sequence[int]) -> None:
         """Sets this worker's buffers to the average over ``members``. Each must have called ``publish_buffers``."""
-        places = [self._place(number, member) for member in members]
-        places = [place for place in places if self._weights[place] > 0]
-        total = sum(self._weights[place] for place in places)
-        if not places:
+        slots = [self._slot_index(step, member) for member in members]
+        slots = [slot for slot in slots if self._weights[slot] > 0]
+        total = sum(self._weights[slot] for slot in slots)
+        if not slots:
             return
-        from_one = self._taken_from_one(places)
+        unaveraged = self._unaveraged_indices(slots)
         with torch.no_grad():
-            for index, (_, tensor) in enumerate(self._named):
-                given = [self._views[place][index] for place in places]
-                if index in from_one or all(same_bits(given[0], one) for one in given[1:]):
-                    tensor.copy_(given[0])  # a buffer that is equal on all workers, or a queue, is not averaged
+            for index, (_, tensor) in enumerate(self._named_buffers):
+                values = [self._shared_views[slot][index] for slot in slots]
+                if index in unaveraged or all(is_bitwise_equal(values[0], value) for value in values[1:]):
+                    tensor.copy_(values[0])  # a buffer that is equal on all workers, or a queue, is not averaged
                 elif tensor.is_floating_point() or tensor.is_complex():
-                    wide = torch.zeros_like(given[0], dtype=torch.promote_types(tensor.dtype, torch.float32))
-                    for place, one in zip(places, given, strict=True):
-                        wide.add_(one, alpha=self._weights[place] / total)
-                    tensor.copy_(wide)
+                    weighted_sum = torch.zeros_like(values[0], dtype=torch.promote_types(tensor.dtype, torch.float32))
+                    for slot, value in zip(slots, values, strict=True):
+                        weighted_sum.add_(value, alpha=self._weights[slot] / total)
+                    tensor.copy_(weighted_sum)
                 else:
-                    most = given[0].clone()
-                    for one in given[1:]:
-                        torch.maximum(most, one, out=most)
-                    tensor.copy_(most)
+                    maximum = values[0].clone()
+                    for value in values[1:]:
+                        torch.maximum(maximum, value, out=maximum)
+                    tensor.copy_(maximum)
 
-    def _taken_from_one(self, places: Sequence[int]) -> set[int]:
-        *names, last = [name for name, _ in self._named]
-        if last != MARKS:
+    def _unaveraged_indices(self, slots: Sequence[int]) -> set[int]:
+        *names, last = [name for name, _ in self._named_buffers]
+        if last != COPY_MASK_NAME:
             return set()
-        marks = torch.stack([self._views[place][-1] for place in places]).amax(0)
-        return taken_from_one(names, marks.tolist())
+        copy_mask = torch.stack([self._shared_views[slot][-1] for slot in slots]).amax(0)
+        return unaveraged_buffer_indices(names, copy_mask.tolist())
 
-    def _place(self, number: int, worker: int) -> int:
-        return worker * _COPIES + number % _COPIES
+    def _slot_index(self, step: int, worker: int) -> int:
+        return worker * _COPIES_PER_WORKER + step % _COPIES_PER_WORKER

@@ -12,32 +12,32 @@ from collections.abc import Callable
 import torch
 
 
-class ClippingFactor:
+class ClipCoefTracker:
     """Remembers how the script has clipped its gradients after they were sent to compute their norm.
 
-    The callback ``is_scaled_by(factor)`` must return True if each gradient equals the sent one times ``factor``.
-    ``factor`` is None if the script has not clipped.
+    The callback ``is_scaled_by(clip_coef)`` must return True if each gradient equals the sent one times ``clip_coef``.
+    ``clip_coef`` is None if the script has not clipped.
     """
 
     def __init__(self, is_scaled_by: Callable[[torch.Tensor | None], bool]) -> None:
         self._is_scaled_by = is_scaled_by
-        self._is_sent = False
-        self._factor: torch.Tensor | None = None
+        self._was_sent_for_norm = False
+        self._clip_coef: torch.Tensor | None = None
 
-    def measured(self, *, usable: bool) -> None:
-        """Called after the gradients were sent to compute their norm. ``usable``: the optimizer step may reuse them."""
-        self._is_sent, self._factor = usable, None
+    def on_norm_computed(self, *, is_reusable: bool) -> None:
+        """Called after the gradients were sent to compute their norm. ``is_reusable``: the optimizer step may reuse
+        them."""
+        self._was_sent_for_norm, self._clip_coef = is_reusable, None
 
-    def clipped(self, factor: torch.Tensor) -> None:
-        """Records that gradient clipping has multiplied the script's gradients by ``factor``."""
-        self._factor = factor
+    def on_clipped(self, clip_coef: torch.Tensor) -> None:
+        self._clip_coef = clip_coef
 
-    def find(self) -> float | None:
+    def reusable_clip_coef(self) -> float | None:
         """Returns the clipping factor to apply to the gradients already sent, or None if they must be sent again."""
-        if not self._is_sent:
+        if not self._was_sent_for_norm:
             return None
-        factor = 1.0 if self._factor is None else float(self._factor)
-        return factor if 0 < factor < math.inf and self._is_scaled_by(self._factor) else None
+        clip_coef = 1.0 if self._clip_coef is None else float(self._clip_coef)
+        return clip_coef if 0 < clip_coef < math.inf and self._is_scaled_by(self._clip_coef) else None
 
-    def forget(self) -> None:
-        self._is_sent, self._factor = False, None
+    def reset(self) -> None:
+        self._was_sent_for_norm, self._clip_coef = False, None

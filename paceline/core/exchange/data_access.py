@@ -11,79 +11,83 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-_usual: Any = torch.Tensor.data
-_uses = 0
-_IS_USED = "_paceline_data_is_used"  # name of a flag on a gradient tensor: True once its ``.data`` was accessed
+_original_data_property: Any = torch.Tensor.data
+_num_accesses = 0
+_ACCESSED_FLAG = "_paceline_data_is_used"  # name of a flag on a gradient tensor: True once its ``.data`` was accessed
 
 
-def watch() -> None:
+def watch_parameters() -> None:
     """Begins to count how often ``data`` of any ``nn.Parameter`` is read or assigned."""
     if "data" not in vars(nn.Parameter):
-        nn.Parameter.data = property(_get, _set)  # type: ignore[assignment]
+        nn.Parameter.data = property(_get_parameter_data, _set_parameter_data)  # type: ignore[assignment]
 
 
-def uses() -> int:
+def num_data_accesses() -> int:
     """Returns how often ``data`` of any parameter was read or assigned."""
-    return _uses
+    return _num_accesses
 
 
 def watch_gradient(gradient: torch.Tensor) -> None:
     """Starts to record whether ``gradient.data`` is read or assigned."""
-    if vars(torch.Tensor).get("data") is not _watched:
-        torch.Tensor.data = _watched  # type: ignore[assignment]
-    setattr(gradient, _IS_USED, False)
+    if vars(torch.Tensor).get("data") is not _gradient_data_property:
+        torch.Tensor.data = _gradient_data_property  # type: ignore[assignment]
+    setattr(gradient, _ACCESSED_FLAG, False)
 
 
-class GradientMark(NamedTuple):
+class GradientVersion(NamedTuple):
     """A gradient and its ``_version`` at some moment, to notice later changes."""
 
     gradient: torch.Tensor
     version: int
 
     @staticmethod
-    def of(gradient: torch.Tensor) -> GradientMark:
-        if not hasattr(gradient, _IS_USED):
+    def capture(gradient: torch.Tensor) -> GradientVersion:
+        if not hasattr(gradient, _ACCESSED_FLAG):
             watch_gradient(gradient)
-        return GradientMark(gradient, gradient._version)
+        return GradientVersion(gradient, gradient._version)
 
-    def is_of(self, gradient: torch.Tensor | None, *, writes: int = 0) -> bool:
-        """True if ``gradient`` is the remembered tensor and was modified in place exactly ``writes`` times since.
+    def matches(self, gradient: torch.Tensor | None, *, num_writes: int = 0) -> bool:
+        """True if ``gradient`` is the remembered tensor and was modified in place exactly ``num_writes`` times since.
 
         Always False if its ``.data`` was accessed since ``watch_gradient``.
         """
-        marked = self.gradient
-        return gradient is marked and marked._version == self.version + writes and not getattr(marked, _IS_USED)
+        captured = self.gradient
+        return (
+            gradient is captured
+            and captured._version == self.version + num_writes
+            and not getattr(captured, _ACCESSED_FLAG)
+        )
 
 
-def replace(parameter: nn.Parameter, values: torch.Tensor) -> None:
+def set_data_untracked(parameter: nn.Parameter, values: torch.Tensor) -> None:
     """Assigns ``parameter.data`` without counting it as an access by the script."""
-    _usual.__set__(parameter, values)
+    _original_data_property.__set__(parameter, values)
 
 
-def _get(parameter: nn.Parameter) -> torch.Tensor:
-    global _uses
-    _uses += 1
-    values: torch.Tensor = _usual.__get__(parameter)
+def _get_parameter_data(parameter: nn.Parameter) -> torch.Tensor:
+    global _num_accesses
+    _num_accesses += 1
+    values: torch.Tensor = _original_data_property.__get__(parameter)
     return values
 
 
-def _set(parameter: nn.Parameter, values: torch.Tensor) -> None:
-    global _uses
-    _uses += 1
-    _usual.__set__(parameter, values)
+def _set_parameter_data(parameter: nn.Parameter, values: torch.Tensor) -> None:
+    global _num_accesses
+    _num_accesses += 1
+    _original_data_property.__set__(parameter, values)
 
 
-def _get_watched(tensor: torch.Tensor) -> torch.Tensor:
-    if hasattr(tensor, _IS_USED):
-        setattr(tensor, _IS_USED, True)
-    values: torch.Tensor = _usual.__get__(tensor)
+def _get_gradient_data(tensor: torch.Tensor) -> torch.Tensor:
+    if hasattr(tensor, _ACCESSED_FLAG):
+        setattr(tensor, _ACCESSED_FLAG, True)
+    values: torch.Tensor = _original_data_property.__get__(tensor)
     return values
 
 
-def _set_watched(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    if hasattr(tensor, _IS_USED):
-        setattr(tensor, _IS_USED, True)
-    _usual.__set__(tensor, values)
+def _set_gradient_data(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    if hasattr(tensor, _ACCESSED_FLAG):
+        setattr(tensor, _ACCESSED_FLAG, True)
+    _original_data_property.__set__(tensor, values)
 
 
-_watched = property(_get_watched, _set_watched)
+_gradient_data_property = property(_get_gradient_data, _set_gradient_data)

@@ -1,4 +1,4 @@
-"""The part of a wrapped optimizer that is the same for workers on the coordinator's machine and on others."""
+"""The part of a wrapped optimizer that is the same for workers on the coordinator's host and on others."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from torch.utils.hooks import RemovableHandle
 
 from paceline.config import Job
 from paceline.core.exchange.local_sgd import InnerOptimizer
-from paceline.core.exchange.replica import Replica
-from paceline.core.exchange.spec import describe
+from paceline.core.exchange.optimizer_spec import build_optimizer_spec
+from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params import optimizers
-from paceline.core.params.flat_layout import is_window, trained_by
+from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
 from paceline.paces import Pace
 
 
@@ -21,16 +21,16 @@ class DistOptimizerBase:
     """Base class of a wrapped optimizer, with its parameters, hyper-parameters and local steps.
 
     Subclasses send gradients and receive parameters: ``DistOptimizer`` through shared memory, ``RemoteOptimizer`` over
-    the network, for a worker on another machine.
+    the network, for a worker on another host.
     """
 
-    replica: Replica
+    replica: ParameterReplica
 
     def __init__(
         self,
         optimizer: optim.Optimizer,
         names: dict[int, str],
-        with_rows: set[int],
+        sparse_param_ids: set[int],
         job: Job,
         pace: Pace,
         *,
@@ -38,61 +38,67 @@ class DistOptimizerBase:
     ) -> None:
         """Describes the optimizer for the other workers. Raises ConfigError if it is not supported.
 
-        ``names`` maps ``id(parameter)`` to its name. ``with_rows`` has the ids of parameters with sparse gradients.
-        ``backend`` is "nccl" or "gloo" if a process group averages the gradients.
+        ``names`` maps ``id(parameter)`` to its name. ``sparse_param_ids`` has the ids of parameters with sparse
+        gradients. ``backend`` is "nccl" or "gloo" if a process group averages the gradients.
         """
         self.optimizer = optimizer
-        self.parameters: list[nn.Parameter] = [parameter for _, parameter in trained_by(optimizer)]
-        windows = [p for group in optimizer.param_groups for p in group["params"] if is_window(p)]
+        self.parameters: list[nn.Parameter] = [parameter for _, parameter in trainable_parameters(optimizer)]
+        active_rows = [p for group in optimizer.param_groups for p in group["params"] if is_active_rows_weight(p)]
         # The parameters, plus the local stand-ins for embedding tables that are kept on servers.
-        self.with_windows = self.parameters + windows
-        self.spec, self.stepped_by = describe(optimizer, names, with_rows, job, pace, backend=backend)
-        self.inner: InnerOptimizer | None = None  # takes local optimizer steps; None if every gradient is sent at once
-        self._shows_state: RemovableHandle | None = None
+        self.params_with_active_rows = self.parameters + active_rows
+        self.spec, self.global_optimizer = build_optimizer_spec(
+            optimizer, names, sparse_param_ids, job, pace, backend=backend
+        )
+        # Takes local optimizer steps; None if every gradient is sent at once.
+        self.inner_optimizer: InnerOptimizer | None = None
+        self._state_dict_hook: RemovableHandle | None = None
 
     @property
-    def steps_by(self) -> Any:
+    def local_stepper(self) -> Any:
         """The object that calls the original ``optimizer.step`` on this worker's own parameters. None if the optimizer
         updates only the parameters in shared memory."""
-        return self.inner
+        return self.inner_optimizer
 
     @property
-    def shares_state(self) -> bool:
+    def has_shared_state(self) -> bool:
         """False at ``--pace local``, where each worker's optimizer has a state of its own."""
-        return self.stepped_by is self.optimizer
+        return self.global_optimizer is self.optimizer
 
-    def retire(self) -> None:
-        """Removes the ``state_dict`` hook. Called when the optimizer is wrapped anew because it has more parameters."""
-        if self._shows_state is not None:
-            self._shows_state.remove()
+    def remove_hooks(self) -> None:
+        """Removes the ``state_dict`` hook. Called when the optimizer is wrapped again because it has more
+        parameters."""
+        if self._state_dict_hook is not None:
+            self._state_dict_hook.remove()
 
-    def _share_state(self, show: Callable[[], None]) -> None:
-        """From now on, all workers share the optimizer's state. ``show`` copies it to ``optimizer.state`` before the
-        script reads ``optimizer.state_dict()``. Does nothing if the worker takes local steps."""
-        if self.shares_state and self.inner is None:
+    def _install_state_dict_hook(self, copy_state: Callable[[], None]) -> None:
+        """From now on, all workers share the optimizer's state. ``copy_state`` copies it to ``optimizer.state`` before
+        the script reads ``optimizer.state_dict()``. Does nothing if the worker takes local steps."""
+        if self.has_shared_state and self.inner_optimizer is None:
             self.optimizer.state.clear()
-            self._shows_state = self.optimizer.register_state_dict_pre_hook(lambda _: show())
+            self._state_dict_hook = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
 
-    def forget_gradients(self) -> None:
-        for parameter in self.with_windows:
+    def clear_gradients(self) -> None:
+        for parameter in self.params_with_active_rows:
             parameter.grad = None
 
     # --- for checkpoints ---
 
     @property
-    def settings(self) -> list[optimizers.Group]:
-        return optimizers.settings(self.optimizer)
+    def hyperparameters(self) -> list[optimizers.ParamGroup]:
+        return optimizers.get_hyperparameters(self.optimizer)
 
-    def load_settings(self, groups: Sequence[optimizers.Group]) -> None:
-        optimizers.load_settings(self.optimizer, groups)
+    def load_hyperparameters(self, groups: Sequence[optimizers.ParamGroup]) -> None:
+        optimizers.load_hyperparameters(self.optimizer, groups)
 
-    def own_state(self) -> dict[int, dict[str, Any]]:
+    def local_state(self) -> dict[int, dict[str, Any]]:
         """Returns the state of this worker's own optimizer, by parameter index. Empty without local steps."""
-        if self.inner is None:
+        if self.inner_optimizer is None:
             return {}
         state = self.optimizer.state
         return {index: dict(state[p]) for index, p in enumerate(self.parameters) if p in state}
 
-    def load_own_state(self, state: dict[int, dict[str, Any]]) -> None:
-        if self.inner is not None:
-            optimizers.load_state(self.optimizer, ((self.parameters[index], own) for index, own in state.items()))
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
+        if self.inner_optimizer is not None:
+            optimizers.load_state(
+                self.optimizer, ((self.parameters[index], param_state) for index, param_state in state.items())
+            )

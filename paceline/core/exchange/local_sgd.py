@@ -9,72 +9,92 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from paceline.core.exchange.replica import Replica
-from paceline.core.exchange.synchronizer import GO_ON, PushMetadata
+from paceline.core.exchange.replica import ParameterReplica
+from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata
 from paceline.paces import Pace
 
-_LOOKS = 100  # number of initial local steps in which the script is checked for modifying parameters
+_NUM_EDIT_CHECKS = 100  # number of initial local steps in which the script is checked for modifying parameters
 
 
 class InnerOptimizer:
-    """Takes local optimizer steps, and writes their result for the other workers after each ``every`` steps.
+    """Takes local optimizer steps, and writes their result for the other workers after each ``period_steps`` steps.
 
-    If ``sums`` is True, the result is the sum of the gradients; otherwise it is the shared parameters minus the
-    worker's own. Each increment of the attribute ``doublings`` doubles the interval.
+    If ``sums_gradients`` is True, the result is the sum of the gradients; otherwise it is the shared parameters minus
+    the worker's own. Each increment of the attribute ``period_doublings`` doubles the interval.
     """
 
-    def __init__(self, replica: Replica, every: int, *, sums: bool) -> None:
-        self._replica, self._every, self._sums = replica, every, sums
-        self.own_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
-        self.doublings = 0
-        self._void = True
-        self._weight, self._loss, self._then, self._place = 0.0, (0.0, 0.0), GO_ON, (0, 0)
-        self.steps = 0
-        self._looks = _LOOKS if sums else 0  # steps left in which to check whether the script changes parameters
-        self._fingerprint: list[float] | None = None  # norms of the parameters after the last local step
+    def __init__(self, replica: ParameterReplica, period_steps: int, *, sums_gradients: bool) -> None:
+        self._replica, self._period_steps, self._sums_gradients = replica, period_steps, sums_gradients
+        self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
+        self.period_doublings = 0
+        self._has_no_valid_gradient = True
+        self._total_weight, self._loss, self._next_action, self._data_position = (
+            0.0,
+            (0.0, 0.0),
+            ACTION_CONTINUE,
+            (0, 0),
+        )
+        self.steps_in_period = 0
+        # Steps left in which to check whether the script changes parameters.
+        self._remaining_edit_checks = _NUM_EDIT_CHECKS if sums_gradients else 0
+        self._parameter_norms: list[float] | None = None  # norms of the parameters after the last local step
         # True if the script has modified parameters between steps; such changes are never sent.
         self.has_lost_edits = False
 
     def step_locally(self, push: PushMetadata) -> bool:
         """Takes one local step. Returns True if the result must be sent now. A negative ``push.weight`` means that the
         gradient was not finite: the parameters stay unchanged."""
-        if self._looks:
-            self._looks -= 1
-            self.has_lost_edits = self._fingerprint not in (None, self._replica.fingerprint())
+        if self._remaining_edit_checks:
+            self._remaining_edit_checks -= 1
+            self.has_lost_edits = self._parameter_norms not in (None, self._replica.parameter_norms())
         if push.weight >= 0:
-            if self._sums:
-                self._replica.add_gradients(first=self._void)
-            self.own_step()
-            self._void = False
-        self.note_parameters()
-        self.steps += 1
-        self._weight += max(push.weight, 0.0)
-        self._loss, self._place = push.loss, push.place
-        self._then = max(self._then, push.then)
-        return self.steps >= self._every << self.doublings
+            if self._sums_gradients:
+                self._replica.accumulate_gradients(is_first=self._has_no_valid_gradient)
+            self.original_step()
+            self._has_no_valid_gradient = False
+        self.record_parameter_norms()
+        self.steps_in_period += 1
+        self._total_weight += max(push.weight, 0.0)
+        self._loss, self._data_position = push.loss_sum_and_samples, push.data_position
+        self._next_action = max(self._next_action, push.next_action)
+        return self.steps_in_period >= self._period_steps << self.period_doublings
 
-    def note_parameters(self) -> None:
+    def record_parameter_norms(self) -> None:
         """Stores the parameters' norms, to notice changes by the script."""
-        self._fingerprint = self._replica.fingerprint() if self._looks else None
+        self._parameter_norms = self._replica.parameter_norms() if self._remaining_edit_checks else None
 
-    def write_period(self) -> PushMetadata:
+    def write_period_result(self) -> PushMetadata:
         """Writes the result of the local steps to shared memory, and returns its metadata (weight, loss, steps)."""
-        if not self._sums:
-            self._replica.write_difference()
-        push = PushMetadata(-1.0 if self._void else self._weight, self._loss, self._then, self.steps, self._place)
-        self.begin_period()
+        if not self._sums_gradients:
+            self._replica.write_outer_gradient()
+        push = PushMetadata(
+            -1.0 if self._has_no_valid_gradient else self._total_weight,
+            self._loss,
+            self._next_action,
+            self.steps_in_period,
+            self._data_position,
+        )
+        self.start_period()
         return push
 
-    def begin_period(self) -> None:
-        self._void, self._weight, self._loss, self._then, self.steps = True, 0.0, (0.0, 0.0), GO_ON, 0
+    def start_period(self) -> None:
+        self._has_no_valid_gradient, self._total_weight, self._loss, self._next_action, self.steps_in_period = (
+            True,
+            0.0,
+            (0.0, 0.0),
+            ACTION_CONTINUE,
+            0,
+        )
 
-    def brought(self) -> bool:
+    def reset_gradient_sum(self) -> bool:
         """Starts a new sum of gradients. Returns True if the previous sum included any gradient."""
-        was, self._void = not self._void, True
-        return was
+        had_gradient, self._has_no_valid_gradient = not self._has_no_valid_gradient, True
+        return had_gradient
 
 
-def make_inner(replica: Replica, pace: Pace) -> InnerOptimizer | None:
+def make_inner_optimizer(replica: ParameterReplica, pace: Pace) -> InnerOptimizer | None:
     return (
-        None if pace.sends_gradients else InnerOptimizer(replica, pace.local_steps, sums=not pace.averages_parameters)
+        None
+        if pace.sends_gradients
+        else InnerOptimizer(replica, pace.local_steps, sums_gradients=not pace.averages_parameters)
     )

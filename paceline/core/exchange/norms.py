@@ -9,33 +9,33 @@ from typing import Any
 import torch
 
 
-def rows_of(gradient: Any) -> torch.Tensor:
+def stored_values(gradient: Any) -> torch.Tensor:
     values: torch.Tensor = gradient._values() if gradient.is_sparse else gradient
     return values.detach()
 
 
-def norms_of(tensors: Sequence[torch.Tensor], order: float) -> torch.Tensor:
+def per_tensor_norms(tensors: Sequence[torch.Tensor], norm_type: float) -> torch.Tensor:
     """Returns each tensor's norm. The tensors may have several dtypes and devices."""
     with torch.no_grad():
-        norms: Sequence[torch.Tensor] = torch._foreach_norm(list(tensors), order)
+        norms: Sequence[torch.Tensor] = torch._foreach_norm(list(tensors), norm_type)
     if len({(norm.device, norm.dtype) for norm in norms}) > 1:
         norms = [norm.to(norms[0].device, torch.float64) for norm in norms]
     return torch.stack(list(norms)).to(torch.float64)
 
 
-def norm_of(tensors: Sequence[torch.Tensor], order: float) -> float:
+def total_norm(tensors: Sequence[torch.Tensor], norm_type: float) -> float:
     """Returns the norm of all values. Waits for the device."""
-    given = [tensor for tensor in tensors if tensor.numel()]  # an empty tensor has no largest value
-    return float(torch.linalg.vector_norm(norms_of(given, order), order)) if given else 0.0
+    nonempty = [tensor for tensor in tensors if tensor.numel()]  # an empty tensor has no largest value
+    return float(torch.linalg.vector_norm(per_tensor_norms(nonempty, norm_type), norm_type)) if nonempty else 0.0
 
 
 def is_finite(values: torch.Tensor) -> bool:
     """True if all values are finite. Computes their sum first, since a finite sum is enough."""
     if not (values.is_floating_point() or values.is_complex()):
         return True
-    wide = torch.float32 if values.dtype in (torch.float16, torch.bfloat16) else None
-    return cmath.isfinite(values.sum(dtype=wide).item()) or bool(torch.isfinite(values).all())
+    sum_dtype = torch.float32 if values.dtype in (torch.float16, torch.bfloat16) else None
+    return cmath.isfinite(values.sum(dtype=sum_dtype).item()) or bool(torch.isfinite(values).all())
 
 
-def dense(value: Any) -> Any:
+def densify(value: Any) -> Any:
     return value.to_dense() if isinstance(value, torch.Tensor) and value.is_sparse else value

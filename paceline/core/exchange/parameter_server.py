@@ -9,19 +9,19 @@ from typing import TypeAlias
 
 import msgspec
 
-from paceline.core.exchange.async_synchronizer import applied_by
-from paceline.core.exchange.gradient_push import SourcesOf, each_slot
+from paceline.core.exchange.async_synchronizer import responsible_member
+from paceline.core.exchange.gradient_push import GradientSourcesFn, per_slot_sources
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
-from paceline.core.exchange.shards import Shards
+from paceline.core.exchange.shards import ShardCache
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
-from paceline.core.params.optimizers import find_class
-from paceline.core.process.context import Context
+from paceline.core.params.optimizers import import_optimizer_class
+from paceline.core.process.process_context import ProcessContext
 from paceline.protocol import messages
 from paceline.protocol.server_group import server_group_size
-from paceline.protocol.sync_steps import WaitDone, Waiting, close_round, next_to_act
-from paceline.protocol.update_log import Entry
+from paceline.protocol.sync_steps import WaitDone, Waiting, find_contributors, next_awaited_worker
+from paceline.protocol.update_log import LogEntry
 from paceline.system import segment
 
 
@@ -32,116 +32,133 @@ class ServerShard:
         self,
         spec: OptimizerSpec,
         memory: OptimizerMemory,
-        published_as: int,
-        stepper: ShardUpdater,
-        applier: LogApplier,
+        publish_seq: int,
+        shard_updater: ShardUpdater,
+        log_applier: LogApplier,
     ) -> None:
-        self.spec, self.memory, self.published_as = spec, memory, published_as
-        self.stepper, self.applier = stepper, applier
-        self.without = 0  # number of the last synchronous step that the other servers took without this server
+        self.spec, self.memory, self.publish_seq = spec, memory, publish_seq
+        self.shard_updater, self.log_applier = shard_updater, log_applier
+        # Number of the last synchronous step that the other servers took without this server.
+        self.last_skipped_step = 0
         # The set of servers that took that step, encoded as an integer (protocol/server_group.py).
-        self.server_group_without = 0
+        self.skipped_step_server_group = 0
 
     # For a server on another host, a proxy overrides these methods: hosts/servers/remote_server_proxy.py.
 
     def last_step(self, member: int) -> int:
         """Returns the last step that server ``member`` has completed or, if it is remote, was asked to take."""
-        return self.memory.stepped[member]
+        return self.memory.last_applied_step[member]
 
-    def applied(self, part: int) -> int:
-        """Returns the number of the last log entry applied to shard ``part``, or sent to its remote server."""
-        return self.memory.applied[part]
+    def last_applied_entry(self, shard_index: int) -> int:
+        """Returns the number of the last log entry applied to shard ``shard_index``, or sent to its remote server."""
+        return self.memory.last_applied_entry[shard_index]
 
-    def owes_first(self) -> bool:
+    def has_pending_transfer(self) -> bool:
         """True if a remote server must first get the weights that the script has loaded, or send its own parameters."""
         return False
 
-    def pay(self) -> None:
+    def sync_remote_server(self) -> None:
         """Syncs a remote server with the coordinator: sends it a loaded checkpoint, or fetches its values."""
 
-    def serve_round(self, run_state: RunState, number: int, contributors: tuple[int, ...], rank: int) -> None:
-        """Updates this server's shard of the parameters in synchronous step ``number``."""
-        server_group = server_group_size(self.memory.slots[contributors[0]].server_group(number))
-        self.stepper.update_share(number, contributors, rank, server_group)
+    def apply_sync_step(self, run_state: RunState, step: int, contributors: tuple[int, ...], rank: int) -> None:
+        """Updates this server's shard of the parameters in synchronous step ``step``."""
+        server_group = server_group_size(self.memory.worker_slots[contributors[0]].server_group(step))
+        self.shard_updater.average_and_update(step, contributors, rank, server_group)
         if rank == 0:
-            self.memory.server_group[0] = server_group
-        self.memory.stepped[run_state.workers + rank] = number
-        run_state.notify(run_state.workers + rank)
+            self.memory.last_server_group[0] = server_group
+        self.memory.last_applied_step[run_state.max_workers + rank] = step
+        run_state.notify(run_state.max_workers + rank)
 
-    def apply(self, run_state: RunState, part: int, entry: Entry, rank: int) -> None:
-        """Applies a log entry to ``part`` of the parameters."""
-        self.applier.apply(part, entry)
-        run_state.notify(run_state.workers + rank)
+    def apply_log_entry(self, run_state: RunState, shard_index: int, entry: LogEntry, rank: int) -> None:
+        """Applies a log entry to ``shard_index`` of the parameters."""
+        self.log_applier.apply_entry(shard_index, entry)
+        run_state.notify(run_state.max_workers + rank)
 
-    def is_known(self, server_group: int, member: int) -> bool:
+    def may_server_exit(self, server_group: int, member: int) -> bool:
         """True if server ``member`` may exit: its work is done, and the workers already use the new set of servers.
 
         ``server_group`` is that set, encoded as an integer (protocol/server_group.py).
         """
         memory = self.memory
-        if not self.spec.parts:
-            return 0 < self.without == max(memory.pushed) and self.server_group_without == server_group
-        seen = memory.log.seen
-        return seen > 0 and memory.log.entry(seen).server_group == server_group and not self._owes(seen, member)
+        if not self.spec.num_async_shards:
+            return (
+                0 < self.last_skipped_step == max(memory.last_pushed_step)
+                and self.skipped_step_server_group == server_group
+            )
+        log_length = memory.update_log.last_published_seq
+        return (
+            log_length > 0
+            and memory.update_log.read_entry(log_length).server_group == server_group
+            and not self._has_pending_entries(log_length, member)
+        )
 
-    def _owes(self, seen: int, member: int) -> bool:
+    def _has_pending_entries(self, log_length: int, member: int) -> bool:
         return any(
-            applied_by(self.spec, self.memory.log.entry(number), part) == member
-            for part in range(self.spec.parts)
-            for number in range(self.memory.applied[part] + 1, seen + 1)
+            responsible_member(self.spec, self.memory.update_log.read_entry(seq), shard_index) == member
+            for shard_index in range(self.spec.num_async_shards)
+            for seq in range(self.memory.last_applied_entry[shard_index] + 1, log_length + 1)
         )
 
 
-def take(message: messages.Memory, descriptors: tuple[int, ...], sources: SourcesOf = each_slot) -> ServerShard:
+def attach_server_shard(
+    message: messages.MemoryGranted, descriptors: tuple[int, ...], sources: GradientSourcesFn = per_slot_sources
+) -> ServerShard:
     """Maps the shared memory that the launcher has sent for one wrapped optimizer. ``sources``: returns the gradients
     to average. Raises ConfigError for an unknown optimizer class."""
     spec = msgspec.msgpack.decode(message.spec, type=OptimizerSpec)
     memory = OptimizerMemory(segment.attach(descriptors[0]), spec)
-    shards = Shards(spec, memory, find_class(spec.optimizer), {})
+    shards = ShardCache(spec, memory, import_optimizer_class(spec.optimizer_class_path), {})
     return ServerShard(
-        spec, memory, message.number, ShardUpdater(shards, memory, sources=sources), LogApplier(spec, shards, memory)
+        spec,
+        memory,
+        message.collective_id,
+        ShardUpdater(shards, memory, sources=sources),
+        LogApplier(spec, shards, memory),
     )
 
 
-def serve(context: Context, take: Callable[[messages.Memory, tuple[int, ...]], ServerShard] = take) -> None:
+def run_parameter_server(
+    context: ProcessContext,
+    attach_shard: Callable[[messages.MemoryGranted, tuple[int, ...]], ServerShard] = attach_server_shard,
+) -> None:
     """Runs a parameter server until the launcher ends the run or the server is no longer needed.
 
     Raises Aborted if the run is stopped, ConfigError for an unknown optimizer class.
     """
     run_state, channel = context.run_state, context.channel
-    served: list[ServerShard] = []
-    channel.send(messages.Joined(0))
+    shards: list[ServerShard] = []
+    channel.send(messages.ProcessJoined(0))
     # Wakes workers, since the server that this one replaces may have died.
-    run_state.notify(run_state.workers + context.rank)
+    run_state.notify(run_state.max_workers + context.rank)
     while True:
-        if not served or _arrived(channel.fileno()):
-            with run_state.waiting():
+        if not shards or _has_message(channel.fileno()):
+            with run_state.report_waiting():
                 message, descriptors = channel.receive()
-            if not isinstance(message, messages.Memory):
+            if not isinstance(message, messages.MemoryGranted):
                 return
-            served.append(take(message, descriptors))
+            shards.append(attach_shard(message, descriptors))
             for descriptor in descriptors:
                 os.close(descriptor)
             continue
-        answer = run_state.wait(lambda: next_turn(run_state, served, context.rank, channel.fileno()))
-        match answer:
+        task = run_state.wait_until(lambda: next_server_task(run_state, shards, context.rank, channel.fileno()))
+        match task:
             case "leave":
                 return
-            case ServerShard() as which:
-                which.pay()
-            case (ServerShard() as which, int(number), tuple(contributors)):
-                which.serve_round(run_state, number, contributors, context.rank)
-            case (ServerShard() as which, int(part), Entry() as entry):
-                which.apply(run_state, part, entry, context.rank)
+            case ServerShard() as shard:
+                shard.sync_remote_server()
+            case (ServerShard() as shard, int(step), tuple(contributors)):
+                shard.apply_sync_step(run_state, step, contributors, context.rank)
+            case (ServerShard() as shard, int(shard_index), LogEntry() as entry):
+                shard.apply_log_entry(run_state, shard_index, entry, context.rank)
 
 
-_Round: TypeAlias = tuple[ServerShard, int, tuple[int, ...]]
-_Turn: TypeAlias = tuple[ServerShard, int, Entry]
+_SyncStepTask: TypeAlias = tuple[ServerShard, int, tuple[int, ...]]
+_LogEntryTask: TypeAlias = tuple[ServerShard, int, LogEntry]
 
 
-def next_turn(
-    run_state: RunState, served: list[ServerShard], rank: int, channel: int
-) -> ServerShard | _Round | _Turn | str | Waiting:
+def next_server_task(
+    run_state: RunState, shards: list[ServerShard], rank: int, channel: int
+) -> ServerShard | _SyncStepTask | _LogEntryTask | str | Waiting:
     """Returns the parameter server's next task, or ``Waiting``.
 
     The task is a synchronous step, a log entry, "message" (read the launcher's message), "leave" (exit), or an
@@ -150,69 +167,79 @@ def next_turn(
     If all workers are gone, waits for the launcher, which may add workers or end the run. If the last workers have died
     and are not replaced, their unfinished steps are dropped.
     """
-    member, arrived = run_state.workers + rank, _arrived(channel)  # check for messages before reading the shared status
+    # Check for messages before reading the shared status.
+    member, has_message = run_state.max_workers + rank, _has_message(channel)
     waiting: Waiting | None = None
-    for one in served:
-        if one.owes_first():
-            return one
-        answer = _next_entry(one, member) if one.spec.parts else _next_round(run_state, one, rank)
-        if isinstance(answer, Waiting):
-            waiting = waiting or answer
-        elif answer is not None:
-            return answer
-    awaited = next_to_act(run_state)
-    if arrived or ((waiting is None or awaited is None) and _arrived(channel)):
+    for shard in shards:
+        if shard.has_pending_transfer():
+            return shard
+        task = (
+            _next_log_entry_task(shard, member)
+            if shard.spec.num_async_shards
+            else _next_sync_step_task(run_state, shard, rank)
+        )
+        if isinstance(task, Waiting):
+            waiting = waiting or task
+        elif task is not None:
+            return task
+    awaited = next_awaited_worker(run_state)
+    if has_message or ((waiting is None or awaited is None) and _has_message(channel)):
         return "message"
-    is_needed = run_state.kept_servers > rank or _arrived(channel)
-    if not is_needed and all(one.is_known(run_state.server_group, member) for one in served):
+    is_needed = run_state.desired_servers > rank or _has_message(channel)
+    if not is_needed and all(shard.may_server_exit(run_state.server_group, member) for shard in shards):
         return "leave"
     if awaited is None:
-        return Waiting(run_state.common, "all workers are gone")
+        return Waiting(run_state.any_rank, "all workers are gone")
     if waiting is not None:
         return waiting
-    through_log = any(one.spec.parts for one in served)
-    return Waiting(run_state.common if through_log else awaited, "there is nothing to step")
+    uses_log = any(shard.spec.num_async_shards for shard in shards)
+    return Waiting(run_state.any_rank if uses_log else awaited, "there is nothing to step")
 
 
-def _next_round(run_state: RunState, one: ServerShard, rank: int) -> _Round | Waiting | None:
-    memory = one.memory
-    number = max(memory.pushed)
-    if number <= max(one.last_step(run_state.workers + rank), one.without):
+def _next_sync_step_task(run_state: RunState, shard: ServerShard, rank: int) -> _SyncStepTask | Waiting | None:
+    memory = shard.memory
+    step = max(memory.last_pushed_step)
+    if step <= max(shard.last_step(run_state.max_workers + rank), shard.last_skipped_step):
         return None
-    if run_state.published < one.published_as:
-        return Waiting(run_state.common, "nobody has shared the model")
-    closed = close_round(number, memory.pushed, run_state, memory.since, memory.asked)
-    if not isinstance(closed, WaitDone):
-        return closed
-    server_group = memory.slots[closed.contributors[0]].server_group(number)
-    if max(memory.pushed) > number:  # a newer step has begun, so this step was complete without this server
-        return _next_round(run_state, one, rank)
+    if run_state.num_published_collectives < shard.publish_seq:
+        return Waiting(run_state.any_rank, "nobody has shared the model")
+    quorum = find_contributors(step, memory.last_pushed_step, run_state, memory.first_step, memory.last_norm_request)
+    if not isinstance(quorum, WaitDone):
+        return quorum
+    server_group = memory.worker_slots[quorum.contributors[0]].server_group(step)
+    if max(memory.last_pushed_step) > step:  # a newer step has begun, so this step was complete without this server
+        return _next_sync_step_task(run_state, shard, rank)
     if rank < server_group_size(server_group):
-        return one, number, closed.contributors
-    one.without, one.server_group_without = number, server_group
+        return shard, step, quorum.contributors
+    shard.last_skipped_step, shard.skipped_step_server_group = step, server_group
     return None
 
 
-def _next_entry(one: ServerShard, member: int) -> _Turn | Waiting | None:
-    log, waiting = one.memory.log, None
-    seen = log.seen
-    # Read the log's length first: the set of servers read afterwards then covers all entries up to ``seen``.
+def _next_log_entry_task(shard: ServerShard, member: int) -> _LogEntryTask | Waiting | None:
+    log, waiting = shard.memory.update_log, None
+    log_length = log.last_published_seq
+    # Read the log's length first: the set of servers read afterwards then covers all entries up to ``log_length``.
     since, server_group = log.server_group
-    for part in range(one.spec.parts):
-        first = one.applied(part) + 1
-        if first > seen or (first >= since and one.spec.workers + part % server_group != member):
+    for shard_index in range(shard.spec.num_async_shards):
+        next_seq = shard.last_applied_entry(shard_index) + 1
+        if next_seq > log_length or (
+            next_seq >= since and shard.spec.max_workers + shard_index % server_group != member
+        ):
             continue
-        entry = log.entry(first)
-        on = applied_by(one.spec, entry, part)
-        if on == member:
-            return one, part, entry
+        entry = log.read_entry(next_seq)
+        responsible = responsible_member(shard.spec, entry, shard_index)
+        if responsible == member:
+            return shard, shard_index, entry
         # Another process must apply this log entry. Wait for that process only if a later entry is for this server.
-        if any(applied_by(one.spec, log.entry(number), part) == member for number in range(first + 1, seen + 1)):
-            waiting = Waiting(on, f"member {on} has not applied entry {first}")
+        if any(
+            responsible_member(shard.spec, log.read_entry(seq), shard_index) == member
+            for seq in range(next_seq + 1, log_length + 1)
+        ):
+            waiting = Waiting(responsible, f"member {responsible} has not applied entry {next_seq}")
     return waiting
 
 
-def _arrived(channel: int) -> bool:
+def _has_message(channel: int) -> bool:
     poll = select.poll()
     poll.register(channel, select.POLLIN)
     return bool(poll.poll(0))

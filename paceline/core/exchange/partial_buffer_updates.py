@@ -11,50 +11,50 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-MARKS = "written in parts"  # name of the mask of buffers that are copied from one worker, not averaged
+COPY_MASK_NAME = "written in parts"  # name of the mask of buffers that are copied from one worker, not averaged
 
 
-def is_statistic(module: nn.Module) -> bool:
+def has_running_stats(module: nn.Module) -> bool:
     """True for batch norm modules, whose buffers are running statistics."""
     return isinstance(module, nn.modules.batchnorm._NormBase)
 
 
-class PartlyWritten:
+class PartialUpdateDetector:
     """Compares a buffer's first changes, to find out whether the model changes only some of the values in each step."""
 
     def __init__(self) -> None:
         self._version = (0, 0)  # id and ``_version`` of the buffer at the last call
-        self._before: torch.Tensor | None = None
-        self._changed: torch.Tensor | None = None  # True for each value that the last change has written
-        self.is_known = False
+        self._previous_values: torch.Tensor | None = None
+        self._changed_mask: torch.Tensor | None = None  # True for each value that the last change has written
+        self.has_decided = False
 
-    def look(self, buffer: torch.Tensor) -> bool:
+    def detect(self, buffer: torch.Tensor) -> bool:
         """Returns True once, when it finds that steps overwrite only part of the buffer. Called after each step."""
         version = (id(buffer), buffer._version)
-        if self.is_known or version == self._version:
+        if self.has_decided or version == self._version:
             return False
         is_first, self._version = self._version == (0, 0), version
         if is_first:
             return False  # make no copy before the first change: most buffers never change
         values = buffer.detach()
-        if self._before is None:
-            self._before = values.clone()
+        if self._previous_values is None:
+            self._previous_values = values.clone()
             return False
-        if self._before.shape != values.shape:
-            self.is_known = True
+        if self._previous_values.shape != values.shape:
+            self.has_decided = True
             return False
-        changed = self._before != values
-        if self._changed is None:
-            self._before.copy_(values)
-            self._changed = changed
+        changed = self._previous_values != values
+        if self._changed_mask is None:
+            self._previous_values.copy_(values)
+            self._changed_mask = changed
             return False
-        found = bool(changed.any()) and bool((self._changed & ~changed).any())
-        self.is_known, self._before, self._changed = True, None, None
-        return found
+        is_partial = bool(changed.any()) and bool((self._changed_mask & ~changed).any())
+        self.has_decided, self._previous_values, self._changed_mask = True, None, None
+        return is_partial
 
 
-def taken_from_one(names: Sequence[str], marks: Sequence[int]) -> set[int]:
+def unaveraged_buffer_indices(names: Sequence[str], copy_mask: Sequence[int]) -> set[int]:
     """Returns the indices of buffers to copy from one worker instead of averaging: all buffers of a module in which any
-    buffer has a 1 in ``marks``. So a queue and its write position stay together."""
-    modules = {name.rpartition(".")[0] for name, mark in zip(names, marks, strict=True) if mark}
-    return {place for place, name in enumerate(names) if name.rpartition(".")[0] in modules}
+    buffer has a 1 in ``copy_mask``. So a queue and its write position stay together."""
+    modules = {name.rpartition(".")[0] for name, flag in zip(names, copy_mask, strict=True) if flag}
+    return {index for index, name in enumerate(names) if name.rpartition(".")[0] in modules}

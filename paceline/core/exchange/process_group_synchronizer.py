@@ -1,7 +1,7 @@
-"""Takes synchronous steps (*rounds*) in which an all-reduce averages the gradients on the workers' devices.
+"""Takes synchronous steps in which an all-reduce averages the gradients on the workers' devices.
 
 Counters in shared memory decide which workers take part in a step, as in ``step_synchronizer.py``. Each of these
-workers updates its own copy of the parameters. A worker that lacks the newest parameters (it is new, or had no data
+workers updates its own copy of the parameters. A worker that lacks the latest parameters (it is new, or had no data
 left) reads them from shared memory, where another worker stores them on demand.
 
 The rules for a death in the middle of an all-reduce are in ``protocol/allreduce_commit.py``.
@@ -15,402 +15,461 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from paceline.core.exchange.process_group_interfaces import Device, Groups
-from paceline.core.exchange.process_groups import PeerLeft
-from paceline.core.exchange.shards import counting
+from paceline.core.exchange.process_group_interfaces import GradientAverager, GroupCollectives
+from paceline.core.exchange.process_groups import PeerLostError
+from paceline.core.exchange.shards import effective_weights
 from paceline.core.exchange.step_synchronizer import StepSynchronizer
 from paceline.core.exchange.synchronizer import PushMetadata, StepResult
-from paceline.errors import HostError, warning
+from paceline.errors import HostError, format_warning
 from paceline.protocol.allreduce_commit import (
     DONE,
     FAILED,
     READY,
-    Attempt,
+    AllReduceAttempt,
+    are_latest_params_lost,
+    can_form_group,
     has_succeeded,
-    may_form,
-    newest_is_lost,
-    number_of_push,
+    step_allreduce_id,
 )
-from paceline.protocol.overlap_rules import Expected, is_average, is_told, may_expect, word
-from paceline.protocol.step_completion import Abandoned
-from paceline.protocol.sync_steps import LEFT, NORMS, WaitDone, Waiting
+from paceline.protocol.overlap_rules import (
+    ExpectedStep,
+    can_overlap_next_step,
+    encode_status,
+    is_overlap_valid,
+    is_status_current,
+)
+from paceline.protocol.step_completion import AbandonedStep
+from paceline.protocol.sync_steps import EXITED, NORM_IDS_PER_STEP, WaitDone, Waiting
 
-_TRIES = 10  # the run ends if an all-reduce fails this many times in a row although no worker has died
+_MAX_ATTEMPTS = 10  # the run ends if an all-reduce fails this many times in a row although no worker has died
 
 
 class ProcessGroupSynchronizer(StepSynchronizer):
     """Runs one worker's side of an optimizer's synchronous steps, with an NCCL or gloo all-reduce."""
 
-    _joins_others = False
+    _may_skip_other_steps = False
 
-    def use(self, device: Device, groups: Groups) -> None:
+    def set_backend(self, gradients: GradientAverager, groups: GroupCollectives) -> None:
         """Sets the objects that average gradients. Call it once, before all other methods."""
-        self._device, self._groups = device, groups
+        self._gradients, self._groups = gradients, groups
         # (step, ranks) for which the gradients were last averaged to compute their norm.
-        self._averaged: tuple[int, tuple[int, ...]] | None = None
-        self._failures = 0  # the run's count of failed all-reduces when this worker's process groups were created
+        self._averaged_for_norm: tuple[int, tuple[int, ...]] | None = None
+        # The run's count of failed all-reduces when this worker's process groups were created.
+        self._failures_at_group_creation = 0
         # For the all-reduce that backward has started or may start: its process group, and how much each worker's
         # gradient counts.
-        self._expected: Expected | None = None
+        self._armed_overlap: ExpectedStep | None = None
         # Prediction for the next step: (its process group and how much each worker's gradient counts, this worker's
         # fraction of the global batch).
-        self._next: tuple[Expected, float] | None = None
+        self._next_overlap: tuple[ExpectedStep, float] | None = None
         # Process group name -> {rank: how often that rank had died when the group was created}.
-        self._processes: dict[str, dict[int, int]] = {}
+        self._incarnations_by_group: dict[str, dict[int, int]] = {}
 
     # --- one synchronous step ---
 
-    def meet(self, push: PushMetadata) -> StepResult:
+    def push_and_wait(self, push: PushMetadata) -> StepResult:
         memory, run_state, slot = self._memory, self._run_state, self._slot
-        number = self.number + 1
-        self._tell_early(number)
+        step = self.step + 1
+        self._publish_overlap_status(step)
         slot.write_header(
-            number, push.weight, push.loss, push.then, push.steps, push.place, run_state.server_group, push.factor
+            step,
+            push.weight,
+            push.loss_sum_and_samples,
+            push.next_action,
+            push.num_local_steps,
+            push.data_position,
+            run_state.server_group,
+            push.clip_coef,
         )
-        self._pushing.push(number, push.weight)
-        pushed = time.monotonic()
-        run_state.wait(lambda: self._close(number))
-        closed = time.monotonic()
-        contributors = self._average(number_of_push(number), number, lambda: self._close(number))
+        self._pusher.announce_gradient(step, push.weight)
+        pushed_s = time.monotonic()
+        run_state.wait_until(lambda: self._poll_contributors(step))
+        complete_s = time.monotonic()
+        contributors = self._average_with_retries(step_allreduce_id(step), step, lambda: self._poll_contributors(step))
         for worker in contributors:
-            memory.stepped[worker] = max(memory.stepped[worker], number)
-        self._device.apply_average(number, contributors)
-        self._averaged = None
-        self._expect_next()
-        self._has(number)
-        self.serve()  # another worker may already wait for the new parameters
-        return StepResult(number, contributors, closed - pushed)
+            memory.last_applied_step[worker] = max(memory.last_applied_step[worker], step)
+        self._gradients.step_with_average(step, contributors)
+        self._averaged_for_norm = None
+        self._arm_next_overlap()
+        self._announce_held_version(step)
+        self.serve_parameter_requests()  # another worker may already wait for the new parameters
+        return StepResult(step, contributors, complete_s - pushed_s)
 
-    def _needs_average(self, number: int, contributors: tuple[int, ...]) -> bool:
-        """True if step ``number`` needs an all-reduce of the gradients. All its workers get the same answer.
+    def _needs_all_reduce(self, step: int, contributors: tuple[int, ...]) -> bool:
+        """True if step ``step`` needs an all-reduce of the gradients. All its workers get the same answer.
 
         No all-reduce is needed if all gradients are dropped, or if they were averaged for a norm and then clipped by
         the same factor on all workers. Even then the workers wait for each other. Otherwise the fastest could wake idle
         workers, and a slower worker might count those as part of this step and wait for them.
         """
-        slots = [self._memory.slots[worker] for worker in contributors]
-        if any(slot.has_edits(number) for slot in slots):
+        slots = [self._memory.worker_slots[worker] for worker in contributors]
+        if any(slot.has_edits(step) for slot in slots):
             return True
-        if not any(slot.weight(number) >= 0 for slot in slots):
+        if not any(slot.averaging_weight(step) >= 0 for slot in slots):
             return False
-        are_measured = all(slot.has_known_norm(number) for slot in slots)
+        have_norms = all(slot.was_norm_computed(step) for slot in slots)
         return not (
-            are_measured
-            and self._averaged == (number, contributors)
-            and len({slot.factor(number) for slot in slots}) == 1
+            have_norms
+            and self._averaged_for_norm == (step, contributors)
+            and len({slot.clip_coef(step) for slot in slots}) == 1
         )
 
-    def _average(self, number: int, round_: int, close: Callable[[], WaitDone | Waiting]) -> tuple[int, ...]:
-        """Averages the gradients of the workers that the callback ``close`` returns, and returns their ranks.
+    def _average_with_retries(
+        self, request_seq: int, step: int, poll_contributors: Callable[[], WaitDone | Waiting]
+    ) -> tuple[int, ...]:
+        """Averages the gradients of the workers that the callback ``poll_contributors`` returns, and returns their
+        ranks.
 
         Retries without workers that die meanwhile. Raises HostError after repeated failures in which no worker dies.
         """
         memory, run_state, rank = self._memory, self._run_state, self._rank
-        tries, deaths, reason = 0, sum(run_state.deaths), ""
+        num_tries, deaths, reason = 0, sum(run_state.num_deaths), ""
         while True:
-            failures = memory.versions[0]
-            members = run_state.wait(close).contributors
-            if memory.versions[0] != failures:
+            failures = memory.device_sync_counters[0]
+            members = run_state.wait_until(poll_contributors).contributors
+            if memory.device_sync_counters[0] != failures:
                 continue  # an all-reduce has failed meanwhile, so the step's workers may have changed
-            attempt = Attempt(number, failures, members)
+            attempt = AllReduceAttempt(request_seq, failures, members)
             try:
-                self._try(attempt, round_)
+                self._attempt_average(attempt, step)
                 is_done = True
             except RuntimeError as error:  # torch raises this if a peer has closed its connection
                 is_done = False
-                # An earlier error message from torch says more than PeerLeft does.
-                if not (isinstance(error, PeerLeft) and reason):
-                    reason = _short(error)
-            memory.stages[rank] = attempt.word(DONE if is_done else FAILED)
+                # An earlier error message from torch says more than PeerLostError does.
+                if not (isinstance(error, PeerLostError) and reason):
+                    reason = _shorten_error(error)
+            memory.all_reduce_status[rank] = attempt.encode_stage(DONE if is_done else FAILED)
             if not is_done:
-                self._drop()  # closing the groups makes the other workers' all-reduce fail, too
+                self._reset_groups_and_buckets()  # closing the groups makes the other workers' all-reduce fail, too
             run_state.notify(rank)
-            if run_state.wait(lambda tried=attempt: has_succeeded(tried, memory.stages, self._lost_in(round_))):  # type: ignore[misc]
+            if run_state.wait_until(
+                lambda tried=attempt: has_succeeded(tried, memory.all_reduce_status, self._lost_worker_predicate(step))  # type: ignore[misc]
+            ):
                 return members
-            self._drop()
-            self._note_failure(attempt, round_)
-            tries, deaths = (tries + 1, deaths) if sum(run_state.deaths) == deaths else (0, sum(run_state.deaths))
+            self._reset_groups_and_buckets()
+            self._record_failed_attempt(attempt, step)
+            num_tries, deaths = (
+                (num_tries + 1, deaths) if sum(run_state.num_deaths) == deaths else (0, sum(run_state.num_deaths))
+            )
             what = f"worker {rank} could not average gradients with workers {members}"
             # One failure is no reason to warn: a worker may have died without the launcher having noticed yet.
-            if tries == 2:
-                sys.stderr.write(f"paceline: {warning(f'{what}, and tries again', why=reason)}\n")
-            if tries == _TRIES:
+            if num_tries == 2:
+                sys.stderr.write(f"paceline: {format_warning(f'{what}, and tries again', why=reason)}\n")
+            if num_tries == _MAX_ATTEMPTS:
                 raise HostError(
                     what,
-                    why=f"torch's process group failed {_TRIES} times, and no worker has died: {reason}",
+                    why=f"torch's process group failed {_MAX_ATTEMPTS} times, and no worker has died: {reason}",
                     fix="set PACELINE_GROUPS=off to average the gradients in shared memory",
                 )
 
-    def _try(self, attempt: Attempt, round_: int) -> None:
+    def _attempt_average(self, attempt: AllReduceAttempt, step: int) -> None:
         """Averages the gradients of the attempt's members. Raises RuntimeError if a collective fails."""
-        memory, device, members = self._memory, self._device, attempt.members
-        if self._failures != attempt.failures:  # an all-reduce has failed since the groups were created
-            self._drop()
-            self._failures = attempt.failures
-        self.leave_dead()
-        processes = {worker: memory.attached[worker] for worker in members}
-        name = f"{attempt.failures}/{processes}"  # a failure or a replaced worker leads to a new group
-        self._processes[name] = processes
-        shares = counting([memory.slots[worker].weight(round_) for worker in members])
-        came, words = Expected(name, tuple(shares)), [memory.early[worker] for worker in members]
-        add_up = partial(self._sum, attempt, round_, name)
-        share = (shares[members.index(self._rank)] or 0.0) / (sum(share or 0.0 for share in shares) or 1.0)
+        memory, gradients, members = self._memory, self._gradients, attempt.members
+        # An all-reduce has failed since the groups were created.
+        if self._failures_at_group_creation != attempt.num_failures:
+            self._reset_groups_and_buckets()
+            self._failures_at_group_creation = attempt.num_failures
+        self.close_broken_groups()
+        incarnations = {worker: memory.attached_incarnation[worker] for worker in members}
+        name = f"{attempt.num_failures}/{incarnations}"  # a failure or a replaced worker leads to a new group
+        self._incarnations_by_group[name] = incarnations
+        weights = effective_weights([memory.worker_slots[worker].averaging_weight(step) for worker in members])
+        actual, overlap_flags = (
+            ExpectedStep(name, tuple(weights)),
+            [memory.overlap_status[worker] for worker in members],
+        )
+        all_reduce = partial(self._all_reduce, attempt, step, name)
+        weight = (weights[members.index(self._rank)] or 0.0) / (sum(weight or 0.0 for weight in weights) or 1.0)
 
-        device.read_masks(round_, members)
-        expected, self._expected = self._expected, None
-        is_averaged = expected is not None and is_average(expected, came, round_, words)
+        gradients.read_masks(step, members)
+        expected, self._armed_overlap = self._armed_overlap, None
+        is_averaged = expected is not None and is_overlap_valid(expected, actual, step, overlap_flags)
         # The all-reduces started during backward are of no use, but must finish. All members have started them.
         if expected is not None and not is_averaged:
-            begun = expected.group
-            group = self._groups.get((), begun, lambda: False)
-            self._groups.sum(group, [], lambda: self._has_lost(begun) or self._has_failed(attempt, round_))
-        is_step = attempt.number == number_of_push(round_)
-        if not is_step or self._needs_average(round_, members):
-            device.average(round_, members, None if is_averaged else share, add_up)
+            started_group = expected.group_name
+            group = self._groups.get_or_create((), started_group, lambda: False)
+            self._groups.all_reduce(
+                group, [], lambda: self._has_lost_member(started_group) or self._has_attempt_failed(attempt, step)
+            )
+        is_step = attempt.allreduce_id == step_allreduce_id(step)
+        if not is_step or self._needs_all_reduce(step, members):
+            gradients.average(step, members, None if is_averaged else weight, all_reduce)
         # Decide now whether the next backward may start all-reduces: once this worker reports success, the other
         # workers may begin the next step and change the shared state.
-        may_begin = is_step and None not in shares and self._groups.has(name) and may_expect(round_, words)
-        self._next = (came, share) if may_begin else None
+        may_overlap = (
+            is_step
+            and None not in weights
+            and self._groups.has_group(name)
+            and can_overlap_next_step(step, overlap_flags)
+        )
+        self._next_overlap = (actual, weight) if may_overlap else None
 
-    def _sum(self, attempt: Attempt, round_: int, name: str, values: Any) -> Any:
+    def _all_reduce(self, attempt: AllReduceAttempt, step: int, name: str, values: Any) -> Any:
         """All-reduces (sums) ``values`` over the attempt's workers. Raises RuntimeError if that fails."""
-        group = self._groups.get(attempt.members, name, lambda: self._come_together(attempt, round_))
-        return self._groups.sum(group, values, lambda: self._has_failed(attempt, round_))
+        group = self._groups.get_or_create(attempt.members, name, lambda: self._rendezvous_barrier(attempt, step))
+        return self._groups.all_reduce(group, values, lambda: self._has_attempt_failed(attempt, step))
 
-    def _has_failed(self, attempt: Attempt, round_: int) -> bool:
-        return has_succeeded(attempt, self._memory.stages, self._lost_in(round_)) is False
+    def _has_attempt_failed(self, attempt: AllReduceAttempt, step: int) -> bool:
+        return has_succeeded(attempt, self._memory.all_reduce_status, self._lost_worker_predicate(step)) is False
 
-    def leave_groups(self) -> None:
-        """Closes all process groups. Called when the optimizer is wrapped anew because it has more parameters."""
-        self._device.early.start_rest()
-        self._groups.drop()
+    def close_all_groups(self) -> None:
+        """Closes all process groups. Called when the optimizer is wrapped again because it has more parameters."""
+        self._gradients.overlap.start_remaining()
+        self._groups.close_groups()
 
-    def leave_dead(self) -> None:
+    def close_broken_groups(self) -> None:
         """Closes the process groups that include a worker that has died or left the run.
 
         Call it before each all-reduce, and while waiting between two steps: when NCCL closes a group on one worker, it
         may block until the other members close it, too.
         """
-        for name in [name for name in self._processes if self._has_lost(name)]:
-            del self._processes[name]
-            self._groups.drop(name)
-            if self._expected is not None and self._expected.group == name:
-                self._device.drop()
-                self._expected = None
+        for name in [name for name in self._incarnations_by_group if self._has_lost_member(name)]:
+            del self._incarnations_by_group[name]
+            self._groups.close_groups(name)
+            if self._armed_overlap is not None and self._armed_overlap.group_name == name:
+                self._gradients.discard_buckets()
+                self._armed_overlap = None
 
-    def _has_lost(self, name: str) -> bool:
+    def _has_lost_member(self, name: str) -> bool:
         """True if a worker of this process group has died or left the run."""
-        run_state, processes = self._run_state, self._processes[name]
+        run_state, incarnations = self._run_state, self._incarnations_by_group[name]
         return any(
-            run_state.deaths[worker] > deaths or run_state.gone[worker] == LEFT for worker, deaths in processes.items()
+            run_state.num_deaths[worker] > deaths or run_state.worker_state[worker] == EXITED
+            for worker, deaths in incarnations.items()
         )
 
-    def _drop(self) -> None:
-        self._groups.drop()
-        self._processes.clear()
-        self._device.drop()
-        self._averaged = self._expected = None
+    def _reset_groups_and_buckets(self) -> None:
+        self._groups.close_groups()
+        self._incarnations_by_group.clear()
+        self._gradients.discard_buckets()
+        self._averaged_for_norm = self._armed_overlap = None
 
-    def _tell_early(self, round_: int) -> None:
+    def _publish_overlap_status(self, step: int) -> None:
         """Tells the other workers whether backward has started all all-reduces here, with the final gradients.
 
         Call it before this worker announces its gradient for a norm or a step.
         """
-        early, words = self._device.early, self._memory.early
-        if not is_told(words[self._rank], round_):
-            words[self._rank] = word(round_, is_final=early.is_final(), has_started=early.has_started())
+        overlap, overlap_flags = self._gradients.overlap, self._memory.overlap_status
+        if not is_status_current(overlap_flags[self._rank], step):
+            overlap_flags[self._rank] = encode_status(
+                step, is_final=overlap.are_gradients_final(), has_started=overlap.has_started_all()
+            )
             # Start the remaining all-reduces now. Otherwise another worker's GPU may block on them while this worker
             # waits for that worker.
-            early.start_rest()
+            overlap.start_remaining()
 
-    def _expect_next(self) -> None:
+    def _arm_next_overlap(self) -> None:
         """Lets the next backward pass start all-reduces, if the next step is expected to have the same workers."""
-        if self._next is not None:
-            self._expected, share = self._next
-            self._device.expect(share, partial(self._groups.start, self._expected.group))
+        if self._next_overlap is not None:
+            self._armed_overlap, weight = self._next_overlap
+            self._gradients.arm_overlap(weight, partial(self._groups.start_all_reduce, self._armed_overlap.group_name))
 
-    def _lost_in(self, round_: int) -> Callable[[int], bool]:
-        """Returns a function that tells whether the process that a rank had in step ``round_`` has died.
+    def _lost_worker_predicate(self, step: int) -> Callable[[int], bool]:
+        """Returns a function that tells whether the process that a rank had in step ``step`` has died.
 
         The answer stays True after a new process has taken over the rank.
         """
         run_state, memory = self._run_state, self._memory
-        return lambda worker: run_state.deaths[worker] > memory.attached[worker] or memory.since[worker] > round_
+        return lambda worker: (
+            run_state.num_deaths[worker] > memory.attached_incarnation[worker] or memory.first_step[worker] > step
+        )
 
-    def _come_together(self, attempt: Attempt, round_: int) -> bool:
+    def _rendezvous_barrier(self, attempt: AllReduceAttempt, step: int) -> bool:
         """Blocks until all members are ready to form their process group. Returns False if one has died or failed."""
-        self._memory.stages[self._rank] = attempt.word(READY)
+        self._memory.all_reduce_status[self._rank] = attempt.encode_stage(READY)
         self._run_state.notify(self._rank)
-        return self._run_state.wait(lambda: may_form(attempt, self._memory.stages, self._lost_in(round_)))
+        return self._run_state.wait_until(
+            lambda: can_form_group(attempt, self._memory.all_reduce_status, self._lost_worker_predicate(step))
+        )
 
-    def _note_failure(self, attempt: Attempt, round_: int) -> None:
+    def _record_failed_attempt(self, attempt: AllReduceAttempt, step: int) -> None:
         """Counts a failed all-reduce and withdraws dead workers' gradients, unless another worker has done so."""
-        is_lost = self._lost_in(round_)
+        is_lost = self._lost_worker_predicate(step)
         with self._lock:
-            if self._memory.versions[0] == attempt.failures:
+            if self._memory.device_sync_counters[0] == attempt.num_failures:
                 for worker in attempt.members:
                     if is_lost(worker):
-                        self._withdraw(worker, round_)
-                self._memory.versions[0] = attempt.failures + 1
+                        self._withdraw_gradient(worker, step)
+                self._memory.device_sync_counters[0] = attempt.num_failures + 1
                 self._run_state.notify_all()  # wakes the workers, which may now clean up after the dead ones
 
-    def _withdraw(self, worker: int, number: int) -> None:
-        """Withdraws a dead worker's gradient and norm request from step ``number``: the gradient died with it."""
+    def _withdraw_gradient(self, worker: int, step: int) -> None:
+        """Withdraws a dead worker's gradient and norm request from step ``step``: the gradient died with it."""
         memory = self._memory
-        if memory.pushed[worker] >= number:
-            memory.pushed[worker] = memory.slots[worker].withdraw(number)
-        memory.asked[worker] = min(memory.asked[worker], number * NORMS - 1)
+        if memory.last_pushed_step[worker] >= step:
+            memory.last_pushed_step[worker] = memory.worker_slots[worker].withdraw_gradient(step)
+        memory.last_norm_request[worker] = min(memory.last_norm_request[worker], step * NORM_IDS_PER_STEP - 1)
 
-    def _is_over(self, number: int) -> bool | Abandoned | Waiting:
-        """Returns True as soon as any worker has recorded that the gradients of step ``number`` are averaged."""
-        return True if self.number >= number else super()._is_over(number)
+    def _poll_step_finished(self, step: int) -> bool | AbandonedStep | Waiting:
+        """Returns True as soon as any worker has recorded that the gradients of step ``step`` are averaged."""
+        return True if self.step >= step else super()._poll_step_finished(step)
 
-    def _complete(self, number: int, contributors: tuple[int, ...]) -> None:
+    def _recover_abandoned_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Cancels a step whose workers have all died, since their gradients are lost. Call it under the run's lock."""
-        is_lost = self._lost_in(number)
-        for worker in range(self._run_state.width):
+        is_lost = self._lost_worker_predicate(step)
+        for worker in range(self._run_state.rank_limit):
             if is_lost(worker):
-                self._withdraw(worker, number)
-        self._memory.versions[0] += 1  # count a failure, so that the retry of this step differs from this attempt
+                self._withdraw_gradient(worker, step)
+        # Count a failure, so that the retry of this step differs from this attempt.
+        self._memory.device_sync_counters[0] += 1
 
     # --- clipping ---
 
-    def reduce_norm(self, chosen: bytes, order: float, weight: float) -> float:
+    def reduce_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
         """Returns the norm of the averaged gradient. The next step reuses that average, unless a worker dies."""
         memory, rank = self._memory, self._rank
-        round_ = self.number + 1
-        number = max(memory.asked[rank], round_ * NORMS) + 1
-        self._tell_early(round_)
-        self._slot.chosen[:] = chosen
-        self._slot.write_weight(round_, weight)
-        self._pushing.ask(round_, weight, number)
-        members = self._average(number, round_, lambda: self._all_ask(number, round_))
+        step = self.step + 1
+        request_seq = max(memory.last_norm_request[rank], step * NORM_IDS_PER_STEP) + 1
+        self._publish_overlap_status(step)
+        self._slot.norm_mask[:] = norm_mask
+        self._slot.write_weight(step, weight)
+        self._pusher.request_norm(step, weight, request_seq)
+        members = self._average_with_retries(request_seq, step, lambda: self._poll_norm_requests(request_seq, step))
         for worker in members:
-            memory.answered[worker] = max(memory.answered[worker], number)
-        self._averaged = round_, members
-        self.measured = self.weights(round_, members)
-        return self._device.norm_of_average(order)
+            memory.last_norm_response[worker] = max(memory.last_norm_response[worker], request_seq)
+        self._averaged_for_norm = step, members
+        self.weights_at_last_norm = self.gradient_weights(step, members)
+        return self._gradients.norm_of_average(norm_type)
 
     # --- versions of the parameters ---
 
     @property
     def version(self) -> int:
-        return self._memory.held[self._rank] - 1
+        return self._memory.replica_versions[self._rank] - 1
 
-    def _has(self, version: int) -> None:
+    def _announce_held_version(self, version: int) -> None:
         """Tells the other workers which version of the parameters this process holds."""
-        self._memory.held[self._rank] = version + 1
+        self._memory.replica_versions[self._rank] = version + 1
         self._run_state.notify(self._rank)
 
-    def serve(self) -> None:
+    def serve_parameter_requests(self) -> None:
         """Copies this worker's parameters to shared memory if another worker waits for them.
 
         Call it between two steps, or while this worker waits.
         """
-        if self._memory.versions[2] > self._memory.versions[1] and self.version + 1 >= self._memory.versions[2]:
-            self.store()
+        if (
+            self._memory.device_sync_counters[2] > self._memory.device_sync_counters[1]
+            and self.version + 1 >= self._memory.device_sync_counters[2]
+        ):
+            self.publish_parameters()
 
-    def store(self) -> None:
+    def publish_parameters(self) -> None:
         """Copies this worker's parameters to shared memory, unless they or newer ones are there already."""
         with self._lock:
-            if self._memory.versions[1] <= self.version:
-                self._memory.versions[1] = 0  # marks the copy as incomplete, in case this process is killed
-                self._device.store()
-                self._memory.versions[1] = self.version + 1
-                self._run_state.notify(self._run_state.common)
+            if self._memory.device_sync_counters[1] <= self.version:
+                self._memory.device_sync_counters[1] = 0  # marks the copy as incomplete, in case this process is killed
+                self._gradients.publish_to_shared_memory()
+                self._memory.device_sync_counters[1] = self.version + 1
+                self._run_state.notify(self._run_state.any_rank)
 
     def prepare_to_leave(self) -> None:
         """Copies the parameters to shared memory if a worker lacks them. Call it before this worker leaves the run."""
         memory, version = self._memory, self.version
-        self._device.early.start_rest()  # other workers may have started these all-reduces and would hang
-        if any(memory.held[worker] <= version > memory.pushed[worker] for worker in self._staying()):
-            self.store()
+        self._gradients.overlap.start_remaining()  # other workers may have started these all-reduces and would hang
+        if any(
+            memory.replica_versions[worker] <= version > memory.last_pushed_step[worker]
+            for worker in self._remaining_peers()
+        ):
+            self.publish_parameters()
 
-    def _staying(self) -> list[int]:
+    def _remaining_peers(self) -> list[int]:
         run_state = self._run_state
-        return [worker for worker in range(run_state.width) if worker != self._rank and run_state.gone[worker] != LEFT]
+        return [
+            worker
+            for worker in range(run_state.rank_limit)
+            if worker != self._rank and run_state.worker_state[worker] != EXITED
+        ]
 
-    def refresh(self) -> None:
-        """Copies the newest parameters, if this worker does not have them."""
-        if self.version < self.number:
-            self._fetch()
+    def refresh_parameters(self) -> None:
+        """Copies the latest parameters, if this worker does not have them."""
+        if self.version < self.step:
+            self._fetch_latest_parameters()
 
-    def reload(self) -> None:
+    def reload_parameters(self) -> None:
         """Copies this worker's version of the parameters and the optimizer state again, if shared memory has it."""
         with self._lock:
-            if self._memory.versions[1] == self.version + 1:
-                self._device.load_stored()
+            if self._memory.device_sync_counters[1] == self.version + 1:
+                self._gradients.load_from_shared_memory()
 
-    def _fetch(self) -> None:
-        """Copies the newest parameters from another worker. Raises HostError if no process has them any more."""
+    def _fetch_latest_parameters(self) -> None:
+        """Copies the latest parameters from another worker. Raises HostError if no process has them any more."""
         run_state, memory = self._run_state, self._memory
         while True:
             with self._lock:
-                wanted = self.number + 1
-                if memory.versions[1] >= wanted:
-                    self._device.load_stored()
-                    self._has(memory.versions[1] - 1)
+                required = self.step + 1
+                if memory.device_sync_counters[1] >= required:
+                    self._gradients.load_from_shared_memory()
+                    self._announce_held_version(memory.device_sync_counters[1] - 1)
                     return
-                memory.versions[2] = max(memory.versions[2], wanted)
+                memory.device_sync_counters[2] = max(memory.device_sync_counters[2], required)
                 run_state.notify_all()
-            run_state.notify(self._rank)  # also wakes a worker that was just going to sleep and missed ``alarm()``
-            if not run_state.wait(lambda: self._is_stored(self.number + 1)):
+            run_state.notify(self._rank)  # also wakes a worker that was just going to sleep and missed ``notify_all()``
+            if not run_state.wait_until(lambda: self._is_version_published(self.step + 1)):
                 raise HostError(
                     "the newest parameters are lost",
                     why="all processes that had the newest parameters have died at the same time",
                 )
 
-    def _is_stored(self, wanted: int) -> bool | Waiting:
+    def _is_version_published(self, required: int) -> bool | Waiting:
         run_state, memory = self._run_state, self._memory
-        if memory.versions[1] >= wanted:
+        if memory.device_sync_counters[1] >= required:
             return True
-        is_lost = self._lost_in(wanted - 1)
-        alive = [worker for worker in range(run_state.width) if not (run_state.gone[worker] or is_lost(worker))]
-        if newest_is_lost(wanted - 1, [held - 1 for held in memory.held], memory.pushed, alive):
-            return memory.versions[1] >= wanted  # the parameters may have been stored since the first check
-        return Waiting(run_state.common, "no worker has stored the newest parameters yet")
+        is_lost = self._lost_worker_predicate(required - 1)
+        alive = [
+            worker for worker in range(run_state.rank_limit) if not (run_state.worker_state[worker] or is_lost(worker))
+        ]
+        if are_latest_params_lost(
+            required - 1, [held - 1 for held in memory.replica_versions], memory.last_pushed_step, alive
+        ):
+            # The parameters may have been stored since the first check.
+            return memory.device_sync_counters[1] >= required
+        return Waiting(run_state.any_rank, "no worker has stored the newest parameters yet")
 
     def join(self) -> None:
-        self._slot.forget_after(self._memory.pushed[self._rank])
+        self._slot.drop_later_positions(self._memory.last_pushed_step[self._rank])
         super().join()
-        self._fetch()
+        self._fetch_latest_parameters()
 
-    def share_checkpoint(self, loads: int, write: Callable[[], None]) -> None:
+    def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
         """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
 
         First waits until all workers have finished the last step: they may still have to read an earlier checkpoint
         from shared memory.
         """
-        self._run_state.wait(lambda: self._all_have(self.number))
+        self._run_state.wait_until(lambda: self._all_hold_version(self.step))
 
-        def replace() -> None:
+        def invalidate_and_write() -> None:
             # Marks the shared copy as incomplete: ``write`` replaces only the parameters or only the optimizer state.
-            self._memory.versions[1] = 0
+            self._memory.device_sync_counters[1] = 0
             write()
 
-        super().share_checkpoint(loads, replace)
+        super().share_loaded_checkpoint(num_loads, invalidate_and_write)
 
-    def _all_have(self, version: int) -> bool | Waiting:
-        memory, is_lost = self._memory, self._lost_in(version)
-        for worker in self._staying():
-            if memory.pushed[worker] == version and memory.held[worker] <= version and not is_lost(worker):
+    def _all_hold_version(self, version: int) -> bool | Waiting:
+        memory, is_lost = self._memory, self._lost_worker_predicate(version)
+        for worker in self._remaining_peers():
+            if (
+                memory.last_pushed_step[worker] == version
+                and memory.replica_versions[worker] <= version
+                and not is_lost(worker)
+            ):
                 return Waiting(worker, f"worker {worker} has not finished step {version}")
         return True
 
-    def go_on_from(self, number: int) -> None:
-        super().go_on_from(number)
-        self._memory.versions[1] = number + 1
+    def resume_at_step(self, step: int) -> None:
+        super().resume_at_step(step)
+        self._memory.device_sync_counters[1] = step + 1
 
-    def published(self) -> None:
+    def on_initial_state_published(self) -> None:
         """Records that shared memory now has the initial parameters."""
-        self._memory.versions[1] = 1
+        self._memory.device_sync_counters[1] = 1
 
-    def adopted(self) -> None:
+    def on_initial_state_pulled(self) -> None:
         """Records that this process has copied the parameters from shared memory."""
-        self._has(self._memory.versions[1] - 1)
+        self._announce_held_version(self._memory.device_sync_counters[1] - 1)
 
 
-def _short(error: RuntimeError) -> str:
+def _shorten_error(error: RuntimeError) -> str:
     """Returns the first and the last line of torch's message. The last one has NCCL's own reason."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     return " ... ".join(dict.fromkeys([*lines[:1], *lines[-1:]]))

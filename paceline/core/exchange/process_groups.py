@@ -23,22 +23,22 @@ import torch
 from paceline.errors import ConfigError
 
 distributed: Any = torch.distributed  # typed as Any because torch's type stubs lack some of the names used here
-_left: list[_Group] = []  # closed gloo groups, kept alive until their pending collectives end
+_closed_busy_groups: list[_GroupHandle] = []  # closed gloo groups, kept alive until their pending collectives end
 BACKENDS = ("gloo", "nccl")
-_FORM_S = 10.0
-_NCCL_S = 30  # time limit in seconds to create an NCCL group; long, since NCCL first loads its kernels
-_HANG_S = 60  # a worker kills itself if NCCL takes more seconds than this to create or close a group
+_GLOO_CONNECT_TIMEOUT_S = 10.0
+_NCCL_CONNECT_TIMEOUT_S = 30  # time limit in seconds to create an NCCL group; long, since NCCL first loads its kernels
+_NCCL_HANG_TIMEOUT_S = 60  # a worker kills itself if NCCL takes more seconds than this to create or close a group
 # Time limit in seconds for gloo's collectives: they cannot be aborted, and a dead worker may never answer.
-_COLLECTIVE_S = 1800.0
-_ALIVE_S = 0.1  # seconds between two checks whether another worker has died, while gloo averages
-_LOOK_S = 50e-6  # seconds between two checks whether an NCCL collective is done
+_GLOO_COLLECTIVE_TIMEOUT_S = 1800.0
+_GLOO_POLL_INTERVAL_S = 0.1  # seconds between two checks whether another worker has died, while gloo averages
+_NCCL_POLL_INTERVAL_S = 50e-6  # seconds between two checks whether an NCCL collective is done
 # Environment variables that torch 2.13 and NCCL 2.30 read when they create a group. The user's own values win.
-_NCCL_VARIABLES = {
+_NCCL_ENV_DEFAULTS = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # else torch ends the whole process when a collective fails
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",  # else a thread of torch reads the group's file every second
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # else closing a group takes a minute after an error
-    "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(_NCCL_S),
-    "NCCL_SOCKET_IFNAME": "lo",  # use loopback: all workers of a group are on this machine
+    "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(_NCCL_CONNECT_TIMEOUT_S),
+    "NCCL_SOCKET_IFNAME": "lo",  # use loopback: all workers of a group are on this host
     "NCCL_LAUNCH_ORDER_IMPLICIT": "1",  # else kernels of two groups, for two optimizers, may wait for each other
 }
 
@@ -46,76 +46,82 @@ _NCCL_VARIABLES = {
 class ReduceBackend(NamedTuple):
     """How the gradients of an optimizer are averaged."""
 
-    groups: str = ""  # backend of the process groups that average them; "" for shared memory
-    reason: str = ""  # why NCCL is not used, such as "no NCCL: 1 GPU for 2 workers"; "" if there is nothing to explain
+    group_backend: str = ""  # backend of the process groups that average them; "" for shared memory
+    # Why NCCL is not used, such as "no NCCL: 1 GPU for 2 workers"; "" if there is nothing to explain.
+    fallback_reason: str = ""
 
 
-def way_of(
-    parameters: Sequence[torch.Tensor], workers: int, count: Callable[[str], int], obstacle: str = ""
+def backend_for_parameters(
+    parameters: Sequence[torch.Tensor],
+    num_workers: int,
+    count_distinct: Callable[[str], int],
+    unusable_reason: str = "",
 ) -> ReduceBackend:
     """Chooses whether NCCL, gloo or shared memory averages the gradients of these parameters. Raises ConfigError.
 
-    ``count``: a collective call that takes a string from each worker (its GPU's UUID) and returns the number of
-    distinct ones. ``obstacle``: a reason why process groups cannot be used, or "".
+    ``count_distinct``: a collective call that takes a string from each worker (its GPU's UUID) and returns the number
+    of distinct ones. ``unusable_reason``: a reason why process groups cannot be used, or "".
     """
     on_gpu = [parameter for parameter in parameters if parameter.is_cuda]
-    gpus = len(on_gpu[:1])
-    may_use_nccl = workers > 1 and not obstacle and os.environ.get("PACELINE_GROUPS", "") in ("", "nccl")
-    if may_use_nccl and torch.cuda.device_count():  # ``count`` is collective, so workers on the CPU call it, too
+    num_gpus = len(on_gpu[:1])
+    may_use_nccl = num_workers > 1 and not unusable_reason and os.environ.get("PACELINE_GROUPS", "") in ("", "nccl")
+    # ``count_distinct`` is collective, so workers on the CPU call it, too.
+    if may_use_nccl and torch.cuda.device_count():
         # Count distinct GPUs by UUID: each worker may see only its own GPU, or all workers may use the first one.
-        gpus = count(str(torch.cuda.get_device_properties(on_gpu[0].device).uuid) if on_gpu else "")
+        num_gpus = count_distinct(str(torch.cuda.get_device_properties(on_gpu[0].device).uuid) if on_gpu else "")
     if on_gpu and len(on_gpu) < len(parameters):
-        obstacle = obstacle or "some parameters are on the CPU"
-    return choose_way(workers, gpus if on_gpu else 0, obstacle)
+        unusable_reason = unusable_reason or "some parameters are on the CPU"
+    return choose_backend(num_workers, num_gpus if on_gpu else 0, unusable_reason)
 
 
-def choose_way(workers: int, gpus: int, obstacle: str = "") -> ReduceBackend:
-    """Chooses NCCL, gloo or shared memory for ``workers`` workers on ``gpus`` GPUs (0: the model is on the CPU).
+def choose_backend(num_workers: int, num_gpus: int, unusable_reason: str = "") -> ReduceBackend:
+    """Chooses NCCL, gloo or shared memory for ``num_workers`` workers on ``num_gpus`` GPUs (0: the model is on the
+    CPU).
 
     The environment variable PACELINE_GROUPS decides: gloo, nccl or off. Without it, NCCL is used if each worker has a
     GPU of its own.
     """
-    asked = os.environ.get("PACELINE_GROUPS", "")
-    if asked not in ("", "off", *BACKENDS):
+    requested = os.environ.get("PACELINE_GROUPS", "")
+    if requested not in ("", "off", *BACKENDS):
         raise ConfigError(
-            f"PACELINE_GROUPS={asked} is not known", fix="PACELINE_GROUPS=gloo, nccl, or off for shared memory"
+            f"PACELINE_GROUPS={requested} is not known", fix="PACELINE_GROUPS=gloo, nccl, or off for shared memory"
         )
-    if not (asked or gpus):
+    if not (requested or num_gpus):
         return ReduceBackend()
-    if asked == "off":
-        obstacle = "PACELINE_GROUPS=off"
+    if requested == "off":
+        unusable_reason = "PACELINE_GROUPS=off"
     # NCCL 2.30 and later can run several ranks on one GPU if this variable is set.
-    may_share = asked == "nccl" and gpus and os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1"
-    if not obstacle and asked != "gloo" and workers > gpus and not may_share:
-        if asked == "nccl":
+    may_share = requested == "nccl" and num_gpus and os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1"
+    if not unusable_reason and requested != "gloo" and num_workers > num_gpus and not may_share:
+        if requested == "nccl":
             raise ConfigError(
-                f"PACELINE_GROUPS=nccl needs the model on a GPU, and {workers} GPUs for {workers} workers",
+                f"PACELINE_GROUPS=nccl needs the model on a GPU, and {num_workers} GPUs for {num_workers} workers",
                 why="NCCL refuses two workers on one GPU",
                 fix="PACELINE_GROUPS=off, or fewer workers: --workers N",
             )
-        obstacle = f"{gpus} GPU{'s' * (gpus > 1)} for {workers} workers"
-    if obstacle:
-        return ReduceBackend("", f"no {'gloo' if asked == 'gloo' else 'NCCL'}: {obstacle}")
-    return ReduceBackend(asked or "nccl")
+        unusable_reason = f"{num_gpus} GPU{'s' * (num_gpus > 1)} for {num_workers} workers"
+    if unusable_reason:
+        return ReduceBackend("", f"no {'gloo' if requested == 'gloo' else 'NCCL'}: {unusable_reason}")
+    return ReduceBackend(requested or "nccl")
 
 
-class _Group:
-    def __init__(self, formed: Any) -> None:
-        self.formed = formed
-        self.works: list[Any] = []  # collectives that were started, and not waited for
-        self.is_used = False  # True after the first collective, in which NCCL connects the group's members
+class _GroupHandle:
+    def __init__(self, process_group: Any) -> None:
+        self.process_group = process_group
+        self.pending_works: list[Any] = []  # collectives that were started, and not waited for
+        self.is_connected = False  # True after the first collective, in which NCCL connects the group's members
 
-    def start(self, tensors: Iterable[torch.Tensor]) -> None:
+    def start_all_reduce(self, tensors: Iterable[torch.Tensor]) -> None:
         for tensor in tensors:
-            self.works.append(self.formed.allreduce([tensor]))
-            self.is_used = True
+            self.pending_works.append(self.process_group.allreduce([tensor]))
+            self.is_connected = True
 
     @property
     def is_busy(self) -> bool:
-        return not all(work.is_completed() for work in self.works)
+        return not all(work.is_completed() for work in self.pending_works)
 
 
-class PeerLeft(RuntimeError):
+class PeerLostError(RuntimeError):
     """Raised if another worker has died or failed before the process group was created."""
 
 
@@ -123,40 +129,40 @@ class ProcessGroups:
     """This worker's process groups, by name. ``path``: prefix of the files through which a group's members connect."""
 
     def __init__(self, backend: str, path: Path, rank: int) -> None:
-        self._backend, self._path, self._rank = backend, path, rank
-        self._groups: dict[str, _Group] = {}
-        self._device: Any = None
-        self._files: dict[str, Path] = {}  # group name -> its rendezvous file (``FileStore``)
+        self._backend, self._rendezvous_prefix, self._rank = backend, path, rank
+        self._groups: dict[str, _GroupHandle] = {}
+        self._gloo_device: Any = None
+        self._rendezvous_files: dict[str, Path] = {}  # group name -> its rendezvous file (``FileStore``)
 
-    def has(self, name: str) -> bool:
+    def has_group(self, name: str) -> bool:
         return name in self._groups
 
-    def get(self, members: tuple[int, ...], name: str, meet: Callable[[], bool]) -> _Group:
+    def get_or_create(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> _GroupHandle:
         """Returns the process group ``name``, and creates it if needed. Raises RuntimeError.
 
-        ``meet`` is a barrier for all ``members`` before the creation; it returns False if one of them has died.
+        ``barrier`` is a barrier for all ``members`` before the creation; it returns False if one of them has died.
         """
         if name not in self._groups:
-            if not meet():
-                raise PeerLeft("a worker has died before the process group was formed")
-            path = self._path.with_name(f"{self._path.name}-{crc32(name.encode())}")
-            self._files[name] = path
+            if not barrier():
+                raise PeerLostError("a worker has died before the process group was formed")
+            path = self._rendezvous_prefix.with_name(f"{self._rendezvous_prefix.name}-{crc32(name.encode())}")
+            self._rendezvous_files[name] = path
             store = distributed.FileStore(str(path), len(members))
-            store.set_timeout(timedelta(seconds=_NCCL_S))
-            form = self._form_nccl if self._backend == "nccl" else self._form_gloo
-            self._groups[name] = _Group(form(store, members.index(self._rank), len(members)))
+            store.set_timeout(timedelta(seconds=_NCCL_CONNECT_TIMEOUT_S))
+            create = self._create_nccl_group if self._backend == "nccl" else self._create_gloo_group
+            self._groups[name] = _GroupHandle(create(store, members.index(self._rank), len(members)))
         return self._groups[name]
 
-    def _form_gloo(self, store: Any, rank: int, size: int) -> Any:
-        self._device = self._device or distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")
+    def _create_gloo_group(self, store: Any, rank: int, size: int) -> Any:
+        self._gloo_device = self._gloo_device or distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")
         options = distributed.ProcessGroupGloo._Options()
-        options._devices, options._timeout = [self._device], timedelta(seconds=_FORM_S)
-        formed = distributed.ProcessGroupGloo(store, rank, size, options)
-        formed._set_default_timeout(timedelta(seconds=_COLLECTIVE_S))
-        return formed
+        options._devices, options._timeout = [self._gloo_device], timedelta(seconds=_GLOO_CONNECT_TIMEOUT_S)
+        process_group = distributed.ProcessGroupGloo(store, rank, size, options)
+        process_group._set_default_timeout(timedelta(seconds=_GLOO_COLLECTIVE_TIMEOUT_S))
+        return process_group
 
-    def _form_nccl(self, store: Any, rank: int, size: int) -> Any:
-        for name, value in _NCCL_VARIABLES.items():
+    def _create_nccl_group(self, store: Any, rank: int, size: int) -> Any:
+        for name, value in _NCCL_ENV_DEFAULTS.items():
             os.environ.setdefault(name, value)
         options = distributed.ProcessGroupNCCL.Options()
         # In non-blocking mode, torch stops waiting for a worker that dies while the group is created. Older versions
@@ -166,59 +172,65 @@ class ProcessGroups:
         options._timeout = timedelta(days=1)  # in effect no timeout: the group is aborted when a worker dies
         return distributed.ProcessGroupNCCL(store, rank, size, options)
 
-    def start(self, name: str, tensor: torch.Tensor) -> None:
-        """Begins to replace a tensor by its sum over the group. Returns at once; ``sum`` waits for the result."""
-        self._groups[name].start([tensor])
+    def start_all_reduce(self, name: str, tensor: torch.Tensor) -> None:
+        """Begins to replace a tensor by its sum over the group. Returns at once; ``all_reduce`` waits for the
+        result."""
+        self._groups[name].start_all_reduce([tensor])
 
-    def sum(self, group: _Group, tensors: Sequence[torch.Tensor], has_failed: Callable[[], bool]) -> None:
-        """All-reduces (sums) the tensors in place, and also waits for those of ``start``. Raises RuntimeError.
+    def all_reduce(self, group: _GroupHandle, tensors: Sequence[torch.Tensor], has_failed: Callable[[], bool]) -> None:
+        """All-reduces (sums) the tensors in place, and also waits for those of ``start_all_reduce``. Raises
+        RuntimeError.
 
         ``has_failed``: returns True when another member has died or given up.
         """
-        with self._limited("formed") if self._backend == "nccl" and not group.is_used else nullcontext():
-            group.start(tensors)
+        with (
+            self._nccl_hang_watchdog("formed") if self._backend == "nccl" and not group.is_connected else nullcontext()
+        ):
+            group.start_all_reduce(tensors)
         while self._backend == "nccl" and group.is_busy:
-            _check(has_failed)
-            time.sleep(_LOOK_S)
-        while group.works:
+            _raise_if_peer_failed(has_failed)
+            time.sleep(_NCCL_POLL_INTERVAL_S)
+        while group.pending_works:
             try:
-                group.works[0].wait(timedelta(seconds=_ALIVE_S))
+                group.pending_works[0].wait(timedelta(seconds=_GLOO_POLL_INTERVAL_S))
             except RuntimeError:
-                if group.works[0].is_completed():
-                    group.works[0].wait()  # raises the error if the collective has failed
+                if group.pending_works[0].is_completed():
+                    group.pending_works[0].wait()  # raises the error if the collective has failed
                 else:
-                    _check(has_failed)
+                    _raise_if_peer_failed(has_failed)
                     continue
-            del group.works[0]
+            del group.pending_works[0]
         # Keep NCCL's rendezvous files: without them, closing a group hangs if TORCH_NCCL_DUMP_ON_TIMEOUT is set.
         if self._backend != "nccl":
-            self._remove_files(list(self._files))
+            self._remove_files(list(self._rendezvous_files))
 
-    def drop(self, name: str = "") -> None:
+    def close_groups(self, name: str = "") -> None:
         """Leaves the group of this name, or all, so that collectives still running in other workers fail."""
-        names = [known for known in self._files | self._groups if name in ("", known)]
-        groups = [self._groups.pop(known) for known in names if known in self._groups]
+        names = [group_name for group_name in self._rendezvous_files | self._groups if name in ("", group_name)]
+        groups = [self._groups.pop(group_name) for group_name in names if group_name in self._groups]
         if self._backend == "nccl":
-            with self._limited("closed"):
+            with self._nccl_hang_watchdog("closed"):
                 while groups:
                     with suppress(RuntimeError):
-                        groups.pop().formed.abort()
+                        groups.pop().process_group.abort()
         else:
-            _left.extend(groups)
+            _closed_busy_groups.extend(groups)
         # Keep busy gloo groups alive: when torch deletes one, it waits for its collectives while holding the GIL.
-        _left[:] = [group for group in _left if group.is_busy]
+        _closed_busy_groups[:] = [group for group in _closed_busy_groups if group.is_busy]
         self._remove_files(names)
 
     @contextmanager
-    def _limited(self, what: str) -> Iterator[None]:
+    def _nccl_hang_watchdog(self, action: str) -> Iterator[None]:
         """Kills this process if NCCL hangs inside the ``with`` block. The launcher then starts a replacement."""
 
-        def end() -> None:
-            sys.stderr.write(f"worker {self._rank} ends itself: NCCL has not {what} a process group in {_HANG_S} s\n")
+        def kill_self() -> None:
+            sys.stderr.write(
+                f"worker {self._rank} ends itself: NCCL has not {action} a process group in {_NCCL_HANG_TIMEOUT_S} s\n"
+            )
             sys.stderr.flush()
             os.kill(os.getpid(), signal.SIGKILL)
 
-        timer = Timer(_HANG_S, end)
+        timer = Timer(_NCCL_HANG_TIMEOUT_S, kill_self)
         timer.daemon = True
         timer.start()
         try:
@@ -228,10 +240,10 @@ class ProcessGroups:
 
     def _remove_files(self, names: Sequence[str]) -> None:
         for name in names:
-            if path := self._files.pop(name, None):
+            if path := self._rendezvous_files.pop(name, None):
                 path.unlink(missing_ok=True)
 
 
-def _check(has_failed: Callable[[], bool]) -> None:
+def _raise_if_peer_failed(has_failed: Callable[[], bool]) -> None:
     if has_failed():
         raise RuntimeError("another worker has died")  # the caller closes all groups, which ends the all-reduce

@@ -10,42 +10,49 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.shards import counting
+from paceline.core.exchange.shards import effective_weights
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps
-from paceline.protocol.update_log import RING, STEP, Entry
+from paceline.protocol.update_log import RING_SIZE, STEP, LogEntry
 
 
-def recent_steps(dist_optimizer: DistOptimizer, since: int, saved: Entry | None = None) -> RecentSteps:
-    """Returns the optimizer steps after step ``since`` that an embedding server may not have applied yet.
+def read_recent_steps(
+    dist_optimizer: DistOptimizer, after_step: int, save_entry: LogEntry | None = None
+) -> RecentSteps:
+    """Returns the optimizer steps after step ``after_step`` that an embedding server may not have applied yet.
 
-    The list ends with the last step that this worker's parameters include or, if ``saved`` is given, at that
+    The list ends with the last step that this worker's parameters include or, if ``save_entry`` is given, at that
     checkpoint's log entry. Do not hold the run's lock during the call.
     """
-    number = dist_optimizer.synchronizer.version if saved is None else saved.version
-    if number <= since:
-        return RecentSteps(number)
+    step = dist_optimizer.synchronizer.version if save_entry is None else save_entry.param_version
+    if step <= after_step:
+        return RecentSteps(step)
     if dist_optimizer.step_synchronizer is None:
         with dist_optimizer.lock:
             return RecentSteps(
-                number, _from_log(dist_optimizer, max(since, number - dist_optimizer.spec.workers), number)
+                step, _steps_from_log(dist_optimizer, max(after_step, step - dist_optimizer.spec.max_workers), step)
             )
     memory = dist_optimizer.memory
-    pushed = {w: memory.slots[w] for w, last in enumerate(memory.pushed) if last >= number}
-    weights = {worker: slot.weight(number) for worker, slot in pushed.items() if slot.pushed_in(number)}
-    return RecentSteps(number, (_step(number, weights),))
+    pushed = {w: memory.worker_slots[w] for w, last in enumerate(memory.last_pushed_step) if last >= step}
+    weights = {worker: slot.averaging_weight(step) for worker, slot in pushed.items() if slot.has_pushed(step)}
+    return RecentSteps(step, (_make_applied_step(step, weights),))
 
 
-def _from_log(dist_optimizer: DistOptimizer, since: int, last: int) -> tuple[AppliedStep, ...]:
+def _steps_from_log(dist_optimizer: DistOptimizer, after_step: int, last: int) -> tuple[AppliedStep, ...]:
     memory, steps = dist_optimizer.memory, list[AppliedStep]()
-    for place in range(memory.log.appended, max(memory.log.appended - RING, 0), -1):
-        entry = memory.log.entry(place)
-        if entry.version <= since:
+    for seq in range(memory.update_log.last_appended_seq, max(memory.update_log.last_appended_seq - RING_SIZE, 0), -1):
+        entry = memory.update_log.read_entry(seq)
+        if entry.param_version <= after_step:
             break
-        if entry.kind == STEP and entry.version <= last:
-            steps.append(_step(entry.version, {w: memory.slots[w].weight(memory.pushed[w]) for w in entry.members}))
+        if entry.kind == STEP and entry.param_version <= last:
+            steps.append(
+                _make_applied_step(
+                    entry.param_version,
+                    {w: memory.worker_slots[w].averaging_weight(memory.last_pushed_step[w]) for w in entry.members},
+                )
+            )
     return tuple(reversed(steps))
 
 
-def _step(number: int, weights: Mapping[int, float]) -> AppliedStep:
-    counted = zip(weights, counting([*weights.values()]), strict=True)
-    return AppliedStep(number, {worker: weight for worker, weight in counted if weight is not None})
+def _make_applied_step(step: int, weights: Mapping[int, float]) -> AppliedStep:
+    effective = zip(weights, effective_weights([*weights.values()]), strict=True)
+    return AppliedStep(step, {worker: weight for worker, weight in effective if weight is not None})

@@ -1,4 +1,4 @@
-"""Copies a worker's gradients to shared memory, and the newest parameters from there to the script's tensors.
+"""Copies a worker's gradients to shared memory, and the latest parameters from there to the script's tensors.
 
 The parameters are the script's own, as under DDP: ordinary tensors, or a private mapping that needs no copy
 (``mapped_parameters.py``). The script may write to them between two steps (a clamp, a mask, its own weight decay).
@@ -21,41 +21,47 @@ from torch import nn, optim
 
 from paceline.core.exchange import data_access
 from paceline.core.exchange.mapped_parameters import MappedParameters
-from paceline.core.exchange.norms import dense, is_finite, norm_of, norms_of, rows_of
+from paceline.core.exchange.norms import densify, is_finite, per_tensor_norms, stored_values, total_norm
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.memory.worker_slot import Edits, GradientSlot
+from paceline.core.memory.worker_slot import GradientSlot, ParamEdits
 from paceline.core.params import compiled, optimizers, sparse_gradients
-from paceline.core.params.flat_layout import FlatLayout, same_bits, vector_dtype
-from paceline.core.params.gradient_writer import VECTOR, GradientWriter
+from paceline.core.params.flat_layout import FlatLayout, is_bitwise_equal, vector_dtype
+from paceline.core.params.gradient_writer import VECTOR_NAME, GradientWriter
 from paceline.errors import ConfigError
-from paceline.system.copy_on_write import PrivatePages
+from paceline.system.copy_on_write import CopyOnWriteMapping
 
-_COMPARED = 2**19  # values to compare at a time; few enough that torch reuses the memory of the temporary result
+# Values to compare at a time; few enough that torch reuses the memory of the temporary result.
+_COMPARE_CHUNK_NUMEL = 2**19
 
 
 @dataclass
-class PrivateGradient:
+class PrivateGradientBuffer:
     """Private memory for one gradient, with the same layout as a worker's gradient buffer in shared memory."""
 
     gradient: dict[str, torch.Tensor]
-    rows: dict[int, torch.Tensor]
+    sparse_indices: dict[int, torch.Tensor]
 
     @staticmethod
-    def of(table: FlatLayout) -> PrivateGradient:
-        entries = enumerate(table.entries)
-        return PrivateGradient(
-            {vector: torch.zeros(size, dtype=vector_dtype(vector)) for vector, size in table.sizes.items()},
-            {param: torch.zeros(entry.rows + 1, dtype=torch.int64) for param, entry in entries if entry.row},
+    def allocate(layout: FlatLayout) -> PrivateGradientBuffer:
+        entries = enumerate(layout.entries)
+        return PrivateGradientBuffer(
+            {vector: torch.zeros(size, dtype=vector_dtype(vector)) for vector, size in layout.vector_sizes.items()},
+            {
+                param: torch.zeros(entry.num_sparse_rows + 1, dtype=torch.int64)
+                for param, entry in entries
+                if entry.sparse_row_length
+            },
         )
 
 
-class Replica:
+class ParameterReplica:
     """This worker's copy of the ``parameters`` that ``optimizer`` trains.
 
-    ``views``: no script uses these parameters, so they may be views of shared memory. ``apart``: private memory for the
-    gradients, instead of the worker's slot in shared memory. ``travels``: gradients are sent to another host.
-    ``before_rewriting``: called before ``write_gradients`` replaces a gradient that ``write_early`` has copied.
+    ``use_views``: no script uses these parameters, so they may be views of shared memory. ``private_buffer``: private
+    memory for the gradients, instead of the worker's slot in shared memory. ``is_sent_remotely``: gradients are sent to
+    another host. ``before_gradient_rewrite``: called before ``write_gradients`` replaces a gradient that
+    ``write_gradients_early`` has copied.
     """
 
     def __init__(
@@ -66,212 +72,239 @@ class Replica:
         memory: OptimizerMemory,
         rank: int,
         *,
-        views: bool,
-        apart: PrivateGradient | None = None,
-        travels: bool = False,
-        before_rewriting: Callable[[], None] = lambda: None,
+        use_views: bool,
+        private_buffer: PrivateGradientBuffer | None = None,
+        is_sent_remotely: bool = False,
+        before_gradient_rewrite: Callable[[], None] = lambda: None,
     ) -> None:
         self._optimizer, self._memory, self._rank = optimizer, memory, rank
-        self.names = [entry.name for entry in spec.table.entries]
+        self.parameter_names = [entry.name for entry in spec.param_layout.entries]
         self.parameters = parameters
         # Names of the server-side embedding tables whose gradient is NaN or infinite.
-        self.not_finite_tables: list[str] = []
-        self.slot = memory.slots[rank]
-        entries, view = spec.table.entries, spec.table.view
-        self._note_devices()
-        may_lie_there = [views or entry.row > 0 for entry in entries]
-        self._adopts = [may and kind.type == "cpu" for may, kind in zip(may_lie_there, self._kinds, strict=True)]
-        self._table = spec.table
-        self.mapped: MappedParameters | None = None
+        self.nonfinite_tables: list[str] = []
+        self.slot = memory.worker_slots[rank]
+        entries, view = spec.param_layout.entries, spec.param_layout.param_view
+        self._record_devices()
+        may_be_view = [use_views or entry.sparse_row_length > 0 for entry in entries]
+        self._is_shared_view = [
+            is_allowed and device.type == "cpu"
+            for is_allowed, device in zip(may_be_view, self._parameter_devices, strict=True)
+        ]
+        self._layout = spec.param_layout
+        self.mapped_parameters: MappedParameters | None = None
         # Native code that copies gradients and skips blocks of zeros; None: torch copies them.
-        self._writer: GradientWriter | None = None
-        self.slot.is_zero.zero_()  # clears "this block is all zeros" flags that a dead worker may have left
-        self._write_to(self.slot if apart is None else apart, self.slot.mask)
-        self._vectors = sorted({entry.vector for entry in entries if not entry.row})
-        self._raw = {i for i in self._by_rows if optimizers.adds_rows(optimizer, self.parameters[i].dtype)}
-        self._travels = travels
+        self._native_writer: GradientWriter | None = None
+        self.slot.zero_block_flags.zero_()  # clears "this block is all zeros" flags that a dead worker may have left
+        self._set_gradient_buffer(self.slot if private_buffer is None else private_buffer, self.slot.gradient_mask)
+        self._dense_vector_names = sorted({entry.vector_name for entry in entries if not entry.sparse_row_length})
+        self._uncoalesced_indices = {
+            i for i in self._sparse_grad_views if optimizers.is_additive_update(optimizer, self.parameters[i].dtype)
+        }
+        self._is_sent_remotely = is_sent_remotely
         self._shapes = [p.shape for p in self.parameters]
-        self.shared = [view(entry, memory.params[entry.vector]) for entry in entries]
-        home = memory.params | self.slot.copy
-        self._home = [view(entry, home[entry.vector]) for entry in entries]
-        self._own = [index for index, adopts in enumerate(self._adopts) if not adopts]
+        self.shared_parameters = [view(entry, memory.params[entry.vector_name]) for entry in entries]
+        sources = memory.params | self.slot.param_copy
+        self._pull_sources = [view(entry, sources[entry.vector_name]) for entry in entries]
+        self._private_indices = [index for index, is_view in enumerate(self._is_shared_view) if not is_view]
         # True if some of the script's parameters are views of shared memory. Changes to these cannot be detected.
-        self.has_aliases = any(self._adopts)
-        self._copied = [0] * len(entries)  # ``_version`` of each parameter when it was last copied
-        self._uses = 0  # number of ``.data`` accesses by the script when the parameters were last copied
-        self._places: list[tuple[nn.Parameter, int]] = []
-        self._settings: optimizers.Settings | None = None
+        self.has_shared_views = any(self._is_shared_view)
+        self._versions_at_pull = [0] * len(entries)  # ``_version`` of each parameter when it was last copied
+        # Number of ``.data`` accesses by the script when the parameters were last copied.
+        self._data_accesses_at_pull = 0
+        self._view_addresses: list[tuple[nn.Parameter, int]] = []
+        self._hyperparameter_tracker: optimizers.HyperparameterWatcher | None = None
         # Number of the optimizer's ``param_groups`` at ``run.wrap``; hyper-parameters of later groups are not shared.
-        self._groups = len(optimizer.param_groups)
+        self._num_param_groups = len(optimizer.param_groups)
         # In the proxy of a remote worker: the parameter values that its script has loaded. They are kept apart from
         # ``parameters``, which are views of shared memory and may hold newer values from other workers.
-        self.received: Sequence[torch.Tensor] | None = None
-        self._mask = b""  # a byte per parameter: 1 if its gradient is in shared memory; empty before the first write
-        self._all = bytes([1]) * len(entries)
-        self.early: set[int] = set()  # indices of parameters whose gradients ``write_early`` has copied
-        self.written: set[int] = set()  # indices of parameters whose gradients ``write_gradients`` has copied
-        self._before_rewriting = before_rewriting
+        self.received_parameters: Sequence[torch.Tensor] | None = None
+        # A byte per parameter: 1 if its gradient is in shared memory; empty before the first write.
+        self._has_grad_mask = b""
+        self._all_ones_mask = bytes([1]) * len(entries)
+        # Indices of parameters whose gradients ``write_gradients_early`` has copied.
+        self.early_written_indices: set[int] = set()
+        self.written_indices: set[int] = set()  # indices of parameters whose gradients ``write_gradients`` has copied
+        self._before_gradient_rewrite = before_gradient_rewrite
 
-    def _write_to(self, brought: GradientSlot | PrivateGradient, mask: memoryview[int]) -> None:
-        entries = self._table.entries
-        self.brought, self.gradient, self._shared_mask = brought, brought.gradient, mask
-        gradients = [self._table.view(entry, self.gradient[entry.vector]) for entry in entries]
-        self._dense = {i: gradients[i] for i, entry in enumerate(entries) if not entry.row}
-        self._by_rows = {i: gradients[i].view(-1) for i, entry in enumerate(entries) if entry.row}
+    def _set_gradient_buffer(self, buffer: GradientSlot | PrivateGradientBuffer, mask: memoryview[int]) -> None:
+        entries = self._layout.entries
+        self.gradient_buffer, self.flat_gradients, self._shared_mask = buffer, buffer.gradient, mask
+        gradients = [self._layout.param_view(entry, self.flat_gradients[entry.vector_name]) for entry in entries]
+        self._dense_grad_views = {i: gradients[i] for i, entry in enumerate(entries) if not entry.sparse_row_length}
+        self._sparse_grad_views = {
+            i: gradients[i].view(-1) for i, entry in enumerate(entries) if entry.sparse_row_length
+        }
 
-    def skip_zeros(self, slot: GradientSlot) -> None:
+    def enable_zero_block_skipping(self, slot: GradientSlot) -> None:
         """Makes gradient copies to ``slot`` skip all-zero blocks.
 
         Only ``write_gradients`` may write there afterwards.
         """
-        if compiled.native is not None and VECTOR in slot.gradient:
-            self._writer, self._is_zero = GradientWriter(self._table, slot.gradient[VECTOR], slot.is_zero), slot.is_zero
+        if compiled.c_library is not None and VECTOR_NAME in slot.gradient:
+            self._native_writer, self._zero_block_flags = (
+                GradientWriter(self._layout, slot.gradient[VECTOR_NAME], slot.zero_block_flags),
+                slot.zero_block_flags,
+            )
 
-    def writer_to(self, slot: GradientSlot) -> Callable[[], bool]:
+    def make_gradient_writer(self, slot: GradientSlot) -> Callable[[], bool]:
         """Returns a function that copies the gradients to ``slot``, a shared buffer that other workers also use."""
-        twin = copy(self)
-        twin._write_to(slot, slot.mask)
-        twin.skip_zeros(slot)
+        clone = copy(self)
+        clone._set_gradient_buffer(slot, slot.gradient_mask)
+        clone.enable_zero_block_skipping(slot)
 
         def write() -> bool:
-            twin._mask = b""
-            return twin.write_gradients()
+            clone._has_grad_mask = b""
+            return clone.write_gradients()
 
         return write
 
-    def _note_devices(self) -> None:
-        self._kinds = [p.device for p in self.parameters]
-        self._on_device = sorted({kind for kind in self._kinds if kind.type != "cpu"}, key=str)
+    def _record_devices(self) -> None:
+        self._parameter_devices = [p.device for p in self.parameters]
+        self._accelerators = sorted({device for device in self._parameter_devices if device.type != "cpu"}, key=str)
 
-    def moved(self) -> None:
+    def on_parameters_moved(self) -> None:
         """Call it if parameters have been moved to other GPUs. Moves their state in the script's optimizer, too."""
-        for parameter, before in zip(self.parameters, self._kinds, strict=True):
+        for parameter, before in zip(self.parameters, self._parameter_devices, strict=True):
             state = self._optimizer.state.get(parameter, {})
             for key, value in state.items():
                 if isinstance(value, torch.Tensor) and value.device == before:
                     state[key] = value.to(parameter.device)
-        self._note_devices()
+        self._record_devices()
 
     @property
-    def loaded(self) -> Sequence[torch.Tensor]:
+    def loaded_parameters(self) -> Sequence[torch.Tensor]:
         """The parameters with the values that the script has loaded."""
-        return self.parameters if self.received is None else self.received
+        return self.parameters if self.received_parameters is None else self.received_parameters
 
     def publish_parameters(self) -> None:
         with torch.no_grad():
-            for view, parameter in zip(self.shared, self.loaded, strict=True):
+            for view, parameter in zip(self.shared_parameters, self.loaded_parameters, strict=True):
                 if view.data_ptr() != parameter.data_ptr():
                     view.copy_(parameter)
 
-    def publish_state(self, optimizer: optim.Optimizer) -> None:
+    def publish_optimizer_state(self, optimizer: optim.Optimizer) -> None:
         state = self._memory.state
         with torch.no_grad():
-            own = [{key: _kept(value) for key, value in optimizer.state.get(p, {}).items()} for p in self.parameters]
+            states = [
+                {key: _detach_from_shared_memory(value) for key, value in optimizer.state.get(p, {}).items()}
+                for p in self.parameters
+            ]
             state.clear()
-            for index, values in enumerate(own):
+            for index, values in enumerate(states):
                 if values:
-                    state.fill(index, values)
+                    state.load_param_state(index, values)
 
-    def adopt(self, pages: PrivatePages | None = None) -> None:
+    def bind_to_shared_parameters(self, pages: CopyOnWriteMapping | None = None) -> None:
         """Points the script's parameters at the shared ones, or copies the shared values into them.
 
         Tables with sparse gradients become views of shared memory; so do all parameters if the constructor got
-        ``views``. If ``pages``, a copy-on-write mapping of the shared parameters, is given, parameters move into it.
+        ``use_views``. If ``pages``, a copy-on-write mapping of the shared parameters, is given, parameters move into
+        it.
         """
         if pages is not None:
-            self.mapped = MappedParameters(pages, self._memory.parameter_bytes(), self._table, self.parameters)
-            self._own = [index for index in self._own if index not in self.mapped]
-        if self._on_device and self._on_device[0].type == "cuda":
+            self.mapped_parameters = MappedParameters(
+                pages, self._memory.parameter_bytes(), self._layout, self.parameters
+            )
+            self._private_indices = [index for index in self._private_indices if index not in self.mapped_parameters]
+        if self._accelerators and self._accelerators[0].type == "cuda":
             # Pin only after the memory is filled: pinned pages cannot become huge pages.
-            self._memory.pin(self._rank, self._on_device[0])
-        for home, parameter, adopts in zip(self._home, self.parameters, self._adopts, strict=True):
-            if adopts:
-                data_access.replace(parameter, home)
-                self._places.append((parameter, home.data_ptr()))
-        data_access.watch()
-        self.pull()
+            self._memory.pin_memory(self._rank, self._accelerators[0])
+        for source, parameter, is_view in zip(self._pull_sources, self.parameters, self._is_shared_view, strict=True):
+            if is_view:
+                data_access.set_data_untracked(parameter, source)
+                self._view_addresses.append((parameter, source.data_ptr()))
+        data_access.watch_parameters()
+        self.pull_parameters()
 
-    def pull(self, *, has_stepped: bool = False) -> None:
-        """Copies the newest shared parameters to the script's. ``has_stepped``: this worker has just taken a step."""
-        if self.mapped is not None:
-            self._own += self.mapped.find_moved()
-            self.mapped.pull(has_stepped=has_stepped)
-        if self._own:
+    def pull_parameters(self, *, has_stepped: bool = False) -> None:
+        """Copies the latest shared parameters to the script's. ``has_stepped``: this worker has just taken a step."""
+        if self.mapped_parameters is not None:
+            self._private_indices += self.mapped_parameters.untrack_moved_parameters()
+            self.mapped_parameters.pull(has_stepped=has_stepped)
+        if self._private_indices:
             with torch.no_grad():
-                own: list[torch.Tensor] = [self.parameters[index] for index in self._own]
-                torch._foreach_copy_(own, [self._home[index] for index in self._own], non_blocking=True)
-            for index in self._own:
-                self._copied[index] = self.parameters[index]._version
-            self._uses = data_access.uses()
+                private: list[torch.Tensor] = [self.parameters[index] for index in self._private_indices]
+                torch._foreach_copy_(
+                    private, [self._pull_sources[index] for index in self._private_indices], non_blocking=True
+                )
+            for index in self._private_indices:
+                self._versions_at_pull[index] = self.parameters[index]._version
+            self._data_accesses_at_pull = data_access.num_data_accesses()
 
-    def find_edits(self) -> bytes:
+    def find_edited_mask(self) -> bytes:
         """Returns a byte for each parameter: 1 if the script has changed it since the last copy; b"" if none."""
         edited: set[int] = set()
-        if self.mapped is not None:
-            self._own += self.mapped.find_moved()
-            edited.update(self.mapped.find_edits())
-        edited.update(index for index in self._own if self._is_edited(index))
+        if self.mapped_parameters is not None:
+            self._private_indices += self.mapped_parameters.untrack_moved_parameters()
+            edited.update(self.mapped_parameters.find_edited_indices())
+        edited.update(index for index in self._private_indices if self._is_edited(index))
         return bytes(index in edited for index in range(len(self.parameters))) if edited else b""
 
-    def write_edits(self, edits: Edits, number: int) -> bool:
-        """Stores the parameters that the script has modified, to be applied together with gradient ``number``.
+    def write_parameter_edits(self, edits: ParamEdits, push_seq: int) -> bool:
+        """Stores the parameters that the script has modified, to be applied together with gradient ``push_seq``.
 
         Returns False if the script has modified none.
         """
-        mask = self.find_edits()
+        mask = self.find_edited_mask()
         if mask:
             edits.write(mask, self.parameters)
-            edits.publish(number)
+            edits.publish(push_seq)
         return bool(mask)
 
-    def fingerprint(self) -> list[float]:
-        """Returns the norm of each parameter, to notice changes."""
+    def parameter_norms(self) -> list[float]:
         with torch.no_grad():
-            return norms_of(self.parameters, 2.0).cpu().tolist()
+            return per_tensor_norms(self.parameters, 2.0).cpu().tolist()
 
-    def take_edits(self, edits: Edits) -> None:
+    def apply_parameter_edits(self, edits: ParamEdits) -> None:
         """Overwrites this worker's parameters with those that another worker's script has changed."""
         with torch.no_grad():
             for index, value in edits.read():
                 self.parameters[index].copy_(value)
 
     def _is_edited(self, index: int) -> bool:
-        parameter, home = self.parameters[index], self._home[index]
-        may_be = parameter._version != self._copied[index]
+        parameter, source = self.parameters[index], self._pull_sources[index]
+        has_new_version = parameter._version != self._versions_at_pull[index]
         if parameter.device.type == "cpu":  # the script may write through a ``.data`` tensor that it got earlier
-            return (may_be or data_access.uses() > 0) and not same_bits(parameter, home)
-        return (may_be or data_access.uses() > self._uses) and not torch.equal(parameter.detach().cpu(), home)
+            return (has_new_version or data_access.num_data_accesses() > 0) and not is_bitwise_equal(parameter, source)
+        return (has_new_version or data_access.num_data_accesses() > self._data_accesses_at_pull) and not torch.equal(
+            parameter.detach().cpu(), source
+        )
 
-    def show_state(self) -> None:
+    def pull_optimizer_state(self) -> None:
         """Copies the shared optimizer state to the user's optimizer, for ``optimizer.state_dict()``. Leaves out
         parameters that the script has removed from the optimizer."""
-        trained = optimizers.parameters_in(self._optimizer)
-        for index, (parameter, adopts) in enumerate(zip(self.parameters, self._adopts, strict=True)):
-            state = self._memory.state.view(index) if parameter in trained else {}
-            if state and not adopts:
+        trained = optimizers.parameter_set(self._optimizer)
+        for index, (parameter, is_view) in enumerate(zip(self.parameters, self._is_shared_view, strict=True)):
+            state = self._memory.state.param_state(index) if parameter in trained else {}
+            if state and not is_view:
                 state = {k: v.clone() if isinstance(v, torch.Tensor) else v for k, v in state.items()}
             if state:
                 self._optimizer.state[parameter] = state
 
-    def check_unchanged(self) -> None:
+    def check_parameters_not_moved(self) -> None:
         """Raises ConfigError if the script has moved, converted or replaced parameters since ``run.wrap``."""
-        for parameter, home, kind in zip(self.parameters, self._home, self._kinds, strict=True):
-            if parameter.dtype is not home.dtype or parameter.device != kind:
+        for parameter, source, device in zip(self.parameters, self._pull_sources, self._parameter_devices, strict=True):
+            if parameter.dtype is not source.dtype or parameter.device != device:
                 raise ConfigError(
-                    f"parameter {self._name(parameter)} was changed after run.wrap: from {home.dtype} on {kind} to "
+                    f"parameter {self._parameter_name(parameter)} was changed after run.wrap: from {source.dtype} on "
+                    f"{device} to "
                     f"{parameter.dtype} on {parameter.device}",
                     fix="call model.to(...), model.half() or model.bfloat16() before run.wrap",
                 )
-        for parameter, place in self._places:
-            if parameter.data_ptr() != place:
+        for parameter, address in self._view_addresses:
+            if parameter.data_ptr() != address:
                 raise ConfigError(
-                    f"the tensor of parameter {self._name(parameter)} was replaced after run.wrap",
+                    f"the tensor of parameter {self._parameter_name(parameter)} was replaced after run.wrap",
                     why="workers keep parameters with sparse gradients in shared memory",
                     fix="copy the new values into it: parameter.data.copy_(new)",
                 )
 
-    def _name(self, parameter: nn.Parameter) -> str:
-        return next(name for name, known in zip(self.names, self.parameters, strict=True) if known is parameter)
+    def _parameter_name(self, parameter: nn.Parameter) -> str:
+        return next(
+            name
+            for name, candidate in zip(self.parameter_names, self.parameters, strict=True)
+            if candidate is parameter
+        )
 
     def write_gradients(self) -> bool:
         """Copies the gradients to shared memory, and records which parameters have one. True if all are finite.
@@ -279,166 +312,183 @@ class Replica:
         Skips gradients that are there already. Raises ConfigError, before it writes, if a gradient does not fit its
         parameter.
         """
-        gradients = self._given()
+        gradients = self._checked_gradients()
         with torch.no_grad():
-            there = [
-                sparse_gradients.write(
-                    self.brought.rows[param],
+            written = [
+                sparse_gradients.write_gradient(
+                    self.gradient_buffer.sparse_indices[param],
                     values,
                     gradients[param],
-                    raw=param in self._raw,
-                    travels=self._travels,
+                    allow_duplicates=param in self._uncoalesced_indices,
+                    is_sent_remotely=self._is_sent_remotely,
                 )
-                for param, values in self._by_rows.items()
+                for param, values in self._sparse_grad_views.items()
             ]
-            params, vectors, are_finite = list(self._dense), self._vectors, True
-            if self._writer is not None:
-                if (answer := self._writer.write(gradients)) is None:
-                    self._is_zero.zero_()
+            params, vectors, are_finite = list(self._dense_grad_views), self._dense_vector_names, True
+            if self._native_writer is not None:
+                if (is_vector_finite := self._native_writer.write(gradients)) is None:
+                    self._zero_block_flags.zero_()
                 else:
-                    params = [param for param in params if self._table.entries[param].vector != VECTOR]
-                    vectors, are_finite = [vector for vector in vectors if vector != VECTOR], answer
-            self._copy({param: dense(gradients[param]) for param in params})
-            self.write_mask(bytes(gradient is not None for gradient in gradients))
+                    params = [param for param in params if self._layout.entries[param].vector_name != VECTOR_NAME]
+                    vectors, are_finite = [vector for vector in vectors if vector != VECTOR_NAME], is_vector_finite
+            self._copy_dense_gradients({param: densify(gradients[param]) for param in params})
+            self.write_has_grad_mask(bytes(gradient is not None for gradient in gradients))
             self.wait_for_device()
-            there += [self.gradient[key] for key in vectors]
-            return are_finite and not self.not_finite_tables and all(is_finite(values) for values in there)
+            written += [self.flat_gradients[key] for key in vectors]
+            return are_finite and not self.nonfinite_tables and all(is_finite(values) for values in written)
 
-    def _copy(self, given: dict[int, torch.Tensor | None]) -> None:
-        others = {param: value for param, value in given.items() if not self._is_there(param, value)}
-        self.written = set(others)
-        if not self.early.isdisjoint(self.written):
-            self._before_rewriting()
-        copied = {param: gradient for param, gradient in others.items() if gradient is not None}
+    def _copy_dense_gradients(self, gradients: dict[int, torch.Tensor | None]) -> None:
+        unwritten = {param: value for param, value in gradients.items() if not self._is_gradient_written(param, value)}
+        self.written_indices = set(unwritten)
+        if not self.early_written_indices.isdisjoint(self.written_indices):
+            self._before_gradient_rewrite()
+        copied = {param: gradient for param, gradient in unwritten.items() if gradient is not None}
         if copied:
-            torch._foreach_copy_([self._dense[param] for param in copied], list(copied.values()), non_blocking=True)
-        for param in others.keys() - copied.keys():
-            self._dense[param].zero_()
+            torch._foreach_copy_(
+                [self._dense_grad_views[param] for param in copied], list(copied.values()), non_blocking=True
+            )
+        for param in unwritten.keys() - copied.keys():
+            self._dense_grad_views[param].zero_()
 
-    def write_early(self, params: Iterable[int]) -> None:
+    def write_gradients_early(self, params: Iterable[int]) -> None:
         """Copies dense gradients to shared memory before the step. The step copies again those that change later."""
-        given = {param: dense(self.parameters[param].grad) for param in params}
-        fitting = {p: g for p, g in given.items() if g is not None and g.shape == self._shapes[p]}
+        gradients = {param: densify(self.parameters[param].grad) for param in params}
+        fitting = {p: g for p, g in gradients.items() if g is not None and g.shape == self._shapes[p]}
         if fitting:
             with torch.no_grad():
-                torch._foreach_copy_([self._dense[param] for param in fitting], list(fitting.values()))
-            self.early.update(fitting)
+                torch._foreach_copy_([self._dense_grad_views[param] for param in fitting], list(fitting.values()))
+            self.early_written_indices.update(fitting)
 
-    def _is_there(self, param: int, gradient: torch.Tensor | None) -> bool:
+    def _is_gradient_written(self, param: int, gradient: torch.Tensor | None) -> bool:
         # Before the first write, shared memory may still hold a dead worker's gradient, so it must be zeroed.
         if gradient is None:
-            return bool(self._mask) and not (self._mask[param] or param in self.early)
-        view = self._dense[param]
-        return gradient.data_ptr() == view.data_ptr() or (param in self.early and same_bits(view, gradient))
+            return bool(self._has_grad_mask) and not (self._has_grad_mask[param] or param in self.early_written_indices)
+        view = self._dense_grad_views[param]
+        return gradient.data_ptr() == view.data_ptr() or (
+            param in self.early_written_indices and is_bitwise_equal(view, gradient)
+        )
 
-    def has_written(self, factor: torch.Tensor | None) -> bool:
-        """True if each gradient is bitwise equal to its copy in shared memory, times ``factor`` if given.
+    def matches_written_gradients(self, clip_coef: torch.Tensor | None) -> bool:
+        """True if each gradient is bitwise equal to its copy in shared memory, times ``clip_coef`` if given.
 
         Always False for gradients on a GPU and for sparse gradients.
         """
-        factor = torch.ones(()) if factor is None else factor
-        gradients = [dense(parameter.grad) for parameter in self.parameters]
-        if bytes(gradient is not None for gradient in gradients) != self._mask or self._by_rows:
+        clip_coef = torch.ones(()) if clip_coef is None else clip_coef
+        gradients = [densify(parameter.grad) for parameter in self.parameters]
+        if bytes(gradient is not None for gradient in gradients) != self._has_grad_mask or self._sparse_grad_views:
             return False
-        is_one, given = float(factor) == 1.0, [(g, self._dense[i]) for i, g in enumerate(gradients) if g is not None]
+        is_unscaled, pairs = (
+            float(clip_coef) == 1.0,
+            [(g, self._dense_grad_views[i]) for i, g in enumerate(gradients) if g is not None],
+        )
         with torch.no_grad():
             return all(
                 gradient.shape == view.shape
                 and gradient.device.type == "cpu"
-                and (same_bits(gradient, view) if is_one else _is_times(gradient, view, factor))
-                for gradient, view in given
+                and (is_bitwise_equal(gradient, view) if is_unscaled else _equals_scaled(gradient, view, clip_coef))
+                for gradient, view in pairs
             )
 
     def has_finite_gradients(self) -> bool:
-        given = [rows_of(gradient) for gradient in self._given() if gradient is not None]
-        if self._on_device:
-            return math.isfinite(norm_of(given, math.inf))  # waits for the device only once
-        return all(map(is_finite, given))
+        values = [stored_values(gradient) for gradient in self._checked_gradients() if gradient is not None]
+        if self._accelerators:
+            return math.isfinite(total_norm(values, math.inf))  # waits for the device only once
+        return all(map(is_finite, values))
 
-    def _given(self) -> list[torch.Tensor | None]:
+    def _checked_gradients(self) -> list[torch.Tensor | None]:
         """Returns each parameter's gradient. Raises ConfigError for a gradient that does not fit its parameter."""
         gradients = [parameter.grad for parameter in self.parameters]
-        for place, gradient in enumerate(gradients):
-            if gradient is not None and (gradient.shape != self._shapes[place] or gradient.is_sparse):
-                sparse_gradients.check(gradient, self._shapes[place], f"the gradient of {self.names[place]}")
+        for index, gradient in enumerate(gradients):
+            if gradient is not None and (gradient.shape != self._shapes[index] or gradient.is_sparse):
+                sparse_gradients.check_gradient(
+                    gradient, self._shapes[index], f"the gradient of {self.parameter_names[index]}"
+                )
         return gradients
 
-    def not_finite(self) -> str:
+    def describe_nonfinite(self) -> str:
         """Names the parameters with NaN or infinite gradients, for a message. Returns "" if all are finite."""
-        given = [(name, p.grad) for name, p in zip(self.names, self.parameters, strict=True) if p.grad is not None]
-        bad = self.not_finite_tables or [name for name, gradient in given if not is_finite(rows_of(gradient))]
+        named_gradients = [
+            (name, p.grad) for name, p in zip(self.parameter_names, self.parameters, strict=True) if p.grad is not None
+        ]
+        bad = self.nonfinite_tables or [
+            name for name, gradient in named_gradients if not is_finite(stored_values(gradient))
+        ]
         if not bad:
             return ""
         return f" in {bad[0]}" + (f" and {len(bad) - 1} more parameters" if len(bad) > 1 else "")
 
-    def add_gradients(self, *, first: bool) -> None:
-        """Adds a local step's gradients to their running sum in shared memory. ``first``: starts a new sum."""
-        if first:
+    def accumulate_gradients(self, *, is_first: bool) -> None:
+        """Adds a local step's gradients to their running sum in shared memory. ``is_first``: starts a new sum."""
+        if is_first:
             self.write_gradients()
             return
-        assert not self._by_rows, "sums of local steps are dense"
-        gradients = [dense(parameter.grad) for parameter in self.parameters]
+        assert not self._sparse_grad_views, "sums of local steps are dense"
+        gradients = [densify(parameter.grad) for parameter in self.parameters]
         with torch.no_grad():
-            for view, gradient in zip(self._dense.values(), self._on_cpu(gradients), strict=True):
+            for view, gradient in zip(self._dense_grad_views.values(), self._copy_to_cpu(gradients), strict=True):
                 if gradient is not None:
                     view.add_(gradient)
-        self.write_mask(bytes(h or g is not None for h, g in zip(self._mask, gradients, strict=True)))
+        self.write_has_grad_mask(bytes(h or g is not None for h, g in zip(self._has_grad_mask, gradients, strict=True)))
 
-    def write_difference(self) -> None:
+    def write_outer_gradient(self) -> None:
         """Writes the outer gradient of DiLoCo (Douillard et al. 2023): the shared parameters minus this worker's."""
         with torch.no_grad():
-            for view, own in zip(self._dense.values(), self.parameters, strict=True):
-                if not own.is_cpu:
+            for view, local in zip(self._dense_grad_views.values(), self.parameters, strict=True):
+                if not local.is_cpu:
                     # Copy straight into pinned shared memory; a temporary would pin more.
-                    view.copy_(own, non_blocking=True)
+                    view.copy_(local, non_blocking=True)
             self.wait_for_device()
-            for view, shared, own in zip(self._dense.values(), self.shared, self.parameters, strict=True):
-                torch.sub(shared, own if own.is_cpu else view, out=view)
-        self.write_mask(self._all)
+            for view, shared, local in zip(
+                self._dense_grad_views.values(), self.shared_parameters, self.parameters, strict=True
+            ):
+                torch.sub(shared, local if local.is_cpu else view, out=view)
+        self.write_has_grad_mask(self._all_ones_mask)
 
-    def write_settings(self, optimizer: optim.Optimizer) -> None:
+    def write_hyperparameters(self, optimizer: optim.Optimizer) -> None:
         """Writes the optimizer's hyper-parameters to shared memory if they have changed, as by a scheduler."""
-        if self._settings is None or self._settings.optimizer is not optimizer:
-            self._settings = optimizers.Settings(optimizer)
-        settings = self._settings.changed()
+        if self._hyperparameter_tracker is None or self._hyperparameter_tracker.optimizer is not optimizer:
+            self._hyperparameter_tracker = optimizers.HyperparameterWatcher(optimizer)
+        settings = self._hyperparameter_tracker.poll_changes()
         if settings is None:
             return
         # Drop the options ``fused`` and ``foreach``: the choice of kernels cannot change during training.
-        kept = [{k: v for k, v in group.items() if k not in ("fused", "foreach")} for group in settings]
-        self.slot.write_settings(optimizers.encode(kept[: self._groups]))
+        groups = [{k: v for k, v in group.items() if k not in ("fused", "foreach")} for group in settings]
+        self.slot.write_hyperparameters(optimizers.encode_hyperparameters(groups[: self._num_param_groups]))
 
-    def write_mask(self, mask: bytes) -> None:
-        if mask != self._mask:
-            self._mask = mask
+    def write_has_grad_mask(self, mask: bytes) -> None:
+        if mask != self._has_grad_mask:
+            self._has_grad_mask = mask
             self._shared_mask[:] = mask
 
-    def _on_cpu(self, tensors: Sequence[torch.Tensor | None]) -> list[Any]:
+    def _copy_to_cpu(self, tensors: Sequence[torch.Tensor | None]) -> list[Any]:
         copies = [None if tensor is None else tensor.to("cpu", non_blocking=True) for tensor in tensors]
         self.wait_for_device()
         return copies
 
     def wait_for_device(self) -> None:
         """Waits until queued copies to and from the GPU are done. Only then may other workers read the gradient."""
-        for device in self._on_device:
+        for device in self._accelerators:
             if device.type == "cuda":
                 torch.cuda.current_stream(device).synchronize()
             else:
                 torch.accelerator.synchronize(device)
 
 
-def _kept(value: object) -> object:
+def _detach_from_shared_memory(value: object) -> object:
     """Returns ``value``, an item of optimizer state, in a form that stays intact if shared memory is overwritten.
 
     Clones a CPU tensor, which may be a view of shared memory. Does not clone GPU tensors, which could exhaust the GPU.
     """
     if not isinstance(value, torch.Tensor):
         return value
-    return dense(value.detach().clone() if value.device.type == "cpu" else value.detach())
+    return densify(value.detach().clone() if value.device.type == "cpu" else value.detach())
 
 
-def _is_times(gradient: torch.Tensor, values: torch.Tensor, factor: torch.Tensor) -> bool:
-    """True if ``gradient`` equals ``values * factor`` to the bit."""
+def _equals_scaled(gradient: torch.Tensor, values: torch.Tensor, clip_coef: torch.Tensor) -> bool:
+    """True if ``gradient`` equals ``values * clip_coef`` to the bit."""
     if not (gradient.is_contiguous() and values.is_contiguous()):
-        return same_bits(gradient, values * factor)
-    pieces = zip(gradient.view(-1).split(_COMPARED), values.view(-1).split(_COMPARED), strict=True)
-    return all(same_bits(mine, part * factor) for mine, part in pieces)
+        return is_bitwise_equal(gradient, values * clip_coef)
+    chunks = zip(
+        gradient.view(-1).split(_COMPARE_CHUNK_NUMEL), values.view(-1).split(_COMPARE_CHUNK_NUMEL), strict=True
+    )
+    return all(is_bitwise_equal(actual, unscaled * clip_coef) for actual, unscaled in chunks)

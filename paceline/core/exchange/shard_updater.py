@@ -3,7 +3,7 @@ modes.
 
 In a synchronous step, each worker or parameter server updates one shard of the parameters. The optimizer's state is in
 shared memory, so any process can take over a dead process's shard, even in the middle of an update
-(core/params/undo.py).
+(core/params/undo_buffer.py).
 """
 
 from __future__ import annotations
@@ -11,147 +11,169 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from paceline.core.exchange.gradient_push import SourcesOf, each_slot
-from paceline.core.exchange.shards import Shards
+from paceline.core.exchange.gradient_push import GradientSourcesFn, per_slot_sources
+from paceline.core.exchange.shards import ShardCache
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.memory.worker_slot import GradientSlot, Slot
-from paceline.core.params.shard import Shard
-from paceline.core.params.undo import Undo
-from paceline.protocol.update_log import STEP, Entry
+from paceline.core.memory.worker_slot import GradientSlot, WorkerSlot
+from paceline.core.params.param_shard import ParamShard
+from paceline.core.params.undo_buffer import UndoBuffer
+from paceline.protocol.update_log import STEP, LogEntry
 
 
 class ShardUpdater:
     """Updates one process's shard of the parameters in each synchronous step.
 
-    With ``saves``, keeps the old values, so that another process can finish the update if this one dies. ``sources`` is
-    a function that returns the gradients to average.
+    With ``keeps_undo``, keeps the old values, so that another process can finish the update if this one dies.
+    ``sources`` is a function that returns the gradients to average.
     """
 
     def __init__(
-        self, shards: Shards, memory: OptimizerMemory, *, saves: bool = True, sources: SourcesOf = each_slot
+        self,
+        shards: ShardCache,
+        memory: OptimizerMemory,
+        *,
+        keeps_undo: bool = True,
+        sources: GradientSourcesFn = per_slot_sources,
     ) -> None:
-        self._shards, self._memory, self._saves, self._sources = shards, memory, saves, sources
+        self._shards, self._memory, self._keeps_undo, self._gradient_sources = shards, memory, keeps_undo, sources
         # shard -> (its last synchronous step, number of checkpoints loaded before this step)
-        self._last: dict[Shard, tuple[int, int]] = {}
+        self._last_update_by_shard: dict[ParamShard, tuple[int, int]] = {}
 
-    def update_share(self, number: int, contributors: tuple[int, ...], share: int, shares: int) -> None:
-        """Averages the gradients and updates shard ``share`` of ``shares``; resumes if a dead process had begun it."""
-        shard = self._shards.get(share, shares)
-        loads = self._memory.loads[0]  # number of loaded checkpoints: cannot change during a step
-        if self._last.get(shard) != (number - 1, loads):
-            shard.forget()
-            shard.resume()
-        self._last[shard] = number, loads
-        undo = self._memory.undo[share] if self._saves else None
-        self._take_edits(shard, number, contributors, undo)
-        if slots := self._average(shard, number, contributors):
-            settings = self._shards.new_settings(shard, contributors[0])
-            mask = self._shards.union([slot.mask for slot in slots])
-            shard.update_shard(settings, mask, undo=undo, number=number)
+    def average_and_update(self, step: int, contributors: tuple[int, ...], shard_index: int, num_shards: int) -> None:
+        """Averages the gradients and updates shard ``shard_index`` of ``num_shards``; resumes if a dead process had
+        begun it."""
+        shard = self._shards.get_shard(shard_index, num_shards)
+        num_loads = self._memory.num_checkpoint_loads[0]  # number of loaded checkpoints: cannot change during a step
+        if self._last_update_by_shard.get(shard) != (step - 1, num_loads):
+            shard.drop_state()
+            shard.reload_state()
+        self._last_update_by_shard[shard] = step, num_loads
+        undo = self._memory.undo_buffers[shard_index] if self._keeps_undo else None
+        self._apply_parameter_edits(shard, step, contributors, undo)
+        if slots := self._average_gradients(shard, step, contributors):
+            settings = self._shards.changed_hyperparameters(shard, contributors[0])
+            mask = self._shards.union_masks([slot.gradient_mask for slot in slots])
+            shard.update_shard(settings, mask, undo=undo, step=step)
 
-    def _average(self, shard: Shard, number: int, contributors: tuple[int, ...]) -> Sequence[GradientSlot]:
-        """Averages the workers' gradients of step ``number`` for this shard. Returns the buffers that were used."""
+    def _average_gradients(self, shard: ParamShard, step: int, contributors: tuple[int, ...]) -> Sequence[GradientSlot]:
+        """Averages the workers' gradients of step ``step`` for this shard. Returns the buffers that were used."""
         if self._memory.batch_slots:  # --batches-per-step: all workers have the same clipping factor
-            return self._average_batches(shard, number, self._memory.slots[contributors[0]].factor(number))
-        slots, weights = self._counted(number, contributors)
+            return self._average_batch_gradients(
+                shard, step, self._memory.worker_slots[contributors[0]].clip_coef(step)
+            )
+        slots, weights = self._valid_slots_and_weights(step, contributors)
         if slots:
-            factors = [slot.factor(number) for slot in slots]
-            shard.average(*self._sources(slots, weights, factors, self._memory.slots, number))
+            clip_coefs = [slot.clip_coef(step) for slot in slots]
+            shard.set_gradient_average(
+                *self._gradient_sources(slots, weights, clip_coefs, self._memory.worker_slots, step)
+            )
         return slots
 
-    def _average_batches(self, shard: Shard, number: int, factor: float) -> list[GradientSlot]:
-        slots = self._memory.batch_slots[: self._memory.claims.sealed_count]
-        slots, weights = self._shards.weighted(slots, [slot.weight(number) for slot in slots])
+    def _average_batch_gradients(self, shard: ParamShard, step: int, clip_coef: float) -> list[GradientSlot]:
+        slots = self._memory.batch_slots[: self._memory.batch_claims.num_completed_batches]
+        slots, weights = self._shards.valid_slots_and_weights(slots, [slot.averaging_weight(step) for slot in slots])
         if slots:
-            shard.average(slots, weights, [factor] * len(slots))
+            shard.set_gradient_average(slots, weights, [clip_coef] * len(slots))
         return slots
 
-    def norm_of_batches(self, number: int, order: float, chosen: bytes) -> float:
-        """Returns the norm of the averaged gradient with ``--batches-per-step``, over the ``chosen`` parameters.
+    def batch_average_norm(self, step: int, norm_type: float, norm_mask: bytes) -> float:
+        """Returns the norm of the averaged gradient with ``--batches-per-step``, over the ``norm_mask`` parameters.
 
         Each worker computes the whole norm alone, so its rounding does not depend on the number of workers.
         """
-        shard = self._shards.get(0, 1)
-        slots = self._average_batches(shard, number, 1.0)
+        shard = self._shards.get_shard(0, 1)
+        slots = self._average_batch_gradients(shard, step, 1.0)
         if not slots:
             return 0.0
-        given = self._shards.union([slot.mask for slot in slots]) or chosen
-        total = shard.norm_term(bytes(a & b for a, b in zip(chosen, given, strict=True)), order)
-        return total if order == math.inf else float(total ** (1.0 / order))
+        has_grad_mask = self._shards.union_masks([slot.gradient_mask for slot in slots]) or norm_mask
+        total = shard.partial_grad_norm(bytes(a & b for a, b in zip(norm_mask, has_grad_mask, strict=True)), norm_type)
+        return total if norm_type == math.inf else float(total ** (1.0 / norm_type))
 
-    def _take_edits(self, shard: Shard, number: int, contributors: tuple[int, ...], undo: Undo | None) -> None:
+    def _apply_parameter_edits(
+        self, shard: ParamShard, step: int, contributors: tuple[int, ...], undo: UndoBuffer | None
+    ) -> None:
         """Copies parameters that the script has modified between two steps into the shared parameters.
 
         All scripts make the same changes, so one worker's values are used. Does nothing if the update of this shard has
         begun already.
         """
-        slots = [self._memory.slots[worker] for worker in contributors]
-        edits = next((slot.edits for slot in slots if slot.has_edits(number)), None)
-        if edits is not None and (undo is None or undo.begin_update(number) == 0):
-            shard.set_parameters(edits.mask, edits.values)
+        slots = [self._memory.worker_slots[worker] for worker in contributors]
+        edits = next((slot.param_edits for slot in slots if slot.has_edits(step)), None)
+        if edits is not None and (undo is None or undo.start_update(step) == 0):
+            shard.set_parameters(edits.changed_mask, edits.new_values)
 
-    def norm_term(self, number: int, contributors: tuple[int, ...], me: int, order: float) -> float:
-        """Returns worker ``me``'s term of the gradient norm: the sum of |g|^order over this worker's shard, or the
-        maximum if ``order`` is infinity. Includes all parameters that any worker has chosen."""
-        slots, weights = self._counted(number, contributors)
+    def partial_norm(self, step: int, contributors: tuple[int, ...], rank: int, norm_type: float) -> float:
+        """Returns worker ``rank``'s term of the gradient norm: the sum of |g|^order over this worker's shard, or the
+        maximum if ``norm_type`` is infinity. Includes all parameters that any worker has chosen."""
+        slots, weights = self._valid_slots_and_weights(step, contributors)
         if not slots:
             return 0.0
-        shard = self._shards.get(contributors.index(me), len(contributors))
-        shard.average(*self._sources(slots, weights, [1.0] * len(slots), self._memory.slots, number))
-        return shard.norm_term(self._shards.union([slot.chosen for slot in slots]), order)
+        shard = self._shards.get_shard(contributors.index(rank), len(contributors))
+        shard.set_gradient_average(
+            *self._gradient_sources(slots, weights, [1.0] * len(slots), self._memory.worker_slots, step)
+        )
+        return shard.partial_grad_norm(self._shards.union_masks([slot.norm_mask for slot in slots]), norm_type)
 
-    def _counted(self, number: int, contributors: tuple[int, ...]) -> tuple[list[Slot], list[float]]:
-        """Returns the shared gradient buffers of the workers that count in step ``number``, and their weights."""
-        slots = [self._memory.slots[worker] for worker in contributors]
-        return self._shards.weighted(slots, [slot.weight(number) for slot in slots])
+    def _valid_slots_and_weights(
+        self, step: int, contributors: tuple[int, ...]
+    ) -> tuple[list[WorkerSlot], list[float]]:
+        """Returns the shared gradient buffers of the workers that count in step ``step``, and their weights."""
+        slots = [self._memory.worker_slots[worker] for worker in contributors]
+        return self._shards.valid_slots_and_weights(slots, [slot.averaging_weight(step) for slot in slots])
 
 
 class LogApplier:
-    """Applies log entries to any part of the parameters.
+    """Applies log entries to any shard of the parameters.
 
     Several gradients in one entry are averaged by samples. For a single stale gradient, the user may ask for a learning
     rate of lr / max(1, staleness) (damping, Zhang et al. 2016), or for g + lambda g^2 (w - w_g), where g was computed
     on the parameters w_g (compensation, Zheng et al. 2017).
     """
 
-    def __init__(self, spec: OptimizerSpec, shards: Shards, memory: OptimizerMemory) -> None:
+    def __init__(self, spec: OptimizerSpec, shards: ShardCache, memory: OptimizerMemory) -> None:
         self._shards, self._memory, self._spec = shards, memory, spec
         # Shard -> log position of the last checkpoint load for which the shard has reread its optimizer state.
-        self._loaded: dict[Shard, int] = {}
+        self._last_load_by_shard: dict[ParamShard, int] = {}
 
-    def apply(self, part: int, entry: Entry) -> None:
-        """Applies a log entry to ``part`` of the parameters, after all earlier entries."""
-        shard = self._shards.get(part, self._spec.parts)
+    def apply_entry(self, shard_index: int, entry: LogEntry) -> None:
+        """Applies a log entry to ``shard_index`` of the parameters, after all earlier entries."""
+        shard = self._shards.get_shard(shard_index, self._spec.num_async_shards)
         if entry.kind == STEP:
-            self._step(shard, part, entry)
-        for worker in {entry.by, *entry.members}:
-            shard.copy_to(self._memory.slots[worker].copy)
-        self._memory.applied[part] = entry.number
+            self._apply_step_entry(shard, shard_index, entry)
+        for worker in {entry.author_rank, *entry.members}:
+            shard.copy_parameters(self._memory.worker_slots[worker].param_copy)
+        self._memory.last_applied_entry[shard_index] = entry.seq
 
-    def _step(self, shard: Shard, part: int, entry: Entry) -> None:
-        memory, undo = self._memory, self._memory.undo[part]
-        slots = [memory.slots[worker] for worker in entry.members]
-        edited = (slot.edits for slot, w in zip(slots, entry.members, strict=True) if slot.has_edits(memory.pushed[w]))
+    def _apply_step_entry(self, shard: ParamShard, shard_index: int, entry: LogEntry) -> None:
+        memory, undo = self._memory, self._memory.undo_buffers[shard_index]
+        slots = [memory.worker_slots[worker] for worker in entry.members]
+        edited = (
+            slot.param_edits
+            for slot, w in zip(slots, entry.members, strict=True)
+            if slot.has_edits(memory.last_pushed_step[w])
+        )
         edits = next(edited, None)
-        if edits is not None and not entry.staleness and undo.begin_update(entry.number) == 0:
+        if edits is not None and not entry.staleness and undo.start_update(entry.seq) == 0:
             # Apply the script's own changes to the parameters, unless they were made to outdated values.
-            shard.set_parameters(edits.mask, edits.values)
-        weights = [memory.slots[worker].weight(memory.pushed[worker]) for worker in entry.members]
-        slots, weights = self._shards.weighted(slots, weights)
+            shard.set_parameters(edits.changed_mask, edits.new_values)
+        weights = [
+            memory.worker_slots[worker].averaging_weight(memory.last_pushed_step[worker]) for worker in entry.members
+        ]
+        slots, weights = self._shards.valid_slots_and_weights(slots, weights)
         if not slots:
             return
-        loaded = memory.log.loaded
-        if self._loaded.get(shard, 0) < loaded:
+        last_load_seq = memory.update_log.last_load_seq
+        if self._last_load_by_shard.get(shard, 0) < last_load_seq:
             # Capped at this entry's number, so that a checkpoint load later in the log still causes a reread.
-            self._loaded[shard] = min(loaded, entry.number)
-            shard.forget()
-        shard.resume()
-        if self._spec.compensate:
-            shard.average_compensated(slots[0], slots[0].copy, self._spec.compensate)
+            self._last_load_by_shard[shard] = min(last_load_seq, entry.seq)
+            shard.drop_state()
+        shard.reload_state()
+        if self._spec.delay_compensation:
+            shard.set_compensated_gradient(slots[0], slots[0].param_copy, self._spec.delay_compensation)
         else:
-            shard.average(slots, weights)
-        settings = self._shards.new_settings(shard, entry.members[0])
-        rate = 1.0 / max(1, entry.staleness) if self._spec.damping else 1.0
-        mask = self._shards.union([slot.mask for slot in slots])
-        shard.update_shard(settings, mask, rate=rate, undo=undo, number=entry.number)
+            shard.set_gradient_average(slots, weights)
+        settings = self._shards.changed_hyperparameters(shard, entry.members[0])
+        lr_scale = 1.0 / max(1, entry.staleness) if self._spec.staleness_damping else 1.0
+        mask = self._shards.union_masks([slot.gradient_mask for slot in slots])
+        shard.update_shard(settings, mask, lr_scale=lr_scale, undo=undo, step=entry.seq)

@@ -10,79 +10,88 @@ from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import GradientSlot
 from paceline.core.params import unsharded_step
-from paceline.core.params.chunk import Target
-from paceline.core.params.optimizers import Group, clone, decode
-from paceline.core.params.shard import Shard
-from paceline.core.params.undo import CHUNK_BYTES
+from paceline.core.params.dense_chunk import UpdateTarget
+from paceline.core.params.optimizers import ParamGroup, clone_optimizer, decode_hyperparameters
+from paceline.core.params.param_shard import ParamShard
+from paceline.core.params.undo_buffer import CHUNK_BYTES
 
 S = TypeVar("S", bound=GradientSlot)
-VOID = -1.0  # weight of a gradient that must not be applied, since it has NaN or infinite values
+SKIP_GRADIENT_WEIGHT = -1.0  # weight of a gradient that must not be applied, since it has NaN or infinite values
 
 
-class Shards:
-    """This process's shards of one optimizer's parameters. ``source``: attributes of the user's optimizer; empty in a
-    parameter server, which gets them from the spec."""
+class ShardCache:
+    """This process's shards of one optimizer's parameters. ``optimizer_attributes``: attributes of the user's
+    optimizer; empty in a parameter server, which gets them from the spec."""
 
     def __init__(
-        self, spec: OptimizerSpec, memory: OptimizerMemory, optimizer_class: type, source: Mapping[str, Any]
+        self,
+        spec: OptimizerSpec,
+        memory: OptimizerMemory,
+        optimizer_class: type,
+        optimizer_attributes: Mapping[str, Any],
     ) -> None:
         self._spec, self._memory = spec, memory
-        if not source and spec.attributes:
-            (source,) = decode(spec.attributes)
-        make = unsharded_step.clone if spec.together else clone
-        self._target = Target(
-            spec.table,
+        if not optimizer_attributes and spec.custom_attributes:
+            (optimizer_attributes,) = decode_hyperparameters(spec.custom_attributes)
+        make = unsharded_step.clone_unsharded if spec.needs_unsharded_step else clone_optimizer
+        self._update_target = UpdateTarget(
+            spec.param_layout,
             memory.params,
             memory.state,
-            lambda groups: make(source, optimizer_class, groups),
-            decode(spec.settings),
-            whole=spec.whole,
-            stamps=memory.stamps,
+            lambda groups: make(optimizer_attributes, optimizer_class, groups),
+            decode_hyperparameters(spec.hyperparameters),
+            keep_shapes=spec.keep_params_whole,
+            row_versions=memory.row_versions,
         )
-        self._all = bytes([1]) * len(spec.table.entries)
-        self._shards: dict[tuple[int, int], Shard] = {}
-        self._settings: dict[int, tuple[int, list[Group]]] = {}  # rank -> version, hyper-parameters
-        self._has: dict[Shard, list[Group]] = {}
+        self._all_ones_mask = bytes([1]) * len(spec.param_layout.entries)
+        self._shards: dict[tuple[int, int], ParamShard] = {}
+        self._hyperparameters_by_rank: dict[int, tuple[int, list[ParamGroup]]] = {}  # rank -> version, hyper-parameters
+        self._hyperparameters_by_shard: dict[ParamShard, list[ParamGroup]] = {}
 
-    def get(self, part: int, parts: int) -> Shard:
-        """Returns shard ``part`` of parameters that are divided into ``parts`` shards."""
-        shard = self._shards.get((part, parts))
+    def get_shard(self, shard_index: int, num_shards: int) -> ParamShard:
+        """Returns shard ``shard_index`` of parameters that are divided into ``num_shards`` shards."""
+        shard = self._shards.get((shard_index, num_shards))
         if shard is None:
-            pieces = self._spec.cut(parts)[part]
-            if self._spec.together:  # puts dense parameters next to each other, so one optimizer call updates all
-                entries = self._spec.table.entries
-                pieces = tuple(sorted(pieces, key=lambda piece: entries[piece.param].row > 0))
-            max_bytes = sys.maxsize if self._spec.together else CHUNK_BYTES
-            shard = self._shards[part, parts] = Shard(self._target, pieces, max_bytes)
+            slices = self._spec.split_into_shards(num_shards)[shard_index]
+            # Puts dense parameters next to each other, so one optimizer call updates all.
+            if self._spec.needs_unsharded_step:
+                entries = self._spec.param_layout.entries
+                slices = tuple(
+                    sorted(slices, key=lambda param_slice: entries[param_slice.param_index].sparse_row_length > 0)
+                )
+            max_bytes = sys.maxsize if self._spec.needs_unsharded_step else CHUNK_BYTES
+            shard = self._shards[shard_index, num_shards] = ParamShard(self._update_target, slices, max_bytes)
         return shard
 
-    def new_settings(self, shard: Shard, worker: int) -> list[Group] | None:
+    def changed_hyperparameters(self, shard: ParamShard, worker: int) -> list[ParamGroup] | None:
         """Returns the hyper-parameters that ``worker`` has published, or None if the shard has them already."""
-        slot = self._memory.slots[worker]
-        version = slot.settings_version
-        known = self._settings.get(worker)
-        if known is None or known[0] != version:
-            known = self._settings[worker] = version, decode(slot.settings)
-        groups = known[1]
-        had = self._has.get(shard)
-        if had is groups or had == groups:
+        slot = self._memory.worker_slots[worker]
+        version = slot.hyperparameters_version
+        cached = self._hyperparameters_by_rank.get(worker)
+        if cached is None or cached[0] != version:
+            cached = self._hyperparameters_by_rank[worker] = version, decode_hyperparameters(slot.hyperparameters)
+        groups = cached[1]
+        current = self._hyperparameters_by_shard.get(shard)
+        if current is groups or current == groups:
             return None
-        self._has[shard] = groups
+        self._hyperparameters_by_shard[shard] = groups
         return groups
 
-    def weighted(self, slots: Sequence[S], weights: Sequence[float]) -> tuple[list[S], list[float]]:
+    def valid_slots_and_weights(self, slots: Sequence[S], weights: Sequence[float]) -> tuple[list[S], list[float]]:
         """Returns the gradient buffers that count in the average, and their weights; empty if none is finite."""
-        shares = [(slot, share) for slot, share in zip(slots, counting(weights), strict=True) if share is not None]
-        return [slot for slot, _ in shares], [share for _, share in shares]
+        pairs = [
+            (slot, weight) for slot, weight in zip(slots, effective_weights(weights), strict=True) if weight is not None
+        ]
+        return [slot for slot, _ in pairs], [weight for _, weight in pairs]
 
-    def union(self, masks: Sequence[memoryview[int]]) -> bytes | None:
+    def union_masks(self, masks: Sequence[memoryview[int]]) -> bytes | None:
         """Returns the element-wise OR of masks with a byte for each parameter, or None if the masks have only ones."""
-        if all(mask == self._all for mask in masks):
+        if all(mask == self._all_ones_mask for mask in masks):
             return None
         return bytes(max(column) for column in zip(*masks, strict=True))
 
 
-def counting(weights: Sequence[float]) -> list[float | None]:
+def effective_weights(weights: Sequence[float]) -> list[float | None]:
     """Returns each gradient's weight in the average; None for a gradient that is not applied."""
     if any(weight > 0 for weight in weights):
         return [weight if weight > 0 else None for weight in weights]

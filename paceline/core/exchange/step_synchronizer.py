@@ -1,6 +1,6 @@
-"""Takes synchronous steps, for ``--pace sync`` and ``local``. In the code, a *round* is one synchronous step.
+"""Takes synchronous steps, for ``--pace sync`` and ``local``.
 
-When all gradients are there, each worker or parameter server updates a share of the parameters
+When all gradients are there, each worker or parameter server updates a shard of the parameters
 (protocol/sync_steps.py).
 """
 
@@ -14,13 +14,21 @@ from typing import Protocol, TypeVar, cast
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.shard_updater import ShardUpdater
 from paceline.core.exchange.synchronizer import PushMetadata, StepResult, Synchronizer
-from paceline.core.memory.lock import Lock
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.errors import ConfigError
-from paceline.protocol.step_completion import Abandoned, Rescue, all_stepped, at_work, is_over, reached, steppers
-from paceline.protocol.sync_steps import NEVER, NORMS, WaitDone, Waiting, close_round
+from paceline.protocol.step_completion import (
+    AbandonedStep,
+    TakeOverUpdate,
+    active_servers,
+    check_all_reached,
+    check_shards_updated,
+    choose_updaters,
+    is_step_complete,
+)
+from paceline.protocol.sync_steps import NEVER_STEP, NORM_IDS_PER_STEP, WaitDone, Waiting, find_contributors
 
 T = TypeVar("T")
 
@@ -28,7 +36,7 @@ T = TypeVar("T")
 class MirrorFeed(Protocol):
     """Repeats synchronous steps on another host's copy of the parameters (``hosts/allreduce/mirror_proxy.py``)."""
 
-    def forward_round(self, number: int, contributors: tuple[int, ...]) -> None:
+    def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Called when all gradients of a step are in shared memory. They stay unchanged during the call."""
 
 
@@ -40,362 +48,411 @@ class SynchronizedOptimizer(Protocol):
 
 
 class StepSynchronizer(Synchronizer):
-    """Runs one worker's side of an optimizer's synchronous steps. ``stepper`` updates this worker's shard."""
+    """Runs one worker's side of an optimizer's synchronous steps. ``shard_updater`` updates this worker's shard."""
 
-    # True if a newly joined worker may skip another optimizer's step to avoid a deadlock (see ``_wait``).
-    _joins_others = True
+    # True if a newly joined worker may skip another optimizer's step to avoid a deadlock (see
+    # ``_wait_avoiding_deadlock``).
+    _may_skip_other_steps = True
 
     def __init__(
         self,
         spec: OptimizerSpec,
         memory: OptimizerMemory,
-        stepper: ShardUpdater,
-        pushing: GradientPusher,
+        shard_updater: ShardUpdater,
+        pusher: GradientPusher,
         run_state: RunState,
-        lock: Lock,
+        lock: InterProcessLock,
         rank: int,
     ) -> None:
         super().__init__(memory, run_state, lock, rank)
-        self._pushing, self._stepper = pushing, stepper
+        self._pusher, self._shard_updater = pusher, shard_updater
         # Forwards each step to a remote worker's host that keeps its own copy of the parameters; else None.
-        self.mirror: MirrorFeed | None = None
-        self._servers = tuple(range(spec.workers, spec.workers + spec.servers))
-        self.measured: dict[int, float] = {}  # rank -> weight of the worker's gradient when the last norm was computed
+        self.mirror_feed: MirrorFeed | None = None
+        self._server_members = tuple(range(spec.max_workers, spec.max_workers + spec.max_servers))
+        # Rank -> weight of the worker's gradient when the last norm was computed.
+        self.weights_at_last_norm: dict[int, float] = {}
         # All optimizers of this worker, to find deadlocks between their steps.
         self.dist_optimizers: Sequence[SynchronizedOptimizer] = ()
 
     @property
-    def _others(self) -> list[StepSynchronizer]:
+    def _other_synchronizers(self) -> list[StepSynchronizer]:
         """The objects that take the synchronous steps of this worker's other optimizers."""
         return [
-            rounds
-            for one in self.dist_optimizers
-            if (rounds := one.step_synchronizer) is not None and rounds is not self
+            synchronizer
+            for dist_optimizer in self.dist_optimizers
+            if (synchronizer := dist_optimizer.step_synchronizer) is not None and synchronizer is not self
         ]
 
     @property
-    def number(self) -> int:
+    def step(self) -> int:
         """The number of the last synchronous step that this worker knows to be complete."""
-        return max(self._memory.stepped)
+        return max(self._memory.last_applied_step)
 
-    version = number  # the shared parameters' version is the number of steps
+    version = step  # the shared parameters' version is the number of steps
 
     @property
-    def next_push(self) -> int:
-        return self.number + 1
+    def next_push_seq(self) -> int:
+        return self.step + 1
 
-    def meet(self, push: PushMetadata) -> StepResult:
+    def push_and_wait(self, push: PushMetadata) -> StepResult:
         """Sends the gradient that this worker has written to shared memory, and waits for the parameter update.
 
         Every worker that has data must call it. Raises Aborted if the run is stopped.
         """
         run_state, memory = self._run_state, self._memory
-        number = self.number + 1
+        step = self.step + 1
         self._slot.write_header(
-            number,
+            step,
             push.weight,
-            push.loss,
-            push.then,
-            push.steps,
-            push.place,
+            push.loss_sum_and_samples,
+            push.next_action,
+            push.num_local_steps,
+            push.data_position,
             run_state.server_group,
-            push.factor,
-            doublings=run_state.doublings,
-            mirrored=self._pushing.is_mirrored,
-            loads=memory.loads[0],
+            push.clip_coef,
+            pace_doublings=run_state.pace_doublings,
+            mirrored=self._pusher.is_mirrored,
+            num_checkpoint_loads=memory.num_checkpoint_loads[0],
         )
-        self._pushing.push(number, push.weight)
-        pushed = time.monotonic()
-        if self._servers:
-            self._wait(lambda: self._is_stepped(number))
-            contributors = tuple(w for w in range(run_state.width) if memory.slots[w].pushed_in(number))
-            closed = stepped = pushed  # the whole time until the servers are done counts as waiting
+        self._pusher.announce_gradient(step, push.weight)
+        pushed_s = time.monotonic()
+        if self._server_members:
+            self._wait_avoiding_deadlock(lambda: self._poll_servers_done(step))
+            contributors = tuple(w for w in range(run_state.rank_limit) if memory.worker_slots[w].has_pushed(step))
+            complete_s = updated_s = pushed_s  # the whole time until the servers are done counts as waiting
         else:
-            contributors = self._wait(lambda: self._close(number)).contributors
-            closed = time.monotonic()
-            if self.mirror is not None:
-                self.mirror.forward_round(number, contributors)
-            self._step_for(self._rank, number, contributors)
-            stepped = time.monotonic()
-            self._await_steps(number, contributors)
-        return StepResult(number, contributors, (closed - pushed) + (time.monotonic() - stepped))
+            contributors = self._wait_avoiding_deadlock(lambda: self._poll_contributors(step)).contributors
+            complete_s = time.monotonic()
+            if self.mirror_feed is not None:
+                self.mirror_feed.forward_step(step, contributors)
+            self._update_shard_and_notify(self._rank, step, contributors)
+            updated_s = time.monotonic()
+            self._await_shard_updates(step, contributors)
+        return StepResult(step, contributors, (complete_s - pushed_s) + (time.monotonic() - updated_s))
 
-    def _wait(self, ask: Callable[[], T | Waiting]) -> T:
-        """Blocks until ``ask`` returns something other than ``Waiting``; avoids a deadlock between two optimizers.
+    def _wait_avoiding_deadlock(self, poll: Callable[[], T | Waiting]) -> T:
+        """Blocks until ``poll`` returns something other than ``Waiting``; avoids a deadlock between two optimizers.
 
         A new worker may join while the others are between the steps of optimizers A and B on one batch. They would wait
         for it in B's step, while it waits for them in A's next step. So the new worker skips that step of B.
         """
         while True:
-            answer = cast("T | StepSynchronizer", self._run_state.wait(lambda: self._missed(ask())))
-            if not isinstance(answer, StepSynchronizer):
-                return answer
-            answer.join()
+            outcome = cast("T | StepSynchronizer", self._run_state.wait_until(lambda: self._find_step_to_skip(poll())))
+            if not isinstance(outcome, StepSynchronizer):
+                return outcome
+            outcome.join()
 
-    def _missed(self, answer: T | Waiting) -> T | Waiting | StepSynchronizer:
-        """Returns another optimizer if this newly joined worker must skip its current step; otherwise ``answer``.
+    def _find_step_to_skip(self, outcome: T | Waiting) -> T | Waiting | StepSynchronizer:
+        """Returns another optimizer if this newly joined worker must skip its current step; otherwise ``outcome``.
 
         The step must be skipped if this worker is waiting here while an older worker waits for it in that step.
         """
-        if isinstance(answer, Waiting) and self._memory.since[self._rank] and self._joins_others:
-            for other in self._others:
-                if any(other.awaits(worker) and other.joined_after(worker) for worker in range(self._run_state.width)):
+        if isinstance(outcome, Waiting) and self._memory.first_step[self._rank] and self._may_skip_other_steps:
+            for other in self._other_synchronizers:
+                if any(
+                    other.is_blocking_worker(worker) and other.is_newer_than_worker(worker)
+                    for worker in range(self._run_state.rank_limit)
+                ):
                     return other
-        return answer
+        return outcome
 
-    def joined_after(self, worker: int) -> bool:
+    def is_newer_than_worker(self, worker: int) -> bool:
         """True if this worker has joined the run after ``worker``."""
-        return self._memory.since[self._rank] > self._memory.since[worker]
+        return self._memory.first_step[self._rank] > self._memory.first_step[worker]
 
-    def _close(self, number: int) -> WaitDone | Waiting:
+    def _poll_contributors(self, step: int) -> WaitDone | Waiting:
         memory = self._memory
-        return close_round(number, memory.pushed, self._run_state, memory.since, memory.asked)
+        return find_contributors(
+            step, memory.last_pushed_step, self._run_state, memory.first_step, memory.last_norm_request
+        )
 
-    def _await_steps(self, number: int, contributors: tuple[int, ...]) -> None:
+    def _await_shard_updates(self, step: int, contributors: tuple[int, ...]) -> None:
         """Waits until all parameter shards are updated. Finishes the shard of a worker that dies meanwhile."""
         memory, rank = self._memory, self._rank
         while isinstance(
-            answer := self._run_state.wait(
-                lambda: all_stepped(number, memory.stepped, contributors, memory.since, rank)
+            outcome := self._run_state.wait_until(
+                lambda: check_shards_updated(step, memory.last_applied_step, contributors, memory.first_step, rank)
             ),
-            Rescue,
+            TakeOverUpdate,
         ):
-            self._step_for(answer.worker, number, contributors)
+            self._update_shard_and_notify(outcome.dead_worker, step, contributors)
 
-    def _step_for(self, worker: int, number: int, contributors: tuple[int, ...]) -> None:
+    def _update_shard_and_notify(self, worker: int, step: int, contributors: tuple[int, ...]) -> None:
         """Updates the parameter shard that belongs to ``worker``, and tells the other workers."""
-        self._step_share(worker, number, contributors)
-        self._memory.stepped[worker] = number
+        self._update_shard(worker, step, contributors)
+        self._memory.last_applied_step[worker] = step
         self._run_state.notify(self._rank)
 
-    def _step_share(self, worker: int, number: int, contributors: tuple[int, ...]) -> None:
-        slots = self._memory.slots
-        agents = steppers(contributors, [slots[one].is_mirrored(number) for one in contributors])
-        if worker in agents:
-            self._stepper.update_share(number, contributors, agents.index(worker), len(agents))
+    def _update_shard(self, worker: int, step: int, contributors: tuple[int, ...]) -> None:
+        slots = self._memory.worker_slots
+        updaters = choose_updaters(contributors, [slots[rank].is_mirrored(step) for rank in contributors])
+        if worker in updaters:
+            self._shard_updater.average_and_update(step, contributors, updaters.index(worker), len(updaters))
 
-    def bury(self, worker: int, deaths: int) -> None:
-        """Called under the run's lock when a worker has died for the ``deaths``-th time. Synchronous steps leave the
-        worker out until its replacement joins."""
+    def exclude_dead_worker(self, worker: int, num_deaths: int) -> None:
+        """Called under the run's lock when a worker has died for the ``num_deaths``-th time. Synchronous steps leave
+        the worker out until its replacement joins."""
         memory = self._memory
-        if memory.attached[worker] < deaths:
-            for column, last in ((memory.asked, self._pushing.asked_by), (memory.pushed, self._pushing.pushed_by)):
-                number = last(worker)
-                if number > column[worker]:
-                    column[worker] = number
-            memory.since[worker] = NEVER
+        if memory.attached_incarnation[worker] < num_deaths:
+            for counters, read_last in (
+                (memory.last_norm_request, self._pusher.last_norm_request),
+                (memory.last_pushed_step, self._pusher.last_pushed_step),
+            ):
+                value = read_last(worker)
+                if value > counters[worker]:
+                    counters[worker] = value
+            memory.first_step[worker] = NEVER_STEP
 
-    def finish_abandoned(self) -> None:
-        answer = self._is_over(self._begun())
-        if isinstance(answer, Abandoned):
-            self._complete(self._begun(), answer.contributors)
+    def finish_abandoned_step(self) -> None:
+        outcome = self._poll_step_finished(self._latest_started_step())
+        if isinstance(outcome, AbandonedStep):
+            self._recover_abandoned_step(self._latest_started_step(), outcome.contributors)
 
-    def is_in_round(self, worker: int) -> bool:
-        number = self._come_to(worker)
-        return number > 0 and self._is_over(number) is not True
+    def has_unfinished_step(self, worker: int) -> bool:
+        step = self._last_step_of_worker(worker)
+        return step > 0 and self._poll_step_finished(step) is not True
 
-    def _come_to(self, worker: int) -> int:
+    def _last_step_of_worker(self, worker: int) -> int:
         """Returns the last synchronous step that ``worker`` has begun."""
-        return max(self._memory.pushed[worker], self._memory.asked[worker] // NORMS)
+        return max(self._memory.last_pushed_step[worker], self._memory.last_norm_request[worker] // NORM_IDS_PER_STEP)
 
-    def is_between_rounds(self) -> bool | Waiting:
-        answer = self._is_over(self._begun())
-        return False if isinstance(answer, Abandoned) else answer
+    def is_between_steps(self) -> bool | Waiting:
+        outcome = self._poll_step_finished(self._latest_started_step())
+        return False if isinstance(outcome, AbandonedStep) else outcome
 
-    def no_dead_in_round(self) -> bool | Waiting:
-        for worker, since in enumerate(self._memory.since):
-            number = self._come_to(worker) if since == NEVER else 0
-            if number:
-                answer = self._is_over(number)
-                if isinstance(answer, Waiting):
-                    return answer
+    def are_dead_workers_steps_done(self) -> bool | Waiting:
+        for worker, since in enumerate(self._memory.first_step):
+            step = self._last_step_of_worker(worker) if since == NEVER_STEP else 0
+            if step:
+                outcome = self._poll_step_finished(step)
+                if isinstance(outcome, Waiting):
+                    return outcome
         return True
 
-    def _complete(self, number: int, contributors: tuple[int, ...]) -> None:
-        """Completes synchronous step ``number``, whose workers have all died. Call it under the run's lock."""
+    def _recover_abandoned_step(self, step: int, contributors: tuple[int, ...]) -> None:
+        """Completes synchronous step ``step``, whose workers have all died. Call it under the run's lock."""
         memory = self._memory
         for worker in contributors:
-            if memory.stepped[worker] < number:
-                self._step_share(worker, number, contributors)
-                memory.stepped[worker] = number
+            if memory.last_applied_step[worker] < step:
+                self._update_shard(worker, step, contributors)
+                memory.last_applied_step[worker] = step
         # Mark the step as complete for the servers first: marking it for the workers lets the next step begin.
-        for member in () if contributors else reversed(range(len(memory.stepped))):
-            memory.stepped[member] = number
+        for member in () if contributors else reversed(range(len(memory.last_applied_step))):
+            memory.last_applied_step[member] = step
 
-    def attach_again(self, deaths: int) -> None:
-        """Registers this process as the worker's replacement after ``deaths`` deaths. Call it under the run's lock."""
-        self.bury(self._rank, deaths)
-        self._memory.attached[self._rank] = deaths
+    def register_as_replacement(self, num_deaths: int) -> None:
+        """Registers this process as the worker's replacement after ``num_deaths`` deaths. Call it under the run's
+        lock."""
+        self.exclude_dead_worker(self._rank, num_deaths)
+        self._memory.attached_incarnation[self._rank] = num_deaths
 
     def join(self) -> None:
         """Joins at the next synchronous step that no worker has begun. Blocks until the step before is complete."""
         run_state, memory, rank = self._run_state, self._memory, self._rank
         while True:
-            first = self._begun() + 1
-            memory.since[rank] = first
+            first = self._latest_started_step() + 1
+            memory.first_step[rank] = first
             run_state.notify(rank)
-            if self._begun() >= first:
+            if self._latest_started_step() >= first:
                 continue
-            answer = run_state.wait(lambda first=first: self._begun() < first - 1 or self._is_over(first - 1))  # type: ignore[misc]
-            if isinstance(answer, Abandoned):
+            outcome = run_state.wait_until(
+                lambda first=first: self._latest_started_step() < first - 1 or self._poll_step_finished(first - 1)  # type: ignore[misc]
+            )
+            if isinstance(outcome, AbandonedStep):
                 with self._lock:
-                    self.finish_abandoned()
+                    self.finish_abandoned_step()
                 run_state.notify(rank)
-            elif self._begun() >= first - 1:
+            elif self._latest_started_step() >= first - 1:
                 return  # otherwise step ``first - 1`` was undone, since all its workers died: join again
 
-    def _is_stepped(self, number: int) -> WaitDone | Waiting:
-        """Returns ``Waiting`` until the parameter servers have completed synchronous step ``number``.
+    def _poll_servers_done(self, step: int) -> WaitDone | Waiting:
+        """Returns ``Waiting`` until the parameter servers have completed synchronous step ``step``.
 
         Call it only after sending a gradient for this step: the next step may have another number of servers.
         """
-        answer = reached(number, self._memory.stepped, self._servers[:1])
-        return answer if isinstance(answer, Waiting) else reached(number, self._memory.stepped, self._at_work(number))
+        outcome = check_all_reached(step, self._memory.last_applied_step, self._server_members[:1])
+        return (
+            outcome
+            if isinstance(outcome, Waiting)
+            else check_all_reached(step, self._memory.last_applied_step, self._active_servers(step))
+        )
 
-    def _at_work(self, number: int) -> Sequence[int]:
-        return at_work(number, self._memory.stepped, self._servers, self._memory.server_group)
+    def _active_servers(self, step: int) -> Sequence[int]:
+        return active_servers(
+            step, self._memory.last_applied_step, self._server_members, self._memory.last_server_group
+        )
 
-    def _is_over(self, number: int) -> bool | Abandoned | Waiting:
-        memory, servers = self._memory, self._at_work(number)
+    def _poll_step_finished(self, step: int) -> bool | AbandonedStep | Waiting:
+        memory, servers = self._memory, self._active_servers(step)
         while True:
-            answer = is_over(
-                number, memory.pushed, memory.stepped, servers, memory.since, memory.asked, self._run_state
+            outcome = is_step_complete(
+                step,
+                memory.last_pushed_step,
+                memory.last_applied_step,
+                servers,
+                memory.first_step,
+                memory.last_norm_request,
+                self._run_state,
             )
-            before, servers = servers, self._at_work(number)
+            before, servers = servers, self._active_servers(step)
             if servers == before:
-                return answer
+                return outcome
 
-    def _begun(self) -> int:
+    def _latest_started_step(self) -> int:
         """Returns the last synchronous step that any worker has begun."""
-        return max(*self._memory.pushed, *(asked // NORMS for asked in self._memory.asked))
+        return max(
+            *self._memory.last_pushed_step,
+            *(request_seq // NORM_IDS_PER_STEP for request_seq in self._memory.last_norm_request),
+        )
 
-    def go_on_from(self, number: int) -> None:
-        """Resumes the step count at ``number``. Call it under the run's lock, before any gradient is sent."""
+    def resume_at_step(self, step: int) -> None:
+        """Resumes the step count at ``step``. Call it under the run's lock, before any gradient is sent."""
         memory = self._memory
-        for worker in range(len(memory.pushed)):
-            memory.pushed[worker] = number
-        for member in range(len(memory.stepped)):
-            memory.stepped[member] = number
+        for worker in range(len(memory.last_pushed_step)):
+            memory.last_pushed_step[worker] = step
+        for member in range(len(memory.last_applied_step)):
+            memory.last_applied_step[member] = step
 
     @property
-    def is_whole(self) -> bool:
+    def had_all_workers(self) -> bool:
         """True if all workers sent a gradient for the last step."""
-        slots = self._memory.slots
-        return all(slots[worker].pushed_in(self.number) for worker in range(self._run_state.width))
+        slots = self._memory.worker_slots
+        return all(slots[worker].has_pushed(self.step) for worker in range(self._run_state.rank_limit))
 
-    def were_whole(self) -> None:
-        """Records that all workers took part in the last step before a resume. Call it after ``go_on_from``."""
-        for worker in range(self._run_state.width):
-            self._memory.slots[worker].write_pushed_in(self.number)
+    def mark_all_contributed(self) -> None:
+        """Records that all workers took part in the last step before a resume. Call it after ``resume_at_step``."""
+        for worker in range(self._run_state.rank_limit):
+            self._memory.worker_slots[worker].mark_pushed(self.step)
 
-    def share_checkpoint(self, loads: int, write: Callable[[], None]) -> None:
-        """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it. ``loads``:
-        the number of loads so far, with this one."""
+    def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
+        """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
+        ``num_loads``: the number of loads so far, with this one."""
         with self._lock:
-            if loads > self._memory.loads[0]:
+            if num_loads > self._memory.num_checkpoint_loads[0]:
                 write()
-                self._memory.loads[0] = loads
+                self._memory.num_checkpoint_loads[0] = num_loads
 
-    def reduce_norm(self, chosen: bytes, order: float, weight: float) -> float:
-        """Returns the norm of the averaged gradient, over the parameters that any worker has ``chosen``.
+    def reduce_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
+        """Returns the norm of the averaged gradient, over the parameters that any worker has ``norm_mask``.
 
         Every worker must call it equally often before it sends its gradient. Raises ConfigError if one has not.
         """
         run_state, memory = self._run_state, self._memory
-        round_ = self.number + 1
-        number = max(memory.asked[self._rank], round_ * NORMS) + 1
-        self._slot.chosen[:] = chosen
-        self._slot.write_weight(round_, weight)
-        self._slot.write_lies_in(round_, None)
-        self._pushing.ask(round_, weight, number)
-        contributors = self._wait(lambda: self._all_ask(number, round_)).contributors
-        self._answer(number, round_, contributors, self._rank, order)
+        step = self.step + 1
+        request_seq = max(memory.last_norm_request[self._rank], step * NORM_IDS_PER_STEP) + 1
+        self._slot.norm_mask[:] = norm_mask
+        self._slot.write_weight(step, weight)
+        self._slot.write_aggregator_rank(step, None)
+        self._pusher.request_norm(step, weight, request_seq)
+        contributors = self._wait_avoiding_deadlock(lambda: self._poll_norm_requests(request_seq, step)).contributors
+        self._write_partial_norm(request_seq, step, contributors, self._rank, norm_type)
         while isinstance(
-            answer := run_state.wait(
-                lambda: all_stepped(number, memory.answered, contributors, memory.since, self._rank, round_)
+            outcome := run_state.wait_until(
+                lambda: check_shards_updated(
+                    request_seq, memory.last_norm_response, contributors, memory.first_step, self._rank, step
+                )
             ),
-            Rescue,
+            TakeOverUpdate,
         ):
-            self._answer(number, round_, contributors, answer.worker, order)
-        self.measured = self.weights(round_, contributors)
-        parts = [memory.slots[worker].norm_term for worker in contributors]
-        return max(parts) if order == math.inf else sum(parts) ** (1.0 / order)
+            self._write_partial_norm(request_seq, step, contributors, outcome.dead_worker, norm_type)
+        self.weights_at_last_norm = self.gradient_weights(step, contributors)
+        terms = [memory.worker_slots[worker].partial_grad_norm for worker in contributors]
+        return max(terms) if norm_type == math.inf else sum(terms) ** (1.0 / norm_type)
 
-    def weights(self, number: int, contributors: tuple[int, ...]) -> dict[int, float]:
-        """Returns the weight of each worker's gradient in the average of step ``number``, by rank. The step must be the
+    def gradient_weights(self, step: int, contributors: tuple[int, ...]) -> dict[int, float]:
+        """Returns the weight of each worker's gradient in the average of step ``step``, by rank. The step must be the
         last or the next one."""
-        weights = {worker: self._memory.slots[worker].weight(number) for worker in contributors}
+        weights = {worker: self._memory.worker_slots[worker].averaging_weight(step) for worker in contributors}
         return {worker: weight for worker, weight in weights.items() if weight > 0}
 
-    def last_weights(self) -> dict[int, float]:
+    def last_gradient_weights(self) -> dict[int, float]:
         """Returns the weight of each worker's gradient in the average of the last synchronous step, by rank."""
-        number, slots = self.number, self._memory.slots
-        contributors = tuple(w for w in range(self._run_state.width) if slots[w].pushed_in(number))
-        return self.weights(number, contributors) if number else {}
+        step, slots = self.step, self._memory.worker_slots
+        contributors = tuple(w for w in range(self._run_state.rank_limit) if slots[w].has_pushed(step))
+        return self.gradient_weights(step, contributors) if step else {}
 
-    def _answer(self, number: int, round_: int, contributors: tuple[int, ...], worker: int, order: float) -> None:
+    def _write_partial_norm(
+        self, request_seq: int, step: int, contributors: tuple[int, ...], worker: int, norm_type: float
+    ) -> None:
         """Stores ``worker``'s term of the gradient norm in shared memory. ``worker`` may be a dead worker."""
         memory = self._memory
-        memory.slots[worker].write_norm(self._stepper.norm_term(round_, contributors, worker, order))
-        memory.answered[worker] = number
+        memory.worker_slots[worker].write_partial_norm(
+            self._shard_updater.partial_norm(step, contributors, worker, norm_type)
+        )
+        memory.last_norm_response[worker] = request_seq
         self._run_state.notify(self._rank)
 
-    def _all_ask(self, number: int, round_: int) -> WaitDone | Waiting:
+    def _poll_norm_requests(self, request_seq: int, step: int) -> WaitDone | Waiting:
         memory = self._memory
-        for worker, pushed in enumerate(memory.pushed):
-            if pushed >= round_ and memory.asked[worker] < number:
-                raise not_asked(self._rank, worker, round_)
-        return self.checked(close_round(number, memory.asked, self._run_state, memory.since, memory.asked, round_))
+        for worker, pushed in enumerate(memory.last_pushed_step):
+            if pushed >= step and memory.last_norm_request[worker] < request_seq:
+                raise missing_clip_call_error(self._rank, worker, step)
+        return self.raise_if_deadlocked(
+            find_contributors(
+                request_seq,
+                memory.last_norm_request,
+                self._run_state,
+                memory.first_step,
+                memory.last_norm_request,
+                step,
+            )
+        )
 
-    def checked(self, answer: T) -> T:
-        """Returns ``answer``, or raises ConfigError if it means a deadlock: this worker waits for a second worker,
+    def raise_if_deadlocked(self, outcome: T) -> T:
+        """Returns ``outcome``, or raises ConfigError if it means a deadlock: this worker waits for a second worker,
         which waits for the first in ``step()`` or ``clip_grad_norm_`` of a different optimizer."""
-        if isinstance(answer, Waiting) and answer.on < len(self._memory.pushed):
-            # Workers that joined at different steps are not deadlocked: the newer one skips a step (``_missed``).
-            since = self._memory.since
-            for other in self._others if not self._joins_others or since[self._rank] == since[answer.on] else ():
-                if other.awaits(answer.on):
-                    raise _chosen_otherwise(self._rank, answer.on)
-        return answer
+        if isinstance(outcome, Waiting) and outcome.awaited_rank < len(self._memory.last_pushed_step):
+            # Workers that joined at different steps are not deadlocked: the newer one skips a step
+            # (``_find_step_to_skip``).
+            since = self._memory.first_step
+            for other in (
+                self._other_synchronizers
+                if not self._may_skip_other_steps or since[self._rank] == since[outcome.awaited_rank]
+                else ()
+            ):
+                if other.is_blocking_worker(outcome.awaited_rank):
+                    raise _clip_mismatch_error(self._rank, outcome.awaited_rank)
+        return outcome
 
-    def awaits(self, worker: int) -> bool:
+    def is_blocking_worker(self, worker: int) -> bool:
         """True if rank ``worker`` waits for this process to send its next gradient, or to request a gradient norm."""
-        return self._pushing.is_awaited_by(worker, self.number + 1)
+        return self._pusher.is_blocking_worker(worker, self.step + 1)
 
-    def losses(self, number: int, contributors: tuple[int, ...]) -> tuple[float, float]:
+    def total_loss_and_samples(self, step: int, contributors: tuple[int, ...]) -> tuple[float, float]:
         """Returns (sum of loss x samples, samples) over all workers in the last synchronous step."""
-        pairs = [self._memory.slots[worker].loss(number) for worker in contributors]
+        pairs = [self._memory.worker_slots[worker].loss_and_samples(step) for worker in contributors]
         return sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
 
-    def count_steps(self, number: int, contributors: tuple[int, ...], before: int) -> int:
-        """Returns ``before`` plus the largest number of local steps that a worker took for averaging ``number``."""
-        steps = before + max(self._memory.slots[worker].steps(number) for worker in contributors)
-        self._memory.clocks[self._rank] = steps
+    def advance_local_step_count(self, step: int, contributors: tuple[int, ...], before: int) -> int:
+        """Returns ``before`` plus the largest number of local steps that a worker took for averaging ``step``."""
+        steps = before + max(self._memory.worker_slots[worker].num_local_steps(step) for worker in contributors)
+        self._memory.worker_clocks[self._rank] = steps
         return steps
 
-    def doublings(self, round_: StepResult) -> int:
+    def period_doublings(self, result: StepResult) -> int:
         """Returns how often H of ``local:H`` has been doubled (``--adapt pace``). All workers get the same answer."""
-        return self._memory.slots[round_.contributors[0]].doublings(round_.number)
+        return self._memory.worker_slots[result.contributors[0]].pace_doublings(result.step)
 
-    def counts(self, worker: int, number: int) -> bool:
-        """True if the worker's current process may take part in synchronous step ``number``."""
-        return self._memory.since[worker] <= number
+    def is_participating(self, worker: int, step: int) -> bool:
+        """True if the worker's current process may take part in synchronous step ``step``."""
+        return self._memory.first_step[worker] <= step
 
-    def then(self, number: int, contributors: tuple[int, ...]) -> int:
-        """Returns what to do after step ``number``: GO_ON, SAVE or STOP. The strongest request of any worker wins."""
-        return max(self._memory.slots[worker].then(number) for worker in contributors)
+    def next_action(self, step: int, contributors: tuple[int, ...]) -> int:
+        """Returns what to do after step ``step``: ACTION_CONTINUE, ACTION_SAVE or ACTION_STOP. The strongest request of
+        any worker wins."""
+        return max(self._memory.worker_slots[worker].next_action(step) for worker in contributors)
 
 
-def not_asked(rank: int, other: int, number: int) -> ConfigError:
+def missing_clip_call_error(rank: int, other: int, step: int) -> ConfigError:
     """Returns the error for a gradient norm that worker ``rank`` has requested, and worker ``other`` has not."""
     return ConfigError(
-        f"worker {rank} called clip_grad_norm_ before optimizer step {number}, worker {other} did not",
+        f"worker {rank} called clip_grad_norm_ before optimizer step {step}, worker {other} did not",
         why="the norm is computed from the gradients of all workers, so every worker must call clip_grad_norm_",
         fix="call clip_grad_norm_(model.parameters(), ...) on every worker and in every step, without a condition",
     )
 
 
-def _chosen_otherwise(rank: int, other: int) -> ConfigError:
+def _clip_mismatch_error(rank: int, other: int) -> ConfigError:
     return ConfigError(
         f"worker {rank} called clip_grad_norm_ with parameters that worker {other} left out of its call",
         why="the norm needs the gradients of all workers, so the two workers would wait for each other forever",

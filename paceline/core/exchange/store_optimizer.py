@@ -9,13 +9,13 @@ class StoreOptimizer(DistOptimizer):
     """The tensors of a ``run.store``, kept in the run's shared memory. Implements the protocol ``SharedTensors``."""
 
     def push(self) -> None:
-        self.await_applied()
+        self.wait_until_applied()
         self.replica.write_gradients()
-        self.replica.write_settings(self.stepped_by)
-        self._arrivals.push()
+        self.replica.write_hyperparameters(self.global_optimizer)
+        self._async_synchronizer.push_nowait()
 
-    def pull(self, place: int) -> None:
-        self.refresh()  # copies all tensors of the store, not only the requested one
+    def pull(self, index: int) -> None:
+        self.refresh_parameters()  # copies all tensors of the store, not only the requested one
 
-    def await_applied(self) -> None:
-        self._arrivals.await_applied()
+    def wait_until_applied(self) -> None:
+        self._async_synchronizer.await_applied()

@@ -5,45 +5,47 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paceline.core.memory.lock import Lock
 from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.protocol.sync_steps import Waiting
 
-GO_ON, SAVE, STOP = range(3)
+ACTION_CONTINUE, ACTION_SAVE, ACTION_STOP = range(3)
 
 
 @dataclass(frozen=True, slots=True)
 class PushMetadata:
     """Metadata that a worker sends with its gradient.
 
-    ``weight``: the number of samples; negative if the gradient must not be applied. ``loss``: (sum of loss x samples,
-    samples) that were not sent before. ``then``: what to do after the step: GO_ON, SAVE (a checkpoint) or STOP (after a
-    checkpoint). ``steps``: number of local steps. ``place``: position in the data. ``factor``: the clipping factor.
+    ``weight``: the number of samples; negative if the gradient must not be applied. ``loss_sum_and_samples``: (sum of
+    loss x samples, samples) that were not sent before. ``next_action``: what to do after the step: ACTION_CONTINUE,
+    ACTION_SAVE (a checkpoint) or ACTION_STOP (after a checkpoint). ``num_local_steps``: number of local steps.
+    ``data_position``: position in the data. ``clip_coef``: the clipping factor.
     """
 
     weight: float
-    loss: tuple[float, float]
-    then: int
-    steps: int = 1
-    place: tuple[int, int] = (0, 0)
-    factor: float | None = None
+    loss_sum_and_samples: tuple[float, float]
+    next_action: int
+    num_local_steps: int = 1
+    data_position: tuple[int, int] = (0, 0)
+    clip_coef: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
     """The result of sending one gradient.
 
-    ``number``: optimizer steps so far. ``staleness``: optimizer steps since this worker last copied the parameters.
-    ``counted``: False if the gradient was not applied, because it was too stale or training had ended (``over``).
+    ``step``: optimizer steps so far. ``staleness``: optimizer steps since this worker last copied the parameters.
+    ``is_applied``: False if the gradient was not applied, because it was too stale or training had ended
+    (``is_finished``).
     """
 
-    number: int
+    step: int
     contributors: tuple[int, ...]
     waiting_s: float
     staleness: int = 0
-    counted: bool = True
-    over: bool = False
+    is_applied: bool = True
+    is_finished: bool = False
 
 
 class Synchronizer:
@@ -53,34 +55,35 @@ class Synchronizer:
     Methods that only one subclass needs do nothing here.
     """
 
-    taken = 0  # number of the last log entry that this worker's copy of the parameters includes; 0 without a log
+    # Number of the last log entry that this worker's copy of the parameters includes; 0 without a log.
+    last_pulled_entry = 0
 
-    def __init__(self, memory: OptimizerMemory, run_state: RunState, lock: Lock, rank: int) -> None:
+    def __init__(self, memory: OptimizerMemory, run_state: RunState, lock: InterProcessLock, rank: int) -> None:
         self._memory, self._run_state, self._lock, self._rank = memory, run_state, lock, rank
-        self._slot = memory.slots[rank]
+        self._slot = memory.worker_slots[rank]
 
-    def refresh(self) -> None:
-        """Copies the newest parameters for this worker. Synchronous steps need no copy: all read the same memory."""
+    def refresh_parameters(self) -> None:
+        """Copies the latest parameters for this worker. Synchronous steps need no copy: all read the same memory."""
 
-    def finish_abandoned(self) -> None:
+    def finish_abandoned_step(self) -> None:
         """Completes the last synchronous step if all its workers have died. Call it under the run's lock."""
 
-    def is_in_round(self, worker: int) -> bool:
+    def has_unfinished_step(self, worker: int) -> bool:
         """True if this dead worker had begun a synchronous step that is not complete yet."""
         return False
 
-    def is_between_rounds(self) -> bool | Waiting:
+    def is_between_steps(self) -> bool | Waiting:
         """True if the last synchronous step is complete. False if all its workers have died: another worker must
         complete it."""
         return True
 
-    def no_dead_in_round(self) -> bool | Waiting:
+    def are_dead_workers_steps_done(self) -> bool | Waiting:
         """Returns Waiting while living workers finish a synchronous step that a dead worker had begun, else True."""
         return True
 
     def align_clocks(self) -> None:
         """Raises all workers' step counts to the highest, so that none is ahead. Call it under the run's lock."""
 
-    def catch_up(self) -> None:
+    def catch_up_clock(self) -> None:
         """Raises this worker's count of steps to the lowest count of the other workers. Call it after a wait in which
         other workers have trained."""

@@ -12,109 +12,123 @@ from dataclasses import replace
 from typing import Any
 
 from paceline.config import Job
-from paceline.core.launcher.reporter import UserReports
-from paceline.core.launcher.scale_handler import counted
+from paceline.core.launcher.reporter import RunReporter
+from paceline.core.launcher.scale_handler import format_count
 from paceline.core.memory.run_state import RunState
 from paceline.core.steps.metrics import TimeBreakdown
 from paceline.protocol.autotune_policy import (
-    BOUND,
     LOCAL_STEPS,
     SERVERS,
+    STALENESS_BOUND,
     WORKERS,
-    Adapting,
-    Change,
+    AutotunePolicy,
     MeasuredWindow,
-    Times,
+    SettingChange,
+    WorkerTimes,
 )
-from paceline.protocol.messages import Scale
-from paceline.system.machine_limits import usable_cores
-from paceline.system.machine_load import Usage, count_gpus, idle_cores, used_by_others
+from paceline.protocol.messages import ScaleRequest
+from paceline.system.host_limits import usable_cores
+from paceline.system.host_load import CpuUsage, cores_used_by_other_programs, count_gpus, idle_cores
 
 WINDOW_S = 30.0
-_FEWEST = 10  # fewest steps of worker 0 that make a measurement window meaningful
+_MIN_WINDOW_STEPS = 10  # fewest steps of worker 0 that make a measurement window meaningful
 _MAX_DOUBLINGS = 6
 
 
 class Autotuner:
-    def __init__(self, job: Job, run_state: RunState, reports: UserReports) -> None:
-        self._job, self._run_state, self._reports = job, run_state, reports
+    def __init__(self, job: Job, run_state: RunState, reporter: RunReporter) -> None:
+        self._job, self._run_state, self._reporter = job, run_state, reporter
         # With GPUs, idle CPU cores are no sign that more workers would help.
         self._has_gpus = bool(job.adapts) and count_gpus() > 0
-        self._adapting = Adapting(self._limits())
-        self._began = Usage.now() if job.adapts else None
+        self._policy = AutotunePolicy(self._setting_ranges())
+        self._window_start_usage = CpuUsage.measure() if job.adapts else None
         # Worker -> its time and step totals when the measurement window began.
-        self._spent: dict[int, TimeBreakdown] = {}
+        self._window_start_times: dict[int, TimeBreakdown] = {}
 
-    def _limits(self) -> dict[str, tuple[int, int]]:
-        job, found = self._job, dict[str, tuple[int, int]]()
-        for name, most in job.adapts.items():
+    def _setting_ranges(self) -> dict[str, tuple[int, int]]:
+        job, ranges = self._job, dict[str, tuple[int, int]]()
+        for name, max_value in job.adapts.items():
             if name == "workers":
-                most = min(most or usable_cores(), job.places, job.batches_per_step or job.places)
-                fewest = max(job.min_workers or 1, job.pace.quorum, 2 if job.audit else 1)
-                found[WORKERS] = fewest, max(most, job.workers)
+                max_value = min(max_value or usable_cores(), job.worker_limit, job.batches_per_step or job.worker_limit)
+                min_workers = max(job.min_workers or 1, job.pace.quorum, 2 if job.audit else 1)
+                ranges[WORKERS] = min_workers, max(max_value, job.workers)
             elif name == "servers":
-                found[SERVERS] = 1, max(min(most or job.server_places, job.server_places), job.servers)
+                ranges[SERVERS] = 1, max(min(max_value or job.server_limit, job.server_limit), job.servers)
             else:
-                most = most or self._first << _MAX_DOUBLINGS
-                doublings = max((most // self._first).bit_length() - 1, 0)
-                found[LOCAL_STEPS if job.pace.bound is None else BOUND] = self._first, self._first << doublings
-        return found
+                max_value = max_value or self._initial_sync_interval << _MAX_DOUBLINGS
+                doublings = max((max_value // self._initial_sync_interval).bit_length() - 1, 0)
+                ranges[LOCAL_STEPS if job.pace.bound is None else STALENESS_BOUND] = (
+                    self._initial_sync_interval,
+                    self._initial_sync_interval << doublings,
+                )
+        return ranges
 
     @property
-    def _first(self) -> int:
+    def _initial_sync_interval(self) -> int:
         """The initial staleness bound (S of ``bounded:S``) or number of local steps (H of ``local:H``)."""
         return self._job.pace.bound or self._job.pace.local_steps
 
-    def turn(self, scale: Callable[[Scale], Any]) -> None:
+    def tune_if_due(self, scale: Callable[[ScaleRequest], Any]) -> None:
         """At the end of each measurement window, adapts the run if the measurements call for it. Otherwise returns at
         once. ``scale``: requests a new number of workers or servers, and returns the launcher's answer.
         """
-        if self._began is None or time.monotonic() < self._began.at_s + WINDOW_S:
+        if self._window_start_usage is None or time.monotonic() < self._window_start_usage.timestamp_s + WINDOW_S:
             return
-        window = self.measure(self._began)
-        if window is not None and (change := self._adapting.decide(window)) is not None:
-            self._make(change, scale)
+        window = self.measure_window(self._window_start_usage)
+        if window is not None and (change := self._policy.next_change(window)) is not None:
+            self._apply_change(change, scale)
 
-    def measure(self, began: Usage) -> MeasuredWindow | None:
+    def measure_window(self, start_usage: CpuUsage) -> MeasuredWindow | None:
         """Returns the measurements of the current time window, and begins the next window. Returns None if worker 0 has
         taken too few steps so far (the window then continues), or if some worker has not trained in the window.
         """
-        spent = {worker: replace(now) for worker, now in self._reports.merger.spent.items()}
-        trained = {worker: now - self._spent.get(worker, TimeBreakdown()) for worker, now in spent.items()}
-        trained = {worker: part for worker, part in trained.items() if part.steps}
-        if 0 in trained and trained[0].steps < _FEWEST:
+        totals = {worker: replace(total) for worker, total in self._reporter.metrics_merger.time_by_worker.items()}
+        trained = {
+            worker: total - self._window_start_times.get(worker, TimeBreakdown()) for worker, total in totals.items()
+        }
+        trained = {worker: times for worker, times in trained.items() if times.steps}
+        if 0 in trained and trained[0].steps < _MIN_WINDOW_STEPS:
             return None
-        usage = self._began = Usage.now()
-        self._spent = spent
-        if trained.keys() != set(range(self._run_state.wanted)):
+        usage = self._window_start_usage = CpuUsage.measure()
+        self._window_start_times = totals
+        if trained.keys() != set(range(self._run_state.desired_workers)):
             return None
         return MeasuredWindow(
-            self._numbers(),
-            [Times(one.busy_s - one.exchanging_s, one.waiting_s, one.exchanging_s) for one in trained.values()],
-            sum(one.samples / max(one.busy_s + one.waiting_s, 1e-9) for one in trained.values()),
-            0.0 if self._has_gpus else idle_cores(began, usage),
-            usable_cores() - used_by_others(began, usage),
+            self._current_settings(),
+            [
+                WorkerTimes(times.busy_s - times.exchanging_s, times.waiting_s, times.exchanging_s)
+                for times in trained.values()
+            ],
+            sum(times.samples / max(times.busy_s + times.waiting_s, 1e-9) for times in trained.values()),
+            0.0 if self._has_gpus else idle_cores(start_usage, usage),
+            usable_cores() - cores_used_by_other_programs(start_usage, usage),
         )
 
-    def _numbers(self) -> dict[str, int]:
-        info, number = self._reports.info, self._first << self._run_state.doublings
-        return {WORKERS: info.workers, SERVERS: info.servers, BOUND: number, LOCAL_STEPS: number}
+    def _current_settings(self) -> dict[str, int]:
+        info, sync_interval = self._reporter.run_info, self._initial_sync_interval << self._run_state.pace_doublings
+        return {
+            WORKERS: info.workers,
+            SERVERS: info.servers,
+            STALENESS_BOUND: sync_interval,
+            LOCAL_STEPS: sync_interval,
+        }
 
-    def _make(self, change: Change, scale: Callable[[Scale], Any]) -> None:
-        """Tells the user about the change, and makes it."""
-        pace, value = self._job.pace, change.value
-        if change.name not in (WORKERS, SERVERS):
-            told = f"{str(pace).partition(':')[0]}:{value}"
-        elif change.name == WORKERS and pace.averages_gradients and not self._job.batches_per_step:
-            told = f"{counted(value, 'worker')}, and each step trains on {counted(value, 'batch', 'es')}"
+    def _apply_change(self, change: SettingChange, scale: Callable[[ScaleRequest], Any]) -> None:
+        pace, value = self._job.pace, change.new_value
+        if change.setting not in (WORKERS, SERVERS):
+            description = f"{str(pace).partition(':')[0]}:{value}"
+        elif change.setting == WORKERS and pace.averages_gradients and not self._job.batches_per_step:
+            description = (
+                f"{format_count(value, 'worker')}, and each step trains on {format_count(value, 'batch', 'es')}"
+            )
         else:
-            told = counted(value, change.name.removesuffix("s"))
-        self._reports.note("adapt", f"{change.reason}, so the run continues with {told}")
-        if change.name not in (WORKERS, SERVERS):
-            self._run_state.doublings = (value // self._first).bit_length() - 1
+            description = format_count(value, change.setting.removesuffix("s"))
+        self._reporter.show_notice("adapt", f"{change.reason}, so the run continues with {description}")
+        if change.setting not in (WORKERS, SERVERS):
+            self._run_state.pace_doublings = (value // self._initial_sync_interval).bit_length() - 1
             self._run_state.wake_all()
             return
-        answer = scale(Scale(**{change.name: value}))
-        if answer.kind:
-            self._adapting.keep(change.name)
-            self._reports.note("adapt", f"the number of {change.name} stays: {answer.what}")
+        response = scale(ScaleRequest(**{change.setting: value}))
+        if response.error_class:
+            self._policy.freeze_setting(change.setting)
+            self._reporter.show_notice("adapt", f"the number of {change.setting} stays: {response.what}")

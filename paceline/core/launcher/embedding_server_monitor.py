@@ -10,52 +10,61 @@ from queue import SimpleQueue
 
 from paceline.config import Job
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
-from paceline.core.checkpoint.checkpoint_schedule import FIRST_S
-from paceline.core.checkpoint.checkpoints import Checkpoints
-from paceline.core.checkpoint.embedding_manifest import RowHolder
-from paceline.core.process.entrypoint import ROWS, ROWS_SAVED
-from paceline.errors import warning
+from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.embedding_manifest import EmbeddingServerHandle
+from paceline.core.process.entrypoint import EMBEDDINGS_DIRECTORY, EMBEDDINGS_SAVED_FILE
+from paceline.errors import format_warning
 from paceline.protocol import messages
 
-_HOLDER = "paceline.extensions.embeddings.servers.server_manager"  # imported by name, to avoid a circular import
+# Imported by name, to avoid a circular import.
+_SERVER_MANAGER_MODULE = "paceline.extensions.embeddings.servers.embedding_hosts"
 
 
-class RowReports:
-    """Collects warnings and failures from the servers that hold embedding rows. ``resume``: path of the checkpoint that
-    the run continues from, or "".
+class EmbeddingServerMonitor:
+    """Collects warnings and failures from the servers that hold embedding rows. ``resume_path``: path of the checkpoint
+    that the run continues from, or "".
     """
 
-    def __init__(self, saver: AsyncCheckpointWriter, resume: str) -> None:
-        self._saver, self._resume = saver, Path(resume) if resume else None
-        self._holder: RowHolder | None = None
-        self._reports = SimpleQueue[messages.UserNotice | messages.Failed]()
+    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
+        self._checkpoint_writer, self._resume_path = checkpoint_writer, Path(resume_path) if resume_path else None
+        self._server_manager: EmbeddingServerHandle | None = None
+        self._pending_messages = SimpleQueue[messages.UserNotice | messages.ProcessFailed]()
 
-    def serve(self, told: bytes) -> None:
-        if self._holder is None:
-            self._holder = self._saver.rows = importlib.import_module(_HOLDER).RowHosts(self._resume, self._reports.put)
-        self._holder.serve(told)
+    def handle_worker_message(self, payload: bytes) -> None:
+        if self._server_manager is None:
+            self._server_manager = self._checkpoint_writer.embedding_servers = importlib.import_module(
+                _SERVER_MANAGER_MODULE
+            ).EmbeddingHostMonitor(self._resume_path, self._pending_messages.put)
+        self._server_manager.register_tables(payload)
 
-    def __iter__(self) -> Iterator[messages.UserNotice | messages.Failed]:
+    def __iter__(self) -> Iterator[messages.UserNotice | messages.ProcessFailed]:
         """Yields the embedding servers' warnings and fatal errors that have arrived since the last call."""
-        while not self._reports.empty():
-            yield self._reports.get()
+        while not self._pending_messages.empty():
+            yield self._pending_messages.get()
 
     def close(self) -> None:
-        if self._holder is not None:
-            self._holder.close()
+        if self._server_manager is not None:
+            self._server_manager.close()
 
 
-def warning_of_unsaved_rows(job: Job, directory: Path, trained_s: float) -> str:
-    """Returns a warning if a run that is done has trained rows on row servers, and nothing has saved them. Returns ""
-    otherwise, and for a run that was too short for a checkpoint."""
-    has_unsaved = (directory / ROWS).is_dir() and not (directory / ROWS / ROWS_SAVED).exists()
+def unsaved_embeddings_warning(job: Job, directory: Path, trained_s: float) -> str:
+    """Returns a warning if a run that is done has trained rows on embedding servers, and nothing has saved them.
+    Returns "" otherwise, and for a run that was too short for a checkpoint."""
+    has_unsaved = (directory / EMBEDDINGS_DIRECTORY).is_dir() and not (
+        directory / EMBEDDINGS_DIRECTORY / EMBEDDINGS_SAVED_FILE
+    ).exists()
     if not has_unsaved or job.leave is not None or job.keeps_checkpoints:
         return ""
     what, call = "the script has not saved the rows of its paceline.Embedding", "paceline.export_model(model, path)"
-    if Checkpoints(directory).paths():
-        return warning(
+    if CheckpointStore(directory).list_paths():
+        return format_warning(
             f"{what}, so the run keeps its last checkpoint",
             why=f"the rows of later steps are lost; to have them, end the script with {call}",
             fix=shlex.join(["paceline", "embeddings", str(directory), "--output", "model.safetensors"]),
         )
-    return warning(f"{what}, so they are lost", fix=f"end the script with {call}") if trained_s >= FIRST_S else ""
+    return (
+        format_warning(f"{what}, so they are lost", fix=f"end the script with {call}")
+        if trained_s >= FIRST_SAVE_DELAY_S
+        else ""
+    )

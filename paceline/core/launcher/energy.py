@@ -15,129 +15,128 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paceline.system.process_stats import activity
+from paceline.system.process_stats import measure_activity
 
 # Seconds between two readings of the energy counters. At 200 W, a 262 kJ counter wraps around in about 20 minutes.
-_LOOK_S = 60.0
-_READABLE = "sudo chmod a+r /sys/class/powercap/intel-rapl:*/energy_uj"
+_POLL_INTERVAL_S = 60.0
+_CHMOD_COMMAND = "sudo chmod a+r /sys/class/powercap/intel-rapl:*/energy_uj"
 
 
 @dataclass
 class _JouleCounter:
-    """A counter of joules that starts again at 0 when it reaches ``range_j``."""
+    """A counter of joules that starts again at 0 when it reaches ``wraparound_j``."""
 
-    read: Callable[[], float]
-    range_j: float
+    read_joules: Callable[[], float]
+    wraparound_j: float
     last_j: float = field(init=False)
 
     def __post_init__(self) -> None:
-        self.last_j = self.read()
+        self.last_j = self.read_joules()
 
-    def grown_j(self) -> float:
-        before_j, self.last_j = self.last_j, self.read()
-        return (self.last_j - before_j) % self.range_j
+    def read_increase_j(self) -> float:
+        previous_j, self.last_j = self.last_j, self.read_joules()
+        return (self.last_j - previous_j) % self.wraparound_j
 
 
-class UsedEnergy:
+class ResourceUsageMeter:
     """Measures the machine's energy use, and the CPU time of this process tree, since this object was created."""
 
     def __init__(self) -> None:
-        self.meter, self._before_s = EnergyMeter(), self._cpu_s()
+        self.energy_meter, self._start_cpu_s = EnergyMeter(), self._process_tree_cpu_s()
 
-    def for_samples(self, samples: int) -> dict[str, Any]:
+    def summary_fields(self, samples: int) -> dict[str, Any]:
         """Returns the CPU time and energy fields of the run's summary, in total and per 1000 of ``samples``."""
-        cpu_s, energy_j = self._cpu_s() - self._before_s, self.meter.joules()
+        cpu_s, energy_j = self._process_tree_cpu_s() - self._start_cpu_s, self.energy_meter.total_joules()
         return {
             "cpu_s": round(cpu_s, 3),
-            "cpu_s_per_1000": _for_1000(cpu_s, samples),
+            "cpu_s_per_1000": _per_1000_samples(cpu_s, samples),
             "energy_j": energy_j,
-            "energy_j_per_1000": _for_1000(energy_j, samples),
-            "energy_from": self.meter.source,
+            "energy_j_per_1000": _per_1000_samples(energy_j, samples),
+            "energy_from": self.energy_meter.source_description,
         }
 
     @staticmethod
-    def _cpu_s() -> float:
-        return activity(Path("/proc"), os.getpid()).cpu_s
+    def _process_tree_cpu_s() -> float:
+        return measure_activity(Path("/proc"), os.getpid()).cpu_s
 
 
-def _for_1000(value: float | None, samples: int) -> float | None:
+def _per_1000_samples(value: float | None, samples: int) -> float | None:
     return 1000 * value / samples if value is not None and samples else None
 
 
 class EnergyMeter:
     """Measures the machine's energy use, including that of other programs, since this object was created.
 
-    ``source``: a text that says what is measured, such as "2 processors", or why nothing can be measured.
+    ``source_description``: a text that says what is measured, such as "2 processors", or why nothing can be measured.
     """
 
     def __init__(self, sys: Path = Path("/sys"), proc: Path = Path("/proc")) -> None:
-        self._sum_j, self._looked_s = 0.0, time.monotonic()
+        self._total_j, self._last_poll_s = 0.0, time.monotonic()
         packages, gpus, why = list[_JouleCounter](), list[_JouleCounter](), "this machine does not count it"
         try:
-            packages = list(_packages(sys / "class/powercap"))
+            packages = list(_cpu_package_counters(sys / "class/powercap"))
         except PermissionError:
-            why = f"only root can read it; {_READABLE}"
+            why = f"only root can read it; {_CHMOD_COMMAND}"
         except FileNotFoundError:  # Docker, Podman and Kubernetes hide the counters, but not the links to them
             why = "containers hide it"
         except (OSError, ValueError) as error:
             why = f"its counter cannot be read: {error}"
         with suppress(ImportError):
-            gpus = list(_gpus(importlib.import_module("pynvml")))
-        if not packages and _is_virtual(proc):
+            gpus = list(_gpu_counters(importlib.import_module("pynvml")))
+        if not packages and _is_virtual_machine(proc):
             why = "a virtual machine does not count it"
         counts = ((len(packages), "processor"), (len(gpus), "GPU"))
-        told = [f"{count} {name}{'s' * (count > 1)}" for count, name in counts if count]
-        self._counters, self.source = [*packages, *gpus], " and ".join(told) or why
+        labels = [f"{count} {name}{'s' * (count > 1)}" for count, name in counts if count]
+        self._counters, self.source_description = [*packages, *gpus], " and ".join(labels) or why
 
-    def read(self) -> None:
+    def poll_if_due(self) -> None:
         """Reads the energy counters if a minute has passed since the last reading. Call it at least once a minute, so
         that no counter wraps around unnoticed.
         """
-        if self._counters and time.monotonic() > self._looked_s + _LOOK_S:
-            self.joules()
+        if self._counters and time.monotonic() > self._last_poll_s + _POLL_INTERVAL_S:
+            self.total_joules()
 
-    def joules(self) -> float | None:
+    def total_joules(self) -> float | None:
         """Returns the energy since the meter was created; None if unknown."""
-        self._looked_s = time.monotonic()
+        self._last_poll_s = time.monotonic()
         try:
-            self._sum_j += sum(counter.grown_j() for counter in self._counters)
+            self._total_j += sum(counter.read_increase_j() for counter in self._counters)
         except (OSError, ValueError) as error:
-            self._counters, self.source = [], f"its counter cannot be read any more: {error}"
-        return self._sum_j if self._counters else None
+            self._counters, self.source_description = [], f"its counter cannot be read any more: {error}"
+        return self._total_j if self._counters else None
 
 
-def _packages(directory: Path) -> Iterator[_JouleCounter]:
+def _cpu_package_counters(directory: Path) -> Iterator[_JouleCounter]:
     """Yields an energy counter for each processor package. Skips other RAPL zones, such as the whole machine, which
     would count the same energy twice.
     """
     for zone in sorted(directory.glob("intel-rapl:*")):
         if (zone / "name").read_text().startswith("package"):
             range_j = int((zone / "max_energy_range_uj").read_text()) / 1e6
-            yield _JouleCounter(partial(_joules_in, zone / "energy_uj"), range_j)
+            yield _JouleCounter(partial(_read_rapl_joules, zone / "energy_uj"), range_j)
 
 
-def _joules_in(file: Path) -> float:
+def _read_rapl_joules(file: Path) -> float:
     return int(file.read_text()) / 1e6
 
 
-def _gpus(nvml: Any) -> Iterator[_JouleCounter]:
+def _gpu_counters(nvml: Any) -> Iterator[_JouleCounter]:
     """Yields an energy counter for each GPU that has one. ``nvml``: the ``pynvml`` module (package nvidia-ml-py)."""
     with suppress(nvml.NVMLError, OSError):  # no driver, or a GPU older than Volta
         nvml.nvmlInit()
-        for number in range(nvml.nvmlDeviceGetCount()):
-            gpu = nvml.nvmlDeviceGetHandleByIndex(number)
-            yield _JouleCounter(partial(_joules_of, nvml, gpu), float("inf"))
+        for index in range(nvml.nvmlDeviceGetCount()):
+            gpu = nvml.nvmlDeviceGetHandleByIndex(index)
+            yield _JouleCounter(partial(_read_gpu_joules, nvml, gpu), float("inf"))
 
 
-def _joules_of(nvml: Any, gpu: Any) -> float:
+def _read_gpu_joules(nvml: Any, gpu: Any) -> float:
     try:
         return float(nvml.nvmlDeviceGetTotalEnergyConsumption(gpu)) / 1e3
     except nvml.NVMLError as error:
         raise OSError(str(error)) from None
 
 
-def _is_virtual(proc: Path) -> bool:
-    """True if the processors are those of a virtual machine."""
+def _is_virtual_machine(proc: Path) -> bool:
     try:
         return " hypervisor" in (proc / "cpuinfo").read_text()
     except OSError:

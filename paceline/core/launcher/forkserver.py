@@ -1,7 +1,7 @@
-"""The zygote: a process with torch imported, from which workers and servers are forked.
+"""The forkserver: a process with torch imported, from which workers and servers are forked.
 
-``import torch`` takes over two seconds on busy cores, a fork milliseconds. The zygote must have one thread and must not
-use CUDA: neither survives a fork.
+``import torch`` takes over two seconds on busy cores, a fork milliseconds. The forkserver must have one thread and must
+not use CUDA: neither survives a fork.
 """
 
 from __future__ import annotations
@@ -13,58 +13,58 @@ import select
 import signal
 import socket
 
-from paceline.core.memory.channel import Channel, Closed
+from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.process import lazy_dynamo
-from paceline.core.process.sandboxed_run import enter
-from paceline.core.process.script_signals import SENT_BEFORE_THE_END
-from paceline.core.process.standard_input import StandardInput
+from paceline.core.process.sandboxed_run import enter_sandbox
+from paceline.core.process.script_signals import PREEMPTION_SIGNALS
+from paceline.core.process.standard_input import SharedStdin
 from paceline.protocol import messages
 from paceline.system import allocator
-from paceline.system.prctl import die_with, name_process
+from paceline.system.prctl import die_with_parent, set_process_name
 
 
-def main(descriptor: int, parent: int) -> None:
+def main(descriptor: int, parent_pid: int) -> None:
     """Forks a process for each request that the launcher sends over the socket ``descriptor``. When the launcher closes
-    the socket, kills all forked processes and exits. ``parent``: the launcher's process ID."""
-    enter()
-    die_with(parent)
-    name_process("paceline:zygote")
-    allocator.forget(os.environ)
+    the socket, kills all forked processes and exits. ``parent_pid``: the launcher's process ID."""
+    enter_sandbox()
+    die_with_parent(parent_pid)
+    set_process_name("paceline:zygote")
+    allocator.remove_malloc_tunables(os.environ)
     # The launcher handles these signals.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):
-        signal.signal(number, signal.SIG_IGN)
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *PREEMPTION_SIGNALS):
+        signal.signal(signum, signal.SIG_IGN)
     channel = Channel(socket.socket(fileno=descriptor))
-    given = StandardInput()
+    stdin = SharedStdin()
     gc.disable()  # makes the imports a sixth faster
-    versions = _import_everything()
+    versions = _preload_modules()
     gc.freeze()  # keeps the collector from writing to memory that forked processes share
     gc.enable()
-    wake = _wake_on_child_exit()
+    wakeup_fd = _open_child_exit_pipe()
     children: dict[int, tuple[str, int]] = {}
     poll = select.poll()  # select.select() fails for file descriptors above 1023
     poll.register(channel, select.POLLIN)
-    poll.register(wake, select.POLLIN)
+    poll.register(wakeup_fd, select.POLLIN)
     try:
         channel.send(messages.ForkserverReady(versions))
         while True:
             ready = {fd for fd, _ in poll.poll()}
-            if wake in ready:
-                os.read(wake, 4096)
+            if wakeup_fd in ready:
+                os.read(wakeup_fd, 4096)
                 _report_exits(channel, children)
             if channel.fileno() in ready:
-                for message, descriptors in channel.drain():
-                    if isinstance(message, messages.Fork):
-                        _fork(channel, message, descriptors, children, given)
+                for message, descriptors in channel.receive_available():
+                    if isinstance(message, messages.ForkProcess):
+                        _fork_process(channel, message, descriptors, children, stdin)
                         for descriptor in descriptors:
                             os.close(descriptor)
-    except Closed:
+    except ChannelClosedError:
         pass
     for pid in children:
         os.kill(pid, signal.SIGKILL)
     os._exit(0)  # sys.exit() would take 0.25 s, as torch is imported
 
 
-def _import_everything() -> dict[str, str]:
+def _preload_modules() -> dict[str, str]:
     import platform
 
     import numpy
@@ -72,7 +72,7 @@ def _import_everything() -> dict[str, str]:
 
     from paceline import __version__
 
-    lazy_dynamo.put_off()
+    lazy_dynamo.defer_dynamo_import()
     importlib.import_module("paceline.run.initialization")  # imported here once, not by each worker
 
     # An optimizer's first step imports more torch modules. Take one step here, so that forked processes inherit them.
@@ -89,7 +89,7 @@ def _import_everything() -> dict[str, str]:
     }
 
 
-def _wake_on_child_exit() -> int:
+def _open_child_exit_pipe() -> int:
     """Returns a descriptor that becomes readable when a child process has ended."""
     readable, writable = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -104,18 +104,18 @@ def _report_exits(channel: Channel, children: dict[int, tuple[str, int]]) -> Non
             return
         if pid in children:
             role, rank = children.pop(pid)
-            channel.send(messages.Exited(role, rank, pid, os.waitstatus_to_exitcode(status)))
+            channel.send(messages.ProcessExited(role, rank, pid, os.waitstatus_to_exitcode(status)))
 
 
-def _fork(
+def _fork_process(
     channel: Channel,
-    order: messages.Fork,
+    request: messages.ForkProcess,
     descriptors: tuple[int, ...],
     children: dict[int, tuple[str, int]],
-    given: StandardInput,
+    stdin: SharedStdin,
 ) -> None:
-    forkserver = os.getpid()
-    its, the_launchers = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+    forkserver_pid = os.getpid()
+    child_socket, launcher_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     pid = os.fork()
     if pid == 0:
         from paceline.core.launcher import forked_process
@@ -123,10 +123,12 @@ def _fork(
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         channel.close()
-        the_launchers.close()
-        forked_process.main(order.role, order.rank, order.setup, (its.detach(), *descriptors), forkserver, given)
+        launcher_socket.close()
+        forked_process.main(
+            request.role, request.rank, request.setup, (child_socket.detach(), *descriptors), forkserver_pid, stdin
+        )
         raise AssertionError("a forked process came back")
-    children[pid] = (order.role, order.rank)
-    channel.send(messages.Forked(order.role, order.rank, pid), (the_launchers.fileno(),))
-    its.close()
-    the_launchers.close()
+    children[pid] = (request.role, request.rank)
+    channel.send(messages.ProcessForked(request.role, request.rank, pid), (launcher_socket.fileno(),))
+    child_socket.close()
+    launcher_socket.close()

@@ -10,11 +10,11 @@ from types import FrameType
 from paceline.system.signals import handle_signals
 
 
-def paused_together(group: int) -> AbstractContextManager[None]:
+def forward_ctrl_z(group: int) -> AbstractContextManager[None]:
     """Makes Ctrl-Z also stop the processes of ``group``, which get no signals from the terminal. Keeps a handler that
     the program has set, and does nothing outside of the main thread."""
 
-    def pause(number: int, frame: FrameType | None) -> None:
+    def pause(signum: int, frame: FrameType | None) -> None:
         os.killpg(group, signal.SIGSTOP)
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)  # returns when the shell continues this process

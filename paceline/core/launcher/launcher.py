@@ -1,8 +1,8 @@
-"""The launcher: starts the processes of a run on this machine, replaces dead ones, and records the run.
+"""The launcher: starts the processes of a run on this host, replaces dead ones, and records the run.
 
-The launcher runs in a thread of the program that the user has started (``run_local.py``). A child process, the zygote,
-forks the workers and servers. The launcher passes their messages to the ``Coordinator``, which only decides what to do,
-and carries out the decisions. Gradients and parameters do not pass through the launcher.
+The launcher runs in a thread of the program that the user has started (``run_local.py``). A child process, the
+forkserver, forks the workers and servers. The launcher passes their messages to the ``Coordinator``, which only decides
+what to do, and carries out the decisions. Gradients and parameters do not pass through the launcher.
 """
 
 from __future__ import annotations
@@ -16,457 +16,503 @@ from collections import deque
 import msgspec
 
 from paceline import errors, events
-from paceline.core.advice.not_compared import is_comparison_due, not_compared
-from paceline.core.advice.script_checks import ScriptChecks
+from paceline.core.advice.cross_worker_checks import CrossWorkerChecks
+from paceline.core.advice.first_step_notice import should_check_first_step, skipped_check_notice
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.autotuner import Autotuner
-from paceline.core.launcher.embedding_server_monitor import RowReports, warning_of_unsaved_rows
-from paceline.core.launcher.interrupts import Interrupts
-from paceline.core.launcher.last_checkpoint import LastCheckpoint
-from paceline.core.launcher.reporter import Failure, UserReports
-from paceline.core.launcher.resume_from import first_saved
-from paceline.core.launcher.run_processes import FORKSERVER, RunProcesses
-from paceline.core.launcher.scale_handler import ScaleAnswers
-from paceline.core.launcher.scale_requests import ScaleSocket
+from paceline.core.launcher.control_socket import ControlSocket
+from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonitor, unsaved_embeddings_warning
+from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.launcher.reporter import ProcessFailure, RunReporter
+from paceline.core.launcher.resume_progress import first_checkpoint_notice
+from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
+from paceline.core.launcher.scale_handler import ScaleHandler
 from paceline.core.launcher.shared_segments import SharedSegments
-from paceline.core.launcher.watchdog import DeadlockCheck, IdleWatch, WaitWatch, Whose
+from paceline.core.launcher.watchdog import DeadlockCheck, HangDetector, LongWaitDetector, ProcessKey
 from paceline.core.memory.channel import Channel
-from paceline.core.memory.lock import Lock
+from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
-from paceline.core.process.file_snapshot import DOCUMENT
+from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT
 from paceline.core.process.process_config import ProcessConfig, decode_job
-from paceline.core.steps.metrics import seconds_a_step
+from paceline.core.steps.metrics import compute_times_per_step
 from paceline.protocol import effects, messages
-from paceline.protocol.coordinator import NEVER_WRAPPED, Coordinator, how_ended, why_ended
-from paceline.protocol.sync_steps import LEFT
+from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING, Coordinator, describe_exit_status, likely_exit_cause
+from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
-from paceline.system.machine_limits import usable_cores
+from paceline.system.host_limits import usable_cores
 
-_TICK_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
+_POLL_INTERVAL_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
 # Seconds. A longer gap between two checks means that the launcher was paused (Ctrl-Z); the excess does not count toward
 # the hang timeout.
-_LONGEST_TICK_S = 0.5
-_SOON_S = 0.001
-_GRACE_S = 2.0  # how long processes may take to stop after a failure, before they are killed
-_FINISHED = messages.Stop("all workers have finished")  # makes parameter servers exit
-_INTERRUPTED = messages.Failed("Interrupted", "the run was asked to stop")
+_MAX_POLL_GAP_S = 0.5
+_RETRY_INTERVAL_S = 0.001
+_ABORT_GRACE_S = 2.0  # how long processes may take to stop after a failure, before they are killed
+_STOP_SERVERS_MESSAGE = messages.StopProcess("all workers have finished")  # makes parameter servers exit
+_INTERRUPTED_FAILURE = messages.ProcessFailed("Interrupted", "the run was asked to stop")
 
 
 class Launcher:
     """Runs one job. ``channel``: the socket to ``forkserver``, the process that forks workers. ``descriptors``: files
-    that each forked process inherits, first the shared status board. The caller closes these files."""
+    that each forked process inherits, first the shared run state. The caller closes these files."""
 
     def __init__(
         self,
-        setup: ProcessConfig,
-        reports: UserReports,
+        config: ProcessConfig,
+        reporter: RunReporter,
         forkserver: subprocess.Popen[bytes],
         channel: Channel,
         descriptors: tuple[int, ...],
-        interrupts: Interrupts,
+        interrupts: InterruptCounter,
     ) -> None:
-        job = self._job = decode_job(setup.job)
-        self._reports, self._forkserver, self._interrupts = reports, forkserver, interrupts
+        job = self._job = decode_job(config.job)
+        self._reporter, self._forkserver, self._interrupts = reporter, forkserver, interrupts
         # Dead workers are not replaced if worker 0 reads all workers' data, or if pipeline stages are remote processes.
         restarts = 0 if job.data == "served" or job.has_remote_stages else job.restarts
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
-        coordinator.parties = tuple(job.parties)
-        coordinator.warns_of_no_wrap = "--help" not in setup.args
-        self._coordinator, self._answers = coordinator, ScaleAnswers(job, coordinator)
-        self._saver = AsyncCheckpointWriter(
-            Checkpoints(reports.directory, job.keep), job.workers, reports.note, first_saved(job)
+        coordinator.party_names = tuple(job.parties)
+        coordinator.should_warn_unwrapped = "--help" not in config.args
+        self._coordinator, self._scale_handler = coordinator, ScaleHandler(job, coordinator)
+        self._checkpoint_writer = AsyncCheckpointWriter(
+            CheckpointStore(reporter.directory, job.keep),
+            job.workers,
+            reporter.show_notice,
+            first_checkpoint_notice(job),
         )
-        self._saver.documents[DOCUMENT] = setup.files.without_contents()
-        self._checks, self._rows = ScriptChecks(), RowReports(self._saver, setup.resume)
+        self._checkpoint_writer.launcher_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
+        self._cross_worker_checks, self._embedding_monitor = (
+            CrossWorkerChecks(),
+            EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint),
+        )
         # True until worker 0 has said whether the first step is that of one process
-        self._awaits_comparison = is_comparison_due(job, job.workers) and not setup.resume
-        self._stops = 0  # number of handled requests to stop the run
-        self._abandoned = ""  # why another thread has asked to end the run as failed; "" if none has
-        self._failure: Failure | None = None  # the run's first failure
-        self._is_done = False  # True when all workers have finished
-        self._looked_s = 0.0  # time of the last check for stuck processes
-        self._watched_s = 0.0  # the clock for hang detection, in seconds; leaves out the launcher's pauses
-        self._from_forkserver: deque[tuple[messages.AnyMessage, tuple[int, ...]]] = (
+        self._awaits_first_step_check = should_check_first_step(job, job.workers) and not config.resume_checkpoint
+        self._num_handled_interrupts = 0
+        self._abort_reason = ""  # why another thread has asked to end the run as failed; "" if none has
+        self._first_failure: ProcessFailure | None = None
+        self._all_workers_finished = False
+        self._last_hang_check_s = 0.0
+        self._watchdog_clock_s = 0.0  # the clock for hang detection, in seconds; leaves out the launcher's pauses
+        self._pending_forkserver_messages: deque[tuple[messages.AnyMessage, tuple[int, ...]]] = (
             deque()
         )  # unhandled messages from the process that forks workers
         run_state = self._run_state = RunState(segment.attach(descriptors[0]))
-        lock = Lock(descriptors[0], run_state.journal)
-        self._memories = SharedSegments(run_state, lock)
-        self._standstill, self._waits = DeadlockCheck(run_state, lock), WaitWatch(run_state)
-        self._watch = IdleWatch(run_state, job.hang_timeout, reports.alarm)
-        logs, count = reports.directory / "logs", job.workers + job.servers + job.parties_here
-        self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(setup), descriptors, count)
-        self._last_checkpoint = LastCheckpoint(job, run_state, self._processes)
-        self._adapter = Autotuner(job, run_state, reports)
-        self._control: ScaleSocket | None = None
+        lock = InterProcessLock(descriptors[0], run_state.journal)
+        self._shared_segments = SharedSegments(run_state, lock)
+        self._deadlock_check, self._long_wait_detector = DeadlockCheck(run_state, lock), LongWaitDetector(run_state)
+        self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
+        logs, num_processes = reporter.directory / "logs", job.workers + job.servers + job.parties_here
+        self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(config), descriptors, num_processes)
+        self._emergency_checkpoint = EmergencyCheckpoint(job, run_state, self._processes)
+        self._autotuner = Autotuner(job, run_state, reporter)
+        self._control_socket: ControlSocket | None = None
         try:
-            self._control = ScaleSocket(reports.directory)
+            self._control_socket = ControlSocket(reporter.directory)
         except errors.HostError as error:
-            self._reports.alarm(errors.warning(error.what, why=error.why))
+            self._reporter.warn(errors.format_warning(error.what, why=error.why))
 
-    def run(self) -> messages.Failed | None:
+    def run(self) -> messages.ProcessFailed | None:
         """Blocks until all processes have ended. Returns the run's failure, or None if the run has succeeded. Raises
         HostError if the launcher itself has failed."""
         try:
-            while self._processes.alive or self._processes.expected:
-                self._turn()
-            self._saver.close(trim=not self._job.keeps_checkpoints)
+            while self._processes.live_pids or self._processes.num_pending_forks:
+                self._poll_once()
+            self._checkpoint_writer.close(keep_only_last=not self._job.keeps_checkpoints)
             if self._coordinator.was_interrupted:
-                self._fail("launcher", 0, _INTERRUPTED)
-            failure = self._failure
+                self._record_failure("launcher", 0, _INTERRUPTED_FAILURE)
+            failure = self._first_failure
             if failure is not None and failure[0] == "worker":
-                failure = (*failure[:2], self._checks.explain(*failure[1:]))
+                failure = (*failure[:2], self._cross_worker_checks.explain_failure(*failure[1:]))
             if failure is None:
-                self._warn_of_unsaved_rows()
-            self._reports.conclude(self._coordinator.reason, failure, self._run_state.trained_samples)
+                self._warn_of_unsaved_embeddings()
+            self._reporter.report_run_end(self._coordinator.stop_reason, failure, self._run_state.trained_samples)
             return failure[2] if failure is not None else None
         except Exception as error:
-            raise self._reports.broken(error) from error
+            raise self._reporter.record_launcher_crash(error) from error
         finally:
-            if self._control is not None:
-                self._control.close()
+            if self._control_socket is not None:
+                self._control_socket.close()
             self._processes.close()
-            self._memories.close()
-            self._rows.close()
+            self._shared_segments.close()
+            self._embedding_monitor.close()
 
-    def abandon(self, reason: str) -> None:
+    def request_abort(self, reason: str) -> None:
         """Ends the run as failed. Called by the thread that prints progress, if printing raises an error."""
-        self._abandoned = reason
+        self._abort_reason = reason
 
-    def _warn_of_unsaved_rows(self) -> None:
-        if text := warning_of_unsaved_rows(self._job, self._reports.directory, self._reports.trained_s):
-            Checkpoints(self._reports.directory).mark_needed()
-            self._reports.alarm(text)
+    def _warn_of_unsaved_embeddings(self) -> None:
+        if text := unsaved_embeddings_warning(self._job, self._reporter.directory, self._reporter.trained_s):
+            CheckpointStore(self._reporter.directory).protect_from_cleanup()
+            self._reporter.warn(text)
 
     # --- the loop ---
 
-    def _turn(self) -> None:
-        for whose in self._processes.ready(_SOON_S if self._from_forkserver else _TICK_S):
-            if whose == FORKSERVER:
-                self._from_forkserver += self._processes.read(FORKSERVER)
+    def _poll_once(self) -> None:
+        for process_key in self._processes.wait_for_readable(
+            _RETRY_INTERVAL_S if self._pending_forkserver_messages else _POLL_INTERVAL_S
+        ):
+            if process_key == FORKSERVER_KEY:
+                self._pending_forkserver_messages += self._processes.read_messages(FORKSERVER_KEY)
             else:
-                self._hear(whose)
-        self._hear_forkserver()
-        for report in self._rows:
-            self._take("launcher", 0, report)
-        self._reports.show_steps()
-        self._saver.turn(diverges=self._reports.diverges)
-        if self._control is not None:
-            self._control.turn(self._answer)
-        self._adapter.turn(self._answer)
-        self._reports.show_output()
-        self._look_after()
-        self._stop_if_asked()
-        if self._processes.are_late:
-            self._kill_all()
+                self._handle_process_messages(process_key)
+        self._handle_forkserver_messages()
+        for report in self._embedding_monitor:
+            self._handle_message("launcher", 0, report)
+        self._reporter.show_step_metrics()
+        self._checkpoint_writer.poll(is_diverging=self._reporter.is_loss_nonfinite)
+        if self._control_socket is not None:
+            self._control_socket.serve_pending_requests(self._handle_control_request)
+        self._autotuner.tune_if_due(self._handle_control_request)
+        self._reporter.show_worker_output()
+        self._check_for_hangs()
+        self._handle_stop_requests()
+        if self._processes.is_past_kill_deadline:
+            self._kill_all_processes()
 
-    def _hear(self, whose: Whose) -> None:
-        for message, descriptors in self._processes.read(whose):
-            self._take(*whose, message, descriptors)
+    def _handle_process_messages(self, process_key: ProcessKey) -> None:
+        for message, descriptors in self._processes.read_messages(process_key):
+            self._handle_message(*process_key, message, descriptors)
 
-    def _hear_forkserver(self) -> None:
-        """Handles messages of the zygote, which reports each process that it has forked or that has ended.
+    def _handle_forkserver_messages(self) -> None:
+        """Handles messages of the forkserver, which reports each process that it has forked or that has ended.
 
         If a process has ended, first handles the last messages that it sent: a traceback explains more than an exit
         status. Then undoes the process's unfinished writes to shared memory.
         """
-        while self._from_forkserver:
-            message, descriptors = self._from_forkserver[0]
-            if isinstance(message, messages.Exited):
-                self._hear((message.role, message.rank))
-                if not self._memories.mend():
+        while self._pending_forkserver_messages:
+            message, descriptors = self._pending_forkserver_messages[0]
+            if isinstance(message, messages.ProcessExited):
+                self._handle_process_messages((message.role, message.rank))
+                if not self._shared_segments.try_recover_journal():
                     return  # another process holds the lock: tries again later
-            self._from_forkserver.popleft()
-            self._take(*FORKSERVER, message, descriptors)
-        if not self._processes.have_forkserver:
-            self._forkserver_ended(self._forkserver.wait())
+            self._pending_forkserver_messages.popleft()
+            self._handle_message(*FORKSERVER_KEY, message, descriptors)
+        if not self._processes.is_forkserver_connected:
+            self._on_forkserver_exited(self._forkserver.wait())
 
-    def _take(self, role: str, rank: int, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None:
+    def _handle_message(
+        self, role: str, rank: int, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()
+    ) -> None:
         if role == "worker":
-            self._standstill.record(rank, message)
-            if not self._run_state.leaving[rank] and (text := self._checks.compare(rank, message)):
-                self._reports.alarm(text)
-            if isinstance(message, messages.Joined):
-                self._saver.joined(rank)
+            self._deadlock_check.record_call_site(rank, message)
+            if not self._run_state.leaving[rank] and (text := self._cross_worker_checks.check_message(rank, message)):
+                self._reporter.warn(text)
+            if isinstance(message, messages.ProcessJoined):
+                self._checkpoint_writer.on_worker_joined(rank)
         match message:
-            case messages.BlockedAt() | messages.DataFingerprint() | messages.Writes() | messages.WeightsLoaded():
+            case (
+                messages.WorkerBlocked()
+                | messages.DataFingerprint()
+                | messages.FileWriteStarted()
+                | messages.WeightsLoaded()
+            ):
                 pass
-            case messages.GradientFingerprint() | messages.SameSamples() | messages.Plateau():
+            case messages.GradientFingerprint() | messages.SharedSampleGradient() | messages.PlateauRateSet():
                 pass
             case messages.CheckpointPart():
-                self._saver.add_part(rank, message, descriptors[0])
-            case messages.RowServers(told=told):
-                self._rows.serve(told)
-            case messages.Kept(rank=joiner):
+                self._checkpoint_writer.add_part(rank, message, descriptors[0])
+            case messages.EmbeddingServersStarted(encoded_tables=payload):
+                self._embedding_monitor.handle_worker_message(payload)
+            case messages.ScriptStateSent(rank=joiner):
                 self._processes.send(("worker", joiner), message, descriptors)
                 for fd in descriptors:
                     os.close(fd)
-            case messages.UserNotice(text=text) if text == NEVER_WRAPPED:
-                self._decide(effects.MessageReceived(role, rank, message))
-            case messages.UserNotice(text=text, kind=messages.ONCE):
-                self._reports.alarm_once(text)
+            case messages.UserNotice(text=text) if text == NEVER_WRAPPED_WARNING:
+                self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
+            case messages.UserNotice(text=text, kind=messages.SHOW_ONCE):
+                self._reporter.warn_once(text)
             case messages.UserNotice(text=text, kind=kind):
-                self._awaits_comparison &= kind != "compared"
-                self._reports.note(kind, text)
+                self._awaits_first_step_check &= kind != "compared"
+                self._reporter.show_notice(kind, text)
             case messages.ForkserverReady(versions=versions):
-                self._reports.info.versions = versions
-                self._processes.fork_first(self._job.servers, self._job.workers, self._job.parties_here)
-            case messages.Forked(role=whose, rank=its, pid=pid):
-                self._forked(whose, its, pid, descriptors[0])
-            case messages.Exited():
-                self._exited(message)
-            case messages.Steps(rows=rows):
-                self._reports.merger.add(rows, rank)
-                self._watch.steps_took(seconds_a_step(rows))
-                self._decide(effects.MessageReceived(role, rank, message))
-            case messages.Logged(step=step, values=values):
-                self._reports.merger.log(step, values)
-            case messages.LoggedBehind(epoch=epoch, loss=loss, samples=samples, values=values):
-                self._reports.merger.log_behind(epoch, rank, loss, samples, values)
-            case messages.Scale():
-                self._scale(message)
-            case messages.Pass(number=number, steps=steps):
-                self._answers.epoch = number + 1
-                self._reports.write(events.Epoch(self._reports.now(), number + 1, steps))
-            case messages.Interrupt(times=times):
-                self._interrupted(times)
+                self._reporter.run_info.versions = versions
+                self._processes.fork_initial_processes(self._job.servers, self._job.workers, self._job.parties_here)
+            case messages.ProcessForked(role=forked_role, rank=forked_rank, pid=pid):
+                self._on_process_forked(forked_role, forked_rank, pid, descriptors[0])
+            case messages.ProcessExited():
+                self._on_process_exited(message)
+            case messages.StepMetrics(packed_metrics=rows):
+                self._reporter.metrics_merger.add_rows(rows, rank)
+                self._hang_detector.record_step_times(compute_times_per_step(rows))
+                self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
+            case messages.ValuesLogged(step=step, values=values):
+                self._reporter.metrics_merger.add_logged_values(step, values)
+            case messages.EpochValuesLogged(epoch=epoch, loss=loss, num_samples=samples, values=values):
+                self._reporter.metrics_merger.add_epoch_end_values(epoch, rank, loss, samples, values)
+            case messages.ScaleRequest():
+                self._apply_scale_request(message)
+            case messages.EpochStarted(epoch=epoch_index, num_batches=steps):
+                self._scale_handler.current_epoch = epoch_index + 1
+                self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps))
+            case messages.Interrupt(num_presses=num_requests):
+                self._on_interrupt(num_requests)
             case _:
-                self._decide(effects.MessageReceived(role, rank, message))
+                self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
 
-    def _forked(self, role: str, rank: int, pid: int, fd: int) -> None:
-        self._processes.forked(role, rank, pid, fd)
+    def _on_process_forked(self, role: str, rank: int, pid: int, fd: int) -> None:
+        self._processes.on_forked(role, rank, pid, fd)
         if role == "server":
-            for memory, its in self._memories.of_exchanges():
-                self._processes.send((role, rank), memory, (its,))
-            if self._is_done:  # training ended while this server was starting
-                self._processes.send((role, rank), _FINISHED)
-        self._reports.add_process(role, pid, rank)
-        if self._processes.expected:
+            for memory, memory_fd in self._shared_segments.optimizer_segments():
+                self._processes.send((role, rank), memory, (memory_fd,))
+            if self._all_workers_finished:  # training ended while this server was starting
+                self._processes.send((role, rank), _STOP_SERVERS_MESSAGE)
+        self._reporter.add_process(role, pid, rank)
+        if self._processes.num_pending_forks:
             return
-        is_first = self._reports.info.status != "running"
-        self._reports.info.status = "running"
-        self._reports.write_info()
+        is_first = self._reporter.run_info.status != "running"
+        self._reporter.run_info.status = "running"
+        self._reporter.write_run_info()
         if is_first:
-            self._reports.started()
+            self._reporter.report_started()
 
-    def _exited(self, end: messages.Exited) -> None:
-        role, rank = end.role, end.rank
+    def _on_process_exited(self, exited: messages.ProcessExited) -> None:
+        role, rank = exited.role, exited.rank
         # Status LEFT normally means that a worker is done, but a new worker also has it until it joins the run.
-        has_left = role == "worker" and self._run_state.gone[rank] == LEFT and rank not in self._coordinator.coming
-        self._processes.ended(role, rank)
+        has_finished = (
+            role == "worker"
+            and self._run_state.worker_state[rank] == EXITED
+            and rank not in self._coordinator.joining_workers
+        )
+        self._processes.on_exited(role, rank)
         if role == "worker":
-            self._saver.lost(rank, finished=end.status == 0)
-            self._reports.merger.left(rank)
-            if self._failure is None:
-                self._checks.ended(rank)
-        if has_left:  # report "finished" on the worker's behalf: it may have died before it could
-            self._decide(effects.MessageReceived(role, rank, messages.Finished()))
+            self._checkpoint_writer.on_worker_exited(rank, finished=exited.status == 0)
+            self._reporter.metrics_merger.on_worker_exited(rank)
+            if self._first_failure is None:
+                self._cross_worker_checks.on_worker_exit(rank)
+        if has_finished:  # report "finished" on the worker's behalf: it may have died before it could
+            self._dispatch_to_coordinator(effects.MessageReceived(role, rank, messages.ScriptFinished()))
             self._run_state.wake_all()
-        self._decide(end)
-        if (role, rank) == ("worker", 0) and self._awaits_comparison and not (has_left or self._failure or self._stops):
-            self._awaits_comparison = False  # a replacement does not compare: the others may train on meanwhile
+        self._dispatch_to_coordinator(exited)
+        if (
+            (role, rank) == ("worker", 0)
+            and self._awaits_first_step_check
+            and not (has_finished or self._first_failure or self._num_handled_interrupts)
+        ):
+            self._awaits_first_step_check = False  # a replacement does not compare: the others may train on meanwhile
             try:
-                self._reports.note("compared", not_compared(self._job, "worker 0 was lost before it had compared"))
+                self._reporter.show_notice(
+                    "compared", skipped_check_notice(self._job, "worker 0 was lost before it had compared")
+                )
             except errors.ConfigError as error:
-                self._take("launcher", 0, messages.Failed.of(error))
+                self._handle_message("launcher", 0, messages.ProcessFailed.from_error(error))
 
-    def _answer(self, question: messages.AnyMessage) -> messages.AnyMessage:
+    def _handle_control_request(self, request: messages.AnyMessage) -> messages.AnyMessage:
         """Answers a request of ``paceline scale`` or ``paceline stop``, or of the thread that starts remote workers."""
-        if isinstance(question, messages.Failed | messages.UserNotice):
-            self._take("launcher", 0, question)
-            return messages.Scaled()
-        if isinstance(question, messages.Interrupt):
+        if isinstance(request, messages.ProcessFailed | messages.UserNotice):
+            self._handle_message("launcher", 0, request)
+            return messages.ScaleResponse()
+        if isinstance(request, messages.Interrupt):
             # Count only one stop request: a second would end the run without a checkpoint.
-            if not self._interrupts.times:
-                self._interrupts.count(signal.SIGINT)
-            return messages.Scaled()
-        if isinstance(question, messages.MachineChanged):
-            return self._machine_changed(question)
-        if not isinstance(question, messages.Scale):
-            return messages.Scaled(kind="UsageError", what=f"a run does not answer {type(question).__name__}")
-        if self._reports.info.status != "running" or self._failure is not None:
-            return messages.Scaled(kind="UsageError", what="the run is starting or ending", why="try again in a moment")
-        answer = self._answers.answer(question)
-        if answer.kind or (question.workers is None and question.servers is None):
-            return answer
+            if not self._interrupts.num_stop_requests:
+                self._interrupts.record_signal(signal.SIGINT)
+            return messages.ScaleResponse()
+        if isinstance(request, messages.HostStatusChanged):
+            return self._on_host_changed(request)
+        if not isinstance(request, messages.ScaleRequest):
+            return messages.ScaleResponse(
+                error_class="UsageError", what=f"a run does not answer {type(request).__name__}"
+            )
+        if self._reporter.run_info.status != "running" or self._first_failure is not None:
+            return messages.ScaleResponse(
+                error_class="UsageError", what="the run is starting or ending", why="try again in a moment"
+            )
+        response = self._scale_handler.describe_or_refuse(request)
+        if response.error_class or (request.workers is None and request.servers is None):
+            return response
         try:
-            for rank in range(self._coordinator.wanted, question.workers or 0):
-                self._memories.reserve_place(rank)
+            for rank in range(self._coordinator.desired_workers, request.workers or 0):
+                self._shared_segments.reserve_for_worker(rank)
         except errors.HostError as error:
-            return messages.Scaled.refused(messages.Failed.of(error))
-        self._take("launcher", 0, question)
-        return answer
+            return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
+        self._handle_message("launcher", 0, request)
+        return response
 
-    def _machine_changed(self, change: messages.MachineChanged) -> messages.Scaled:
-        """Adds a remote machine's worker when the machine reconnects, or drops it at once when the machine is lost."""
-        rank, whose = change.rank, ("worker", change.rank)
-        if self._coordinator.has(rank) == change.is_back:
-            return messages.Scaled()
-        if self._reports.info.status != "running" or self._failure is not None:
-            return messages.Scaled(kind="UsageError", what="the run is starting or ending")
-        if change.is_back:
+    def _on_host_changed(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
+        """Adds a remote host's worker when the host reconnects, or drops it at once when the host is lost."""
+        rank, process_key = change.rank, ("worker", change.rank)
+        if self._coordinator.has_worker(rank) == change.is_reconnected:
+            return messages.ScaleResponse()
+        if self._reporter.run_info.status != "running" or self._first_failure is not None:
+            return messages.ScaleResponse(error_class="UsageError", what="the run is starting or ending")
+        if change.is_reconnected:
             try:
-                self._memories.reserve_place(rank)
+                self._shared_segments.reserve_for_worker(rank)
             except errors.HostError as error:
-                return messages.Scaled.refused(messages.Failed.of(error))
-            self._decide(change)
-            self._run_state.wanted = self._coordinator.wanted
-        elif whose in self._processes.alive:
-            self._take(*whose, messages.Failed("NotBack", f"worker {rank} on {change.machine} is lost"))
-            self._processes.kill(*whose)
-        return messages.Scaled(kind="UsageError", what="the change has begun")
+                return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
+            self._dispatch_to_coordinator(change)
+            self._run_state.desired_workers = self._coordinator.desired_workers
+        elif process_key in self._processes.live_pids:
+            self._handle_message(
+                *process_key, messages.ProcessFailed("NotBack", f"worker {rank} on {change.host} is lost")
+            )
+            self._processes.kill(*process_key)
+        return messages.ScaleResponse(error_class="UsageError", what="the change has begun")
 
-    def _scale(self, wish: messages.Scale) -> None:
+    def _apply_scale_request(self, request: messages.ScaleRequest) -> None:
         """Changes the number of workers or servers, as ``paceline scale`` has requested."""
-        for text in self._answers.answer(wish).told:
-            self._reports.note("scale", text)
-        if wish.workers is not None:
-            threads = self._job.threads_at_home(usable_cores(), wish.workers)
-            setup = msgspec.msgpack.decode(self._processes.setup, type=ProcessConfig)
-            self._processes.setup = msgspec.msgpack.encode(msgspec.structs.replace(setup, threads=threads))
-            self._run_state.wanted = wish.workers
-        self._decide(wish)
-        self._reports.write_numbers(self._coordinator.wanted, self._coordinator.wanted_servers)
+        for text in self._scale_handler.describe_or_refuse(request).output_lines:
+            self._reporter.show_notice("scale", text)
+        if request.workers is not None:
+            threads = self._job.threads_at_home(usable_cores(), request.workers)
+            config = msgspec.msgpack.decode(self._processes.encoded_config, type=ProcessConfig)
+            self._processes.encoded_config = msgspec.msgpack.encode(
+                msgspec.structs.replace(config, num_threads=threads)
+            )
+            self._run_state.desired_workers = request.workers
+        self._dispatch_to_coordinator(request)
+        self._reporter.write_process_counts(self._coordinator.desired_workers, self._coordinator.desired_servers)
 
     # --- the coordinator's decisions ---
 
-    def _decide(self, event: effects.CoordinatorEvent) -> None:
+    def _dispatch_to_coordinator(self, event: effects.CoordinatorEvent) -> None:
         """Passes a message or the end of a process to the coordinator, and carries out the coordinator's decisions."""
         run_state = self._run_state
         for effect in self._coordinator.handle(event):
             match effect:
-                case effects.Allocate():
-                    self._allocate(effect)
-                case effects.GiveMemory(rank=rank, number=number):
-                    memory, fd = self._memories[number]
+                case effects.AllocateMemory():
+                    self._allocate_shared_memory(effect)
+                case effects.SendMemory(rank=rank, collective_id=seq):
+                    memory, fd = self._shared_segments[seq]
                     self._processes.send(("worker", rank), memory, (fd,))
-                case effects.AddProcess(role="server") | effects.Replace(role="server" | "party"):
+                case effects.AddProcess(role="server") | effects.ReplaceProcess(role="server" | "party"):
                     self._processes.fork(effect.role, effect.rank)
-                case effects.Replace(rank=rank):
-                    self._tell_death(rank, for_good=False)
+                case effects.ReplaceProcess(rank=rank):
+                    self._mark_worker_dead(rank, permanent=False)
                     self._processes.fork("worker", rank)
                 case effects.AddProcess(rank=rank):
-                    run_state.mark_joining(rank, self._coordinator.collectives)
+                    run_state.mark_joining(rank, self._coordinator.latest_collective_id)
                     self._processes.fork("worker", rank)
-                case effects.SetServers(server_group=server_group, kept=kept):
-                    run_state.server_group, run_state.kept_servers = server_group, kept
+                case effects.SetServerGroup(server_group=server_group, server_rank_limit=kept_servers):
+                    run_state.server_group, run_state.desired_servers = server_group, kept_servers
                     run_state.wake_all()
-                    if self._reports.info.servers != self._coordinator.wanted_servers:
-                        self._reports.write_numbers(self._coordinator.wanted, self._coordinator.wanted_servers)
-                case effects.AskToLeave(rank=rank):
+                    if self._reporter.run_info.servers != self._coordinator.desired_servers:
+                        self._reporter.write_process_counts(
+                            self._coordinator.desired_workers, self._coordinator.desired_servers
+                        )
+                case effects.RemoveWorker(rank=rank):
                     run_state.leaving[rank] = 1
-                case effects.GiveUp(rank=rank):
-                    self._give_up(rank)
-                    run_state.wanted = self._coordinator.wanted
+                case effects.DropDeadWorker(rank=rank):
+                    self._drop_worker(rank)
+                    run_state.desired_workers = self._coordinator.desired_workers
                 case effects.ShowMessage(kind="interrupt", text=text) if self._interrupts.has_ctrl_c:
-                    self._reports.note("interrupt", f"{text}; press Ctrl-C again to quit at once")
-                case effects.ShowMessage(kind=kind, text=text, role=role, rank=about, ends_run=ends_run):
-                    self._reports.note(kind, text, role, about, ends_run=ends_run)
-                case effects.Abort(role=role, rank=rank, failure=failure):
+                    self._reporter.show_notice("interrupt", f"{text}; press Ctrl-C again to quit at once")
+                case effects.ShowMessage(kind=kind, text=text, role=role, rank=subject_rank, ends_run=ends_run):
+                    self._reporter.show_notice(kind, text, role, subject_rank, ends_run=ends_run)
+                case effects.AbortRun(role=role, rank=rank, failure=failure):
                     # Record the failure before workers stop, since only the first failure is reported.
-                    self._fail(role, rank, failure)
-                    if self._last_checkpoint.begin(role, failure, self._reports.trained_s):
-                        self._give_up(rank)
-                        self._processes.end_within(self._watch.stop_s)
+                    self._record_failure(role, rank, failure)
+                    if self._emergency_checkpoint.try_start(role, failure, self._reporter.trained_s):
+                        self._drop_worker(rank)
+                        self._processes.set_kill_deadline(self._hang_detector.stop_timeout_s)
                     else:
-                        self._abort(failure)
+                        self._abort_run(failure)
                 case effects.StopServers():
-                    self._is_done = True
-                    self._processes.send_all(("server",), _FINISHED)
+                    self._all_workers_finished = True
+                    self._processes.send_to_roles(("server",), _STOP_SERVERS_MESSAGE)
                     run_state.wake_all()
-                    for role, rank in self._processes.alive:
+                    for role, rank in self._processes.live_pids:
                         if role == "party":  # a process of another data owner would not exit by itself
                             self._processes.kill(role, rank)
 
-    def _allocate(self, effect: effects.Allocate) -> None:
+    def _allocate_shared_memory(self, effect: effects.AllocateMemory) -> None:
         request = effect.request
         try:
-            self._memories.make(request)
+            self._shared_segments.create_segment(request)
         except errors.HostError as error:
-            self._decide(effects.MessageReceived("launcher", 0, messages.Failed.of(error)))
+            self._dispatch_to_coordinator(
+                effects.MessageReceived("launcher", 0, messages.ProcessFailed.from_error(error))
+            )
             return
-        memory, fd = self._memories[request.number]
-        if effect.servers:  # sent to servers first, so that they are ready for the workers' gradients
-            self._processes.send_all(("server",), memory, (fd,))
+        memory, fd = self._shared_segments[request.collective_id]
+        if effect.include_servers:  # sent to servers first, so that they are ready for the workers' gradients
+            self._processes.send_to_roles(("server",), memory, (fd,))
         for rank in effect.workers:
             self._processes.send(("worker", rank), memory, (fd,))
         if request.kind == "exchange":
-            groups = self._reports.wrapped(request.what, self._memories.size_bytes(request.number))
-            self._answers.groups = groups or self._answers.groups
+            backend = self._reporter.report_optimizer_wrapped(
+                request.description, self._shared_segments.size_bytes(request.collective_id)
+            )
+            self._scale_handler.process_group_backend = backend or self._scale_handler.process_group_backend
 
-    def _give_up(self, rank: int) -> None:
-        self._saver.lost(rank, finished=True)  # checkpoints no longer wait for this worker
-        self._tell_death(rank, for_good=True)
+    def _drop_worker(self, rank: int) -> None:
+        self._checkpoint_writer.on_worker_exited(rank, finished=True)  # checkpoints no longer wait for this worker
+        self._mark_worker_dead(rank, permanent=True)
 
-    def _tell_death(self, rank: int, *, for_good: bool) -> None:
-        self._memories.mend()
-        self._reports.merger.lost(rank, self._run_state.trained_samples[rank])
-        self._run_state.mark_dead(rank, for_good=for_good)
+    def _mark_worker_dead(self, rank: int, *, permanent: bool) -> None:
+        self._shared_segments.try_recover_journal()
+        self._reporter.metrics_merger.on_worker_died(rank, self._run_state.trained_samples[rank])
+        self._run_state.mark_dead(rank, permanent=permanent)
 
-    def _fail(self, role: str, rank: int, failure: messages.Failed) -> None:
-        self._failure = self._failure or (role, rank, failure)
+    def _record_failure(self, role: str, rank: int, failure: messages.ProcessFailed) -> None:
+        self._first_failure = self._first_failure or (role, rank, failure)
 
     # --- stopping ---
 
-    def _abort(self, failure: messages.Failed) -> None:
+    def _abort_run(self, failure: messages.ProcessFailed) -> None:
         self._run_state.set_abort()
-        self._processes.send_all(("server", "worker"), messages.Stop(failure.what))
-        self._processes.end_within(_GRACE_S)
+        self._processes.send_to_roles(("server", "worker"), messages.StopProcess(failure.what))
+        self._processes.set_kill_deadline(_ABORT_GRACE_S)
 
-    def _look_after(self) -> None:
+    def _check_for_hangs(self) -> None:
         """Kills stuck processes. The launcher then replaces them as after a crash."""
         now_s = time.monotonic()
-        if now_s < self._looked_s + _TICK_S:
+        if now_s < self._last_hang_check_s + _POLL_INTERVAL_S:
             return
-        self._watched_s += min(now_s - self._looked_s, _LONGEST_TICK_S)
-        self._looked_s = now_s
-        self._memories.mend()  # undoes a dead worker's unfinished writes to shared memory
-        alive = self._processes.alive
-        if (waiting := self._waits.news(alive, self._watched_s)) is not None:
-            self._reports.write(waiting)
-        if self._failure is not None or self._stops:
+        self._watchdog_clock_s += min(now_s - self._last_hang_check_s, _MAX_POLL_GAP_S)
+        self._last_hang_check_s = now_s
+        self._shared_segments.try_recover_journal()  # undoes a dead worker's unfinished writes to shared memory
+        alive = self._processes.live_pids
+        if (waiting := self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)) is not None:
+            self._reporter.write(waiting)
+        if self._first_failure is not None or self._num_handled_interrupts:
             return
-        if (failure := self._standstill.find_deadlock(alive, self._watched_s)) is not None:
-            self._take("launcher", 0, failure)
+        if (failure := self._deadlock_check.find_deadlock(alive, self._watchdog_clock_s)) is not None:
+            self._handle_message("launcher", 0, failure)
             return
-        for (role, rank), what in self._watch.stuck(alive, self._watched_s):
-            self._reports.note("stuck", f"{role} {rank} {what}: it is killed (--hang-timeout)", role, rank)
+        for (role, rank), what in self._hang_detector.find_stuck_processes(alive, self._watchdog_clock_s):
+            self._reporter.show_notice("stuck", f"{role} {rank} {what}: it is killed (--hang-timeout)", role, rank)
             self._processes.kill(role, rank)
 
-    def _stop_if_asked(self) -> None:
-        if self._last_checkpoint.has_ended() and self._failure is not None:
-            self._abort(self._failure[2])  # ends the parameter servers
-        while self._interrupts.for_scripts:
-            number = self._interrupts.for_scripts.popleft()
-            if not self._processes.signal_scripts(number):
-                self._interrupts.count(number)
-        if self._interrupts.times > self._stops:
-            self._interrupted(self._interrupts.times)
-        if self._abandoned:
-            self._take("launcher", 0, messages.Failed("PacelineError", self._abandoned))
-            self._abandoned = ""
-            self._processes.end_within(0.0)
+    def _handle_stop_requests(self) -> None:
+        if self._emergency_checkpoint.has_just_finished() and self._first_failure is not None:
+            self._abort_run(self._first_failure[2])  # ends the parameter servers
+        while self._interrupts.signals_to_forward:
+            signum = self._interrupts.signals_to_forward.popleft()
+            if not self._processes.forward_signal_to_scripts(signum):
+                self._interrupts.record_signal(signum)
+        if self._interrupts.num_stop_requests > self._num_handled_interrupts:
+            self._on_interrupt(self._interrupts.num_stop_requests)
+        if self._abort_reason:
+            self._handle_message("launcher", 0, messages.ProcessFailed("PacelineError", self._abort_reason))
+            self._abort_reason = ""
+            self._processes.set_kill_deadline(0.0)
 
-    def _interrupted(self, times: int) -> None:
+    def _on_interrupt(self, num_requests: int) -> None:
         """Handles Ctrl-C or SIGTERM. After the first, workers finish their step. After the second, they are killed."""
-        self._stops, self._saver.is_automatic = max(times, self._stops), False
-        self._run_state.set_interrupt(self._interrupts.number or signal.SIGTERM)
-        self._decide(messages.Interrupt(times))
-        self._processes.end_within(self._watch.stop_s if times == 1 else 0.0)
+        self._num_handled_interrupts, self._checkpoint_writer.is_automatic = (
+            max(num_requests, self._num_handled_interrupts),
+            False,
+        )
+        self._run_state.set_interrupt(self._interrupts.first_signal or signal.SIGTERM)
+        self._dispatch_to_coordinator(messages.Interrupt(num_requests))
+        self._processes.set_kill_deadline(self._hang_detector.stop_timeout_s if num_requests == 1 else 0.0)
 
-    def _kill_all(self) -> None:
-        if self._stops == 1:
-            self._reports.note("interrupt", f"workers have not stopped within {self._watch.stop_s:.0f} s; ending them")
-        if self._stops:
+    def _kill_all_processes(self) -> None:
+        if self._num_handled_interrupts == 1:
+            self._reporter.show_notice(
+                "interrupt", f"workers have not stopped within {self._hang_detector.stop_timeout_s:.0f} s; ending them"
+            )
+        if self._num_handled_interrupts:
             why = "the workers did not stop in time"
-            if self._stops > 1:
+            if self._num_handled_interrupts > 1:
                 why = "a second Ctrl-C or signal ended the workers at once"
-            self._fail("launcher", 0, msgspec.structs.replace(_INTERRUPTED, why=why))
+            self._record_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
         self._processes.kill_all()
 
-    def _forkserver_ended(self, status: int) -> None:
-        what = f"the process that starts workers (pid {self._forkserver.pid}) {how_ended(status)}"
-        self._fail("zygote", 0, messages.Failed("HostError", what, why_ended(status), "dmesg | tail"))
-        self._processes.give_up()
+    def _on_forkserver_exited(self, status: int) -> None:
+        what = f"the process that starts workers (pid {self._forkserver.pid}) {describe_exit_status(status)}"
+        self._record_failure(
+            "zygote", 0, messages.ProcessFailed("HostError", what, likely_exit_cause(status), "dmesg | tail")
+        )
+        self._processes.forget_all()

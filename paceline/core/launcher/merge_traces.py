@@ -14,7 +14,7 @@ import msgspec
 
 from paceline.paces import MAX_WORKERS
 
-TRACE = "trace.json.gz"
+TRACE_FILE_NAME = "trace.json.gz"
 
 
 def merge_traces(directory: Path) -> None:
@@ -23,36 +23,36 @@ def merge_traces(directory: Path) -> None:
     if not paths:
         return
     origin_ns = None
-    with gzip.open(directory / TRACE, "wb", compresslevel=3) as file:
-        start = b'{"displayTimeUnit": "ms", "traceEvents": [\n'
+    with gzip.open(directory / TRACE_FILE_NAME, "wb", compresslevel=3) as file:
+        prefix = b'{"displayTimeUnit": "ms", "traceEvents": [\n'
         for rank, path in sorted(paths.items()):
             trace = msgspec.json.decode(path.read_bytes())
             base_ns = trace.get("baseTimeNanoseconds", 0)  # the trace's timestamps are relative to this time
             origin_ns = base_ns if origin_ns is None else origin_ns
-            for event in events_of(trace["traceEvents"], rank, (base_ns - origin_ns) / 1000):
-                file.write(start + msgspec.json.encode(event))
-                start = b",\n"
+            for event in relabel_events(trace["traceEvents"], rank, (base_ns - origin_ns) / 1000):
+                file.write(prefix + msgspec.json.encode(event))
+                prefix = b",\n"
             path.unlink()
         file.write(b"\n]}\n")
 
 
-def events_of(traced: list[dict[str, Any]], rank: int, later_us: float) -> Iterator[dict[str, Any]]:
-    """Yields the events of one worker's trace, with unique process IDs, and with times shifted by ``later_us``.
+def relabel_events(raw_events: list[dict[str, Any]], rank: int, shift_us: float) -> Iterator[dict[str, Any]]:
+    """Yields the events of one worker's trace, with unique process IDs, and with times shifted by ``shift_us``.
 
     Torch's traces use the worker's process ID for CPU threads, but the IDs 0, 1, ... for GPUs in every worker.
     """
-    events = [event for event in traced if isinstance(event["pid"], int)]
+    events = [event for event in raw_events if isinstance(event["pid"], int)]
     labels = {event["pid"]: event["args"]["labels"] for event in events if event["name"] == "process_labels"}
     used = {event["pid"] for event in events if event["ph"] != "M"}
     devices = sorted(used, key=lambda pid: (labels.get(pid) != "CPU", pid))
-    pids = {pid: (rank + 1) * 1000 + place for place, pid in enumerate(devices)}  # Perfetto hides process 0
-    for pid, new in pids.items():
+    pids = {pid: (rank + 1) * 1000 + index for index, pid in enumerate(devices)}  # Perfetto hides process 0
+    for pid, new_pid in pids.items():
         name = f"worker {rank}" + ("" if labels.get(pid) == "CPU" else f", {labels.get(pid, pid)}")
-        yield {"ph": "M", "name": "process_name", "pid": new, "tid": 0, "args": {"name": name}}
-        yield {"ph": "M", "name": "process_sort_index", "pid": new, "tid": 0, "args": {"sort_index": new}}
+        yield {"ph": "M", "name": "process_name", "pid": new_pid, "tid": 0, "args": {"name": name}}
+        yield {"ph": "M", "name": "process_sort_index", "pid": new_pid, "tid": 0, "args": {"sort_index": new_pid}}
     for event in events:
         if event["pid"] in pids and not event["name"].startswith("process_"):
-            event |= {"pid": pids[event["pid"]], "ts": event["ts"] + later_us}
+            event |= {"pid": pids[event["pid"]], "ts": event["ts"] + shift_us}
             if isinstance(event.get("id"), int):  # IDs link two events by an arrow, so they must differ between workers
                 event["id"] = event["id"] * MAX_WORKERS + rank
             yield event

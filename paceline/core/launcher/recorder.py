@@ -19,20 +19,25 @@ import msgspec
 
 from paceline import events
 from paceline.config import Job
-from paceline.core.launcher.energy import UsedEnergy
-from paceline.core.launcher.run_files import LineWriter, cut_to_whole_lines, overwrite, replace_file
+from paceline.core.launcher.energy import ResourceUsageMeter
+from paceline.core.launcher.run_files import (
+    LineWriter,
+    replace_file_atomically,
+    replace_or_overwrite,
+    truncate_partial_line,
+)
 from paceline.errors import HostError
-from paceline.system.machine_limits import usable_cores
+from paceline.system.host_limits import usable_cores
 
-_FLUSH_RECORDS = 256
-_NAME_BYTES = 200  # limit on the script's name within the run folder's name (file names have at most 255 bytes)
+_MAX_BUFFERED_METRICS = 256
+_MAX_NAME_BYTES = 200  # limit on the script's name within the run directory's name (file names have at most 255 bytes)
 
 
-class Recorder:
+class RunRecorder:
     """Writes each record to a file in ``directory``, then calls ``show``, which displays the record to the user.
 
-    ``resume``: the step from which a run is resumed; metrics of later steps are removed. ``offset_s``: for how many
-    seconds the run had trained before the resume.
+    ``resume_step``: the step from which a run is resumed; metrics of later steps are removed. ``resume_offset_s``: for
+    how many seconds the run had trained before the resume.
     """
 
     def __init__(
@@ -41,37 +46,40 @@ class Recorder:
         directory: Path,
         show: Callable[[events.Record], None],
         argv: Sequence[str],
-        resume: int | None = None,
+        resume_step: int | None = None,
     ) -> None:
-        self._job, self._show, self.directory = job, show, directory
+        self._job, self._show_record, self.directory = job, show, directory
         for name in ("logs", "plots"):
             (self.directory / name).mkdir(exist_ok=True)
         self._encoder = msgspec.json.Encoder()
-        metrics, told = self.directory / "metrics.jsonl", self.directory / "events.jsonl"
-        known = events.read_records(metrics, events.Metric)
-        kept = (metric for metric in known if resume is not None and metric.step <= resume)
-        replace_file(metrics, (self._encoder.encode(metric) + b"\n" for metric in kept))
-        cut_to_whole_lines(told)
-        self._metrics, self._events = LineWriter(metrics), LineWriter(told)
-        self._unwritten: list[tuple[bytes, events.Metric]] = []
+        metrics_path, events_path = self.directory / "metrics.jsonl", self.directory / "events.jsonl"
+        old_metrics = events.read_records(metrics_path, events.Metric)
+        retained = (metric for metric in old_metrics if resume_step is not None and metric.step <= resume_step)
+        replace_file_atomically(metrics_path, (self._encoder.encode(metric) + b"\n" for metric in retained))
+        truncate_partial_line(events_path)
+        self._metrics_writer, self._events_writer = LineWriter(metrics_path), LineWriter(events_path)
+        self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
         self._losses = array("d")  # the loss of each step; 10 million steps take 80 MB
-        self._totals = [0.0, 0.0, 0.0]
-        self._samples = self._steps = self._epochs = self._bytes = 0
-        self._last_s = self._staleness = 0.0
-        self._values: dict[str, float | None] = {}  # the last value that the script has logged, by name
-        self._lines = self._dropped = 0
-        self.slow_worker = ""
+        self._phase_totals_s = [0.0, 0.0, 0.0]
+        self._num_samples = self._num_steps = self._num_epochs = self._bytes_sent = 0
+        self._last_metric_time_s = self._staleness_sum = 0.0
+        self._latest_logged_values: dict[str, float | None] = {}
+        self._num_step_metrics = self._num_dropped_gradients = 0
+        self.straggler_advice = ""
         self.summary: events.Summary | None = None  # set by ``close``
         first_s: float | None = None  # ``time_s`` of the first metric from before the resume, if there is one
-        self._samples_of_epochs = Counter[int]()  # epoch -> number of samples trained on before the resume
-        for metric in events.read_records(metrics, events.Metric):
-            self._count(metric)
-            self._samples_of_epochs[metric.epoch] += metric.samples
+        self._resumed_samples_by_epoch = Counter[int]()  # epoch -> number of samples trained on before the resume
+        for metric in events.read_records(metrics_path, events.Metric):
+            self._add_metric_to_totals(metric)
+            self._resumed_samples_by_epoch[metric.epoch] += metric.samples
             first_s = metric.time_s if first_s is None else first_s
-        self._samples_before, self._used = self._samples, UsedEnergy() if job.engine == "local" else None
-        self.offset_s = self._last_s
-        self._before_s = self.offset_s - (first_s or 0.0)
-        self.info = events.RunInfo(
+        self._samples_before_resume, self._usage_meter = (
+            self._num_samples,
+            ResourceUsageMeter() if job.engine == "local" else None,
+        )
+        self.resume_offset_s = self._last_metric_time_s
+        self._trained_before_resume_s = self.resume_offset_s - (first_s or 0.0)
+        self.run_info = events.RunInfo(
             run=self.directory.name,
             status="starting",
             argv=list(argv),
@@ -80,111 +88,120 @@ class Recorder:
             workers=job.workers,
             servers=job.servers,
             engine=job.engine,
-            git=_commit(),
+            git=_git_commit_hash(),
             machines=[{"host": platform.node(), "cores": usable_cores(), "system": platform.system()}],
             started=datetime.now().astimezone().isoformat(timespec="seconds"),
         )
-        self.write_info()
+        self.write_run_info()
 
     @property
-    def diverges(self) -> bool:
-        """True if the newest loss is NaN or infinite."""
+    def is_loss_nonfinite(self) -> bool:
+        """True if the latest loss is NaN or infinite."""
         return bool(self._losses) and not math.isfinite(self._losses[-1])
 
-    def write_info(self) -> None:
+    def write_run_info(self) -> None:
         with contextlib.suppress(OSError):
-            overwrite(self.directory / "run.json", self._encoder.encode(self.info))
+            replace_or_overwrite(self.directory / "run.json", self._encoder.encode(self.run_info))
 
     @property
     def write_error(self) -> OSError | None:
         """The error that currently prevents writing metrics or events, or None. Unwritten lines are retried later."""
-        return self._metrics.error or self._events.error
+        return self._metrics_writer.last_error or self._events_writer.last_error
 
     def write(self, record: events.Record) -> None:
         """Writes a record to its file and shows it. Metrics wait for ``flush``, which writes many at once."""
         if isinstance(record, events.Metric):
-            self._unwritten.append((self._encoder.encode(record) + b"\n", record))
-            self._count(record)
-            if len(self._unwritten) >= _FLUSH_RECORDS:
+            self._buffered_metrics.append((self._encoder.encode(record) + b"\n", record))
+            self._add_metric_to_totals(record)
+            if len(self._buffered_metrics) >= _MAX_BUFFERED_METRICS:
                 self.flush()
             return
         self.flush()
         if isinstance(record, events.Epoch):
-            record = msgspec.structs.replace(record, samples_done=self._samples_of_epochs.pop(record.epoch, 0))
+            record = msgspec.structs.replace(record, samples_done=self._resumed_samples_by_epoch.pop(record.epoch, 0))
         if isinstance(record, events.Notice | events.Wrapped | events.Epoch):
-            self._events.write(self._encoder.encode(record) + b"\n")
-        self._show(record)
+            self._events_writer.write(self._encoder.encode(record) + b"\n")
+        self._show_record(record)
 
     def flush(self) -> None:
-        if self._used is not None:
-            self._used.meter.read()
-        if self._unwritten:
-            unwritten, self._unwritten = self._unwritten, []
-            self._metrics.write(b"".join(line for line, _ in unwritten))
+        if self._usage_meter is not None:
+            self._usage_meter.energy_meter.poll_if_due()
+        if self._buffered_metrics:
+            unwritten, self._buffered_metrics = self._buffered_metrics, []
+            self._metrics_writer.write(b"".join(line for line, _ in unwritten))
             for _, metric in unwritten:
-                self._show(metric)
+                self._show_record(metric)
 
-    def close(self, status: str, reason: str, exit_code: int, begun_s: float) -> events.Summary:
-        """Writes summary.json, and the run's status to run.json. ``begun_s``: seconds until the first batch began."""
-        seconds = max(self._last_s - begun_s, 0.0) + self._before_s if self._steps else 0.0
-        busy, last = sum(self._totals), self._losses[-max(1, len(self._losses) // 20) :]
+    def close(self, status: str, reason: str, exit_code: int, first_batch_s: float) -> events.Summary:
+        """Writes summary.json, and the run's status to run.json. ``first_batch_s``: seconds until the first batch
+        began."""
+        seconds = (
+            max(self._last_metric_time_s - first_batch_s, 0.0) + self._trained_before_resume_s
+            if self._num_steps
+            else 0.0
+        )
+        total_s, last_losses = sum(self._phase_totals_s), self._losses[-max(1, len(self._losses) // 20) :]
         summary = events.Summary(
             run=str(self.directory),
             status=status,
             pace=str(self._job.pace),
-            workers=self.info.workers,
-            servers=self.info.servers,
-            steps=self._steps,
-            samples=self._samples,
+            workers=self.run_info.workers,
+            servers=self.run_info.servers,
+            steps=self._num_steps,
+            samples=self._num_samples,
             seconds=round(seconds, 6),
-            samples_per_s=round(self._samples / seconds, 3) if seconds else 0.0,
-            loss=sum(last) / len(last) if last else None,
-            waiting=round(self._totals[1] / busy, 4) if busy else 0.0,
-            bytes_sent=self._bytes,
-            epochs=self._epochs,
+            samples_per_s=round(self._num_samples / seconds, 3) if seconds else 0.0,
+            loss=sum(last_losses) / len(last_losses) if last_losses else None,
+            waiting=round(self._phase_totals_s[1] / total_s, 4) if total_s else 0.0,
+            bytes_sent=self._bytes_sent,
+            epochs=self._num_epochs,
             reason=reason,
             exit_code=exit_code,
-            staleness=round(self._staleness / self._lines, 3) if self._lines else 0.0,
-            dropped=self._dropped,
-            values=self._values,
-            **(self._used.for_samples(self._samples - self._samples_before) if self._used is not None else {}),
-            slow_worker=self.slow_worker,
+            staleness=round(self._staleness_sum / self._num_step_metrics, 3) if self._num_step_metrics else 0.0,
+            dropped=self._num_dropped_gradients,
+            values=self._latest_logged_values,
+            **(
+                self._usage_meter.summary_fields(self._num_samples - self._samples_before_resume)
+                if self._usage_meter is not None
+                else {}
+            ),
+            slow_worker=self.straggler_advice,
         )
         self.flush()
-        self._metrics.close()
+        self._metrics_writer.close()
         with contextlib.suppress(OSError):
-            replace_file(self.directory / "summary.json", [self._encoder.encode(summary)])
+            replace_file_atomically(self.directory / "summary.json", [self._encoder.encode(summary)])
         self.summary = summary
-        self.info.status, self.info.exit_code = status, exit_code
-        self.write_info()
-        self._show(summary)
-        self._events.close()
+        self.run_info.status, self.run_info.exit_code = status, exit_code
+        self.write_run_info()
+        self._show_record(summary)
+        self._events_writer.close()
         return summary
 
-    def _count(self, metric: events.Metric) -> None:
-        self._steps = metric.step
-        self._lines += not events.is_after_epoch(metric)
-        self._values |= metric.values
-        self._staleness += metric.staleness
-        self._dropped += metric.dropped
-        self._samples += metric.samples
-        self._epochs = max(self._epochs, metric.epoch)
-        self._bytes += metric.bytes_sent
-        self._last_s = max(self._last_s, metric.time_s)
+    def _add_metric_to_totals(self, metric: events.Metric) -> None:
+        self._num_steps = metric.step
+        self._num_step_metrics += not events.is_after_epoch(metric)
+        self._latest_logged_values |= metric.values
+        self._staleness_sum += metric.staleness
+        self._num_dropped_gradients += metric.dropped
+        self._num_samples += metric.samples
+        self._num_epochs = max(self._num_epochs, metric.epoch)
+        self._bytes_sent += metric.bytes_sent
+        self._last_metric_time_s = max(self._last_metric_time_s, metric.time_s)
         if metric.loss is not None:
             self._losses.append(metric.loss)
-        for place, value in enumerate((metric.computing_s, metric.waiting_s, metric.exchanging_s)):
-            self._totals[place] += value
+        for index, value in enumerate((metric.computing_s, metric.waiting_s, metric.exchanging_s)):
+            self._phase_totals_s[index] += value
 
 
-def new_directory(job: Job) -> Path:
+def create_run_directory(job: Job) -> Path:
     """Creates the directory of a new run, and returns its path. Raises HostError."""
-    name = job.name.encode()[:_NAME_BYTES].decode(errors="ignore")
+    name = job.name.encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
     stem = f"{datetime.now():%Y%m%d-%H%M}-{name}-{str(job.pace).replace(':', '')}"
     try:
         job.run_dir.mkdir(parents=True, exist_ok=True)
-        for number in range(1, 10_000):
-            path = job.run_dir / (stem if number == 1 else f"{stem}-{number}")
+        for suffix in range(1, 10_000):
+            path = job.run_dir / (stem if suffix == 1 else f"{stem}-{suffix}")
             try:
                 path.mkdir()
             except FileExistsError:
@@ -198,9 +215,9 @@ def new_directory(job: Job) -> Path:
     raise HostError(f"{job.run_dir} holds 10,000 runs of this minute", options={"run_dir": "runs2"})
 
 
-def _commit() -> str | None:
+def _git_commit_hash() -> str | None:
     try:
-        done = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, text=True, timeout=2, check=False)
+        result = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, text=True, timeout=2, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return done.stdout.strip() or None
+    return result.stdout.strip() or None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paceline.errors import HostError
 
-_MAX_KEPT_BYTES = 64_000_000
+_MAX_BUFFERED_BYTES = 64_000_000
 
 
 class LineWriter:
@@ -18,17 +18,17 @@ class LineWriter:
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)
         self._unwritten = bytearray()
-        self.error: OSError | None = None  # why the last write has failed
+        self.last_error: OSError | None = None  # why the last write has failed
 
     def write(self, lines: bytes) -> None:
-        if len(self._unwritten) < _MAX_KEPT_BYTES:
+        if len(self._unwritten) < _MAX_BUFFERED_BYTES:
             self._unwritten += lines
-        self.error = None
+        self.last_error = None
         try:
             while self._unwritten:  # on a nearly full disk, a write may be partial; the next one then raises
                 del self._unwritten[: self._file.write(self._unwritten)]
         except OSError as error:
-            self.error = error
+            self.last_error = error
 
     @property
     def closed(self) -> bool:
@@ -39,12 +39,12 @@ class LineWriter:
         self._file.close()
 
 
-def replace_file(path: Path, parts: Iterable[bytes]) -> None:
+def replace_file_atomically(path: Path, chunks: Iterable[bytes]) -> None:
     """Replaces a file atomically. Raises OSError."""
     temporary = path.with_suffix(".tmp")
     try:
         with temporary.open("wb") as file:
-            file.writelines(parts)
+            file.writelines(chunks)
         temporary.replace(path)
     except OSError:
         with contextlib.suppress(OSError):
@@ -52,10 +52,10 @@ def replace_file(path: Path, parts: Iterable[bytes]) -> None:
         raise
 
 
-def overwrite(path: Path, data: bytes) -> None:
+def replace_or_overwrite(path: Path, data: bytes) -> None:
     """Replaces a small file atomically, or overwrites it in place if that fails, as on a full disk. Raises OSError."""
     try:
-        replace_file(path, [data])
+        replace_file_atomically(path, [data])
     except OSError:
         if not path.exists():
             raise
@@ -64,14 +64,14 @@ def overwrite(path: Path, data: bytes) -> None:
             file.truncate()
 
 
-def cut_to_whole_lines(path: Path) -> None:
+def truncate_partial_line(path: Path) -> None:
     """Removes an incomplete last line, which a killed launcher has left."""
     with contextlib.suppress(FileNotFoundError):
         os.truncate(path, path.read_bytes().rfind(b"\n") + 1)
 
 
 @contextlib.contextmanager
-def begins_in(directory: Path) -> Iterator[None]:
+def translate_write_errors(directory: Path) -> Iterator[None]:
     """Turns an OSError into a HostError. Wraps the first writes to the run's directory, without which no run starts."""
     try:
         yield

@@ -1,4 +1,4 @@
-"""Runs a job on this machine, for ``paceline run``, ``paceline.launch`` and others.
+"""Runs a job on this host, for ``paceline run``, ``paceline.launch`` and others.
 
 The launcher runs in a thread (``launcher.py``). The calling thread prints progress, so a stopped terminal does not stop
 the launcher. If this process is killed, the kernel also kills all workers and servers.
@@ -22,36 +22,43 @@ from typing import TypeAlias
 
 from paceline import config_file, errors, events
 from paceline.config import NEVER, Job
-from paceline.core.checkpoint.checkpoints import Checkpoints, LoadedCheckpoint
-from paceline.core.checkpoint.saved_scalings import first_scalings
-from paceline.core.checkpoint.sync_mode_conversion import counted_for
-from paceline.core.epochs.data_position import trained_before
-from paceline.core.launcher import resume_from
-from paceline.core.launcher.interrupts import Interrupts
-from paceline.core.launcher.job_control import paused_together
+from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.checkpoint.saved_scalings import initial_scalings
+from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
+from paceline.core.epochs.data_position import load_trained_batches
+from paceline.core.launcher import resume_progress
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.launcher.job_control import forward_ctrl_z
 from paceline.core.launcher.launcher import Launcher
 from paceline.core.launcher.merge_traces import merge_traces
-from paceline.core.launcher.recorder import new_directory
-from paceline.core.launcher.reporter import RecordQueue, UserReports
-from paceline.core.launcher.run_files import begins_in, overwrite
+from paceline.core.launcher.recorder import create_run_directory
+from paceline.core.launcher.reporter import RecordQueue, RunReporter
+from paceline.core.launcher.run_files import replace_or_overwrite, translate_write_errors
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.run_state import RunState
-from paceline.core.process.entrypoint import GROUP, PARTIES, ROWS, SERVERS, LaunchedFunction, Script
-from paceline.core.process.file_snapshot import FileSnapshot, take_snapshot
-from paceline.core.process.process_config import ProcessConfig, Role, encode_job
+from paceline.core.process.entrypoint import (
+    EMBEDDINGS_DIRECTORY,
+    GROUP_FILE_PREFIX,
+    PARTIES_DIRECTORY,
+    SERVERS_DIRECTORY,
+    LaunchedFunction,
+    Script,
+)
+from paceline.core.process.file_snapshot import FileSnapshot, take_file_snapshot
+from paceline.core.process.process_config import ProcessConfig, RoleOverride, encode_job
 from paceline.core.variables import variable_files
 from paceline.protocol import messages
-from paceline.run_lock import locked
+from paceline.run_lock import lock_run_directory
 from paceline.system import allocator, segment
-from paceline.system.machine_limits import usable_cores
+from paceline.system.host_limits import usable_cores
 from paceline.system.spawn import python_command
 from paceline.system.system_calls import memfd_create
 
-_GRACE_S = 2.0  # how long the process that forks workers may take to exit
+_FORKSERVER_EXIT_TIMEOUT_S = 2.0
 
 
 # Returns the functions that workers or servers run instead of the default ones. The ExitStack is closed after the run.
-Roles: TypeAlias = Callable[[Job, contextlib.ExitStack], Mapping[str, Role]]
+RoleFactory: TypeAlias = Callable[[Job, contextlib.ExitStack], Mapping[str, RoleOverride]]
 
 
 def run_local(
@@ -61,18 +68,18 @@ def run_local(
     watch: Callable[[events.Record], None],
     argv: Sequence[str] = (),
     resume: LoadedCheckpoint | None = None,
-    asked: Job | None = None,
-    roles: Roles = lambda job, opened: {},
-    report: int | None = None,
+    requested_job: Job | None = None,
+    roles: RoleFactory = lambda job, exit_stack: {},
+    report_fd: int | None = None,
     directory: Path | None = None,
     files: FileSnapshot | None = None,
 ) -> events.Summary:
-    """Runs ``program`` with ``job.workers`` workers on this machine, and blocks until all processes have ended.
+    """Runs ``program`` with ``job.workers`` workers on this host, and blocks until all processes have ended.
 
-    ``resume``: continue from this checkpoint, in the directory of the run that wrote it. ``asked``: the job as the user
-    specified it, if ``job`` was adapted to the machine. ``watch``: called in this thread with each progress record.
-    ``report``: a pipe that tells the caller which remote processes connect. ``directory``: the run's directory, if the
-    caller has created it. ``files``: the snapshot of the user's files, if the caller has taken it.
+    ``resume``: continue from this checkpoint, in the directory of the run that wrote it. ``requested_job``: the job as
+    the user specified it, if ``job`` was adapted to the host. ``watch``: called in this thread with each progress
+    record. ``report_fd``: a pipe that tells the caller which remote processes connect. ``directory``: the run's
+    directory, if the caller has created it. ``files``: the snapshot of the user's files, if the caller has taken it.
 
     If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the user's
     traceback.
@@ -83,92 +90,97 @@ def run_local(
         raise errors.HostError(f"several workers need Linux; this is {sys.platform}", fix=fix)
     if isinstance(program, LaunchedFunction) and job.saves_by_itself:
         job = replace(job, checkpoint_every=NEVER)  # `paceline resume` starts scripts, not functions
-    directory = directory or (new_directory(job) if resume is None else resume.path.parent.parent)
+    directory = directory or (create_run_directory(job) if resume is None else resume.path.parent.parent)
     records: RecordQueue
-    interrupts, before, records = Interrupts(), _modified_ns(job.leave), SimpleQueue()
-    with interrupts.counted(), contextlib.ExitStack() as opened:  # Ctrl-C stops the workers, and raises nothing here
-        with begins_in(directory):
-            opened.enter_context(locked(directory))
-            for left in (SERVERS, PARTIES, ROWS):  # folders left by the run that is resumed
-                shutil.rmtree(directory / left, ignore_errors=True)
-            opened.callback(shutil.rmtree, directory / ROWS, ignore_errors=True)
-            for address in directory.glob(f"{GROUP}*"):  # else process groups would read addresses of dead workers
+    interrupts, initial_mtime_ns, records = InterruptCounter(), _mtime_ns(job.leave), SimpleQueue()
+    # Ctrl-C stops the workers, and raises nothing here.
+    with interrupts.catch_signals(), contextlib.ExitStack() as exit_stack:
+        with translate_write_errors(directory):
+            exit_stack.enter_context(lock_run_directory(directory))
+            # Directories left by the run that is resumed.
+            for stale_name in (SERVERS_DIRECTORY, PARTIES_DIRECTORY, EMBEDDINGS_DIRECTORY):
+                shutil.rmtree(directory / stale_name, ignore_errors=True)
+            exit_stack.callback(shutil.rmtree, directory / EMBEDDINGS_DIRECTORY, ignore_errors=True)
+            # Else process groups would read addresses of dead workers.
+            for address in directory.glob(f"{GROUP_FILE_PREFIX}*"):
                 address.unlink()
-            resume_from.rewind_variables(directory, resume)
+            resume_progress.rewind_script_variables(directory, resume)
             (directory / "logs").mkdir(exist_ok=True)
             # If this run is killed, the old summary would make it look finished.
             (directory / "summary.json").unlink(missing_ok=True)
-            overwrite(directory / "config.toml", config_file.dump(asked or job, script or None, args).encode())
-        documents = resume.documents if resume is not None else None
+            replace_or_overwrite(
+                directory / "config.toml", config_file.dump_config(requested_job or job, script or None, args).encode()
+            )
+        documents = resume.json_documents if resume is not None else None
         if documents is not None:
-            documents = documents | {"state": counted_for(job.pace, documents["state"])}
-        setup = ProcessConfig(
+            documents = documents | {"state": convert_step_counts(job.pace, documents["state"])}
+        config = ProcessConfig(
             job=encode_job(job),
             directory=str(directory.resolve()),
-            threads=job.threads_at_home(usable_cores(), job.workers),
+            num_threads=job.threads_at_home(usable_cores(), job.workers),
             script=script,
             args=args,
-            call=program.main if isinstance(program, LaunchedFunction) else None,
-            resume=str(resume.path.resolve()) if resume is not None else "",
-            trained=trained_before(documents["state"], job) if documents is not None else (),
-            roles=dict(roles(job, opened)),
-            scalings=first_scalings(job.begin_with, documents),
-            files=files or take_snapshot(program),
+            main_module_data=program.main_module_data if isinstance(program, LaunchedFunction) else None,
+            resume_checkpoint=str(resume.path.resolve()) if resume is not None else "",
+            trained_batches=load_trained_batches(documents["state"], job) if documents is not None else (),
+            role_overrides=dict(roles(job, exit_stack)),
+            scalings=initial_scalings(job.begin_with, documents),
+            file_snapshot=files or take_file_snapshot(program),
         )
-        payload = _payload(program) if isinstance(program, LaunchedFunction) else report
+        payload = _write_payload_to_memfd(program) if isinstance(program, LaunchedFunction) else report_fd
         if payload is not None:
-            opened.callback(os.close, payload)
-        run_state = RunState.create(job.workers, job.servers, places=(job.places, job.server_places))
-        opened.callback(os.close, run_state)
+            exit_stack.callback(os.close, payload)
+        run_state = RunState.create(job.workers, job.servers, capacity=(job.worker_limit, job.server_limit))
+        exit_stack.callback(os.close, run_state)
         if documents is not None:
-            resume_from.fill_run_state(documents["state"], RunState(segment.attach(run_state)), job)
-        forkserver, channel = _start_forkserver(setup.threads, hash_seed(job, resume))
-        opened.callback(_await_end, forkserver)
-        opened.callback(channel.close)
-        opened.enter_context(paused_together(forkserver.pid))
-        with begins_in(directory):
+            resume_progress.restore_run_state(documents["state"], RunState(segment.attach(run_state)), job)
+        forkserver, channel = _start_forkserver(config.num_threads, python_hash_seed(job, resume))
+        exit_stack.callback(_wait_or_kill, forkserver)
+        exit_stack.callback(channel.close)
+        exit_stack.enter_context(forward_ctrl_z(forkserver.pid))
+        with translate_write_errors(directory):
             # Set up the run's files now, while the process that forks workers is still importing torch.
-            reports = UserReports(job, setup, directory, argv, records, documents)
+            reporter = RunReporter(job, config, directory, argv, records, documents)
         descriptors = (run_state,) if payload is None else (run_state, payload)
-        launcher = Launcher(setup, reports, forkserver, channel, descriptors, interrupts)
-        failure = _watched(launcher, records, watch)
+        launcher = Launcher(config, reporter, forkserver, channel, descriptors, interrupts)
+        failure = _run_launcher_thread(launcher, records, watch)
     if job.profile:
         merge_traces(directory)
     if failure is not None:
-        raise _error(failure, interrupts.by, directory)
-    if job.leave is not None and _modified_ns(job.leave) == before:
+        raise _failure_to_error(failure, interrupts.first_signal_name, directory)
+    if job.leave is not None and _mtime_ns(job.leave) == initial_mtime_ns:
         raise errors.HostError(
             f"no worker has written the trained weights to {job.leave}",
             why="the last worker was killed before it wrote the weights, or run.wrap was called without a model",
         )
-    shutil.rmtree(directory / variable_files.DIRECTORY, ignore_errors=True)
+    shutil.rmtree(directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
     if not job.keeps_checkpoints:
-        Checkpoints(directory).clear_unless_needed()
-    assert reports.summary is not None
-    return reports.summary
+        CheckpointStore(directory).clear_unless_protected()
+    assert reporter.summary is not None
+    return reporter.summary
 
 
-def _modified_ns(path: str | None) -> int | None:
+def _mtime_ns(path: str | None) -> int | None:
     try:
         return os.stat(path).st_mtime_ns if path is not None else None
     except OSError:
         return None
 
 
-def _watched(
+def _run_launcher_thread(
     launcher: Launcher, records: RecordQueue, watch: Callable[[events.Record], None]
-) -> messages.Failed | None:
+) -> messages.ProcessFailed | None:
     """Runs the launcher in a new thread. Meanwhile calls ``watch`` with each progress record in this thread."""
-    with ThreadPoolExecutor(1, "paceline launcher") as thread:
-        ended = thread.submit(launcher.run)
-        ended.add_done_callback(lambda _: records.put(None))
+    with ThreadPoolExecutor(1, "paceline launcher") as executor:
+        future = executor.submit(launcher.run)
+        future.add_done_callback(lambda _: records.put(None))
         try:
             while (record := _next_record(records)) is not None:
                 watch(record)
         except BaseException as error:  # raised by ``watch``, for example because of a closed pipe
-            launcher.abandon(repr(error))
+            launcher.request_abort(repr(error))
             raise
-    return ended.result()
+    return future.result()
 
 
 def _next_record(records: RecordQueue) -> events.Record | None:
@@ -179,57 +191,57 @@ def _next_record(records: RecordQueue) -> events.Record | None:
             return records.get(timeout=0.25)
 
 
-def _payload(program: LaunchedFunction) -> int:
+def _write_payload_to_memfd(program: LaunchedFunction) -> int:
     """Returns a file descriptor of memory that contains the pickled function and its arguments."""
     fd = memfd_create("paceline-call")
     with os.fdopen(os.dup(fd), "wb") as file:
-        file.write(program.payload)
+        file.write(program.pickled_call)
     return fd
 
 
-def hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
+def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
     """Returns the run's PYTHONHASHSEED, which a resumed run keeps. The seed determines the order of strings in a set,
     and some scripts number labels in that order."""
-    saved = resume.documents["state"].get("hash_seed") if resume is not None else None
+    saved = resume.json_documents["state"].get("hash_seed") if resume is not None else None
     chosen = saved or os.environ.get("PYTHONHASHSEED")
     return str(job.seed % 2**32) if chosen in (None, "", "random") else str(chosen)
 
 
 def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[bytes], Channel]:
     """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
-    mine, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-    variables = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
-    variables["OMP_PROC_BIND"] = "false"  # else libgomp ties the zygote to one core, which all workers would share
-    variables |= allocator.settings(os.environ)
-    with its:
+    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+    env = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
+    env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
+    env |= allocator.malloc_environment(os.environ)
+    with child_socket:
         process = subprocess.Popen(
-            python_command("paceline.core.launcher.forkserver", "main", its.fileno(), os.getpid()),
-            pass_fds=(its.fileno(),),
+            python_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
+            pass_fds=(child_socket.fileno(),),
             stdin=None if sys.__stdin__ is not None else subprocess.DEVNULL,
             start_new_session=True,
-            env=os.environ | variables,
+            env=os.environ | env,
         )
-    return process, Channel(mine)
+    return process, Channel(launcher_socket)
 
 
-def _await_end(forkserver: subprocess.Popen[bytes]) -> None:
+def _wait_or_kill(forkserver: subprocess.Popen[bytes]) -> None:
     try:
-        forkserver.wait(timeout=_GRACE_S)
+        forkserver.wait(timeout=_FORKSERVER_EXIT_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         forkserver.kill()
         forkserver.wait()
 
 
-def _error(failure: messages.Failed, stopped_by: str, directory: Path) -> errors.PacelineError:
-    kind = errors.kind_of(failure.kind)
+def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str, directory: Path) -> errors.PacelineError:
+    error_class = errors.error_class_by_name(failure.error_class)
     fix = failure.fix.replace("tail logs/", f"tail {shlex.quote(str(directory))}/logs/")
-    if kind is errors.Interrupted and stopped_by:
-        return kind(f"stopped by {stopped_by}", why=failure.why, fix=fix)
-    if kind is errors.ScriptError:
+    if error_class is errors.Interrupted and stopped_by:
+        return error_class(f"stopped by {stopped_by}", why=failure.why, fix=fix)
+    if error_class is errors.ScriptError:
         error = errors.ScriptError(failure.what, why=failure.why, fix=fix, traceback=failure.traceback)
         error.exit_code = failure.exit_code or error.exit_code
         return error
-    found = kind(failure.what, why=failure.why, fix=fix)
-    if isinstance(found, errors.WorkersLost):
-        found.stopped_by = stopped_by
-    return found
+    exception = error_class(failure.what, why=failure.why, fix=fix)
+    if isinstance(exception, errors.WorkersLost):
+        exception.stopped_by = stopped_by
+    return exception

@@ -11,136 +11,146 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from paceline.core.launcher.watchdog import Whose
-from paceline.core.memory.channel import Channel, Closed
+from paceline.core.launcher.watchdog import ProcessKey
+from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.protocol import messages
-from paceline.system.process_stats import descendants, handles
+from paceline.system.process_stats import descendant_pids, has_signal_handler
 
-FORKSERVER: Whose = ("zygote", 0)
+FORKSERVER_KEY: ProcessKey = ("zygote", 0)
 
 
 class RunProcesses:
     """The workers, servers and other processes of a run. ``forkserver``: the socket to the process that forks them.
-    ``setup``, ``descriptors``: settings and open files for each process. ``expected``: how many start at first."""
+    ``encoded_config``, ``descriptors``: settings and open files for each process. ``num_pending_forks``: how many start
+    at first."""
 
     def __init__(
-        self, forkserver: Channel, logs: Path, setup: bytes, descriptors: tuple[int, ...], expected: int
+        self,
+        forkserver: Channel,
+        log_directory: Path,
+        encoded_config: bytes,
+        descriptors: tuple[int, ...],
+        num_pending_forks: int,
     ) -> None:
-        self._logs, self._descriptors, self.setup = logs, descriptors, setup
-        self.expected = expected  # number of requested processes that are not forked yet
-        self.alive: dict[Whose, int] = {}  # (role, rank) -> process ID
-        self._kill_at_s: float | None = None
-        self._channels: dict[Whose, Channel] = {}
+        self._log_directory, self._inherited_fds, self.encoded_config = log_directory, descriptors, encoded_config
+        self.num_pending_forks = num_pending_forks
+        self.live_pids: dict[ProcessKey, int] = {}  # (role, rank) -> process ID
+        self._kill_deadline_s: float | None = None
+        self._channels: dict[ProcessKey, Channel] = {}
         self._selector = selectors.DefaultSelector()
-        self._register(FORKSERVER, forkserver)
+        self._register_channel(FORKSERVER_KEY, forkserver)
 
-    def fork_first(self, servers: int, workers: int, parties: int) -> None:
-        self.expected = 0
+    def fork_initial_processes(self, servers: int, workers: int, parties: int) -> None:
+        self.num_pending_forks = 0
         for role, count in (("server", servers), ("party", parties), ("worker", workers)):
             for rank in range(count):
                 self.fork(role, rank)
 
     def fork(self, role: str, rank: int) -> None:
-        self.expected += 1
-        log = os.open(self._logs / f"{role}-{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
-        run_state, *payload = self._descriptors
-        self.send(FORKSERVER, messages.Fork(role, rank, self.setup), (run_state, log, *payload))
+        self.num_pending_forks += 1
+        log = os.open(
+            self._log_directory / f"{role}-{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666
+        )
+        run_state, *payload = self._inherited_fds
+        self.send(FORKSERVER_KEY, messages.ForkProcess(role, rank, self.encoded_config), (run_state, log, *payload))
         os.close(log)
 
-    def forked(self, role: str, rank: int, pid: int, fd: int) -> None:
-        """Registers a new process. ``fd``: the launcher's end of the socket to this process; ``ended`` closes it."""
-        self._register((role, rank), Channel(socket.socket(fileno=fd)))
-        self.alive[role, rank] = pid
-        self.expected -= 1
+    def on_forked(self, role: str, rank: int, pid: int, fd: int) -> None:
+        """Registers a new process. ``fd``: the launcher's end of the socket to this process; ``on_exited`` closes
+        it."""
+        self._register_channel((role, rank), Channel(socket.socket(fileno=fd)))
+        self.live_pids[role, rank] = pid
+        self.num_pending_forks -= 1
 
-    def ended(self, role: str, rank: int) -> None:
-        self._close((role, rank))
-        self.alive.pop((role, rank), None)
+    def on_exited(self, role: str, rank: int) -> None:
+        self._close_channel((role, rank))
+        self.live_pids.pop((role, rank), None)
 
-    def give_up(self) -> None:
+    def forget_all(self) -> None:
         """Forgets all processes, because the process that forked them has ended, and they end with it."""
-        self.alive.clear()
-        self.expected = 0
+        self.live_pids.clear()
+        self.num_pending_forks = 0
 
     # --- messages ---
 
-    def _register(self, whose: Whose, channel: Channel) -> None:
-        self._channels[whose] = channel
-        self._selector.register(channel, selectors.EVENT_READ, whose)
+    def _register_channel(self, process_key: ProcessKey, channel: Channel) -> None:
+        self._channels[process_key] = channel
+        self._selector.register(channel, selectors.EVENT_READ, process_key)
 
-    def _close(self, whose: Whose) -> None:
-        if channel := self._channels.pop(whose, None):
+    def _close_channel(self, process_key: ProcessKey) -> None:
+        if channel := self._channels.pop(process_key, None):
             self._selector.unregister(channel)
             channel.close()
 
     def close(self) -> None:
-        for whose in list(self._channels):
-            self._close(whose)
+        for process_key in list(self._channels):
+            self._close_channel(process_key)
         self._selector.close()
 
     @property
-    def have_forkserver(self) -> bool:
-        """True while the process that forks workers is connected."""
-        return FORKSERVER in self._channels
+    def is_forkserver_connected(self) -> bool:
+        return FORKSERVER_KEY in self._channels
 
-    def ready(self, wait_s: float) -> Iterator[Whose]:
-        """Waits for messages for at most ``wait_s``. Yields (role, rank) of each process that has sent a message."""
-        for key, _ in self._selector.select(wait_s):
+    def wait_for_readable(self, timeout_s: float) -> Iterator[ProcessKey]:
+        """Waits for messages for at most ``timeout_s``. Yields (role, rank) of each process that has sent a message."""
+        for key, _ in self._selector.select(timeout_s):
             if self._channels.get(key.data) is key.fileobj:  # False if the caller has closed the socket meanwhile
                 yield key.data
 
-    def read(self, whose: Whose) -> list[tuple[messages.AnyMessage, tuple[int, ...]]]:
+    def read_messages(self, process_key: ProcessKey) -> list[tuple[messages.AnyMessage, tuple[int, ...]]]:
         """Returns a process's new messages, each with its file descriptors. Never blocks."""
-        found: list[tuple[messages.AnyMessage, tuple[int, ...]]] = []
-        channel = self._channels.get(whose)
+        received: list[tuple[messages.AnyMessage, tuple[int, ...]]] = []
+        channel = self._channels.get(process_key)
         try:
-            while channel is not None and (arrived := channel.drain()):
-                found += arrived
-        except Closed:
-            self._close(whose)
-        return found
+            while channel is not None and (arrived := channel.receive_available()):
+                received += arrived
+        except ChannelClosedError:
+            self._close_channel(process_key)
+        return received
 
-    def send(self, whose: Whose, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None:
+    def send(self, process_key: ProcessKey, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None:
         """Sends a message and file descriptors to a process. Does nothing if the process has ended."""
-        if channel := self._channels.get(whose):
-            with contextlib.suppress(Closed):
+        if channel := self._channels.get(process_key):
+            with contextlib.suppress(ChannelClosedError):
                 channel.send(message, descriptors)
 
-    def send_all(self, roles: Sequence[str], message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None:
-        for whose in self._channels:
-            if whose[0] in roles:
-                self.send(whose, message, descriptors)
+    def send_to_roles(
+        self, roles: Sequence[str], message: messages.AnyMessage, descriptors: tuple[int, ...] = ()
+    ) -> None:
+        for process_key in self._channels:
+            if process_key[0] in roles:
+                self.send(process_key, message, descriptors)
 
     # --- signals ---
 
-    def signal_scripts(self, number: int) -> bool:
+    def forward_signal_to_scripts(self, signum: int) -> bool:
         """Sends a signal to the workers whose scripts handle the signal. Returns False if no script does."""
-        workers = [pid for (role, _), pid in self.alive.items() if role == "worker"]
-        pids = [pid for pid in workers if handles(pid, number)]
+        workers = [pid for (role, _), pid in self.live_pids.items() if role == "worker"]
+        pids = [pid for pid in workers if has_signal_handler(pid, signum)]
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+                os.kill(pid, signum)
         return bool(pids)
 
-    def end_within(self, wait_s: float) -> None:
-        """Sets the time at which all processes are killed to ``wait_s`` from now, unless an earlier time is set."""
-        self._kill_at_s = min(self._kill_at_s or 2**62, time.monotonic() + wait_s)
+    def set_kill_deadline(self, timeout_s: float) -> None:
+        """Sets the time at which all processes are killed to ``timeout_s`` from now, unless an earlier time is set."""
+        self._kill_deadline_s = min(self._kill_deadline_s or 2**62, time.monotonic() + timeout_s)
 
     @property
-    def are_late(self) -> bool:
-        return self._kill_at_s is not None and time.monotonic() > self._kill_at_s
+    def is_past_kill_deadline(self) -> bool:
+        return self._kill_deadline_s is not None and time.monotonic() > self._kill_deadline_s
 
     def kill_all(self) -> None:
-        self._kill_at_s = None
-        if self.expected:
-            self.give_up()  # some processes are still being forked; the zygote kills them when the launcher ends
-        for role, rank in self.alive:
+        self._kill_deadline_s = None
+        if self.num_pending_forks:
+            self.forget_all()  # some processes are still being forked; the forkserver kills them when the launcher ends
+        for role, rank in self.live_pids:
             self.kill(role, rank)
 
     def kill(self, role: str, rank: int) -> None:
         """Kills a process. Sends SIGCONT to its child processes, since a stopped child process could not notice the
         death of its parent and exit."""
-        pid = self.alive[role, rank]
-        for each, number in [(pid, signal.SIGKILL), *((child, signal.SIGCONT) for child in descendants(pid))]:
+        pid = self.live_pids[role, rank]
+        for target_pid, signum in [(pid, signal.SIGKILL), *((child, signal.SIGCONT) for child in descendant_pids(pid))]:
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(each, number)
+                os.kill(target_pid, signum)

@@ -4,35 +4,49 @@ from __future__ import annotations
 
 from paceline.config import Job
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.messages import Failed, Scale, Scaled
-from paceline.system.machine_load import count_gpus
+from paceline.protocol.messages import ProcessFailed, ScaleRequest, ScaleResponse
+from paceline.system.host_load import count_gpus
 
 
-class ScaleAnswers:
-    """Decides on requests to change the number of workers or servers. ``epoch``: worker 0's current epoch."""
+class ScaleHandler:
+    """Decides on requests to change the number of workers or servers. ``current_epoch``: worker 0's current epoch."""
 
     def __init__(self, job: Job, coordinator: Coordinator) -> None:
         self._job, self._coordinator = job, coordinator
-        self.epoch = 0
-        self.groups = ""  # backend of the process groups that average gradients on the workers' devices, or ""
+        self.current_epoch = 0
+        # Backend of the process groups that average gradients on the workers' devices, or "".
+        self.process_group_backend = ""
 
-    def answer(self, wish: Scale) -> Scaled:
+    def describe_or_refuse(self, request: ScaleRequest) -> ScaleResponse:
         """Returns what the request would change, or why the run refuses the request. Does not carry out the change."""
-        known = self._coordinator
-        if wish.workers is None and wish.servers is None:
-            servers = [counted(known.wanted_servers, "server")] if known.wanted_servers else []
-            return Scaled((f"the run has {' and '.join([counted(known.wanted, 'worker'), *servers])}",))
-        if refused := self._refusal(wish):
-            return Scaled.refused(refused)
-        workers = _changes("worker", known.wanted, wish.workers, *self._when_workers_change())
-        if (batches := self._job.batches_per_step) and wish.workers not in (None, known.wanted):
-            idle = f"; more than {counted(batches, 'worker')} gain nothing" * ((wish.workers or 0) > batches)
-            workers.append(f"each step still has {counted(batches, 'batch', 'es')}, so the result stays the same{idle}")
-        leave = "as soon as the other servers have taken over"
-        return Scaled((*workers, *_changes("server", known.wanted_servers, wish.servers, "as soon as started", leave)))
+        coordinator = self._coordinator
+        if request.workers is None and request.servers is None:
+            servers = [format_count(coordinator.desired_servers, "server")] if coordinator.desired_servers else []
+            return ScaleResponse(
+                (f"the run has {' and '.join([format_count(coordinator.desired_workers, 'worker'), *servers])}",)
+            )
+        if refused := self._find_refusal_reason(request):
+            return ScaleResponse.from_failure(refused)
+        workers = _describe_changes(
+            "worker", coordinator.desired_workers, request.workers, *self._join_and_leave_phrases()
+        )
+        if (batches := self._job.batches_per_step) and request.workers not in (None, coordinator.desired_workers):
+            idle = f"; more than {format_count(batches, 'worker')} gain nothing" * ((request.workers or 0) > batches)
+            workers.append(
+                f"each step still has {format_count(batches, 'batch', 'es')}, so the result stays the same{idle}"
+            )
+        leave_phrase = "as soon as the other servers have taken over"
+        return ScaleResponse(
+            (
+                *workers,
+                *_describe_changes(
+                    "server", coordinator.desired_servers, request.servers, "as soon as started", leave_phrase
+                ),
+            )
+        )
 
-    def _refusal(self, wish: Scale) -> Failed | None:
-        job, pace, workers, servers = self._job, self._job.pace, wish.workers, wish.servers
+    def _find_refusal_reason(self, request: ScaleRequest) -> ProcessFailed | None:
+        job, pace, workers, servers = self._job, self._job.pace, request.workers, request.servers
         what, why = "the number of workers of this run cannot change", ""
         fix = "press Ctrl-C where the run was started, then: paceline resume"
         if self._coordinator.is_ending:
@@ -45,9 +59,9 @@ class ScaleAnswers:
         elif servers is not None and job.server_hosts > 1:
             what = f"the number of servers on {job.server_hosts} machines cannot change while the run goes on"
             why, fix = "each has a part of the parameters that no other process has", f"{fix} --servers {servers}"
-        elif servers is not None and servers > job.server_places:
-            what = f"servers is {servers}; the run has room for {job.server_places}"
-            why, fix = f"for more, start it with --max-servers {servers}", f"--servers {job.server_places}"
+        elif servers is not None and servers > job.server_limit:
+            what = f"servers is {servers}; the run has room for {job.server_limit}"
+            why, fix = f"for more, start it with --max-servers {servers}", f"--servers {job.server_limit}"
         elif workers is None:
             return None
         elif workers < 1:
@@ -63,42 +77,42 @@ class ScaleAnswers:
         elif job.has_remote_stages:
             why = f"with layout {job.layout} each worker's parameters are in {job.stages} processes on several machines"
             fix = f"{fix} --workers {workers}"
-        elif job.stages > 1 and self.groups and workers > 1:
+        elif job.stages > 1 and self.process_group_backend and workers > 1:
             why = f"with layout {job.layout} the gradients of a single worker stay on its GPUs"
             fix = f"{fix} --workers {workers}"
-        elif self.groups == "nccl" and workers > (gpus := count_gpus()):
+        elif self.process_group_backend == "nccl" and workers > (gpus := count_gpus()):
             why = f"NCCL averages the gradients, and needs a GPU for each worker; this run has {gpus}"
             fix = f"{fix} --workers {workers}"
         elif job.data == "served":
             why = "with --data served, worker 0 reads the data for the workers that were there at the start"
             fix = f"{fix} --workers {workers}"
-        elif workers > job.places:
-            what = f"workers is {workers}; the run has room for {job.places}"
-            why, fix = f"for more, start it with --max-workers {workers}", f"--workers {job.places}"
+        elif workers > job.worker_limit:
+            what = f"workers is {workers}; the run has room for {job.worker_limit}"
+            why, fix = f"for more, start it with --max-workers {workers}", f"--workers {job.worker_limit}"
         elif workers < pace.quorum:
             what, fix = f"workers is {workers}; pace {pace} needs {pace.quorum}", f"--workers {pace.quorum}"
         else:
             return None
-        return Failed("UsageError", what, why, fix)
+        return ProcessFailed("UsageError", what, why, fix)
 
-    def _when_workers_change(self) -> tuple[str, str]:
+    def _join_and_leave_phrases(self) -> tuple[str, str]:
         """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
         if self._job.assign == "lease" or self._job.batches_per_step:
             return "after catching up with the others", "after the step in progress"
-        shardings = ", with a part of the next epoch" if self._job.data == "shared" else ""
-        return f"after catching up with the others{shardings}", f"at the end of epoch {self.epoch}"
+        shard_phrase = ", with a part of the next epoch" if self._job.data == "shared" else ""
+        return f"after catching up with the others{shard_phrase}", f"at the end of epoch {self.current_epoch}"
 
 
-def _changes(role: str, before: int, wanted: int | None, joins: str, leaves: str) -> list[str]:
-    if wanted is None:
+def _describe_changes(noun: str, current: int, desired: int | None, join_phrase: str, leave_phrase: str) -> list[str]:
+    if desired is None:
         return []
-    if wanted == before:
-        return [f"the run has {counted(wanted, role)}"]
-    first, last = min(before, wanted), max(before, wanted) - 1
-    names = f"{role} {first}" if first == last else f"{role}s {first} to {last}"
-    change = f"joining: {names}, {joins}" if wanted > before else f"leaving: {names}, {leaves}"
-    return [f"{counted(wanted, role)} instead of {before}", change]
+    if desired == current:
+        return [f"the run has {format_count(desired, noun)}"]
+    first, last = min(current, desired), max(current, desired) - 1
+    names = f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"
+    change = f"joining: {names}, {join_phrase}" if desired > current else f"leaving: {names}, {leave_phrase}"
+    return [f"{format_count(desired, noun)} instead of {current}", change]
 
 
-def counted(number: int, role: str, ending: str = "s") -> str:
-    return f"{number} {role}{'' if number == 1 else ending}"
+def format_count(count: int, noun: str, plural_suffix: str = "s") -> str:
+    return f"{count} {noun}{'' if count == 1 else plural_suffix}"

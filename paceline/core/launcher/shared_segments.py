@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from paceline.core.memory.lock import Lock
+from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.protocol import messages
 from paceline.system import segment
@@ -14,46 +14,50 @@ from paceline.system import segment
 class SharedSegments:
     """The shared memory segments of collective calls, such as ``run.wrap``, indexed by the call's sequence number."""
 
-    def __init__(self, run_state: RunState, lock: Lock) -> None:
+    def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
         self._run_state, self._lock = run_state, lock
-        self._kept: dict[int, tuple[messages.Memory, int]] = {}
+        self._segments: dict[int, tuple[messages.MemoryGranted, int]] = {}
         self._barrier_fd = -1  # file descriptor of the memory that all calls of run.barrier share; -1: none yet
 
-    def __getitem__(self, number: int) -> tuple[messages.Memory, int]:
-        return self._kept[number]
+    def __getitem__(self, seq: int) -> tuple[messages.MemoryGranted, int]:
+        return self._segments[seq]
 
-    def of_exchanges(self) -> Iterator[tuple[messages.Memory, int]]:
-        return (kept for kept in self._kept.values() if kept[0].kind == "exchange")
+    def optimizer_segments(self) -> Iterator[tuple[messages.MemoryGranted, int]]:
+        return (entry for entry in self._segments.values() if entry[0].kind == "exchange")
 
-    def make(self, request: messages.Wrap) -> None:
+    def create_segment(self, request: messages.RequestMemory) -> None:
         """Creates the shared memory that a collective call needs. Raises HostError."""
-        memory = messages.Memory(request.number, request.size_bytes, request.kind, request.spec, request.by_place)
+        memory = messages.MemoryGranted(
+            request.collective_id, request.size_bytes, request.kind, request.spec, request.per_worker_regions
+        )
         if request.kind == "barrier" and self._barrier_fd >= 0:
-            self._kept[memory.number] = memory, self._barrier_fd
+            self._segments[memory.collective_id] = memory, self._barrier_fd
             return
-        fd = segment.create(request.what, request.size_bytes, request.by_place, self._run_state.width)
-        self._kept[memory.number] = memory, fd
+        fd = segment.create(
+            request.description, request.size_bytes, request.per_worker_regions, self._run_state.rank_limit
+        )
+        self._segments[memory.collective_id] = memory, fd
         if request.kind == "barrier":
             self._barrier_fd = fd
-        self._run_state.journal.map(memory.number, memoryview(segment.attach(fd)).cast("Q"))
+        self._run_state.journal.register_segment(memory.collective_id, memoryview(segment.attach(fd)).cast("Q"))
 
-    def mend(self) -> bool:
+    def try_recover_journal(self) -> bool:
         """Undoes unfinished writes to shared memory by a process that died while it held the run's lock. Returns False
         if another process holds the lock now."""
-        if not self._run_state.journal.is_clean:
+        if not self._run_state.journal.is_empty:
             self._lock.try_recover()
-        return self._run_state.journal.is_clean
+        return self._run_state.journal.is_empty
 
-    def reserve_place(self, rank: int) -> None:
+    def reserve_for_worker(self, rank: int) -> None:
         """Reserves memory for an additional worker. Raises HostError."""
-        for memory, fd in self._kept.values():
-            segment.reserve_place(fd, f"worker {rank}", memory.by_place, rank)
+        for memory, fd in self._segments.values():
+            segment.reserve_worker_memory(fd, f"worker {rank}", memory.per_worker_regions, rank)
 
-    def size_bytes(self, number: int) -> int:
-        """Returns how much shared memory is allocated now for collective call ``number``."""
-        return os.fstat(self._kept[number][1]).st_blocks * 512
+    def size_bytes(self, seq: int) -> int:
+        """Returns how much shared memory is allocated now for collective call ``seq``."""
+        return os.fstat(self._segments[seq][1]).st_blocks * 512
 
     def close(self) -> None:
-        for fd in {fd for _, fd in self._kept.values()}:
+        for fd in {fd for _, fd in self._segments.values()}:
             os.close(fd)
-        self._kept.clear()
+        self._segments.clear()

@@ -1,1 +1,1 @@
-"""What the processes of one host share: memory, locks, the status board, and sockets for messages."""
+"""What the processes of one host share: memory, locks, the run state, and sockets for messages."""

@@ -15,52 +15,52 @@ from typing import Any, cast
 
 from paceline.errors import HostError
 
-_KEEPS_ORDER = platform.machine() in ("x86_64", "AMD64")
-_WORD = 8
+_HAS_STRONG_MEMORY_ORDER = platform.machine() in ("x86_64", "AMD64")
+_WORD_BYTES = 8
 
 
-def ordered(words: memoryview[int]) -> memoryview[int]:
+def atomic_view(words: memoryview[int]) -> memoryview[int]:
     """Wraps 64-bit integers in shared memory so that reads acquire and writes release. Raises HostError if this
     processor needs paceline's compiled library for that, and the library is missing."""
-    return words if _KEEPS_ORDER else cast("memoryview[int]", Ordered(words))
+    return words if _HAS_STRONG_MEMORY_ORDER else cast("memoryview[int]", AtomicWords(words))
 
 
-class FixedWords(MutableSequence[int]):
+class FixedLengthWords(MutableSequence[int]):
     """A sequence of 64-bit words with a fixed length."""
 
-    def __delitem__(self, place: object) -> None:
+    def __delitem__(self, index: object) -> None:
         raise TypeError("memory cannot shrink")
 
     def insert(self, index: int, value: int) -> None:
         raise TypeError("memory cannot grow")
 
 
-class Ordered(FixedWords):
+class AtomicWords(FixedLengthWords):
     """Wraps the memoryview ``raw`` of 64-bit words, with release and acquire semantics."""
 
     def __init__(self, raw: memoryview[int]) -> None:
         self.raw, self._length = raw, len(raw)
-        self._load, self._store = _library().paceline_load, _library().paceline_store
-        self._start = ctypes.addressof(ctypes.c_char.from_buffer(raw)) if len(raw) else 0
+        self._load, self._store = _load_library().paceline_load, _load_library().paceline_store
+        self._address = ctypes.addressof(ctypes.c_char.from_buffer(raw)) if len(raw) else 0
 
     def __len__(self) -> int:
         return self._length
 
-    def __getitem__(self, place: Any) -> Any:
-        if isinstance(place, slice):
-            return Ordered(self.raw[place])
-        if not 0 <= place < self._length:
-            raise IndexError(place)
-        return self._load(self._start + place * _WORD)
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return AtomicWords(self.raw[index])
+        if not 0 <= index < self._length:
+            raise IndexError(index)
+        return self._load(self._address + index * _WORD_BYTES)
 
-    def __setitem__(self, place: Any, value: Any) -> None:
-        if not 0 <= place < self._length:
-            raise IndexError(place)
-        self._store(self._start + place * _WORD, value)
+    def __setitem__(self, index: Any, value: Any) -> None:
+        if not 0 <= index < self._length:
+            raise IndexError(index)
+        self._store(self._address + index * _WORD_BYTES, value)
 
 
 @cache
-def _library() -> ctypes.PyDLL:
+def _load_library() -> ctypes.PyDLL:
     try:
         library = ctypes.PyDLL(str(Path(__file__).with_name("libcompiled.so")))  # PyDLL: calls keep the GIL
     except OSError:

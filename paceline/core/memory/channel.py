@@ -13,15 +13,15 @@ import socket
 from collections import deque
 
 from paceline.protocol import messages
-from paceline.protocol.frame import MAX_LENGTH, Decoder, FrameError, decode, encode
+from paceline.protocol.frame import MAX_BODY_BYTES, FrameDecoder, FrameError, decode, encode
 from paceline.system.system_calls import memfd_create
 
-_CHUNK = 1 << 16
+_RECV_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 17  # 16 for a message, and one for the memfd of a long message
-_PIECE = 1 << 15
+_MAX_INLINE_BYTES = 1 << 15
 
 
-class Closed(Exception):
+class ChannelClosedError(Exception):
     """The other process has closed its end or has died."""
 
 
@@ -30,35 +30,38 @@ class Channel:
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
-        self._decoder = Decoder()
-        self._messages: deque[tuple[messages.AnyMessage, int]] = deque()
-        self._descriptors: deque[int] = deque()
+        self._decoder = FrameDecoder()
+        self._received_messages: deque[tuple[messages.AnyMessage, int]] = deque()
+        self._received_fds: deque[int] = deque()
 
     @staticmethod
     def pair() -> tuple[Channel, Channel]:
-        left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        return Channel(left), Channel(right)
+        first, second = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        return Channel(first), Channel(second)
 
     def fileno(self) -> int:
         return self._sock.fileno()
 
     def close(self) -> None:
         self._sock.close()
-        while self._descriptors:
-            os.close(self._descriptors.popleft())
+        while self._received_fds:
+            os.close(self._received_fds.popleft())
 
     def send(self, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None:
-        """Sends a message and copies of file descriptors. Blocks while the socket's buffer is full. Raises Closed."""
+        """Sends a message and copies of file descriptors. Blocks while the socket's buffer is full. Raises
+        ChannelClosedError."""
         data = encode(message, len(descriptors))
-        if len(data) <= _PIECE:
-            self._send(data, descriptors)
+        if len(data) <= _MAX_INLINE_BYTES:
+            self._send_bytes(data, descriptors)
             return
-        with os.fdopen(memfd_create("paceline-letter"), "wb") as letter:
-            letter.write(data)
-            letter.flush()
-            self._send(encode(messages.LongMessage(len(data)), 1 + len(descriptors)), (letter.fileno(), *descriptors))
+        with os.fdopen(memfd_create("paceline-letter"), "wb") as memfd:
+            memfd.write(data)
+            memfd.flush()
+            self._send_bytes(
+                encode(messages.LongMessage(len(data)), 1 + len(descriptors)), (memfd.fileno(), *descriptors)
+            )
 
-    def _send(self, data: bytes, descriptors: tuple[int, ...]) -> None:
+    def _send_bytes(self, data: bytes, descriptors: tuple[int, ...]) -> None:
         try:
             sent = 0
             if descriptors:
@@ -67,50 +70,52 @@ class Channel:
             if sent < len(data):
                 self._sock.sendall(memoryview(data)[sent:])
         except (BrokenPipeError, ConnectionResetError):
-            raise Closed("the peer is gone") from None
+            raise ChannelClosedError("the peer is gone") from None
 
     def receive(self) -> tuple[messages.AnyMessage, tuple[int, ...]]:
-        """Waits for a message. Returns the message and its file descriptors, which the caller closes. Raises Closed."""
-        while not self._messages:
-            self._read()
-        return self._next()
+        """Waits for a message. Returns the message and its file descriptors, which the caller closes. Raises
+        ChannelClosedError."""
+        while not self._received_messages:
+            self._read_socket()
+        return self._pop_message()
 
-    def drain(self) -> list[tuple[messages.AnyMessage, tuple[int, ...]]]:
-        """Returns the messages that have arrived completely, after at most one read. Never blocks. Raises Closed."""
-        if not self._messages:
+    def receive_available(self) -> list[tuple[messages.AnyMessage, tuple[int, ...]]]:
+        """Returns the messages that have arrived completely, after at most one read. Never blocks. Raises
+        ChannelClosedError."""
+        if not self._received_messages:
             with contextlib.suppress(BlockingIOError):
-                self._read(socket.MSG_DONTWAIT)
-        return [self._next() for _ in range(len(self._messages))]
+                self._read_socket(socket.MSG_DONTWAIT)
+        return [self._pop_message() for _ in range(len(self._received_messages))]
 
-    def _next(self) -> tuple[messages.AnyMessage, tuple[int, ...]]:
-        message, count = self._messages.popleft()
-        if count > len(self._descriptors):
-            raise FrameError(f"{type(message).__name__} claims {count} descriptors, {len(self._descriptors)} came")
-        descriptors = tuple(self._descriptors.popleft() for _ in range(count))
+    def _pop_message(self) -> tuple[messages.AnyMessage, tuple[int, ...]]:
+        message, count = self._received_messages.popleft()
+        if count > len(self._received_fds):
+            raise FrameError(f"{type(message).__name__} claims {count} descriptors, {len(self._received_fds)} came")
+        descriptors = tuple(self._received_fds.popleft() for _ in range(count))
         if isinstance(message, messages.LongMessage):
-            return _read_letter(message, descriptors), descriptors[1:]
+            return _read_long_message(message, descriptors), descriptors[1:]
         return message, descriptors
 
-    def _read(self, flags: int = 0) -> None:
+    def _read_socket(self, flags: int = 0) -> None:
         space = socket.CMSG_SPACE(_MAX_DESCRIPTORS * 4)
         try:
-            data, extra, _, _ = self._sock.recvmsg(_CHUNK, space, socket.MSG_CMSG_CLOEXEC | flags)
+            data, ancillary, _, _ = self._sock.recvmsg(_RECV_BYTES, space, socket.MSG_CMSG_CLOEXEC | flags)
         except ConnectionResetError:
-            data, extra = b"", []
-        for level, kind, payload in extra:
+            data, ancillary = b"", []
+        for level, kind, payload in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-                self._descriptors.extend(array.array("i", payload[: len(payload) // 4 * 4]))
+                self._received_fds.extend(array.array("i", payload[: len(payload) // 4 * 4]))
         if not data:
-            raise Closed("the peer has closed the channel")
-        self._messages.extend(self._decoder.feed(data))
+            raise ChannelClosedError("the peer has closed the channel")
+        self._received_messages.extend(self._decoder.feed(data))
 
 
-def _read_letter(letter: messages.LongMessage, descriptors: tuple[int, ...]) -> messages.AnyMessage:
+def _read_long_message(header: messages.LongMessage, descriptors: tuple[int, ...]) -> messages.AnyMessage:
     """Reads a long message from the memfd in ``descriptors[0]``, and closes the memfd."""
-    if not descriptors or letter.size_bytes > 2 * MAX_LENGTH:
-        raise FrameError(f"a letter of {letter.size_bytes} bytes, with {len(descriptors)} descriptors")
+    if not descriptors or header.size_bytes > 2 * MAX_BODY_BYTES:
+        raise FrameError(f"a letter of {header.size_bytes} bytes, with {len(descriptors)} descriptors")
     try:
-        frame = os.pread(descriptors[0], letter.size_bytes, 0)
+        frame = os.pread(descriptors[0], header.size_bytes, 0)
     finally:
         os.close(descriptors[0])
     content, count = decode(frame)

@@ -16,49 +16,50 @@ from torch import Tensor, nn
 
 from paceline.system.segment import map_file
 
-_LEAST_BYTES = 1 << 20  # smaller tensors stay in memory
-_MOVED = "_paceline_in_file"
-_data: Any = torch.Tensor.data  # the original attribute, in case paceline overrides ``data`` to notice changes
+_MIN_FILE_BYTES = 1 << 20  # smaller tensors stay in memory
+_IN_FILE_ATTRIBUTE = "_paceline_in_file"
+# The original attribute, in case paceline overrides ``data`` to notice changes.
+_original_data_property: Any = torch.Tensor.data
 
 
-def empty(shape: torch.Size, dtype: torch.dtype) -> Tensor:
+def file_backed_zeros(shape: torch.Size, dtype: torch.dtype) -> Tensor:
     """Returns a tensor of zeros, in an unnamed file if it is large. Raises HostError."""
     size = shape.numel() * dtype.itemsize
-    if size < _LEAST_BYTES:
+    if size < _MIN_FILE_BYTES:
         return torch.zeros(shape, dtype=dtype)
-    directory = directory_on_disk()
+    directory = disk_temp_directory()
     with tempfile.TemporaryFile(dir=directory) as file:
         memory = map_file(file.fileno(), size, directory)
         return torch.frombuffer(memory, dtype=dtype).view(shape)
 
 
-def directory_on_disk() -> str:
-    """Returns the folder for temporary files that may be larger than memory."""
+def disk_temp_directory() -> str:
+    """Returns the directory for temporary files that may be larger than memory."""
     # /tmp is in memory on some systems, /var/tmp is not
     is_usable = os.access("/var/tmp", os.W_OK | os.X_OK)  # a container's root file system may be read-only
     return "/var/tmp" if is_usable and not os.environ.get("TMPDIR") else tempfile.gettempdir()
 
 
-def moved(tensor: Tensor) -> Tensor:
+def move_to_file(tensor: Tensor) -> Tensor:
     """Returns the tensor, or a copy in a file if it is large."""
-    return empty(tensor.shape, tensor.dtype).copy_(tensor) if tensor.nbytes >= _LEAST_BYTES else tensor
+    return file_backed_zeros(tensor.shape, tensor.dtype).copy_(tensor) if tensor.nbytes >= _MIN_FILE_BYTES else tensor
 
 
 @contextmanager
-def new_parameters() -> Iterator[None]:
+def file_backed_parameters() -> Iterator[None]:
     """Within the ``with`` block, moves each large parameter to a file when a module registers the parameter."""
-    usual = nn.Module.register_parameter
+    original = nn.Module.register_parameter
 
     def register(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
-        usual(self, name, param)
-        if param is None or hasattr(param, _MOVED) or param.device.type != "cpu":
+        original(self, name, param)
+        if param is None or hasattr(param, _IN_FILE_ATTRIBUTE) or param.device.type != "cpu":
             return
-        if param.nbytes >= _LEAST_BYTES and param.is_contiguous():
-            _data.__set__(param, moved(param.detach()))
-            setattr(param, _MOVED, True)  # modules with tied weights register a parameter twice
+        if param.nbytes >= _MIN_FILE_BYTES and param.is_contiguous():
+            _original_data_property.__set__(param, move_to_file(param.detach()))
+            setattr(param, _IN_FILE_ATTRIBUTE, True)  # modules with tied weights register a parameter twice
 
     nn.Module.register_parameter = register  # type: ignore[method-assign]
     try:
         yield
     finally:
-        nn.Module.register_parameter = usual  # type: ignore[method-assign]
+        nn.Module.register_parameter = original  # type: ignore[method-assign]

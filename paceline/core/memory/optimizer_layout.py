@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from paceline.core.params import gradient_writer
-from paceline.core.params.flat_layout import FlatLayout, lay_out
-from paceline.core.params.optimizers import StateItem
-from paceline.core.params.state import StatePlan
-from paceline.core.params.undo import BLOCK_VALUES, CHUNK_BYTES, HEADER_WORDS, area_bytes
+from paceline.core.params.flat_layout import FlatLayout, vector_offsets_bytes
+from paceline.core.params.optimizer_state import OptimizerStateLayout
+from paceline.core.params.optimizers import OptimizerStateItem
+from paceline.core.params.undo_buffer import CHUNK_BYTES, HEADER_WORDS, MAX_BLOCK_NUMEL, backup_size_bytes
 from paceline.protocol import batch_claims, update_log
-from paceline.protocol.partition import ALIGN, Piece, deal, grid
-from paceline.system.segment import page_up
+from paceline.protocol.partition import ALIGN, ParamSlice, group_into_shards, split_into_blocks
+from paceline.system.segment import round_up_to_page
 
 _WORD = 8
 SLOT_WORDS = 32  # words at the start of a slot; ``worker_slot.py`` assigns them
@@ -20,81 +20,106 @@ SLOT_WORDS = 32  # words at the start of a slot; ``worker_slot.py`` assigns them
 class OptimizerSpec(msgspec.Struct, frozen=True):
     """Describes an optimizer and its shared memory. Equal in all workers and servers."""
 
-    table: FlatLayout
-    optimizer: str
-    whole: bool  # True if no parameter may be divided among processes
-    settings: bytes  # the optimizer's encoded hyper-parameters
-    settings_bytes: int  # bytes reserved for the encoded hyper-parameters, which may grow
-    state: tuple[StateItem, ...]
-    workers: int  # the most workers that the run may ever have
-    servers: int  # the most parameter servers that the run may ever have
-    parts: int = 0  # number of fixed shards of the parameters in asynchronous training; 0: each step divides them anew
-    damping: bool = False  # True: divide the learning rate by a gradient's staleness
-    compensate: float = 0.0  # the factor of delay compensation for stale gradients; 0: off
-    shares: int = 0  # the most workers or servers among which the update of the parameters can be divided
-    hosts: int = 1  # number of hosts with parameter servers
-    stamps: bool = False  # True: record which step last changed each row of an embedding table
-    together: bool = False  # True if a single process must update all parameters in one call
-    attributes: bytes = b""  # encoded attributes of the user's optimizer, for parameter servers
-    groups: str = ""  # backend of the process groups that average gradients; "": shared memory averages them
-    batches: int = 0  # ``--batches-per-step``; 0 without it
+    param_layout: FlatLayout
+    optimizer_class_path: str
+    keep_params_whole: bool  # True if no parameter may be divided among processes
+    hyperparameters: bytes  # the optimizer's encoded hyper-parameters
+    max_hyperparameter_bytes: int  # bytes reserved for the encoded hyper-parameters, which may grow
+    state_items: tuple[OptimizerStateItem, ...]
+    max_workers: int  # the most workers that the run may ever have
+    max_servers: int  # the most parameter servers that the run may ever have
+    # Number of fixed shards of the parameters in asynchronous training; 0: each step divides them anew.
+    num_async_shards: int = 0
+    staleness_damping: bool = False  # True: divide the learning rate by a gradient's staleness
+    delay_compensation: float = 0.0  # the factor of delay compensation for stale gradients; 0: off
+    max_shards: int = 0  # the most workers or servers among which the update of the parameters can be divided
+    num_server_hosts: int = 1  # number of hosts with parameter servers
+    track_row_versions: bool = False  # True: record which step last changed each row of an embedding table
+    needs_unsharded_step: bool = False  # True if a single process must update all parameters in one call
+    custom_attributes: bytes = b""  # encoded attributes of the user's optimizer, for parameter servers
+    # Backend of the process groups that average gradients; "": shared memory averages them.
+    process_group_backend: str = ""
+    batches_per_step: int = 0  # ``--batches-per-step``; 0 without it
 
     @property
-    def runtimes(self) -> int:
-        return self.parts or self.servers or self.workers
+    def num_updaters(self) -> int:
+        return self.num_async_shards or self.max_servers or self.max_workers
 
     @property
-    def blocks(self) -> tuple[Piece, ...]:
-        entries, shares = self.table.entries, self.parts or self.shares or self.runtimes
-        sizes, grains = [entry.size for entry in entries], [entry.grain for entry in entries]
-        tables = {param for param, entry in enumerate(entries) if entry.row}
-        return grid(sizes, shares, most=BLOCK_VALUES, whole=self.whole, grains=grains, tables=tables)
+    def param_blocks(self) -> tuple[ParamSlice, ...]:
+        entries, num_shards = self.param_layout.entries, self.num_async_shards or self.max_shards or self.num_updaters
+        sizes, alignments = [entry.numel for entry in entries], [entry.alignment for entry in entries]
+        tables = {param for param, entry in enumerate(entries) if entry.sparse_row_length}
+        return split_into_blocks(
+            sizes,
+            num_shards,
+            max_block_size=MAX_BLOCK_NUMEL,
+            keep_whole=self.keep_params_whole,
+            alignments=alignments,
+            sparse_params=tables,
+        )
 
-    def cut(self, parts: int) -> tuple[tuple[Piece, ...], ...]:
-        """Divides the parameters into ``parts`` shards. If one process must update them all, the first shard has
+    def split_into_shards(self, num_shards: int) -> tuple[tuple[ParamSlice, ...], ...]:
+        """Divides the parameters into ``num_shards`` shards. If one process must update them all, the first shard has
         all."""
-        return (self.blocks, *[()] * (parts - 1)) if self.together else deal(self.blocks, parts)
+        return (
+            (self.param_blocks, *[()] * (num_shards - 1))
+            if self.needs_unsharded_step
+            else group_into_shards(self.param_blocks, num_shards)
+        )
 
 
 class Layout:
     """The offset of each area in the shared memory of one optimizer, in bytes."""
 
     def __init__(self, spec: OptimizerSpec) -> None:
-        count = len(spec.table.entries)
-        vectors = spec.table.offsets_bytes()
-        self.plan = StatePlan(spec.table, spec.state, spec.blocks)
-        self.headers = (12 * spec.workers + 2 * spec.servers + 6 + 7) // 8 * 8
-        self.claims = self.headers + spec.runtimes * HEADER_WORDS
-        claims = batch_claims.words_needed(spec.workers, spec.batches) if spec.batches else 0
-        self.log = page_up((self.claims + claims) * _WORD)
-        self.log_words = update_log.words_needed(spec.workers) if spec.parts else 0
-        self.state = page_up(self.log + (self.log_words + spec.parts + spec.workers) * _WORD)
-        self.undo = page_up(self.state + self.plan.size_bytes)
-        most = sum(map(self.plan.block_bytes, self.plan.blocks)) if spec.together else 0
-        self.undo_bytes = page_up(area_bytes(spec.table, self.plan, max(CHUNK_BYTES, most)))
-        self.params = self.undo + spec.runtimes * self.undo_bytes
-        self.stamps: dict[int, int] = {}
-        place = self.params + vectors[""]
-        for param, entry in enumerate(spec.table.entries):
-            if entry.row and spec.stamps:
-                self.stamps[param] = page_up(place)
-                place = self.stamps[param] + entry.rows * _WORD
-        self.slots = page_up(place)
-        self.mask = SLOT_WORDS * _WORD
-        self.chosen = self.mask + -(-count // 64) * 64
-        self.settings = self.chosen + -(-count // 64) * 64
-        place = self.settings + -(-spec.settings_bytes // _WORD) * _WORD
-        self.rows: dict[int, int] = {}  # parameter -> offset of its sparse gradient's row indices
-        for param, entry in enumerate(spec.table.entries):
-            if entry.row:
-                self.rows[param] = place
-                place += (entry.rows + 1) * _WORD
-        self.is_zero, self.zero_flags = place, spec.table.sizes.get(gradient_writer.VECTOR, 0) // ALIGN
-        self.gradient = page_up(place + self.zero_flags)
-        self.copy = page_up(self.gradient + vectors[""])
-        copied = lay_out(spec.table.dense_sizes)[""]
-        self.slot_bytes = page_up(self.copy + copied) if spec.parts else self.copy
-        self.edits = self.slots + (spec.workers + spec.batches) * self.slot_bytes
-        self.edited = -(-count // 64) * 64  # offset of ``Edits.values``, which follow ``Edits.mask``
-        self.edits_bytes = page_up(self.edited + copied)
-        self.end = self.edits + 2 * spec.workers * self.edits_bytes
+        num_params = len(spec.param_layout.entries)
+        vector_offsets = spec.param_layout.offsets_bytes()
+        self.state_layout = OptimizerStateLayout(spec.param_layout, spec.state_items, spec.param_blocks)
+        self.undo_headers_word = (12 * spec.max_workers + 2 * spec.max_servers + 6 + 7) // 8 * 8
+        self.claims_word = self.undo_headers_word + spec.num_updaters * HEADER_WORDS
+        claims = batch_claims.words_needed(spec.max_workers, spec.batches_per_step) if spec.batches_per_step else 0
+        self.log_offset = round_up_to_page((self.claims_word + claims) * _WORD)
+        self.log_words = update_log.words_needed(spec.max_workers) if spec.num_async_shards else 0
+        self.state_offset = round_up_to_page(
+            self.log_offset + (self.log_words + spec.num_async_shards + spec.max_workers) * _WORD
+        )
+        self.undo_offset = round_up_to_page(self.state_offset + self.state_layout.size_bytes)
+        unsharded_bytes = (
+            sum(map(self.state_layout.block_bytes, self.state_layout.blocks)) if spec.needs_unsharded_step else 0
+        )
+        self.undo_bytes = round_up_to_page(
+            backup_size_bytes(spec.param_layout, self.state_layout, max(CHUNK_BYTES, unsharded_bytes))
+        )
+        self.params_offset = self.undo_offset + spec.num_updaters * self.undo_bytes
+        self.row_version_offsets: dict[int, int] = {}
+        offset = self.params_offset + vector_offsets[""]
+        for param, entry in enumerate(spec.param_layout.entries):
+            if entry.sparse_row_length and spec.track_row_versions:
+                self.row_version_offsets[param] = round_up_to_page(offset)
+                offset = self.row_version_offsets[param] + entry.num_sparse_rows * _WORD
+        self.slots_offset = round_up_to_page(offset)
+        self.gradient_mask_offset = SLOT_WORDS * _WORD
+        self.norm_mask_offset = self.gradient_mask_offset + -(-num_params // 64) * 64
+        self.hyperparameters_offset = self.norm_mask_offset + -(-num_params // 64) * 64
+        offset = self.hyperparameters_offset + -(-spec.max_hyperparameter_bytes // _WORD) * _WORD
+        self.sparse_index_offsets: dict[int, int] = {}  # parameter -> offset of its sparse gradient's row indices
+        for param, entry in enumerate(spec.param_layout.entries):
+            if entry.sparse_row_length:
+                self.sparse_index_offsets[param] = offset
+                offset += (entry.num_sparse_rows + 1) * _WORD
+        self.zero_flags_offset, self.num_zero_flags = (
+            offset,
+            spec.param_layout.vector_sizes.get(gradient_writer.VECTOR_NAME, 0) // ALIGN,
+        )
+        self.gradient_offset = round_up_to_page(offset + self.num_zero_flags)
+        self.param_copy_offset = round_up_to_page(self.gradient_offset + vector_offsets[""])
+        dense_bytes = vector_offsets_bytes(spec.param_layout.dense_vector_sizes)[""]
+        self.slot_bytes = (
+            round_up_to_page(self.param_copy_offset + dense_bytes) if spec.num_async_shards else self.param_copy_offset
+        )
+        self.edits_offset = self.slots_offset + (spec.max_workers + spec.batches_per_step) * self.slot_bytes
+        # Offset of ``ParamEdits.new_values``, which follow ``ParamEdits.changed_mask``.
+        self.edit_values_offset = -(-num_params // 64) * 64
+        self.edits_bytes = round_up_to_page(self.edit_values_offset + dense_bytes)
+        self.total_bytes = self.edits_offset + 2 * spec.max_workers * self.edits_bytes

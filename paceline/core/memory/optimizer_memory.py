@@ -1,12 +1,13 @@
 """The shared memory of one optimizer: parameters, optimizer state, and a *slot* for each worker's gradient.
 
 With ``--pace sync``, all workers take the same numbered steps. In asynchronous training (quorum, bounded, async), each
-step is an entry in a log. The parameters are then divided into fixed parts, each of which applies the entries in order.
+step is an entry in a log. The parameters are then divided into fixed shards, each of which applies the entries in
+order.
 
     words   the progress of each worker and server
-    undo    the old values while a step changes parameters, to undo the step if the process dies (core/params/undo.py)
+    undo    the old values while a step changes parameters, to undo the step if the process dies (undo_buffer.py)
     log     the log of asynchronous steps (protocol/update_log.py)
-    state   the optimizer's state (core/params/state.py)
+    state   the optimizer's state (core/params/optimizer_state.py)
     params  all parameters, as flat vectors
     stamps  for embedding tables with sparse gradients: the last step that changed each row
     slots   for each worker: its gradient and, in asynchronous training, its copy of the parameters (worker_slot.py)
@@ -28,173 +29,196 @@ from contextlib import suppress
 
 import torch
 
-from paceline.core.memory.atomics import ordered
-from paceline.core.memory.journal import Journal
+from paceline.core.memory.atomics import atomic_view
+from paceline.core.memory.journal import UndoJournal
 from paceline.core.memory.optimizer_layout import Layout, OptimizerSpec
-from paceline.core.memory.worker_slot import GradientSlot, Slot, carve_vectors, tensor_view
-from paceline.core.params.state import State
-from paceline.core.params.undo import HEADER_WORDS, Undo
+from paceline.core.memory.worker_slot import GradientSlot, WorkerSlot, tensor_view, vector_views
+from paceline.core.params.optimizer_state import SharedOptimizerState
+from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
 from paceline.protocol import batch_claims, update_log
-from paceline.protocol.sync_steps import NEVER
+from paceline.protocol.sync_steps import NEVER_STEP
 from paceline.system import futex, segment
-from paceline.system.segment import PAGE, Memory, address
+from paceline.system.segment import PAGE_BYTES, MappedMemory, mapped_address
 
-_WORD = 8
+_WORD_BYTES = 8
 _COUNT_BITS = 16
 
 
 def size_bytes(spec: OptimizerSpec) -> int:
-    return max(Layout(spec).end, PAGE)
+    return max(Layout(spec).total_bytes, PAGE_BYTES)
 
 
-def span_of_parameters(spec: OptimizerSpec) -> tuple[int, int]:
+def parameter_byte_range(spec: OptimizerSpec) -> tuple[int, int]:
     """Returns the byte range [start, stop) of the parameters in an optimizer's shared memory."""
-    start = Layout(spec).params
-    return start, start + spec.table.offsets_bytes()[""]
+    start = Layout(spec).params_offset
+    return start, start + spec.param_layout.offsets_bytes()[""]
 
 
-def by_place(spec: OptimizerSpec) -> tuple[tuple[int, int, int], ...]:
-    """Returns the ranges of this shared memory that are not fully reserved when it is created (``segment.Stripes``)."""
+def per_worker_regions(spec: OptimizerSpec) -> tuple[tuple[int, int, int], ...]:
+    """Returns the ranges of this shared memory that are not fully reserved when it is created
+    (``segment.PerWorkerRegions``)."""
     layout = Layout(spec)
-    slots = (layout.slots, layout.slot_bytes, spec.workers)
-    edits = (layout.edits, layout.end - layout.edits, 0)
-    undo = (layout.undo, layout.undo_bytes, spec.workers)
-    if spec.groups:  # gradients stay on the devices, so no memory is reserved for them
-        return ((layout.undo, layout.params - layout.undo, 0), (layout.slots, layout.end - layout.slots, 0))
-    if spec.together:  # one process updates all parameters, so the others need no undo memory
-        undo = (layout.undo + layout.undo_bytes, (spec.runtimes - 1) * layout.undo_bytes, 0)
+    slots = (layout.slots_offset, layout.slot_bytes, spec.max_workers)
+    edits = (layout.edits_offset, layout.total_bytes - layout.edits_offset, 0)
+    undo = (layout.undo_offset, layout.undo_bytes, spec.max_workers)
+    if spec.process_group_backend:  # gradients stay on the devices, so no memory is reserved for them
+        return (
+            (layout.undo_offset, layout.params_offset - layout.undo_offset, 0),
+            (layout.slots_offset, layout.total_bytes - layout.slots_offset, 0),
+        )
+    if spec.needs_unsharded_step:  # one process updates all parameters, so the others need no undo memory
+        undo = (layout.undo_offset + layout.undo_bytes, (spec.num_updaters - 1) * layout.undo_bytes, 0)
         return (slots, edits, undo)
-    return (slots, edits) if spec.parts or spec.servers else (slots, edits, undo)
+    return (slots, edits) if spec.num_async_shards or spec.max_servers else (slots, edits, undo)
 
 
 class OptimizerMemory:
     """The shared memory of one optimizer, mapped into this process. The layout depends only on ``spec``."""
 
-    def __init__(self, memory: Memory, spec: OptimizerSpec) -> None:
+    def __init__(self, memory: MappedMemory, spec: OptimizerSpec) -> None:
         layout = Layout(spec)
-        assert len(memory) >= layout.end, "the segment is smaller than its spec"
+        assert len(memory) >= layout.total_bytes, "the segment is smaller than its spec"
         self._memory, self._layout = memory, layout
-        self._may_pin = not spec.groups  # with process groups, the worker's slot is not used
-        raw = memoryview(memory)[: layout.log].cast("Q")
-        words, place = ordered(raw), 0
+        self._may_pin = not spec.process_group_backend  # with process groups, the worker's slot is not used
+        raw = memoryview(memory)[: layout.log_offset].cast("Q")
+        words, offset = atomic_view(raw), 0
 
-        def column(count: int = spec.workers) -> memoryview[int]:
-            nonlocal place
-            place += count
-            return words[place - count : place]
+        def next_array(count: int = spec.max_workers) -> memoryview[int]:
+            nonlocal offset
+            offset += count
+            return words[offset - count : offset]
 
-        self.pushed = column()  # each worker's last step for which its gradient is complete
-        self.stepped = column(spec.workers + spec.servers)  # the last step that each worker or server has applied
-        self.asked = column()  # number of the last gradient norm that each worker has requested (``sync_steps.NORMS``)
+        self.last_pushed_step = next_array()  # each worker's last step for which its gradient is complete
+        # The last step that each worker or server has applied.
+        self.last_applied_step = next_array(spec.max_workers + spec.max_servers)
+        # Number of the last gradient norm that each worker has requested (``sync_steps.NORM_IDS_PER_STEP``).
+        self.last_norm_request = next_array()
         # for each worker, the last gradient norm request for which it has computed its shard's partial norm
-        self.answered = column()
-        self._loads_at = place
-        self.loads: update_log.Words = column(1)  # number of checkpoints loaded into this memory
-        self.since = column()  # the first step or log entry that includes each worker's current process
-        self.attached = column()  # how many times each worker had died when its current process mapped this memory
-        self.server_group = column(1)  # number of servers that applied the last step
-        self.ready = column()  # how many buckets of each worker's next gradient are in shared memory already
+        self.last_norm_response = next_array()
+        self._load_count_word = offset
+        # Number of checkpoints loaded into this memory.
+        self.num_checkpoint_loads: update_log.SharedInts = next_array(1)
+        self.first_step = next_array()  # the first step or log entry that includes each worker's current process
+        # How many times each worker had died when its current process mapped this memory.
+        self.attached_incarnation = next_array()
+        self.last_server_group = next_array(1)  # number of servers that applied the last step
+        # How many buckets of each worker's next gradient are in shared memory already.
+        self.ready_buckets = next_array()
         # Used if a host's workers send one averaged gradient (protocol/hosts/host_aggregation_rules.py). For each
-        # worker, ``offered`` says whether its gradient is ready to be averaged, and ``brought`` which parameter version
-        # was sent to its host.
-        self.offered = column()
-        self.brought = column()
+        # worker, ``ready_for_aggregation`` says whether its gradient is ready to be averaged, and
+        # ``host_param_version`` which parameter version was sent to its host.
+        self.ready_for_aggregation = next_array()
+        self.host_param_version = next_array()
         # ID of the last request for the remote servers' values, then for each server the last ID that it has answered.
-        self.fetched = column(1 + spec.servers)
-        self.stages = column()  # state of each worker's last all-reduce on its device: ``Attempt.word``
-        self.early = column()  # status of each worker's all-reduce during backward (protocol/overlap_rules.py)
+        self.remote_fetch_ids = next_array(1 + spec.max_servers)
+        # State of each worker's last all-reduce on its device: ``AllReduceAttempt.encode_stage``.
+        self.all_reduce_status = next_array()
+        # Status of each worker's all-reduce during backward (protocol/overlap_rules.py).
+        self.overlap_status = next_array()
         # For each worker: 1 + the step whose parameters it holds on its device or in its host's replica; 0 if it holds
         # none.
-        self.held = column()
+        self.replica_versions = next_array()
         # Three values: the number of failed all-reduces; 1 + the step of the parameters in shared memory; 1 + the step
         # whose parameters a worker waits for.
-        self.versions = column(3)
-        entries = ordered(memoryview(memory)[layout.log : layout.state].cast("Q"))
-        self.log = update_log.Log(entries[: layout.log_words], spec.workers)
-        self._log_at = layout.log // _WORD
-        # For each part of the parameters: the last log entry that was applied to this part.
-        self.applied = entries[layout.log_words : layout.log_words + spec.parts]
-        clocks = layout.log_words + spec.parts
-        self.clocks = entries[clocks : clocks + spec.workers]  # number of steps that each worker has finished
-        self.params = carve_vectors(memory, layout.params, spec.table.sizes)
-        self.stamps = {
-            param: tensor_view(memory, torch.int64, start, spec.table.entries[param].rows)
-            for param, start in layout.stamps.items()
+        self.device_sync_counters = next_array(3)
+        entries = atomic_view(memoryview(memory)[layout.log_offset : layout.state_offset].cast("Q"))
+        self.update_log = update_log.UpdateLog(entries[: layout.log_words], spec.max_workers)
+        self._log_start_word = layout.log_offset // _WORD_BYTES
+        # For each shard of the parameters: the last log entry that was applied to it.
+        self.last_applied_entry = entries[layout.log_words : layout.log_words + spec.num_async_shards]
+        clocks = layout.log_words + spec.num_async_shards
+        # Number of steps that each worker has finished.
+        self.worker_clocks = entries[clocks : clocks + spec.max_workers]
+        self.params = vector_views(memory, layout.params_offset, spec.param_layout.vector_sizes)
+        self.row_versions = {
+            param: tensor_view(memory, torch.int64, start, spec.param_layout.entries[param].num_sparse_rows)
+            for param, start in layout.row_version_offsets.items()
         }
-        self.state = State(
-            spec.table,
-            layout.plan,
-            lambda dtype, offset, count: tensor_view(memory, dtype, layout.state + offset, count),
+        self.state = SharedOptimizerState(
+            spec.param_layout,
+            layout.state_layout,
+            lambda dtype, offset, count: tensor_view(memory, dtype, layout.state_offset + offset, count),
         )
-        self.undo = [
-            Undo(
-                raw[layout.headers + runtime * HEADER_WORDS : layout.headers + (runtime + 1) * HEADER_WORDS],
-                tensor_view(memory, torch.uint8, layout.undo + runtime * layout.undo_bytes, layout.undo_bytes),
+        self.undo_buffers = [
+            UndoBuffer(
+                raw[
+                    layout.undo_headers_word + updater * HEADER_WORDS : layout.undo_headers_word
+                    + (updater + 1) * HEADER_WORDS
+                ],
+                tensor_view(memory, torch.uint8, layout.undo_offset + updater * layout.undo_bytes, layout.undo_bytes),
             )
-            for runtime in range(spec.runtimes)
+            for updater in range(spec.num_updaters)
         ]
-        self.slots = [Slot(memory, worker, layout, spec) for worker in range(spec.workers)]
-        self.batch_slots = [GradientSlot(memory, spec.workers + batch, layout, spec) for batch in range(spec.batches)]
-        self.claims = batch_claims.BatchClaims(words[layout.claims :], spec.workers)
+        self.worker_slots = [WorkerSlot(memory, worker, layout, spec) for worker in range(spec.max_workers)]
+        self.batch_slots = [
+            GradientSlot(memory, spec.max_workers + batch, layout, spec) for batch in range(spec.batches_per_step)
+        ]
+        self.batch_claims = batch_claims.BatchClaims(words[layout.claims_word :], spec.max_workers)
 
     # --- what workers have sent with their last gradients ---
 
-    def data_position(self, worker: int, last: int = NEVER) -> tuple[int, int]:
+    def data_position(self, worker: int, max_step: int = NEVER_STEP) -> tuple[int, int]:
         """Returns the worker's position in its data, (ID of the epoch, batches read), at the step of its last gradient,
-        but no later than step ``last``."""
-        return self.slots[worker].place(min(self.pushed[worker], last))
+        but no later than step ``max_step``."""
+        return self.worker_slots[worker].data_position(min(self.last_pushed_step[worker], max_step))
 
-    def losses(self, workers: Sequence[int]) -> list[tuple[float, float, int]]:
+    def worker_losses(self, workers: Sequence[int]) -> list[tuple[float, float, int]]:
         """Returns (sum of loss x samples, samples, local steps) for each of these workers."""
-        return [(*self.slots[w].loss(self.pushed[w]), self.slots[w].steps(self.pushed[w])) for w in workers]
+        return [
+            (
+                *self.worker_slots[w].loss_and_samples(self.last_pushed_step[w]),
+                self.worker_slots[w].num_local_steps(self.last_pushed_step[w]),
+            )
+            for w in workers
+        ]
 
-    def requests(self, workers: Sequence[int]) -> int:
+    def requested_action(self, workers: Sequence[int]) -> int:
         """Each worker's gradient carries a request: continue, save a checkpoint, or stop. Returns the one with the
         highest priority among these workers."""
-        return max(self.slots[w].then(self.pushed[w]) for w in workers)
+        return max(self.worker_slots[w].next_action(self.last_pushed_step[w]) for w in workers)
 
     @staticmethod
-    def private(spec: OptimizerSpec) -> OptimizerMemory:
+    def create_private(spec: OptimizerSpec) -> OptimizerMemory:
         """Returns an optimizer's memory with the usual layout, but not shared with any process. Raises OSError."""
-        return OptimizerMemory(segment.own(size_bytes(spec)), spec)
+        return OptimizerMemory(segment.allocate_private(size_bytes(spec)), spec)
 
     def parameter_bytes(self) -> memoryview[int]:
-        return memoryview(self._memory)[self._layout.params :]
+        return memoryview(self._memory)[self._layout.params_offset :]
 
     def state_bytes(self) -> torch.Tensor:
         """Returns the optimizer's state as raw bytes, a view of the shared memory."""
-        return tensor_view(self._memory, torch.uint8, self._layout.state, self._layout.plan.size_bytes)
+        return tensor_view(self._memory, torch.uint8, self._layout.state_offset, self._layout.state_layout.size_bytes)
 
-    def tell_ready(self, worker: int, number: int, count: int) -> None:
-        """Announces that the first ``count`` buckets of the worker's gradient for step ``number`` are written."""
-        self.tell_word(self.ready, worker, number << _COUNT_BITS | count)
+    def publish_ready_buckets(self, worker: int, step: int, count: int) -> None:
+        """Announces that the first ``count`` buckets of the worker's gradient for step ``step`` are written."""
+        self.write_word_and_wake(self.ready_buckets, worker, step << _COUNT_BITS | count)
 
-    def count_ready(self, worker: int, number: int) -> int:
-        """Returns how many buckets of its gradient for step ``number`` the worker has announced as written."""
-        word = self.ready[worker]
-        return word & (1 << _COUNT_BITS) - 1 if word >> _COUNT_BITS == number else 0
+    def num_ready_buckets(self, worker: int, step: int) -> int:
+        """Returns how many buckets of its gradient for step ``step`` the worker has announced as written."""
+        word = self.ready_buckets[worker]
+        return word & (1 << _COUNT_BITS) - 1 if word >> _COUNT_BITS == step else 0
 
-    def await_word(self, words: memoryview[int], place: int, seen: int, timeout_s: float) -> None:
-        """Sleeps until ``words[place]`` differs from ``seen``, or until the timeout. May return early."""
-        futex.wait(address(words) + place * _WORD, seen & 0xFFFFFFFF, timeout_s)
+    def wait_for_word_change(self, words: memoryview[int], index: int, old_value: int, timeout_s: float) -> None:
+        """Sleeps until ``words[index]`` differs from ``old_value``, or until the timeout. May return early."""
+        futex.wait(mapped_address(words) + index * _WORD_BYTES, old_value & 0xFFFFFFFF, timeout_s)
 
-    def tell_word(self, words: memoryview[int], place: int, value: int) -> None:
-        words[place] = value
-        self.wake_word(words, place)
+    def write_word_and_wake(self, words: memoryview[int], index: int, value: int) -> None:
+        words[index] = value
+        self.wake_word_waiters(words, index)
 
-    def wake_word(self, words: memoryview[int], place: int) -> None:
-        futex.wake(address(words) + place * _WORD)
+    def wake_word_waiters(self, words: memoryview[int], index: int) -> None:
+        futex.wake(mapped_address(words) + index * _WORD_BYTES)
 
-    def keep_journal(self, journal: Journal, segment: int) -> None:
+    def attach_journal(self, journal: UndoJournal, segment: int) -> None:
         """Lets ``journal`` undo a dead process's changes to ``log``. ``segment``: this memory's ID in the journal."""
-        journal.map(segment, memoryview(self._memory).cast("Q"))
-        self.loads = journal.watch(segment, self._loads_at, self._loads_at + 1)
-        size = len(self.log.words)
+        journal.register_segment(segment, memoryview(self._memory).cast("Q"))
+        self.num_checkpoint_loads = journal.journaled_view(segment, self._load_count_word, self._load_count_word + 1)
+        size = len(self.update_log.words)
         if size:
-            kept = journal.watch(segment, self._log_at, self._log_at + size)
-            self.log = update_log.Log(self.log.words, len(self.slots), kept)
+            journaled = journal.journaled_view(segment, self._log_start_word, self._log_start_word + size)
+            self.update_log = update_log.UpdateLog(self.update_log.words, len(self.worker_slots), journaled)
 
-    def pin(self, rank: int, device: torch.device) -> None:
+    def pin_memory(self, rank: int, device: torch.device) -> None:
         """Pins the parameters and the worker's own slot, for faster and asynchronous copies to and from the GPU.
 
         Does nothing if the system does not allow that.
@@ -202,17 +226,20 @@ class OptimizerMemory:
         if not self._may_pin:
             return
         self._may_pin = False
-        layout, start = self._layout, address(self._memory)
-        own = layout.slots + rank * layout.slot_bytes
+        layout, start = self._layout, mapped_address(self._memory)
+        slot_offset = layout.slots_offset + rank * layout.slot_bytes
         pinned: list[int] = []
         with torch.cuda.device(device):  # otherwise every worker creates a context on GPU 0
-            for first, stop in ((layout.params, layout.slots), (own, own + layout.slot_bytes)):
+            for first, stop in (
+                (layout.params_offset, layout.slots_offset),
+                (slot_offset, slot_offset + layout.slot_bytes),
+            ):
                 try:
                     if stop > first:
                         torch.cuda.check_error(torch.cuda.cudart().cudaHostRegister(start + first, stop - first, 0))
                         pinned.append(start + first)
                 except RuntimeError:
-                    _clear_error(device)
+                    _clear_cuda_error(device)
         # Unpin at the end. Otherwise CUDA would use the old pages if other memory is mapped at these addresses later.
         weakref.finalize(self, _unpin, pinned, device).atexit = False
 
@@ -223,10 +250,10 @@ def _unpin(starts: Sequence[int], device: torch.device) -> None:
             try:
                 torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(start))
             except RuntimeError:
-                _clear_error(device)
+                _clear_cuda_error(device)
 
 
-def _clear_error(device: torch.device) -> None:
+def _clear_cuda_error(device: torch.device) -> None:
     """Clears CUDA's last error, which the next kernel would report."""
     with suppress(RuntimeError):
         torch.zeros(1, device=device)

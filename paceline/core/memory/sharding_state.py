@@ -1,7 +1,7 @@
-"""Stores on the shared status board how an epoch's batches are divided among workers (``protocol/sharding.py``).
+"""Stores in the shared run state how an epoch's batches are divided among workers (``protocol/sharding.py``).
 
-A *deal* is one such division. If a worker is lost, its remaining batches are dealt again. The board stores two epochs
-of each loader, since a worker may begin the next epoch before the other workers.
+A *sharding* is one such division. If a worker is lost, its remaining batches are resharded. The run state stores two
+epochs of each loader, since a worker may begin the next epoch before the other workers.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from collections.abc import Sequence
 
 from paceline.core.memory.journal import JournaledArray
 from paceline.protocol.sharding import ShardingHistory
-from paceline.protocol.sync_steps import place_of
-from paceline.protocol.update_log import from_masks, to_masks
+from paceline.protocol.sync_steps import epoch_slot
+from paceline.protocol.update_log import masks_to_ranks, ranks_to_masks
 
-PASSES = 2  # how many epochs of each loader the board stores
+NUM_STORED_EPOCHS = 2  # how many epochs of each loader the run state stores
 # number of low bits that hold a lost worker's count of trained batches; the high bits say when it was lost
 _COUNT_BITS = 41
 
 
-def words_of_shares(workers: int) -> int:
+def shard_owner_words(workers: int) -> int:
     """Returns how many 64-bit words are needed to record which workers share an epoch's batches: two for counters, then
     a bit for each worker."""
     return 2 + -(-workers // 64)
@@ -27,59 +27,67 @@ def words_of_shares(workers: int) -> int:
 class ShardingState:
     """Records how each epoch's batches are divided among workers. Write only while holding the run's lock.
 
-    For each lost worker, ``outs`` packs two numbers into one integer: the last assignment of batches that included the
-    worker, and how many of those batches were trained on.
+    For each lost worker, ``lost_worker_progress`` packs two numbers into one integer: the last assignment of batches
+    that included the worker, and how many of those batches were trained on.
     """
 
     def __init__(
         self,
-        shardings: JournaledArray,
-        lost: JournaledArray,
-        shares: JournaledArray,
-        outs: JournaledArray,
-        workers: int,
+        sharding_ids: JournaledArray,
+        needs_reshard: JournaledArray,
+        shard_owners: JournaledArray,
+        lost_worker_progress: JournaledArray,
+        max_workers: int,
     ) -> None:
-        self._shardings, self._lost, self._shares, self._outs, self._workers = shardings, lost, shares, outs, workers
-        self._size = words_of_shares(workers)
+        self._sharding_ids, self._needs_reshard, self._shard_owners, self._lost_worker_progress, self._max_workers = (
+            sharding_ids,
+            needs_reshard,
+            shard_owners,
+            lost_worker_progress,
+            max_workers,
+        )
+        self._words_per_epoch = shard_owner_words(max_workers)
 
-    def dealt(self, loader: int, number: int) -> ShardingHistory | None:
-        """Returns how the batches of epoch ``number`` (from 0) are divided, or None if they are not divided yet."""
-        place = place_of(loader, number)
-        start, outs = place * self._size, place * self._workers
-        if self._shares[start] != number + 1:
+    def sharding_history(self, loader: int, epoch: int) -> ShardingHistory | None:
+        """Returns how the batches of epoch ``epoch`` (from 0) are divided, or None if they are not divided yet."""
+        slot = epoch_slot(loader, epoch)
+        start, progress_start = slot * self._words_per_epoch, slot * self._max_workers
+        if self._shard_owners[start] != epoch + 1:
             return None
-        first = self._shares[start + 1]
-        shard_owners = from_masks([self._shares[start + word] for word in range(2, self._size)])
-        words = ((worker, self._outs[outs + worker]) for worker in shard_owners)
-        known = {w: (first + (word >> _COUNT_BITS) - 1, word & (1 << _COUNT_BITS) - 1) for w, word in words if word}
-        return ShardingHistory(first, self._shardings[place], shard_owners, known)
+        first = self._shard_owners[start + 1]
+        shard_owners = masks_to_ranks([self._shard_owners[start + word] for word in range(2, self._words_per_epoch)])
+        words = ((worker, self._lost_worker_progress[progress_start + worker]) for worker in shard_owners)
+        progress_by_worker = {
+            w: (first + (word >> _COUNT_BITS) - 1, word & (1 << _COUNT_BITS) - 1) for w, word in words if word
+        }
+        return ShardingHistory(first, self._sharding_ids[slot], shard_owners, progress_by_worker)
 
-    def settle(self, loader: int, number: int, workers: Sequence[int]) -> None:
-        """Divides epoch ``number`` among ``workers``. Overwrites epoch ``number - 2``, which must be over."""
-        place, masks = place_of(loader, number), to_masks(workers, self._size - 2)
-        for word, value in enumerate((number + 1, self._shardings[place], *masks)):
-            self._shares[place * self._size + word] = value
-        for worker in range(self._workers):
-            self._outs[place * self._workers + worker] = 0
-        self._lost[place] = 0
+    def assign_epoch(self, loader: int, epoch: int, workers: Sequence[int]) -> None:
+        """Divides epoch ``epoch`` among ``workers``. Overwrites epoch ``epoch - 2``, which must be over."""
+        slot, masks = epoch_slot(loader, epoch), ranks_to_masks(workers, self._words_per_epoch - 2)
+        for word, value in enumerate((epoch + 1, self._sharding_ids[slot], *masks)):
+            self._shard_owners[slot * self._words_per_epoch + word] = value
+        for worker in range(self._max_workers):
+            self._lost_worker_progress[slot * self._max_workers + worker] = 0
+        self._needs_reshard[slot] = 0
 
-    def passes(self) -> list[tuple[int, int]]:
+    def stored_epochs(self) -> list[tuple[int, int]]:
         """Returns (loader, number of the epoch) for each stored epoch."""
-        words = [(place, self._shares[place * self._size]) for place in range(len(self._shardings))]
-        return [(place // PASSES, word - 1) for place, word in words if word]
+        words = [(slot, self._shard_owners[slot * self._words_per_epoch]) for slot in range(len(self._sharding_ids))]
+        return [(slot // NUM_STORED_EPOCHS, word - 1) for slot, word in words if word]
 
-    def take_out(self, loader: int, number: int, worker: int, batches: int) -> None:
+    def exclude_worker(self, loader: int, epoch: int, worker: int, batches: int) -> None:
         """Excludes a lost worker from the epoch. ``batches``: how many of its assigned batches were trained on."""
-        place = place_of(loader, number)
-        sharding = self._shardings[place] - self._shares[place * self._size + 1]
-        self._outs[place * self._workers + worker] = sharding + 1 << _COUNT_BITS | batches
+        slot = epoch_slot(loader, epoch)
+        sharding = self._sharding_ids[slot] - self._shard_owners[slot * self._words_per_epoch + 1]
+        self._lost_worker_progress[slot * self._max_workers + worker] = sharding + 1 << _COUNT_BITS | batches
 
-    def lose(self, loader: int, number: int) -> None:
+    def request_reshard(self, loader: int, epoch: int) -> None:
         """Records that a worker has died and is not replaced, so that the epoch's remaining batches are divided
         again."""
-        self._lost[place_of(loader, number)] = 1
+        self._needs_reshard[epoch_slot(loader, epoch)] = 1
 
-    def reshard(self, loader: int, number: int) -> None:
-        place = place_of(loader, number)
-        self._lost[place] = 0
-        self._shardings[place] += 1
+    def reshard(self, loader: int, epoch: int) -> None:
+        slot = epoch_slot(loader, epoch)
+        self._needs_reshard[slot] = 0
+        self._sharding_ids[slot] += 1

@@ -1,4 +1,4 @@
-"""Stores on the shared status board the sums of losses and steps that decide when training stops."""
+"""Stores in the shared run state the sums of losses and steps that decide when training stops."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import math
 
 from paceline.core.memory.journal import JournaledArray
 
-WORDS = 8
+STOP_STATS_WORDS = 8
 
 
-def _cell(place: int) -> property:
+def _shared_float(index: int) -> property:
     def read(self: StopStats) -> float:
-        return self._cells.float_at(place)
+        return self._words.get_float(index)
 
     def write(self: StopStats, value: float) -> None:
-        self._cells.put_float(place, value)
+        self._words.set_float(index, value)
 
     return property(read, write)
 
@@ -22,29 +22,29 @@ def _cell(place: int) -> property:
 class StopStats:
     """Sums over all workers for early stopping. Write under the run's lock."""
 
-    def __init__(self, cells: JournaledArray) -> None:
-        self._cells = cells
+    def __init__(self, words: JournaledArray) -> None:
+        self._words = words
 
-    loss_sum = _cell(0)  # sum of loss x samples since the last check of the loss
-    samples = _cell(1)
-    steps = _cell(2)  # sum of all workers' steps since the start of training
-    looks_without_gain = _cell(3)
-    looked = _cell(6)  # when the loss was last checked, encoded as epoch << 32 | step
-    found = _cell(7)  # 1 if the last check of the loss ends training
+    loss_sum = _shared_float(0)  # sum of loss x samples since the last check of the loss
+    num_samples = _shared_float(1)
+    total_steps = _shared_float(2)  # sum of all workers' steps since the start of training
+    num_bad_checks = _shared_float(3)
+    last_check_position = _shared_float(6)  # when the loss was last checked, encoded as epoch << 32 | step
+    should_stop = _shared_float(7)  # 1 if the last check of the loss ends training
 
-    def words(self) -> list[int]:
-        return list(self._cells)
+    def to_words(self) -> list[int]:
+        return list(self._words)
 
     def restore(self, words: list[int]) -> None:
-        for place, word in enumerate(words):
-            self._cells[place] = word
+        for index, word in enumerate(words):
+            self._words[index] = word
 
     @property
-    def best(self) -> float:
-        return self._cells.float_at(4) if self._cells[5] else math.inf
+    def best_loss(self) -> float:
+        return self._words.get_float(4) if self._words[5] else math.inf
 
-    @best.setter
-    def best(self, value: float) -> None:
+    @best_loss.setter
+    def best_loss(self, value: float) -> None:
         if value < math.inf:
-            self._cells.put_float(4, value)
-            self._cells[5] = 1
+            self._words.set_float(4, value)
+            self._words[5] = 1

@@ -15,204 +15,240 @@ from typing import Protocol
 import torch
 
 from paceline.core.params import compiled, sparse_gradients
-from paceline.core.params.compiled import Unaveraged
-from paceline.core.params.flat_layout import FlatLayout, same_bits
-from paceline.core.params.sparse_gradients import SharedSparseGradient, SparseGradient
-from paceline.protocol.partition import ALIGN, Piece
+from paceline.core.params.compiled import UnaveragedGradients
+from paceline.core.params.flat_layout import FlatLayout, is_bitwise_equal
+from paceline.core.params.sparse_gradients import EncodedSparseGradient, SparseGradient
+from paceline.protocol.partition import ALIGN, ParamSlice
 
-WIDE = {torch.float16: torch.float32, torch.bfloat16: torch.float32}  # dtypes in which 16-bit gradients are summed
+# Dtypes in which 16-bit gradients are summed.
+ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 
-Vectors = Mapping[str, torch.Tensor]
+FlatVectors = Mapping[str, torch.Tensor]
 
 
 class SlotGradient(Protocol):
-    """A worker's gradient in shared memory: flat vectors, and the row numbers of sparse gradients
-    (core/params/sparse_gradients.py). An optional attribute ``is_zero`` has a flag for each fixed-size run of values: 1
-    if all are zero.
+    """A worker's gradient in shared memory: flat vectors, and the row indices of sparse gradients
+    (core/params/sparse_gradients.py). An optional attribute ``zero_block_flags`` has a flag for each fixed-size run of
+    values: 1 if all are zero.
     """
 
     gradient: dict[str, torch.Tensor]
-    rows: dict[int, torch.Tensor]
+    sparse_indices: dict[int, torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True)
-class Average:
-    """A weighted mean of gradients that is not computed yet. ``shares``: the coefficients, which sum to one. ``factor``
-    scales the result. ``computed_on`` (the parameters that a stale gradient was computed on) and ``strength`` are for
-    delay compensation.
+class LazyAverage:
+    """A weighted mean of gradients that is not computed yet. ``weights``: the coefficients, which sum to one. ``scale``
+    scales the result. ``stale_params`` (the parameters that a stale gradient was computed on) and ``compensation`` are
+    for delay compensation.
 
     With two hosts, a source may itself be the Average of one host's gradients.
     """
 
-    sources: Sequence[SlotGradient | Average]
-    shares: Sequence[float]
-    computed_on: Vectors | None = None
-    strength: float = 0.0
-    factor: float = 1.0
+    sources: Sequence[SlotGradient | LazyAverage]
+    weights: Sequence[float]
+    stale_params: FlatVectors | None = None
+    compensation: float = 0.0
+    scale: float = 1.0
     # cache: parameter index -> each source's sparse gradient.
-    rows: dict[int, list[SparseGradient]] = field(default_factory=dict)
+    sparse_cache: dict[int, list[SparseGradient]] = field(default_factory=dict)
 
 
-class Averaging:
-    """Averages gradients for slices of the parameters (``pieces``): dense slices, or one range of rows of a table with
-    sparse gradients. If ``whole``, gradients get the shapes of their parameters.
+class SliceAverager:
+    """Averages gradients for slices of the parameters (``slices``): dense slices, or one range of rows of a table with
+    sparse gradients. If ``keep_shapes``, gradients get the shapes of their parameters.
     """
 
-    def __init__(self, table: FlatLayout, vectors: Vectors, pieces: Sequence[Piece], *, whole: bool) -> None:
-        self._table, self._vectors, self._pieces, self._whole = table, vectors, pieces, whole
+    def __init__(
+        self, layout: FlatLayout, params: FlatVectors, slices: Sequence[ParamSlice], *, keep_shapes: bool
+    ) -> None:
+        self._layout, self._params, self._slices, self._keep_shapes = layout, params, slices, keep_shapes
         # Cache: id(vectors) -> (vectors, a view of each parameter slice in them).
-        self._aliases: dict[int, tuple[Vectors, list[torch.Tensor]]] = {}
-        self._unaveraged: dict[object, Unaveraged] = {}  # cache for ``unaveraged``; key: ids of the gradients
+        self._view_cache: dict[int, tuple[FlatVectors, list[torch.Tensor]]] = {}
+        # Cache for ``unaveraged_dense``; key: ids of the gradients.
+        self._unaveraged_cache: dict[object, UnaveragedGradients] = {}
 
-    def dense(self, average: Average) -> list[torch.Tensor]:
+    def average_dense(self, average: LazyAverage) -> list[torch.Tensor]:
         """Returns the averaged gradient of each parameter slice. A single gradient is not copied."""
-        given = [
-            self.dense(source) if isinstance(source, Average) else self.pieces_of(source.gradient)
+        gradients_by_source = [
+            self.average_dense(source) if isinstance(source, LazyAverage) else self.slice_views(source.gradient)
             for source in average.sources
         ]
-        if average.computed_on is not None:
-            now, before = self.pieces_of(self._vectors), self.pieces_of(average.computed_on)
+        if average.stale_params is not None:
+            current_params, stale_params = self.slice_views(self._params), self.slice_views(average.stale_params)
             return [
-                torch.addcmul(g, g * g, w - w_c, value=average.strength)
-                for g, w, w_c in zip(given[0], now, before, strict=True)
+                torch.addcmul(g, g * g, w - w_c, value=average.compensation)
+                for g, w, w_c in zip(gradients_by_source[0], current_params, stale_params, strict=True)
             ]
-        if len(given) == 1 and average.factor == 1.0:
-            return given[0]
-        return [_mean(gradients, average.shares, average.factor) for gradients in zip(*given, strict=True)]
+        if len(gradients_by_source) == 1 and average.scale == 1.0:
+            return gradients_by_source[0]
+        return [
+            _weighted_sum(gradients, average.weights, average.scale)
+            for gradients in zip(*gradients_by_source, strict=True)
+        ]
 
-    def unaveraged(self, average: Average) -> Unaveraged:
+    def unaveraged_dense(self, average: LazyAverage) -> UnaveragedGradients:
         """Returns the workers' gradients and their coefficients for steps.c, which averages them during the step."""
         hosts = [average]
-        if any(isinstance(one, Average) for one in average.sources):
-            hosts = [one if isinstance(one, Average) else Average([one], [1.0]) for one in average.sources]
-        if len(hosts) > 2 or average.computed_on is not None:
-            return Unaveraged([[self.dense(average)]])
-        gradients = [[one.gradient for one in host.sources if not isinstance(one, Average)] for host in hosts]
+        if any(isinstance(source, LazyAverage) for source in average.sources):
+            hosts = [
+                source if isinstance(source, LazyAverage) else LazyAverage([source], [1.0])
+                for source in average.sources
+            ]
+        if len(hosts) > 2 or average.stale_params is not None:
+            return UnaveragedGradients([[self.average_dense(average)]])
+        gradients = [
+            [source.gradient for source in host.sources if not isinstance(source, LazyAverage)] for host in hosts
+        ]
         key = tuple(tuple(map(id, host)) for host in gradients)
-        if key not in self._unaveraged:
-            flags = [getattr(one, "is_zero", None) for host in hosts for one in host.sources]
-            is_zero = [self._flags_of(one) for one in flags if one is not None]
-            pieces = [[self.pieces_of(one) for one in host] for host in gradients]
-            self._unaveraged[key] = Unaveraged(pieces, is_zero if len(is_zero) == len(flags) else ())
-        known = self._unaveraged[key]
-        known.set([share for host in hosts for share in host.shares], average.shares[-1], average.factor)
-        return known
+        if key not in self._unaveraged_cache:
+            flags = [getattr(source, "zero_block_flags", None) for host in hosts for source in host.sources]
+            is_zero = [self._slice_zero_flags(source) for source in flags if source is not None]
+            slices = [[self.slice_views(source) for source in host] for host in gradients]
+            self._unaveraged_cache[key] = UnaveragedGradients(slices, is_zero if len(is_zero) == len(flags) else ())
+        unaveraged = self._unaveraged_cache[key]
+        unaveraged.set_weights(
+            [weight for host in hosts for weight in host.weights], average.weights[-1], average.scale
+        )
+        return unaveraged
 
-    def _flags_of(self, is_zero: torch.Tensor) -> list[torch.Tensor]:
-        return [is_zero[(self._table.entries[one.param].offset + one.start) // ALIGN :] for one in self._pieces]
+    def _slice_zero_flags(self, is_zero: torch.Tensor) -> list[torch.Tensor]:
+        return [
+            is_zero[(self._layout.entries[param_slice.param_index].offset + param_slice.start) // ALIGN :]
+            for param_slice in self._slices
+        ]
 
-    def pieces_of(self, vectors: Vectors) -> list[torch.Tensor]:
+    def slice_views(self, vectors: FlatVectors) -> list[torch.Tensor]:
         """Returns a view of each parameter slice in ``vectors``: flat, [rows, row length], or in the parameter's
         shape.
         """
-        if id(vectors) not in self._aliases:
-            pieces = [self._alias(piece, vectors) for piece in self._pieces]
-            self._aliases[id(vectors)] = vectors, pieces  # keeps ``vectors`` alive, so its id stays unique
-        return self._aliases[id(vectors)][1]
+        if id(vectors) not in self._view_cache:
+            slices = [self._slice_view(param_slice, vectors) for param_slice in self._slices]
+            self._view_cache[id(vectors)] = vectors, slices  # keeps ``vectors`` alive, so its id stays unique
+        return self._view_cache[id(vectors)][1]
 
-    def _alias(self, piece: Piece, vectors: Vectors) -> torch.Tensor:
-        entry = self._table.entries[piece.param]
-        stop = min(piece.stop, entry.size) if entry.row else piece.stop
-        values = vectors[entry.vector][entry.offset + piece.start : entry.offset + stop]
-        if entry.row:
-            return values.view(-1, entry.row)
-        return values.as_strided(entry.shape, entry.stride, values.storage_offset()) if self._whole else values
+    def _slice_view(self, param_slice: ParamSlice, vectors: FlatVectors) -> torch.Tensor:
+        entry = self._layout.entries[param_slice.param_index]
+        stop = min(param_slice.stop, entry.numel) if entry.sparse_row_length else param_slice.stop
+        values = vectors[entry.vector_name][entry.offset + param_slice.start : entry.offset + stop]
+        if entry.sparse_row_length:
+            return values.view(-1, entry.sparse_row_length)
+        return values.as_strided(entry.shape, entry.stride, values.storage_offset()) if self._keep_shapes else values
 
-    def rows(self, average: Average) -> SparseGradient:
+    def average_sparse(self, average: LazyAverage) -> SparseGradient:
         """Returns the averaged sparse gradient of the table rows that this object covers, renumbered from 0."""
-        (piece,) = self._pieces
-        entry = self._table.entries[piece.param]
-        first, end = piece.start // entry.row, min(piece.stop, entry.size) // entry.row
-        whole = slice(entry.offset, entry.offset + entry.size)
-        if piece.param not in average.rows:
-            average.rows[piece.param] = [
-                SharedSparseGradient.at(source.rows[piece.param], source.gradient[entry.vector][whole], entry.row).rows
+        (param_slice,) = self._slices
+        entry = self._layout.entries[param_slice.param_index]
+        start_row, stop_row = (
+            param_slice.start // entry.sparse_row_length,
+            min(param_slice.stop, entry.numel) // entry.sparse_row_length,
+        )
+        param_range = slice(entry.offset, entry.offset + entry.numel)
+        if param_slice.param_index not in average.sparse_cache:
+            average.sparse_cache[param_slice.param_index] = [
+                EncodedSparseGradient.from_buffers(
+                    source.sparse_indices[param_slice.param_index],
+                    source.gradient[entry.vector_name][param_range],
+                    entry.sparse_row_length,
+                ).decoded
                 for source in average.sources
-                if not isinstance(source, Average)  # a nested Average (of one host) has only dense gradients
+                if not isinstance(source, LazyAverage)  # a nested Average (of one host) has only dense gradients
             ]
-        given = [sparse_gradients.between(source, first, end, entry.rows) for source in average.rows[piece.param]]
-        dtype = self._vectors[entry.vector].dtype
-        return given[0] if len(given) == 1 else sparse_gradients.average(given, average.shares, WIDE.get(dtype, dtype))
+        gradients_by_source = [
+            sparse_gradients.select_row_range(source, start_row, stop_row, entry.num_sparse_rows)
+            for source in average.sparse_cache[param_slice.param_index]
+        ]
+        dtype = self._params[entry.vector_name].dtype
+        return (
+            gradients_by_source[0]
+            if len(gradients_by_source) == 1
+            else sparse_gradients.weighted_sum(
+                gradients_by_source, average.weights, ACCUMULATION_DTYPES.get(dtype, dtype)
+            )
+        )
 
-    def pushed(self, average: Average) -> compiled.PushedRows | None:
+    def unaveraged_sparse(self, average: LazyAverage) -> compiled.UnaveragedSparseGradients | None:
         """Returns the workers' sparse gradients without averaging them, for a step that only adds rows to the table.
         Returns None if skipping the average could change the rounding, or if the C code is not compiled.
         """
-        (piece,) = self._pieces
-        entry = self._table.entries[piece.param]
-        sources = [one for one in average.sources if not isinstance(one, Average)]
-        areas = [source.rows[piece.param] for source in sources]
-        are_summed = len(areas) > 1 and any(int(area[0]) > 0 for area in areas)
-        if compiled.native is None or are_summed or len(sources) < len(average.sources):
+        (param_slice,) = self._slices
+        entry = self._layout.entries[param_slice.param_index]
+        sources = [source for source in average.sources if not isinstance(source, LazyAverage)]
+        index_buffers = [source.sparse_indices[param_slice.param_index] for source in sources]
+        are_summed = len(index_buffers) > 1 and any(int(index_buffer[0]) > 0 for index_buffer in index_buffers)
+        if compiled.c_library is None or are_summed or len(sources) < len(average.sources):
             return None
-        values = [source.gradient[entry.vector][entry.offset :] for source in sources]
-        first, end = piece.start // entry.row, min(piece.stop, entry.size) // entry.row
-        return compiled.PushedRows(areas, values, average.shares, first, end)
+        values = [source.gradient[entry.vector_name][entry.offset :] for source in sources]
+        start_row, stop_row = (
+            param_slice.start // entry.sparse_row_length,
+            min(param_slice.stop, entry.numel) // entry.sparse_row_length,
+        )
+        return compiled.UnaveragedSparseGradients(index_buffers, values, average.weights, start_row, stop_row)
 
 
-def _mean(gradients: Sequence[torch.Tensor], shares: Sequence[float], factor: float = 1.0) -> torch.Tensor:
-    """Returns the weighted sum of the gradients times ``factor``. Sums 16-bit gradients in 32 bits, and rounds once."""
+def _weighted_sum(gradients: Sequence[torch.Tensor], weights: Sequence[float], scale: float = 1.0) -> torch.Tensor:
+    """Returns the weighted sum of the gradients times ``scale``. Sums 16-bit gradients in 32 bits, and rounds once."""
     dtype = gradients[0].dtype
-    total = torch.empty_like(gradients[0], dtype=WIDE.get(dtype, dtype))
-    average_into(total, gradients, shares)
-    return (total if factor == 1.0 else total.mul_(factor)).to(dtype)
+    total = torch.empty_like(gradients[0], dtype=ACCUMULATION_DTYPES.get(dtype, dtype))
+    write_weighted_sum(total, gradients, weights)
+    return (total if scale == 1.0 else total.mul_(scale)).to(dtype)
 
 
-def average_into(total: torch.Tensor, gradients: Sequence[torch.Tensor], shares: Sequence[float]) -> None:
+def write_weighted_sum(total: torch.Tensor, gradients: Sequence[torch.Tensor], weights: Sequence[float]) -> None:
     """Writes the weighted sum of the gradients to ``total``, in the dtype of ``total``. Adds the gradients in their
     order. If there are only two gradients, ``total`` may be one of these tensors."""
     if total.dtype != gradients[0].dtype:
-        total.copy_(gradients[0]).mul_(shares[0])
+        total.copy_(gradients[0]).mul_(weights[0])
     elif len(gradients) == 2:
-        torch.lerp(gradients[0], gradients[1], shares[1], out=total)
+        torch.lerp(gradients[0], gradients[1], weights[1], out=total)
         return
     else:
-        torch.mul(gradients[0], shares[0], out=total)
-    for gradient, share in zip(gradients[1:], shares[1:], strict=True):
-        total.add_(gradient, alpha=share)
+        torch.mul(gradients[0], weights[0], out=total)
+    for gradient, weight in zip(gradients[1:], weights[1:], strict=True):
+        total.add_(gradient, alpha=weight)
 
 
-def average_over(kept: torch.Tensor, gradients: Sequence[torch.Tensor], shares: Sequence[float]) -> bool:
-    """Sets ``kept`` to the average of flat gradients. Returns True if that changed any bit."""
-    now = gradients[0] if len(gradients) == 1 else _mean(gradients, shares)
-    is_other = not same_bits(kept, now)
-    if is_other:
-        kept.copy_(now)
-    return is_other
+def store_average_if_changed(stored: torch.Tensor, gradients: Sequence[torch.Tensor], weights: Sequence[float]) -> bool:
+    """Sets ``stored`` to the average of flat gradients. Returns True if that changed any bit."""
+    mean = gradients[0] if len(gradients) == 1 else _weighted_sum(gradients, weights)
+    has_changed = not is_bitwise_equal(stored, mean)
+    if has_changed:
+        stored.copy_(mean)
+    return has_changed
 
 
-def counted_as(weights: Sequence[float], factors: Sequence[float]) -> Sequence[float]:
-    """Returns the unnormalized coefficients for averaging gradients: ``weights[i] * factors[i]``, or just ``weights``
-    if all factors are equal.
+def scaled_weights(weights: Sequence[float], clip_coefs: Sequence[float]) -> Sequence[float]:
+    """Returns the unnormalized coefficients for averaging gradients: ``weights[i] * clip_coefs[i]``, or just
+    ``weights`` if all factors are equal.
     """
-    if len(set(factors)) == 1:
+    if len(set(clip_coefs)) == 1:
         return weights
-    return [weight * factor for weight, factor in zip(weights, factors, strict=True)]
+    return [weight * clip_coef for weight, clip_coef in zip(weights, clip_coefs, strict=True)]
 
 
-def shares_of(weights: Sequence[float], factors: Sequence[float]) -> tuple[list[float], float]:
-    """Returns (shares, factor) such that factor * sum(share * g) is the weighted mean of the gradients g, each scaled
-    by its entry in ``factors``. The shares sum to one.
+def normalize_weights(weights: Sequence[float], clip_coefs: Sequence[float]) -> tuple[list[float], float]:
+    """Returns (w, scale) such that scale * sum(w * g) is the weighted mean of the gradients g, each scaled
+    by its entry in ``clip_coefs``. The weights w sum to one.
     """
-    counted = counted_as(weights, factors)
-    total = sum(counted)
-    factor = factors[0] if len(set(factors)) == 1 else total / sum(weights)
-    return [one / total for one in counted], factor
+    scaled = scaled_weights(weights, clip_coefs)
+    total = sum(scaled)
+    scale = clip_coefs[0] if len(set(clip_coefs)) == 1 else total / sum(weights)
+    return [weight / total for weight in scaled], scale
 
 
-def spans_of(table: FlatLayout, pieces: Sequence[Piece]) -> list[tuple[str, int, int]]:
+def dense_ranges(layout: FlatLayout, slices: Sequence[ParamSlice]) -> list[tuple[str, int, int]]:
     """Returns (vector name, start, stop) for the parameter slices with dense gradients, merging adjacent ones."""
-    spans: list[tuple[str, int, int]] = []
-    ends: dict[str, int] = {}
-    for piece in pieces:
-        entry = table.entries[piece.param]
-        if entry.row:
+    ranges: list[tuple[str, int, int]] = []
+    last_range_by_vector: dict[str, int] = {}
+    for param_slice in slices:
+        entry = layout.entries[param_slice.param_index]
+        if entry.sparse_row_length:
             continue
-        start, stop = entry.offset + piece.start, entry.offset + piece.stop
-        last = ends.get(entry.vector)
-        if last is not None and spans[last][2] == start:
-            spans[last] = (entry.vector, spans[last][1], stop)
+        start, stop = entry.offset + param_slice.start, entry.offset + param_slice.stop
+        last = last_range_by_vector.get(entry.vector_name)
+        if last is not None and ranges[last][2] == start:
+            ranges[last] = (entry.vector_name, ranges[last][1], stop)
         else:
-            ends[entry.vector] = len(spans)
-            spans.append((entry.vector, start, stop))
-    return spans
+            last_range_by_vector[entry.vector_name] = len(ranges)
+            ranges.append((entry.vector_name, start, stop))
+    return ranges

@@ -1,4 +1,4 @@
-"""Calls the C code in this folder. If hatch_build.py has not compiled it, torch does the same work."""
+"""Calls the C code in this directory. If hatch_build.py has not compiled it, torch does the same work."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 import torch
 
-_DTYPES = {torch.float32: "float32", torch.float64: "float64"}
+_DTYPE_NAMES = {torch.float32: "float32", torch.float64: "float64"}
 
 
-class _Average(ctypes.Structure):
+class _AverageStruct(ctypes.Structure):
     _fields_ = (
         ("values", ctypes.c_void_p),
         ("is_zero", ctypes.c_void_p),
@@ -23,7 +23,7 @@ class _Average(ctypes.Structure):
     )
 
 
-class _Source(ctypes.Structure):
+class _SparseSourceStruct(ctypes.Structure):
     _fields_ = (
         ("numbers", ctypes.c_void_p),
         ("values", ctypes.c_void_p),
@@ -32,42 +32,56 @@ class _Source(ctypes.Structure):
     )
 
 
-def _load() -> ctypes.CDLL | None:
-    at, number = ctypes.c_void_p, ctypes.c_int64
+def _load_library() -> ctypes.CDLL | None:
+    pointer, int64 = ctypes.c_void_p, ctypes.c_int64
     try:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
-        library.paceline_step.argtypes = [at, at, number, at, number, at, at]
-        library.paceline_write_gradients.argtypes = [at, at, number]
+        library.paceline_step.argtypes = [pointer, pointer, int64, pointer, int64, pointer, pointer]
+        library.paceline_write_gradients.argtypes = [pointer, pointer, int64]
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
-    library.paceline_save.argtypes = [at, number, at, number, number, number, at, at]
-    library.paceline_stamp.argtypes = [at, at, number, number, number, number]
-    for name in _DTYPES.values():
-        getattr(library, f"paceline_add_{name}").argtypes = [at, number, at, number, number, number, ctypes.c_double]
+    library.paceline_save.argtypes = [pointer, int64, pointer, int64, int64, int64, pointer, pointer]
+    library.paceline_stamp.argtypes = [pointer, pointer, int64, int64, int64, int64]
+    for name in _DTYPE_NAMES.values():
+        getattr(library, f"paceline_add_{name}").argtypes = [
+            pointer,
+            int64,
+            pointer,
+            int64,
+            int64,
+            int64,
+            ctypes.c_double,
+        ]
         for kind in ("adagrad", "adam"):
             step = getattr(library, f"paceline_{kind}_{name}")
-            step.argtypes = [at, at, at, number, number, at, at, number, *[ctypes.c_double] * 4]
-    library.paceline_save.restype = library.paceline_write_gradients.restype = number
+            step.argtypes = [pointer, pointer, pointer, int64, int64, pointer, pointer, int64, *[ctypes.c_double] * 4]
+    library.paceline_save.restype = library.paceline_write_gradients.restype = int64
     return library
 
 
-native = _load()
+c_library = _load_library()
 
 
-def step(kind: str, tensors: Sequence[torch.Tensor], indices: torch.Tensor, values: torch.Tensor, *how: float) -> None:
-    """Applies a sparse Adagrad or Adam step (``kind``) to ``tensors``: a table and its two state tensors.
+def sparse_optimizer_step(
+    algorithm: str,
+    tensors: Sequence[torch.Tensor],
+    indices: torch.Tensor,
+    values: torch.Tensor,
+    *hyperparameters: float,
+) -> None:
+    """Applies a sparse Adagrad or Adam step (``algorithm``) to ``tensors``: a table and its two state tensors.
 
-    ``values`` [n, row length] is the gradient of the rows ``indices`` int64[n], which are unique. ``how``: learning
-    rate, eps, 1 - beta1 and 1 - beta2.
+    ``values`` [n, row length] is the gradient of the rows ``indices`` int64[n], which are unique. ``hyperparameters``:
+    learning rate, eps, 1 - beta1 and 1 - beta2.
     """
     table, indices, values = tensors[0], indices.contiguous(), values.contiguous()
-    assert all(one.is_contiguous() and one.dtype == values.dtype for one in tensors)
-    places = [one.data_ptr() for one in tensors]
-    call = getattr(native, f"paceline_{kind}_{_DTYPES[table.dtype]}")
-    call(*places, len(table), table.shape[1], indices.data_ptr(), values.data_ptr(), len(indices), *how)
+    assert all(tensor.is_contiguous() and tensor.dtype == values.dtype for tensor in tensors)
+    addresses = [tensor.data_ptr() for tensor in tensors]
+    call = getattr(c_library, f"paceline_{algorithm}_{_DTYPE_NAMES[table.dtype]}")
+    call(*addresses, len(table), table.shape[1], indices.data_ptr(), values.data_ptr(), len(indices), *hyperparameters)
 
 
-class Unaveraged:
+class UnaveragedGradients:
     """The workers' gradients, which steps.c averages while it updates the parameters; with two hosts, per host first.
 
     ``gradients``: float32 tensors by host, worker and parameter slice. ``is_zero``: by worker and slice, flags for the
@@ -77,69 +91,81 @@ class Unaveraged:
     def __init__(
         self, gradients: Sequence[Sequence[Sequence[torch.Tensor]]], is_zero: Sequence[Sequence[torch.Tensor]] = ()
     ) -> None:
-        self._held = gradients, is_zero  # keeps the tensors alive: C has only their addresses
+        self._keepalive = gradients, is_zero  # keeps the tensors alive: C has only their addresses
         sources = [source for host in gradients for source in host]
-        pieces, counts = len(sources[0]), [*map(len, gradients), 0][:2]
-        self._values = (ctypes.c_void_p * (len(sources) * pieces))(
-            *(one.data_ptr() for all_ in sources for one in all_)
+        num_slices, counts = len(sources[0]), [*map(len, gradients), 0][:2]
+        self._gradient_pointers = (ctypes.c_void_p * (len(sources) * num_slices))(
+            *(tensor.data_ptr() for source in sources for tensor in source)
         )
-        flags = [one.data_ptr() for source in is_zero for one in source]
-        self._is_zero = (ctypes.c_void_p * len(self._values))(*flags)
-        self._shares = (ctypes.c_float * len(sources))()
-        at = ctypes.addressof
-        self._average = _Average(
-            at(self._values), at(self._is_zero), at(self._shares), pieces, (ctypes.c_int64 * 2)(*counts), 0.0, 1.0
+        flags = [tensor.data_ptr() for source in is_zero for tensor in source]
+        self._zero_flag_pointers = (ctypes.c_void_p * len(self._gradient_pointers))(*flags)
+        self._weights = (ctypes.c_float * len(sources))()
+        addressof = ctypes.addressof
+        self._struct = _AverageStruct(
+            addressof(self._gradient_pointers),
+            addressof(self._zero_flag_pointers),
+            addressof(self._weights),
+            num_slices,
+            (ctypes.c_int64 * 2)(*counts),
+            0.0,
+            1.0,
         )
-        self.place = at(self._average)
+        self.struct_address = addressof(self._struct)
 
-    def set(self, shares: Sequence[float], share: float = 0.0, factor: float = 1.0) -> None:
-        """Sets the averaging coefficients: ``shares`` for each worker within its host, and ``share`` for the second
-        host. ``factor`` scales the result.
+    def set_weights(self, weights: Sequence[float], second_host_weight: float = 0.0, scale: float = 1.0) -> None:
+        """Sets the averaging coefficients: ``weights`` for each worker within its host, and ``second_host_weight`` for
+        the second host. ``scale`` scales the result.
         """
-        self._shares[:] = list(shares)
-        self._average.share, self._average.factor = share, factor
+        self._weights[:] = list(weights)
+        self._struct.share, self._struct.factor = second_host_weight, scale
 
 
-class PushedRows:
-    """Several workers' sparse gradients for rows ``[first, stop)`` of a table. The per-row tensors ``table`` and
-    ``stamps`` that its methods take must begin at row ``first``.
+class UnaveragedSparseGradients:
+    """Several workers' sparse gradients for rows ``[start, stop)`` of a table. The per-row tensors ``table`` and
+    ``stamps`` that its methods take must begin at row ``start``.
     """
 
     def __init__(
         self,
-        areas: Sequence[torch.Tensor],
+        index_buffers: Sequence[torch.Tensor],
         values: Sequence[torch.Tensor],
-        shares: Sequence[float],
-        first: int,
+        weights: Sequence[float],
+        start: int,
         stop: int,
     ) -> None:
-        counts = [abs(int(area[0])) for area in areas]
-        self.most = sum(counts)  # upper bound for the number of rows that change
-        self._range = len(areas), first, stop
-        self._held = areas, values  # keeps the tensors alive: C has only their addresses
-        self._sources = (_Source * len(areas))(
+        counts = [abs(int(index_buffer[0])) for index_buffer in index_buffers]
+        self.max_rows = sum(counts)  # upper bound for the number of rows that change
+        self._count_and_row_range = len(index_buffers), start, stop
+        self._keepalive = index_buffers, values  # keeps the tensors alive: C has only their addresses
+        self._source_structs = (_SparseSourceStruct * len(index_buffers))(
             *(
-                _Source(area.data_ptr() + area.itemsize, value.data_ptr(), count, share)
-                for area, value, count, share in zip(areas, values, counts, shares, strict=True)
+                _SparseSourceStruct(index_buffer.data_ptr() + index_buffer.itemsize, value.data_ptr(), count, weight)
+                for index_buffer, value, count, weight in zip(index_buffers, values, counts, weights, strict=True)
             )
         )
 
-    def save(self, table: torch.Tensor, kept: torch.Tensor, saved: torch.Tensor) -> int:
-        """Copies the rows that ``add`` will change to ``saved``, and their numbers to ``kept``. Returns how many."""
-        assert native is not None
-        size = table.stride(0) * table.itemsize
-        count: int = native.paceline_save(
-            table.data_ptr(), size, self._sources, *self._range, kept.data_ptr(), saved.data_ptr()
+    def back_up_rows(self, table: torch.Tensor, saved_indices: torch.Tensor, saved_rows: torch.Tensor) -> int:
+        """Copies the rows that ``add_to_table`` will change to ``saved_rows``, and their indices to ``saved_indices``.
+        Returns how many."""
+        assert c_library is not None
+        row_bytes = table.stride(0) * table.itemsize
+        count: int = c_library.paceline_save(
+            table.data_ptr(),
+            row_bytes,
+            self._source_structs,
+            *self._count_and_row_range,
+            saved_indices.data_ptr(),
+            saved_rows.data_ptr(),
         )
         return count
 
-    def stamp(self, stamps: torch.Tensor, stamp: int) -> None:
-        """Records the step number ``stamp`` in ``stamps`` for each row that ``add`` will change."""
-        assert native is not None
-        native.paceline_stamp(stamps.data_ptr(), self._sources, *self._range, stamp)
+    def set_row_versions(self, row_versions: torch.Tensor, step: int) -> None:
+        """Records the step number ``step`` in ``row_versions`` for each row that ``add_to_table`` will change."""
+        assert c_library is not None
+        c_library.paceline_stamp(row_versions.data_ptr(), self._source_structs, *self._count_and_row_range, step)
 
-    def add(self, table: torch.Tensor, rate: float) -> None:
+    def add_to_table(self, table: torch.Tensor, rate: float) -> None:
         """Adds each worker's sparse gradient to the table in rank order, times ``rate`` and its averaging weight."""
-        assert native is not None
-        add = getattr(native, f"paceline_add_{_DTYPES[table.dtype]}")
-        add(table.data_ptr(), table.stride(0), self._sources, *self._range, rate)
+        assert c_library is not None
+        add = getattr(c_library, f"paceline_add_{_DTYPE_NAMES[table.dtype]}")
+        add(table.data_ptr(), table.stride(0), self._source_structs, *self._count_and_row_range, rate)

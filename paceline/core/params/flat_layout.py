@@ -2,7 +2,7 @@
 
 There is one flat vector per dtype, and one more per dtype for parameters with sparse gradients, which are never copied
 as a whole. Every parameter starts at a multiple of ALIGN values, so that vectorised kernels have no remainder. Workers
-compare their tables, and send them to parameter servers.
+compare their layouts, and send them to parameter servers.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from torch import nn, optim
 from torch._subclasses import FakeTensor
 
 from paceline.errors import ConfigError
-from paceline.protocol.partition import ALIGN, padded
+from paceline.protocol.partition import ALIGN, padded_size
 
-WINDOW = "_paceline_window"  # name of the attribute that marks the weight of a ``paceline.Embedding``
-DTYPES = {
+ACTIVE_ROWS_ATTRIBUTE = "_paceline_window"  # name of the attribute that marks the weight of a ``paceline.Embedding``
+DTYPES_BY_NAME = {
     "float32": torch.float32,
     "float64": torch.float64,
     "bfloat16": torch.bfloat16,
@@ -36,64 +36,65 @@ DTYPES = {
     "uint8": torch.uint8,
     "bool": torch.bool,
 }
-_NAMES = {dtype: name for name, dtype in DTYPES.items()}
-_ROWS = " rows"
+_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES_BY_NAME.items()}
+_SPARSE_SUFFIX = " rows"
 
 
 class ParameterEntry(msgspec.Struct, frozen=True):
-    """A parameter's location in a flat vector: ``size`` values from ``offset``, with this ``stride``.
+    """A parameter's location in a flat vector: ``numel`` values from ``offset``, with this ``stride``.
 
-    ``row``: the length of a table's rows if the gradient is sparse (core/params/sparse_gradients.py), 0 if it is dense.
+    ``sparse_row_length``: the length of a table's rows if the gradient is sparse (core/params/sparse_gradients.py), 0
+    if it is dense.
     """
 
     name: str
     shape: tuple[int, ...]
     stride: tuple[int, ...]
     dtype: str
-    group: int
+    group_index: int
     offset: int
-    size: int
-    row: int = 0
+    numel: int
+    sparse_row_length: int = 0
 
     @property
-    def vector(self) -> str:
-        return self.dtype + _ROWS if self.row else self.dtype
+    def vector_name(self) -> str:
+        return self.dtype + _SPARSE_SUFFIX if self.sparse_row_length else self.dtype
 
     @property
-    def grain(self) -> int:
+    def alignment(self) -> int:
         """The parameter may be divided only at multiples of this many values, so that rows stay whole."""
-        return math.lcm(ALIGN, self.row or 1)
+        return math.lcm(ALIGN, self.sparse_row_length or 1)
 
     @property
-    def rows(self) -> int:
-        return self.size // self.row if self.row else 0
+    def num_sparse_rows(self) -> int:
+        return self.numel // self.sparse_row_length if self.sparse_row_length else 0
 
 
 class FlatLayout(msgspec.Struct, frozen=True):
-    """The layout of an optimizer's parameters in flat vectors. ``sizes``: each vector's padded length, by name. The
-    name is the dtype, plus " rows" for parameters with sparse gradients.
+    """The layout of an optimizer's parameters in flat vectors. ``vector_sizes``: each vector's padded length, by name.
+    The name is the dtype, plus " rows" for parameters with sparse gradients.
     """
 
     entries: tuple[ParameterEntry, ...]
-    sizes: dict[str, int]
+    vector_sizes: dict[str, int]
 
     @property
     def numel(self) -> int:
-        return sum(entry.size for entry in self.entries)
+        return sum(entry.numel for entry in self.entries)
 
     @property
-    def dense_sizes(self) -> dict[str, int]:
-        return {vector: size for vector, size in self.sizes.items() if not vector.endswith(_ROWS)}
+    def dense_vector_sizes(self) -> dict[str, int]:
+        return {vector: size for vector, size in self.vector_sizes.items() if not vector.endswith(_SPARSE_SUFFIX)}
 
     def offsets_bytes(self) -> dict[str, int]:
-        return lay_out(self.sizes)
+        return vector_offsets_bytes(self.vector_sizes)
 
-    def view(self, entry: ParameterEntry, vector: torch.Tensor) -> torch.Tensor:
+    def param_view(self, entry: ParameterEntry, vector: torch.Tensor) -> torch.Tensor:
         """Returns a view of the parameter in its flat ``vector``, in the parameter's own shape."""
         return vector.as_strided(entry.shape, entry.stride, vector.storage_offset() + entry.offset)
 
 
-def decode(data: bytes) -> FlatLayout:
+def decode_layout(data: bytes) -> FlatLayout:
     """Decodes the parameter layout that another process has sent. Raises ConfigError if it is invalid."""
     try:
         return msgspec.msgpack.decode(data, type=FlatLayout)
@@ -101,38 +102,38 @@ def decode(data: bytes) -> FlatLayout:
         raise ConfigError(f"received an invalid list of parameters: {error}") from None
 
 
-def zeros(shape: tuple[int, ...], stride: tuple[int, ...], dtype: str) -> torch.Tensor:
-    return torch.empty_strided(shape, stride, dtype=DTYPES[dtype]).zero_()
+def zeros_strided(shape: tuple[int, ...], stride: tuple[int, ...], dtype: str) -> torch.Tensor:
+    return torch.empty_strided(shape, stride, dtype=DTYPES_BY_NAME[dtype]).zero_()
 
 
-def lay_out(sizes: dict[str, int]) -> dict[str, int]:
+def vector_offsets_bytes(sizes: dict[str, int]) -> dict[str, int]:
     """Returns each vector's offset in bytes, if all are stored one after the other. The key "" has the total size."""
-    place, offsets = 0, {}
+    offset, offsets = 0, {}
     for vector, size in sizes.items():
-        offsets[vector] = place
-        place += size * vector_dtype(vector).itemsize
-        place += -place % 64
-    return offsets | {"": place}
+        offsets[vector] = offset
+        offset += size * vector_dtype(vector).itemsize
+        offset += -offset % 64
+    return offsets | {"": offset}
 
 
 def vector_dtype(vector: str) -> torch.dtype:
-    return DTYPES[vector.removesuffix(_ROWS)]
+    return DTYPES_BY_NAME[vector.removesuffix(_SPARSE_SUFFIX)]
 
 
 def dtype_name(dtype: torch.dtype, what: str) -> str:
-    name = _NAMES.get(dtype)
+    name = _DTYPE_NAMES.get(dtype)
     if name is None:
-        raise ConfigError(f"{what} has dtype {dtype}; it must be one of: {', '.join(DTYPES)}")
+        raise ConfigError(f"{what} has dtype {dtype}; it must be one of: {', '.join(DTYPES_BY_NAME)}")
     return name
 
 
-def tabulate(tensors: Iterable[tuple[str, int, torch.Tensor]], with_rows: Container[int] = ()) -> FlatLayout:
-    """Lays out ``tensors``, given as (name, parameter group, tensor), in flat vectors. ``with_rows``: ids of tensors
+def build_layout(tensors: Iterable[tuple[str, int, torch.Tensor]], sparse_ids: Container[int] = ()) -> FlatLayout:
+    """Lays out ``tensors``, given as (name, parameter group, tensor), in flat vectors. ``sparse_ids``: ids of tensors
     with sparse gradients, which must be 2-D and contiguous. Raises ConfigError if workers cannot share a tensor.
     """
     entries: list[ParameterEntry] = []
     sizes: dict[str, int] = {}
-    spans: list[tuple[int, int, str]] = []
+    address_ranges: list[tuple[int, int, str]] = []
     for name, group, tensor in tensors:
         if isinstance(tensor, nn.parameter.UninitializedParameter | nn.parameter.UninitializedBuffer):
             raise ConfigError(
@@ -145,22 +146,22 @@ def tabulate(tensors: Iterable[tuple[str, int, torch.Tensor]], with_rows: Contai
                 f"parameter {name} has layout {tensor.layout}; it must be dense (torch.strided)",
                 fix="convert it before run.wrap: nn.Parameter(tensor.to_dense())",
             )
-        spans.append((*_span(tensor), name))
+        address_ranges.append((*_address_range(tensor), name))
         shape, stride = tuple(tensor.shape), dense_stride(tensor)
-        row = shape[1] if id(tensor) in with_rows else 0
-        vector = dtype + _ROWS if row else dtype
+        row_length = shape[1] if id(tensor) in sparse_ids else 0
+        vector = dtype + _SPARSE_SUFFIX if row_length else dtype
         offset = sizes.get(vector, 0)
-        entries.append(ParameterEntry(name, shape, stride, dtype, group, offset, tensor.numel(), row))
-        sizes[vector] = offset + padded(tensor.numel())
-    _check_apart(spans)
+        entries.append(ParameterEntry(name, shape, stride, dtype, group, offset, tensor.numel(), row_length))
+        sizes[vector] = offset + padded_size(tensor.numel())
+    _check_no_overlap(address_ranges)
     return FlatLayout(tuple(entries), sizes)
 
 
-def same_bits(a: torch.Tensor, b: torch.Tensor) -> bool:
+def is_bitwise_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
     """True if two tensors of the same dtype are bitwise equal. Three times as fast as torch.equal."""
     if a.device.type != "cpu" or b.device.type != "cpu" or not (a.is_contiguous() and b.is_contiguous()):
         return a.device == b.device and torch.equal(a, b)
-    return a.nbytes == b.nbytes and memcmp()(a.data_ptr(), b.data_ptr(), a.nbytes) == 0
+    return a.nbytes == b.nbytes and load_memcmp()(a.data_ptr(), b.data_ptr(), a.nbytes) == 0
 
 
 def checksum(tensor: torch.Tensor) -> int:
@@ -169,14 +170,14 @@ def checksum(tensor: torch.Tensor) -> int:
 
 
 @cache
-def memcmp() -> Callable[[int, int, int], int]:
+def load_memcmp() -> Callable[[int, int, int], int]:
     """Returns C's memcmp. Cached, since looking up the symbol takes longer than comparing 100 KB."""
     compare = ctypes.CDLL(None).memcmp
     compare.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
     return compare
 
 
-def _span(tensor: torch.Tensor) -> tuple[int, int]:
+def _address_range(tensor: torch.Tensor) -> tuple[int, int]:
     """Returns the start and end address of a tensor's memory. If the tensor has gaps between its values, such as a
     column of a matrix, includes only the first value. Returns (0, 0) for a FakeTensor, which has no memory."""
     if isinstance(tensor, FakeTensor):
@@ -186,42 +187,42 @@ def _span(tensor: torch.Tensor) -> tuple[int, int]:
     return tensor.data_ptr(), tensor.data_ptr() + values * tensor.element_size()
 
 
-def _check_apart(spans: list[tuple[int, int, str]]) -> None:
+def _check_no_overlap(address_ranges: list[tuple[int, int, str]]) -> None:
     """Raises ConfigError if two parameters share memory: each would get its own copy, and the copies would diverge."""
-    last_stop, last = 0, ""
-    for start, stop, name in sorted(span for span in spans if span[0] < span[1]):
+    last_stop, last_name = 0, ""
+    for start, stop, name in sorted(span for span in address_ranges if span[0] < span[1]):
         if start < last_stop:
             raise ConfigError(
-                f"parameters {last} and {name} are two Parameter objects with the same memory",
+                f"parameters {last_name} and {name} are two Parameter objects with the same memory",
                 fix="tie weights by assigning the same Parameter: decoder.weight = encoder.weight",
             )
         if stop > last_stop:
-            last_stop, last = stop, name
+            last_stop, last_name = stop, name
 
 
-def differences(mine: FlatLayout, other: FlatLayout, mine_is: str, other_is: str) -> str:
+def describe_mismatch(layout: FlatLayout, other: FlatLayout, label: str, other_label: str) -> str:
     """Describes the first difference between two workers' parameter layouts. Returns "" if they are equal."""
-    for a, b in zip(mine.entries, other.entries, strict=False):
+    for a, b in zip(layout.entries, other.entries, strict=False):
         if a != b:
-            its, others = _described(a, b), _described(b, a)
-            if its == others:
-                return f"{a.name} has another memory layout on {mine_is} than on {other_is}"
-            return f"{its} on {mine_is}, {others} on {other_is}"
-    if len(mine.entries) != len(other.entries):
-        return f"{len(mine.entries)} parameters on {mine_is}, {len(other.entries)} on {other_is}"
+            text, other_text = _format_entry(a, b), _format_entry(b, a)
+            if text == other_text:
+                return f"{a.name} has another memory layout on {label} than on {other_label}"
+            return f"{text} on {label}, {other_text} on {other_label}"
+    if len(layout.entries) != len(other.entries):
+        return f"{len(layout.entries)} parameters on {label}, {len(other.entries)} on {other_label}"
     return ""
 
 
-def _described(entry: ParameterEntry, other: ParameterEntry) -> str:
-    rows = " with sparse gradients" if entry.row else ""
-    group = f" in parameter group {entry.group}" if entry.group != other.group else ""
+def _format_entry(entry: ParameterEntry, other: ParameterEntry) -> str:
+    rows = " with sparse gradients" if entry.sparse_row_length else ""
+    group = f" in parameter group {entry.group_index}" if entry.group_index != other.group_index else ""
     return f"{entry.name} {list(entry.shape)} {entry.dtype}{rows}{group}"
 
 
-def trained_by(optimizer: optim.Optimizer) -> list[tuple[int, nn.Parameter]]:
-    """Returns (parameter group's number, parameter) for all parameters that the optimizer trains."""
-    numbered = [(number, p) for number, group in enumerate(optimizer.param_groups) for p in group["params"]]
-    return [(number, p) for number, p in numbered if not is_frozen(p)]
+def trainable_parameters(optimizer: optim.Optimizer) -> list[tuple[int, nn.Parameter]]:
+    """Returns (parameter group's index, parameter) for all parameters that the optimizer trains."""
+    indexed = [(group_index, p) for group_index, group in enumerate(optimizer.param_groups) for p in group["params"]]
+    return [(group_index, p) for group_index, p in indexed if not is_excluded_from_layout(p)]
 
 
 def is_remote(tensor: torch.Tensor) -> bool:
@@ -229,26 +230,34 @@ def is_remote(tensor: torch.Tensor) -> bool:
     return getattr(tensor, "is_remote", False)
 
 
-def is_window(tensor: torch.Tensor) -> bool:
+def is_active_rows_weight(tensor: torch.Tensor) -> bool:
     """True for the ``weight`` of a ``paceline.Embedding``, which holds only the rows looked up in the current step."""
-    return hasattr(tensor, WINDOW)
+    return hasattr(tensor, ACTIVE_ROWS_ATTRIBUTE)
 
 
-def is_frozen(parameter: nn.Parameter) -> bool:
+def is_excluded_from_layout(parameter: nn.Parameter) -> bool:
     """True if the parameter is not kept in the run's shared memory: it gets no gradient, or is stored elsewhere."""
-    return is_remote(parameter) or is_window(parameter) or (not parameter.requires_grad and parameter.grad is None)
+    return (
+        is_remote(parameter)
+        or is_active_rows_weight(parameter)
+        or (not parameter.requires_grad and parameter.grad is None)
+    )
 
 
-def names_of(tensors: Iterable[torch.Tensor], models: Iterable[nn.Module]) -> dict[int, str]:
+def unique_parameter_names(tensors: Iterable[torch.Tensor], models: Iterable[nn.Module]) -> dict[int, str]:
     """Returns id -> name for those ``tensors`` that are parameters of the models. The names are unique, since
     checkpoints store tensors by name: a model that repeats an earlier model's name gets a prefix, as in
     ``model1.0.weight``."""
-    wanted = {id(tensor) for tensor in tensors}
+    tensor_ids = {id(tensor) for tensor in tensors}
     names: dict[int, str] = {}
-    for place, model in enumerate(models):
-        own = {id(one): name for name, one in model.named_parameters() if id(one) in wanted and id(one) not in names}
-        prefix = "" if set(names.values()).isdisjoint(own.values()) else f"model{place}."
-        names |= {key: prefix + name for key, name in own.items()}
+    for model_index, model in enumerate(models):
+        model_names = {
+            id(parameter): name
+            for name, parameter in model.named_parameters()
+            if id(parameter) in tensor_ids and id(parameter) not in names
+        }
+        prefix = "" if set(names.values()).isdisjoint(model_names.values()) else f"model{model_index}."
+        names |= {key: prefix + name for key, name in model_names.items()}
     return names
 
 

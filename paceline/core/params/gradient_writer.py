@@ -11,10 +11,10 @@ from paceline.core.params import compiled
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.protocol.partition import ALIGN
 
-VECTOR = "float32"
+VECTOR_NAME = "float32"
 
 
-class _Place(ctypes.Structure):
+class _DestinationStruct(ctypes.Structure):
     _fields_ = (("values", ctypes.c_void_p), ("is_zero", ctypes.c_void_p), ("size", ctypes.c_int64))
 
 
@@ -23,32 +23,40 @@ class GradientWriter:
     of ``vector`` that is known to be all zeros. Other code that writes to the vector must first clear these flags.
     """
 
-    def __init__(self, table: FlatLayout, vector: torch.Tensor, is_zero: torch.Tensor) -> None:
-        self.params = [index for index, entry in enumerate(table.entries) if entry.vector == VECTOR]
-        entries = [table.entries[index] for index in self.params]
+    def __init__(self, layout: FlatLayout, vector: torch.Tensor, is_zero: torch.Tensor) -> None:
+        self.param_indices = [index for index, entry in enumerate(layout.entries) if entry.vector_name == VECTOR_NAME]
+        entries = [layout.entries[index] for index in self.param_indices]
         self._strides = [entry.stride for entry in entries]
-        self._held = vector, is_zero  # keeps the tensors alive: C has only their addresses
-        values, zeros = vector.data_ptr(), is_zero.data_ptr()
-        places = [
-            _Place(values + one.offset * vector.itemsize, zeros + one.offset // ALIGN, one.size) for one in entries
+        self._keepalive = vector, is_zero  # keeps the tensors alive: C has only their addresses
+        values_address, flags_address = vector.data_ptr(), is_zero.data_ptr()
+        destinations = [
+            _DestinationStruct(
+                values_address + entry.offset * vector.itemsize, flags_address + entry.offset // ALIGN, entry.numel
+            )
+            for entry in entries
         ]
-        self._places, self._sources = (_Place * len(places))(*places), (ctypes.c_void_p * len(places))()
+        self._destinations, self._source_pointers = (
+            (_DestinationStruct * len(destinations))(*destinations),
+            (ctypes.c_void_p * len(destinations))(),
+        )
 
     def write(self, gradients: Sequence[torch.Tensor | None]) -> bool | None:
         """Copies the gradients, one per parameter, and returns True if all values are finite. Writes nothing and
         returns None unless each is a plain float32 CPU tensor with its parameter's strides.
         """
-        assert compiled.native is not None
+        assert compiled.c_library is not None
         sources: list[ctypes.c_void_p | int | None] = []
-        for param, stride in zip(self.params, self._strides, strict=True):
+        for param, stride in zip(self.param_indices, self._strides, strict=True):
             gradient = gradients[param]
-            if gradient is not None and not _fits(gradient, stride):
+            if gradient is not None and not _is_supported_gradient(gradient, stride):
                 return None
             sources.append(None if gradient is None else gradient.data_ptr())
-        self._sources[:] = sources
-        return bool(compiled.native.paceline_write_gradients(self._places, self._sources, len(sources)))
+        self._source_pointers[:] = sources
+        return bool(
+            compiled.c_library.paceline_write_gradients(self._destinations, self._source_pointers, len(sources))
+        )
 
 
-def _fits(gradient: torch.Tensor, stride: tuple[int, ...]) -> bool:
+def _is_supported_gradient(gradient: torch.Tensor, stride: tuple[int, ...]) -> bool:
     is_plain = type(gradient) is torch.Tensor and gradient.layout is torch.strided and gradient.is_cpu
     return is_plain and gradient.dtype is torch.float32 and gradient.stride() == stride and not gradient.is_neg()

@@ -21,7 +21,7 @@ from torch import optim
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.errors import ConfigError
 
-ELEMENTWISE = (
+ELEMENTWISE_OPTIMIZERS = (
     optim.SGD,
     optim.Adam,
     optim.AdamW,
@@ -35,21 +35,21 @@ ELEMENTWISE = (
     optim.Rprop,
     optim.SparseAdam,
 )
-_BY_PARAMETER = tuple(getattr(optim, name) for name in ("Adafactor", "Muon") if hasattr(optim, name))
+_PER_PARAMETER_OPTIMIZERS = tuple(getattr(optim, name) for name in ("Adafactor", "Muon") if hasattr(optim, name))
 _FUSED_ON_CPU = (optim.SGD, optim.Adam, optim.AdamW, optim.Adagrad)
 # torch 2.13's fused SGD on the CPU does not update bfloat16 and float16 parameters.
 _FUSED_DTYPES = (torch.float32, torch.float64)
-Group = dict[str, Any]
-MakeForGroups = Callable[[list[Group]], optim.Optimizer]
+ParamGroup = dict[str, Any]
+OptimizerFromGroups = Callable[[list[ParamGroup]], optim.Optimizer]
 
 
-class StateItem(msgspec.Struct, frozen=True):
+class OptimizerStateItem(msgspec.Struct, frozen=True):
     """One item of the state that an optimizer keeps for a parameter, such as a moment of Adam.
 
     ``kind``: "like" (a tensor with the parameter's shape), "tensor" (any other tensor), "int" or "float".
     """
 
-    param: int
+    param_index: int
     key: str
     kind: str
     dtype: str
@@ -58,27 +58,35 @@ class StateItem(msgspec.Struct, frozen=True):
 
 def is_elementwise(optimizer_class: type) -> bool:
     """True if the optimizer updates each value independently, so parameters can be sliced. False for subclasses."""
-    return optimizer_class in ELEMENTWISE
+    return optimizer_class in ELEMENTWISE_OPTIMIZERS
 
 
-def steps_together(optimizer_class: type) -> bool:
+def needs_unsharded_step(optimizer_class: type) -> bool:
     """True for third-party and custom optimizer classes, which must update all parameters in one call
     (unsharded_step.py)."""
-    return optimizer_class not in (*ELEMENTWISE, *_BY_PARAMETER)
+    return optimizer_class not in (*ELEMENTWISE_OPTIMIZERS, *_PER_PARAMETER_OPTIMIZERS)
 
 
-def check(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
+def check_optimizer(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
     """Raises ConfigError for an optimizer that workers cannot share."""
-    if any(hasattr(parameter, "to_local") for parameter in parameters_in(optimizer)):
+    if any(hasattr(parameter, "to_local") for parameter in parameter_set(optimizer)):
         raise ConfigError(
             "each process has only a part of the model's parameters, as after fully_shard",
             why="FSDP2 trains by itself, with torchrun; a paceline worker needs whole parameters",
             fix="remove fully_shard; if the model is too large for one process: --layout pipeline:2",
         )
-    if servers and steps_together(type(optimizer)):
-        sent = [attributes(optimizer), *settings(optimizer)]
-        kept = [own_attributes(optimizer), *(group.keys() - _NOT_SETTINGS for group in optimizer.param_groups)]
-        missing = [name for names, known in zip(kept, sent, strict=True) for name in names if name not in known]
+    if servers and needs_unsharded_step(type(optimizer)):
+        serializable = [serializable_attributes(optimizer), *get_hyperparameters(optimizer)]
+        required = [
+            custom_attribute_names(optimizer),
+            *(group.keys() - _PARAM_KEYS for group in optimizer.param_groups),
+        ]
+        missing = [
+            name
+            for names, available in zip(required, serializable, strict=True)
+            for name in names
+            if name not in available
+        ]
         if missing:
             raise ConfigError(
                 f"{type(optimizer).__name__} does not work with parameter servers: they cannot be sent {missing[0]!r}",
@@ -94,43 +102,44 @@ def check(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
         )
 
 
-def stepping(optimizer: optim.Optimizer) -> list[optim.Optimizer]:
+def inner_optimizers(optimizer: optim.Optimizer) -> list[optim.Optimizer]:
     """Returns the inner optimizers of a wrapper optimizer if they cover all its parameters, else ``[optimizer]``."""
-    attributes = [value for value in [*vars(optimizer).values()] if isinstance(value, optim.Optimizer | list | tuple)]
-    kept = [one for value in attributes for one in (value if isinstance(value, list | tuple) else [value])]
-    inner = [one for one in kept if isinstance(one, optim.Optimizer)]
-    if not parameters_in(optimizer) <= {parameter for one in inner for parameter in parameters_in(one)}:
+    containers = [value for value in [*vars(optimizer).values()] if isinstance(value, optim.Optimizer | list | tuple)]
+    candidates = [
+        candidate for value in containers for candidate in (value if isinstance(value, list | tuple) else [value])
+    ]
+    inner = [candidate for candidate in candidates if isinstance(candidate, optim.Optimizer)]
+    if not parameter_set(optimizer) <= {parameter for candidate in inner for parameter in parameter_set(candidate)}:
         return [optimizer]
-    return [inmost for one in inner for inmost in stepping(one)]
+    return [innermost for candidate in inner for innermost in inner_optimizers(candidate)]
 
 
-def parameters_in(optimizer: optim.Optimizer) -> set[torch.Tensor]:
+def parameter_set(optimizer: optim.Optimizer) -> set[torch.Tensor]:
     return {parameter for group in optimizer.param_groups for parameter in group["params"]}
 
 
-def own_attributes(optimizer: optim.Optimizer) -> list[str]:
-    """Returns the names of attributes that the user's optimizer class has added."""
-    if type(optimizer) in ELEMENTWISE:
+def custom_attribute_names(optimizer: optim.Optimizer) -> list[str]:
+    if type(optimizer) in ELEMENTWISE_OPTIMIZERS:
         return []
-    return [name for name in vars(optimizer) if name not in _USUAL and not name.startswith("_")]
+    return [name for name in vars(optimizer) if name not in _STANDARD_ATTRIBUTES and not name.startswith("_")]
 
 
-def attributes(optimizer: optim.Optimizer) -> Group:
+def serializable_attributes(optimizer: optim.Optimizer) -> ParamGroup:
     """Returns the attributes that a custom optimizer class has added, if they can be sent to other processes."""
-    own = {name: getattr(optimizer, name) for name in own_attributes(optimizer)}
-    return {name: plain_value(value) for name, value in own.items() if _can_be_sent(value)}
+    custom = {name: getattr(optimizer, name) for name in custom_attribute_names(optimizer)}
+    return {name: to_plain_value(value) for name, value in custom.items() if _is_serializable(value)}
 
 
-def adds_rows(optimizer: optim.Optimizer, dtype: torch.dtype) -> bool:
+def is_additive_update(optimizer: optim.Optimizer, dtype: torch.dtype) -> bool:
     """True if a step is just ``table += rate * gradient``, so duplicate rows of a sparse gradient need not be summed
     first. False for 16-bit tables, whose duplicates are always summed first, in 32 bits.
     """
     return type(optimizer) is optim.SGD and dtype in (torch.float32, torch.float64)
 
 
-def check_rows(optimizer: optim.Optimizer, table: FlatLayout) -> None:
+def check_sparse_adam(optimizer: optim.Optimizer, layout: FlatLayout) -> None:
     """Raises ConfigError if SparseAdam has a parameter with a dense gradient."""
-    dense = next((entry.name for entry in table.entries if not entry.row), None)
+    dense = next((entry.name for entry in layout.entries if not entry.sparse_row_length), None)
     if isinstance(optimizer, optim.SparseAdam) and dense is not None:
         raise ConfigError(
             f"SparseAdam has {dense}, whose gradient is dense",
@@ -141,21 +150,21 @@ def check_rows(optimizer: optim.Optimizer, table: FlatLayout) -> None:
         )
 
 
-def settings(optimizer: optim.Optimizer) -> list[Group]:
+def get_hyperparameters(optimizer: optim.Optimizer) -> list[ParamGroup]:
     """Returns each parameter group's hyper-parameters as plain values. Sets ``capturable`` to False, since torch
     refuses it on the CPU. Leaves out values of user-defined classes that cannot be sent to other processes."""
-    leaves_out = steps_together(type(optimizer))
+    skip_unserializable = needs_unsharded_step(type(optimizer))
     return [
         {
-            key: False if key == "capturable" else plain_value(value)
+            key: False if key == "capturable" else to_plain_value(value)
             for key, value in group.items()
-            if key not in _NOT_SETTINGS and (not leaves_out or _can_be_sent(value))
+            if key not in _PARAM_KEYS and (not skip_unserializable or _is_serializable(value))
         }
         for group in optimizer.param_groups
     ]
 
 
-def load_settings(optimizer: optim.Optimizer, groups: Sequence[Group]) -> None:
+def load_hyperparameters(optimizer: optim.Optimizer, groups: Sequence[ParamGroup]) -> None:
     """Copies hyper-parameters from ``groups``, skipping unknown keys. Raises ConfigError if the group count differs."""
     if len(groups) != len(optimizer.param_groups):
         raise ConfigError(
@@ -171,39 +180,39 @@ def load_settings(optimizer: optim.Optimizer, groups: Sequence[Group]) -> None:
                 group[key] = tuple(value) if isinstance(group[key], tuple) and isinstance(value, list) else value
 
 
-def load_state(optimizer: optim.Optimizer, states: Iterable[tuple[torch.Tensor, Group]]) -> None:
+def load_state(optimizer: optim.Optimizer, states: Iterable[tuple[torch.Tensor, ParamGroup]]) -> None:
     """Copies the state of parameters into the optimizer, to each parameter's device. As in torch's ``load_state_dict``,
     ``step`` stays on the CPU unless a kernel on the device reads it: otherwise, each step would wait for the device."""
     groups = [group for group in optimizer.param_groups if group.get("fused") or group.get("capturable")]
-    with_steps = {parameter for group in groups for parameter in group["params"]}
+    step_on_device = {parameter for group in groups for parameter in group["params"]}
     for parameter, state in states:
         optimizer.state[parameter] = {
-            key: value.to("cpu" if key == "step" and parameter not in with_steps else parameter.device, copy=True)
+            key: value.to("cpu" if key == "step" and parameter not in step_on_device else parameter.device, copy=True)
             if isinstance(value, torch.Tensor)
             else value
             for key, value in state.items()
         }
 
 
-class Settings:
+class HyperparameterWatcher:
     def __init__(self, optimizer: optim.Optimizer) -> None:
         self.optimizer = optimizer
-        self._told: list[Group] = []
+        self._last_reported: list[ParamGroup] = []
 
-    def changed(self) -> list[Group] | None:
+    def poll_changes(self) -> list[ParamGroup] | None:
         """Returns the hyper-parameters if they have changed since the last call, else None."""
-        found = settings(self.optimizer)
-        if found == self._told:
+        hyperparameters = get_hyperparameters(self.optimizer)
+        if hyperparameters == self._last_reported:
             return None
-        self._told = found
-        return found
+        self._last_reported = hyperparameters
+        return hyperparameters
 
 
-_NOT_SETTINGS = frozenset(("params", "param_names"))
+_PARAM_KEYS = frozenset(("params", "param_names"))
 _PLAIN_TYPES = frozenset((bool, int, float, type(None)))
 
 
-def plain_value(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     """Returns tensors and arrays with one value as numbers, and tuples as lists."""
     # Fast path: this runs for every setting in every step, and the checks below take ten times as long.
     if type(value) in _PLAIN_TYPES:
@@ -211,23 +220,23 @@ def plain_value(value: Any) -> Any:
     if isinstance(value, torch.Tensor | np.generic | np.ndarray) and math.prod(value.shape) == 1:
         return value.item()
     if isinstance(value, tuple | list):
-        return [plain_value(item) for item in value]
+        return [to_plain_value(item) for item in value]
     return value
 
 
-def _can_be_sent(value: Any) -> bool:
+def _is_serializable(value: Any) -> bool:
     """True for plain values. False for tensors, since a user-defined class may need them as tensors."""
     if isinstance(value, list | tuple):
-        return all(map(_can_be_sent, value))
+        return all(map(_is_serializable, value))
     return value is None or isinstance(value, bool | int | float | str | bytes | np.generic)
 
 
-def restore(plain: Group) -> Group:
-    """Turns lists back into tuples, such as Adam's betas: ``encode`` turns tuples into lists."""
+def lists_to_tuples(plain: ParamGroup) -> ParamGroup:
+    """Turns lists back into tuples, such as Adam's betas: ``encode_hyperparameters`` turns tuples into lists."""
     return {key: tuple(value) if isinstance(value, list) else value for key, value in plain.items()}
 
 
-def encode(groups: list[Group]) -> bytes:
+def encode_hyperparameters(groups: list[ParamGroup]) -> bytes:
     """Encodes hyper-parameters. Raises ConfigError unless all are numbers, text, booleans, None or sequences."""
     try:
         return msgspec.msgpack.encode(groups)
@@ -238,31 +247,31 @@ def encode(groups: list[Group]) -> bytes:
         ) from None
 
 
-def decode(data: bytes) -> list[Group]:
+def decode_hyperparameters(data: bytes) -> list[ParamGroup]:
     try:
-        groups: list[Group] = msgspec.msgpack.decode(data, type=list[dict[str, Any]])
+        groups: list[ParamGroup] = msgspec.msgpack.decode(data, type=list[dict[str, Any]])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError) as error:
         raise ConfigError(f"received invalid optimizer settings: {error}") from None
-    return [restore(group) for group in groups]
+    return [lists_to_tuples(group) for group in groups]
 
 
-def clone(source: Mapping[str, Any], optimizer_class: type, groups: list[Group]) -> optim.Optimizer:
+def clone_optimizer(source: Mapping[str, Any], optimizer_class: type, groups: list[ParamGroup]) -> optim.Optimizer:
     """Returns a new optimizer of this class for ``groups`` (including ``params``), without state and hooks.
 
     ``source``: the attributes of the user's optimizer; empty in a parameter server. Does not call the constructor,
     since some classes do not accept their own defaults.
     """
-    fresh: optim.Optimizer = object.__new__(optimizer_class)
-    own = {
+    optimizer: optim.Optimizer = object.__new__(optimizer_class)
+    copied = {
         name: value
         for name, value in source.items()
         if not name.startswith("_optimizer_")
         and not callable(getattr(optimizer_class, name, None))  # skips replaced methods (schedulers replace ``step``)
     }
-    vars(fresh).update(own)
-    vars(fresh).update(
+    vars(optimizer).update(copied)
+    vars(optimizer).update(
         # If ``source`` has no ``defaults``, take the values of the first parameter group.
-        defaults=dict(own.get("defaults") or {k: v for k, v in groups[0].items() if k not in _NOT_SETTINGS}),
+        defaults=dict(copied.get("defaults") or {k: v for k, v in groups[0].items() if k not in _PARAM_KEYS}),
         state=defaultdict(dict),
         param_groups=groups,
         _optimizer_step_pre_hooks=OrderedDict(),
@@ -272,45 +281,45 @@ def clone(source: Mapping[str, Any], optimizer_class: type, groups: list[Group])
         _optimizer_load_state_dict_pre_hooks=OrderedDict(),
         _optimizer_load_state_dict_post_hooks=OrderedDict(),
     )
-    fresh.__setstate__({})  # adds attributes that the class expects
-    return fresh
+    optimizer.__setstate__({})  # adds attributes that the class expects
+    return optimizer
 
 
-_USUAL = ("defaults", "state", "param_groups", "step", "zero_grad", "fused", "foreach")
+_STANDARD_ATTRIBUTES = ("defaults", "state", "param_groups", "step", "zero_grad", "fused", "foreach")
 
 
 def class_path(optimizer_class: type) -> str:
     return f"{optimizer_class.__module__}:{optimizer_class.__qualname__}"
 
 
-def find_class(path: str) -> type:
+def import_optimizer_class(path: str) -> type:
     """Imports the optimizer class with this ``class_path``. Raises ConfigError if that fails."""
     module, _, name = path.partition(":")
     try:
-        found: Any = importlib.import_module(module)
+        resolved: Any = importlib.import_module(module)
         for part in name.split("."):
-            found = getattr(found, part)
+            resolved = getattr(resolved, part)
     except (ImportError, AttributeError, TypeError, ValueError):  # TypeError, ValueError: invalid module name
-        found = None
-    if module == "__main__" or not isinstance(found, type):
+        resolved = None
+    if module == "__main__" or not isinstance(resolved, type):
         raise ConfigError(
             f"servers cannot import the optimizer class {name} from {module}",
             fix="move the class to a module beside the script, or use --servers 0",
         )
-    return found
+    return resolved
 
 
 def choose_fused(
-    optimizer_class: type, group: Group, dtypes: Sequence[torch.dtype], device: torch.device
+    optimizer_class: type, group: ParamGroup, dtypes: Sequence[torch.dtype], device: torch.device
 ) -> bool | None:
     """Returns whether to use torch's fused kernel, which is six to eight times as fast. Keeps the user's choice, unless
     the fused kernel is wrong for these dtypes."""
-    chosen: bool | None = group.get("fused")
+    user_choice: bool | None = group.get("fused")
     if optimizer_class not in _FUSED_ON_CPU or device.type != "cpu":
-        return chosen
+        return user_choice
     if not all(dtype in _FUSED_DTYPES for dtype in dtypes):
-        return False if chosen else chosen
-    undecided = chosen is None and group.get("foreach") is None
+        return False if user_choice else user_choice
+    undecided = user_choice is None and group.get("foreach") is None
     if group.get("dampening"):
-        return chosen  # with dampening, fused SGD could get a tensor's first step wrong
-    return True if undecided and not group.get("differentiable") else chosen
+        return user_choice  # with dampening, fused SGD could get a tensor's first step wrong
+    return True if undecided and not group.get("differentiable") else user_choice

@@ -16,13 +16,13 @@ import torch
 
 from paceline.errors import ConfigError
 
-Tensors = dict[str, torch.Tensor]
-_MARK = "$"
+TensorsByKey = dict[str, torch.Tensor]
+_TYPE_KEY = "$"
 
 
-def pack(value: Any, tensors: Tensors, where: str) -> Any:
+def pack(value: Any, tensors: TensorsByKey, path: str) -> Any:
     """Returns ``value`` as a JSON document. Its tensors are added to ``tensors`` without a copy, under keys that begin
-    with ``where``. Raises ConfigError for anything but numbers, text, bytes, lists, tuples, dicts, tensors and arrays.
+    with ``path``. Raises ConfigError for anything but numbers, text, bytes, lists, tuples, dicts, tensors and arrays.
     """
     match value:
         case None | bool():
@@ -31,48 +31,48 @@ def pack(value: Any, tensors: Tensors, where: str) -> Any:
         case str():
             return str.__str__(value)
         case float() if not math.isfinite(value):
-            return {_MARK: "float", "is": repr(float(value))}
+            return {_TYPE_KEY: "float", "is": repr(float(value))}
         case int() if not -(2**63) <= value < 2**63:
-            return {_MARK: "int", "is": str(int(value))}
+            return {_TYPE_KEY: "int", "is": str(int(value))}
         case int():
             return int(value)
         case float():
             return float(value)
         case bytes():
-            return {_MARK: "bytes", "is": base64.b85encode(value).decode()}
+            return {_TYPE_KEY: "bytes", "is": base64.b85encode(value).decode()}
         case torch.Tensor():
-            tensors[where] = value.detach()
-            return {_MARK: "tensor", "key": where}
+            tensors[path] = value.detach()
+            return {_TYPE_KEY: "tensor", "key": path}
         case np.generic():
-            return pack(value.item(), tensors, where)
+            return pack(value.item(), tensors, path)
         case np.ndarray() if value.dtype.kind in "biuf":
-            tensors[where] = torch.from_numpy(np.ascontiguousarray(value).view(_supported(value.dtype)))
-            return {_MARK: "array", "key": where, "dtype": value.dtype.str}
+            tensors[path] = torch.from_numpy(np.ascontiguousarray(value).view(_torch_compatible_dtype(value.dtype)))
+            return {_TYPE_KEY: "array", "key": path, "dtype": value.dtype.str}
         case list():
-            return [pack(item, tensors, f"{where}.{place}") for place, item in enumerate(value)]
+            return [pack(item, tensors, f"{path}.{index}") for index, item in enumerate(value)]
         case deque():
-            return {_MARK: "deque", "is": pack(list(value), tensors, where), "most": value.maxlen}
+            return {_TYPE_KEY: "deque", "is": pack(list(value), tensors, path), "most": value.maxlen}
         case tuple():
-            return {_MARK: "tuple", "is": pack(list(value), tensors, where)}
+            return {_TYPE_KEY: "tuple", "is": pack(list(value), tensors, path)}
         case Counter():
-            return {_MARK: "counter", "is": pack(dict(value), tensors, where)}
+            return {_TYPE_KEY: "counter", "is": pack(dict(value), tensors, path)}
         case dict() | OrderedDict() | defaultdict():
-            if all(isinstance(key, str) and key != _MARK for key in value):
-                return {str.__str__(key): pack(item, tensors, f"{where}.{key}") for key, item in value.items()}
+            if all(isinstance(key, str) and key != _TYPE_KEY for key in value):
+                return {str.__str__(key): pack(item, tensors, f"{path}.{key}") for key, item in value.items()}
             pairs = [
-                [pack(key, tensors, f"{where}.{place}.key"), pack(item, tensors, f"{where}.{place}")]
-                for place, (key, item) in enumerate(value.items())
+                [pack(key, tensors, f"{path}.{index}.key"), pack(item, tensors, f"{path}.{index}")]
+                for index, (key, item) in enumerate(value.items())
             ]
-            return {_MARK: "pairs", "is": pairs}
-    kind = type(value)
+            return {_TYPE_KEY: "pairs", "is": pairs}
+    value_type = type(value)
     raise ConfigError(
-        f"{where} is a {kind.__module__}.{kind.__qualname__}, which a checkpoint cannot hold",
+        f"{path} is a {value_type.__module__}.{value_type.__qualname__}, which a checkpoint cannot hold",
         why="checkpoints hold only numbers, text, lists, dicts and tensors, so that loading one never runs code",
         fix="return only such values from state_dict()",
     )
 
 
-def unpack(document: Any, tensors: Tensors) -> Any:
+def unpack(document: Any, tensors: TensorsByKey) -> Any:
     """Returns the value that ``pack`` has converted, with copies of its tensors."""
     match document:
         case list():
@@ -86,11 +86,11 @@ def unpack(document: Any, tensors: Tensors) -> Any:
         case {"$": "tensor", "key": str(key)}:
             return tensors[key].clone()
         case {"$": "array", "key": str(key), "dtype": str(dtype)}:
-            return tensors[key].numpy().copy().view(_dtype(dtype))
+            return tensors[key].numpy().copy().view(_parse_array_dtype(dtype))
         case {"$": "tuple", "is": list(items)}:
             return tuple(unpack(item, tensors) for item in items)
-        case {"$": "deque", "is": list(items), "most": int() | None as most}:
-            return deque(unpack(items, tensors), most)
+        case {"$": "deque", "is": list(items), "most": int() | None as maxlen}:
+            return deque(unpack(items, tensors), maxlen)
         case {"$": "counter", "is": dict(counts)}:
             return Counter(unpack(counts, tensors))
         case {"$": "pairs", "is": list(pairs)}:
@@ -100,11 +100,11 @@ def unpack(document: Any, tensors: Tensors) -> Any:
     return document
 
 
-def tensor_of(data: bytes) -> torch.Tensor:
+def bytes_to_tensor(data: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.zeros(0, dtype=torch.uint8)
 
 
-def _dtype(name: str) -> np.dtype[Any]:
+def _parse_array_dtype(name: str) -> np.dtype[Any]:
     """Returns an array's dtype by name. Raises ValueError or TypeError for a dtype that ``pack`` does not write."""
     dtype = np.dtype(name)
     if dtype.kind not in "biuf":
@@ -112,7 +112,7 @@ def _dtype(name: str) -> np.dtype[Any]:
     return dtype
 
 
-def _supported(dtype: np.dtype[Any]) -> np.dtype[Any]:
+def _torch_compatible_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
     """Returns a dtype of the same size that torch supports, to store a numpy array as a tensor."""
     if dtype.kind == "f" or dtype == np.bool_:
         return dtype.newbyteorder("=")

@@ -8,12 +8,13 @@ import msgspec
 import torch
 from torch.utils import _pytree as pytree
 
-from paceline.core.params.packing import Tensors, tensor_of, unpack
+from paceline.core.params.packing import TensorsByKey, bytes_to_tensor, unpack
 
-_Encoded = tuple[Any, dict[str, tuple[str, list[int], bytes]]]  # a document, and (dtype, shape, bytes) of its tensors
+# A document, and (dtype, shape, bytes) of its tensors.
+_EncodedDocument = tuple[Any, dict[str, tuple[str, list[int], bytes]]]
 
 
-def serialize(document: Any, tensors: Tensors) -> bytes:
+def serialize(document: Any, tensors: TensorsByKey) -> bytes:
     """Takes the results of ``pack``. The tensors must be dense."""
     encoded = {
         key: (str(tensor.dtype), list(tensor.shape), tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
@@ -24,9 +25,9 @@ def serialize(document: Any, tensors: Tensors) -> bytes:
 
 def deserialize(data: bytes, device: torch.device | None = None) -> Any:
     """Returns the value that was packed, with its tensors on ``device``; by default on the CPU."""
-    document, encoded = msgspec.msgpack.decode(data, type=_Encoded)
+    document, encoded = msgspec.msgpack.decode(data, type=_EncodedDocument)
     tensors = {
-        key: tensor_of(values).view(getattr(torch, dtype.removeprefix("torch."))).view(shape)
+        key: bytes_to_tensor(values).view(getattr(torch, dtype.removeprefix("torch."))).view(shape)
         for key, (dtype, shape, values) in encoded.items()
     }
     value = unpack(document, tensors)

@@ -7,129 +7,150 @@ from collections.abc import Sequence
 
 import torch
 
-from paceline.core.params import kernels, sparse_gradients
-from paceline.core.params.average import Average
-from paceline.core.params.chunk import Chunk, Target
-from paceline.core.params.compiled import PushedRows
+from paceline.core.params import sparse_gradients, sparse_kernels
+from paceline.core.params.average import LazyAverage
+from paceline.core.params.compiled import UnaveragedSparseGradients
+from paceline.core.params.dense_chunk import ParamChunk, UpdateTarget
 from paceline.core.params.sparse_gradients import SparseGradient
-from paceline.core.params.undo import Undo, lay_over
-from paceline.protocol.partition import Piece
+from paceline.core.params.undo_buffer import UndoBuffer, make_views
+from paceline.protocol.partition import ParamSlice
 
 
-class TableChunk(Chunk):
+class SparseChunk(ParamChunk):
     """Updates a range of rows of a table with sparse gradients. The range consists of consecutive slices (``blocks``),
     each with a step count; the first slice's count is used, and copied to the others.
     """
 
-    def __init__(self, target: Target, blocks: Sequence[Piece]) -> None:
-        param, first, state = blocks[0].param, blocks[0].start, target.state
-        super().__init__(target, [Piece(param, first, blocks[-1].stop)])
-        entry, (table,) = target.table.entries[param], self._tensors
-        beside = state.beside(entry.vector, entry.offset + first, entry.offset + first + table.numel())
+    def __init__(self, target: UpdateTarget, blocks: Sequence[ParamSlice]) -> None:
+        param, start, state = blocks[0].param_index, blocks[0].start, target.optimizer_state
+        super().__init__(target, [ParamSlice(param, start, blocks[-1].stop)])
+        entry, (table,) = target.param_layout.entries[param], self._params
+        state_tensors = state.elementwise_views(
+            entry.vector_name, entry.offset + start, entry.offset + start + table.numel()
+        )
         # The table, then its optimizer state tensors of the same shape.
-        self._tables = [table, *(one.view(table.shape) for one in beside)]
-        stamps = target.stamps.get(param)
-        self._stamps = None if stamps is None else stamps[first // entry.row :][: len(table)]
-        self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._table_and_state = [table, *(tensor.view(table.shape) for tensor in state_tensors)]
+        row_versions = target.row_versions.get(param)
+        self._row_versions = (
+            None if row_versions is None else row_versions[start // entry.sparse_row_length :][: len(table)]
+        )
+        self._scalar_replicas: list[tuple[torch.Tensor, torch.Tensor]] = []
         if len(blocks) > 1 and not state.is_empty:
-            others = state.cells(state.plan.number(blocks[1]), state.plan.number(blocks[-1]) + 1)
-            self._copies = [(one.view(-1, len(cell)), cell) for one, cell in zip(others, self._cells, strict=True)]
-        self._rows_at = sum(one.numel() + -one.numel() % 64 for one in self._cells)
-        self._saved_rows: dict[Undo, tuple[torch.Tensor, list[torch.Tensor]]] = {}
+            replicas = state.scalar_views(state.layout.block_index(blocks[1]), state.layout.block_index(blocks[-1]) + 1)
+            self._scalar_replicas = [
+                (tensor.view(-1, len(scalars)), scalars)
+                for tensor, scalars in zip(replicas, self._state_scalars, strict=True)
+            ]
+        self._row_backup_offset = sum(tensor.numel() + -tensor.numel() % 64 for tensor in self._state_scalars)
+        self._row_backup_cache: dict[UndoBuffer, tuple[torch.Tensor, list[torch.Tensor]]] = {}
 
-    def _gradients(self, average: Average) -> Sequence[torch.Tensor]:
-        return [sparse_gradients.gradient_of(self._averaging.rows(average), self._tables[0].shape).coalesce().values()]
+    def _averaged_gradients(self, average: LazyAverage) -> Sequence[torch.Tensor]:
+        return [
+            sparse_gradients.to_sparse_tensor(self._averager.average_sparse(average), self._table_and_state[0].shape)
+            .coalesce()
+            .values()
+        ]
 
     def update_chunk(
-        self, average: Average, has_gradient: bytes | None, undo: Undo | None, done: int, place: int, stamp: int = 0
+        self,
+        average: LazyAverage,
+        has_gradient: bytes | None,
+        undo: UndoBuffer | None,
+        progress: int,
+        chunk_index: int,
+        step: int = 0,
     ) -> int:
-        if has_gradient is not None and not has_gradient[self._pieces[0].param]:
-            return place
-        rate = kernels.rate_of_rows(self._optimizer)
-        parts = self._parts(average, undo, adds=rate is not None and len(self._tables) == 1)
-        for number, some in enumerate(parts):
-            if self._stamps is not None:  # marks rows as changed before the update, so that no change is missed
-                if isinstance(some, PushedRows):
-                    some.stamp(self._stamps, stamp)
+        if has_gradient is not None and not has_gradient[self._slices[0].param_index]:
+            return chunk_index
+        rate = sparse_kernels.plain_sgd_rate(self._optimizer)
+        parts = self._split_gradient(average, undo, is_additive=rate is not None and len(self._table_and_state) == 1)
+        for part_index, gradient in enumerate(parts):
+            if self._row_versions is not None:  # marks rows as changed before the update, so that no change is missed
+                if isinstance(gradient, UnaveragedSparseGradients):
+                    gradient.set_row_versions(self._row_versions, step)
                 else:
-                    self._stamps.index_fill_(0, some.indices, stamp)
-            if done < 2 * place + 2:
-                if undo is not None and done == 2 * place + 1:
+                    self._row_versions.index_fill_(0, gradient.indices, step)
+            if progress < 2 * chunk_index + 2:
+                if undo is not None and progress == 2 * chunk_index + 1:
                     self._restore_rows(undo)
                 elif undo is not None:
-                    self._save_rows(undo, some)
-                    undo.advance(2 * place + 1)
-                if isinstance(some, PushedRows):
-                    some.add(self._tables[0], rate or 0.0)
+                    self._back_up_rows(undo, gradient)
+                    undo.set_progress(2 * chunk_index + 1)
+                if isinstance(gradient, UnaveragedSparseGradients):
+                    gradient.add_to_table(self._table_and_state[0], rate or 0.0)
                 elif rate is not None:
-                    sparse_gradients.add(self._tables[0], some, rate)
+                    sparse_gradients.add_to_table(self._table_and_state[0], gradient, rate)
                 else:
-                    self._run_rows(some)
+                    self._step_rows(gradient)
                 if undo is not None:
                     # A large gradient is applied in parts. Restore the step count between them, so that they count as
                     # one step.
-                    if number < len(parts) - 1 and len(self._cells) > 1:
-                        self._cells[1].copy_(self._places(undo)[1])
-                        self.resume()
-                    undo.advance(2 * place + 2)
-            place += 1
-        return place
+                    if part_index < len(parts) - 1 and len(self._state_scalars) > 1:
+                        self._state_scalars[1].copy_(self._backup_views(undo)[1])
+                        self.reload_state()
+                    undo.set_progress(2 * chunk_index + 2)
+            chunk_index += 1
+        return chunk_index
 
-    def _parts(self, average: Average, undo: Undo | None, *, adds: bool) -> Sequence[PushedRows | SparseGradient]:
+    def _split_gradient(
+        self, average: LazyAverage, undo: UndoBuffer | None, *, is_additive: bool
+    ) -> Sequence[UnaveragedSparseGradients | SparseGradient]:
         """Returns the sparse gradient, split into parts small enough that their rows can be backed up in ``undo``.
-        ``adds``: the optimizer only adds rows to the table, so they need not be averaged first.
+        ``is_additive``: the optimizer only adds rows to the table, so they need not be averaged first.
         """
-        pushed = self._averaging.pushed(average) if adds else None
-        if pushed is not None and (undo is None or pushed.most <= self._room(undo)):
-            return [pushed]
-        averaged = self._averaging.rows(average)
+        unaveraged = self._averager.unaveraged_sparse(average) if is_additive else None
+        if unaveraged is not None and (undo is None or unaveraged.max_rows <= self._max_backup_rows(undo)):
+            return [unaveraged]
+        averaged = self._averager.average_sparse(average)
         count = len(averaged.indices)
-        most = max(1, count if undo is None else self._room(undo))
-        if count <= most:
+        max_rows = max(1, count if undo is None else self._max_backup_rows(undo))
+        if count <= max_rows:
             return [averaged]
-        return [averaged.part(slice(start, start + most)) for start in range(0, count, most)]
+        return [averaged.slice_rows(slice(start, start + max_rows)) for start in range(0, count, max_rows)]
 
-    def _run_rows(self, some: SparseGradient) -> None:
-        with sparse_gradients.unchecked():
-            if not kernels.step_rows(self._optimizer, some):
-                self._tables[0].grad = sparse_gradients.gradient_of(some, self._tables[0].shape)
+    def _step_rows(self, gradient: SparseGradient) -> None:
+        with sparse_gradients.no_invariant_checks():
+            if not sparse_kernels.try_sparse_step(self._optimizer, gradient):
+                self._table_and_state[0].grad = sparse_gradients.to_sparse_tensor(
+                    gradient, self._table_and_state[0].shape
+                )
                 self._optimizer.step()
-        self._keep_state()
-        for others, first in self._copies:
-            others.copy_(first)
+        self._move_state_to_shared()
+        for replicas, first in self._scalar_replicas:
+            replicas.copy_(first)
 
     # --- saving old values before a step ---
 
-    def _room(self, undo: Undo) -> int:
+    def _max_backup_rows(self, undo: UndoBuffer) -> int:
         """Returns how many rows, with their optimizer state, fit into the undo buffer."""
-        each = sum(one.stride(0) * one.itemsize for one in self._tables) + 8
-        return (len(undo.area) - self._rows_at - 64 * (2 + len(self._tables))) // each
+        row_bytes = sum(tensor.stride(0) * tensor.itemsize for tensor in self._table_and_state) + 8
+        return (len(undo.backup) - self._row_backup_offset - 64 * (2 + len(self._table_and_state))) // row_bytes
 
-    def _rows_places(self, undo: Undo) -> tuple[torch.Tensor, list[torch.Tensor]]:
-        """Returns views of the undo buffer: one for row numbers, and one each for rows of the table and of its
+    def _row_backup_views(self, undo: UndoBuffer) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        """Returns views of the undo buffer: one for row indices, and one each for rows of the table and of its
         state.
         """
-        if undo not in self._saved_rows:
-            room, tables = max(1, self._room(undo)), self._tables
-            sizes = [(torch.int64, room), *((one.dtype, room * one.stride(0)) for one in tables)]
-            indices, *values = lay_over(undo.area, sizes, self._rows_at)
-            self._saved_rows[undo] = indices, [flat.view(room, -1) for flat in values]
-        return self._saved_rows[undo]
+        if undo not in self._row_backup_cache:
+            max_rows, tables = max(1, self._max_backup_rows(undo)), self._table_and_state
+            sizes = [(torch.int64, max_rows), *((tensor.dtype, max_rows * tensor.stride(0)) for tensor in tables)]
+            indices, *values = make_views(undo.backup, sizes, self._row_backup_offset)
+            self._row_backup_cache[undo] = indices, [flat.view(max_rows, -1) for flat in values]
+        return self._row_backup_cache[undo]
 
-    def _save_rows(self, undo: Undo, some: PushedRows | SparseGradient) -> None:
-        self._save(undo, self._cells)
-        kept, values = self._rows_places(undo)
-        if isinstance(some, PushedRows):
-            undo.rows = some.save(self._tables[0], kept, values[0])
+    def _back_up_rows(self, undo: UndoBuffer, gradient: UnaveragedSparseGradients | SparseGradient) -> None:
+        self._back_up(undo, self._state_scalars)
+        saved_indices, values = self._row_backup_views(undo)
+        if isinstance(gradient, UnaveragedSparseGradients):
+            undo.num_saved_rows = gradient.back_up_rows(self._table_and_state[0], saved_indices, values[0])
             return
-        count = undo.rows = len(some.indices)
-        kept[:count].copy_(some.indices)
-        for place, table in zip(values, self._tables, strict=True):
-            sparse_gradients.fetch(table, some.indices)
-            torch.index_select(table, 0, some.indices, out=place[:count])
+        count = undo.num_saved_rows = len(gradient.indices)
+        saved_indices[:count].copy_(gradient.indices)
+        for backup, table in zip(values, self._table_and_state, strict=True):
+            sparse_gradients.prefetch_rows(table, gradient.indices)
+            torch.index_select(table, 0, gradient.indices, out=backup[:count])
 
-    def _restore_rows(self, undo: Undo) -> None:
-        indices, values = self._rows_places(undo)
-        for place, table in zip(values, self._tables, strict=True):
-            table.index_copy_(0, indices[: undo.rows], place[: undo.rows])
-        self._restore(undo, self._cells)
+    def _restore_rows(self, undo: UndoBuffer) -> None:
+        indices, values = self._row_backup_views(undo)
+        for backup, table in zip(values, self._table_and_state, strict=True):
+            table.index_copy_(0, indices[: undo.num_saved_rows], backup[: undo.num_saved_rows])
+        self._restore_backup(undo, self._state_scalars)

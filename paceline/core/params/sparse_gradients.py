@@ -1,11 +1,11 @@
 """Writes, reads and averages the sparse gradients of embedding tables.
 
 A worker stores such a gradient in two parts of shared memory. ``area``, int64[rows + 1], has a count and the row
-numbers. The rows' values are at the start of the parameter's range in the gradient vector. So a step's cost depends on
+indices. The rows' values are at the start of the parameter's range in the gradient vector. So a step's cost depends on
 the rows in use, not on the size of the table (as in Parallax, Kim et al. 2019).
 
-Normally duplicate rows are summed, and row numbers ascend. If the optimizer only adds rows to the table (``raw``), the
-rows stay unsorted, since sorting would take as long as the step; the count is then negative. In that format, the number
+Normally duplicate rows are summed, and row indices ascend. If the optimizer only adds rows to the table (``raw``), the
+rows stay unsorted, since sorting would take as long as the step; the count is then negative. In that format, the index
 -1 - n stands for row n with the same values as the row before. All rows of an nn.EmbeddingBag bag have the same
 gradient, so this saves most of what is sent to other hosts.
 """
@@ -22,56 +22,58 @@ from torch import nn
 
 from paceline.errors import ConfigError
 
-_CACHE_BYTES = 1 << 20  # a smaller table is probably in the CPU's cache
-_LOOKED_AT = 512  # number of rows to examine for duplicates
+_CPU_CACHE_BYTES = 1 << 20  # a smaller table is probably in the CPU's cache
+_NUM_SAMPLED_ROWS = 512  # number of rows to examine for duplicates
 # Fraction of duplicate rows in a sparse gradient above which summing them is faster than sending them at 1 Gbit/s.
-_OFTEN = 1 / 8
+_MIN_DUPLICATE_FRACTION = 1 / 8
 
 
 class SparseGradient(NamedTuple):
-    """A sparse gradient: row numbers int64[n] and values [n, row length]. ``unique``: the numbers are unique and
-    ascending. ``which``, int64[n]: each row's index in ``values``, if several rows have the same values."""
+    """A sparse gradient: row indices int64[n] and values [n, row length]. ``is_coalesced``: the indices are unique and
+    ascending. ``value_indices``, int64[n]: each row's index in ``values``, if several rows have the same values."""
 
     indices: torch.Tensor
     values: torch.Tensor
-    unique: bool = True
-    which: torch.Tensor | None = None
+    is_coalesced: bool = True
+    value_indices: torch.Tensor | None = None
 
     @property
-    def each(self) -> torch.Tensor:
-        return self.values if self.which is None else self.values.index_select(0, self.which)
+    def expanded_values(self) -> torch.Tensor:
+        return self.values if self.value_indices is None else self.values.index_select(0, self.value_indices)
 
-    def part(self, part: slice) -> SparseGradient:
-        if self.which is None:
-            return self._replace(indices=self.indices[part], values=self.values[part])
-        return self._replace(indices=self.indices[part], which=self.which[part])
+    def slice_rows(self, rows: slice) -> SparseGradient:
+        if self.value_indices is None:
+            return self._replace(indices=self.indices[rows], values=self.values[rows])
+        return self._replace(indices=self.indices[rows], value_indices=self.value_indices[rows])
 
-    def select(self, places: torch.Tensor) -> SparseGradient:
-        """Returns the rows at the ascending positions ``places``, and drops values that no row uses."""
-        indices = self.indices[places]
-        if self.which is None:
-            return self._replace(indices=indices, values=self.values[places])
-        kept, which = torch.unique_consecutive(self.which[places], return_inverse=True)
-        return self._replace(indices=indices, values=self.values[kept], which=which)
+    def select_rows(self, positions: torch.Tensor) -> SparseGradient:
+        """Returns the rows at the ascending positions ``positions``, and drops values that no row uses."""
+        indices = self.indices[positions]
+        if self.value_indices is None:
+            return self._replace(indices=indices, values=self.values[positions])
+        used, value_indices = torch.unique_consecutive(self.value_indices[positions], return_inverse=True)
+        return self._replace(indices=indices, values=self.values[used], value_indices=value_indices)
 
     @property
-    def numbers(self) -> torch.Tensor:
-        """The row numbers, encoded for storage: row n becomes -1 - n if its values equal the previous entry's."""
-        if self.which is None:
+    def encoded_indices(self) -> torch.Tensor:
+        """The row indices, encoded for storage: row n becomes -1 - n if its values equal the previous entry's."""
+        if self.value_indices is None:
             return self.indices
-        numbers, which = self.indices.numpy(), self.which.numpy()
-        told = numbers.copy()
-        np.invert(told[1:], out=told[1:], where=which[1:] == which[:-1])
-        return torch.from_numpy(told)
+        indices, value_indices = self.indices.numpy(), self.value_indices.numpy()
+        encoded = indices.copy()
+        np.invert(encoded[1:], out=encoded[1:], where=value_indices[1:] == value_indices[:-1])
+        return torch.from_numpy(encoded)
 
 
-def gradient_of(rows: SparseGradient, size: Sequence[int]) -> torch.Tensor:
+def to_sparse_tensor(rows: SparseGradient, size: Sequence[int]) -> torch.Tensor:
     """Returns the rows as a torch sparse tensor of this size. Copies the values only if several rows share them."""
-    place, shape = rows.indices[None], tuple(size)
-    return torch.sparse_coo_tensor(place, rows.each, shape, is_coalesced=rows.unique, check_invariants=False)
+    indices, shape = rows.indices[None], tuple(size)
+    return torch.sparse_coo_tensor(
+        indices, rows.expanded_values, shape, is_coalesced=rows.is_coalesced, check_invariants=False
+    )
 
 
-def parameters_with_rows(models: Iterable[nn.Module]) -> set[int]:
+def sparse_parameter_ids(models: Iterable[nn.Module]) -> set[int]:
     """Returns the ids of the weights of the models' nn.Embedding and nn.EmbeddingBag with ``sparse=True``."""
     modules = [module for model in models for module in model.modules()]
     tables = [module for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse]
@@ -79,76 +81,84 @@ def parameters_with_rows(models: Iterable[nn.Module]) -> set[int]:
     return {id(w) for w in weights if w.dim() == 2 and w.numel() and w.is_contiguous()}
 
 
-def unchecked() -> AbstractContextManager[Any]:
+def no_invariant_checks() -> AbstractContextManager[Any]:
     """Returns a context that turns off torch's sparse tensor invariant checks, and the warning about them."""
     return torch.sparse.check_sparse_tensor_invariants(False)
 
 
-def check(gradient: torch.Tensor, shape: Sequence[int], what: str) -> None:
+def check_gradient(gradient: torch.Tensor, shape: Sequence[int], description: str) -> None:
     """Raises ConfigError if the gradient does not have ``shape``, or has sparse indices out of range. torch does not
     check these indices, so a step could access memory out of bounds.
     """
     if tuple(gradient.shape) != tuple(shape):
-        raise ConfigError(f"{what} has shape {list(gradient.shape)}; it must be {list(shape)}")
+        raise ConfigError(f"{description} has shape {list(gradient.shape)}; it must be {list(shape)}")
     if not gradient.is_sparse or not gradient._nnz():
         return
     for indices, size in zip(gradient._indices(), shape, strict=False):
-        check_numbers(indices, size, what)
+        check_row_indices(indices, size, description)
 
 
-def check_numbers(numbers: torch.Tensor, size: int, what: str) -> None:
-    low, high = (int(bound) for bound in torch.aminmax(numbers)) if len(numbers) else (0, -1)
-    if low < 0 or high >= size:
-        raise ConfigError(f"{what} has row {low if low < 0 else high}; there are rows 0 to {size - 1}")
+def check_row_indices(indices: torch.Tensor, num_rows: int, description: str) -> None:
+    low, high = (int(bound) for bound in torch.aminmax(indices)) if len(indices) else (0, -1)
+    if low < 0 or high >= num_rows:
+        raise ConfigError(f"{description} has row {low if low < 0 else high}; there are rows 0 to {num_rows - 1}")
 
 
-def write(
-    area: torch.Tensor, values: torch.Tensor, gradient: torch.Tensor | None, *, raw: bool = False, travels: bool = False
+def write_gradient(
+    index_buffer: torch.Tensor,
+    values: torch.Tensor,
+    gradient: torch.Tensor | None,
+    *,
+    allow_duplicates: bool = False,
+    is_sent_remotely: bool = False,
 ) -> torch.Tensor:
-    """Writes a table's gradient to a worker's shared memory, and returns the written values. Row numbers go to
-    ``area``, and rows to ``values``. Of a dense gradient (as with tied weights), writes the nonzero rows.
+    """Writes a table's gradient to a worker's shared memory, and returns the written values. Row indices go to
+    ``index_buffer``, and rows to ``values``. Of a dense gradient (as with tied weights), writes the nonzero rows.
 
-    Duplicate rows are summed, unless ``raw`` is set and they fit. ``travels``: the gradient will be sent to another
-    host, so equal consecutive rows are stored once, or else duplicates are summed if there are many.
+    Duplicate rows are summed, unless ``allow_duplicates`` is set and they fit. ``is_sent_remotely``: the gradient will
+    be sent to another host, so equal consecutive rows are stored once, or else duplicates are summed if there are many.
     """
     if gradient is None:
-        area[0] = 0
+        index_buffer[0] = 0
         return values[:0]
     if gradient.is_sparse and gradient.sparse_dim() == 1:
         indices, rows = gradient._indices()[0], gradient._values()
         if rows.data_ptr() == values.data_ptr():
             return rows  # the gradient is in shared memory already
-        raw = raw and not gradient.is_coalesced() and len(indices) < len(area)
-        if raw and travels and _share_values(rows):
-            return lay(area, values, _shared(indices, rows))
-        if not gradient.is_coalesced() and (not raw or (travels and _come_often(indices))):
-            indices, rows, *_ = summed(indices, rows)
+        allow_duplicates = allow_duplicates and not gradient.is_coalesced() and len(indices) < len(index_buffer)
+        if allow_duplicates and is_sent_remotely and _has_many_equal_rows(rows):
+            return store_rows(index_buffer, values, _deduplicate_values(indices, rows))
+        if not gradient.is_coalesced() and (
+            not allow_duplicates or (is_sent_remotely and _has_many_duplicates(indices))
+        ):
+            indices, rows, *_ = coalesce_rows(indices, rows)
     else:
-        raw = False
+        allow_duplicates = False
         gradient = gradient.to_dense() if gradient.is_sparse else gradient
         indices = gradient.ne(0).any(1).nonzero()[:, 0]
         rows = gradient[indices]
-    return lay(area, values, SparseGradient(indices, rows, unique=not raw))
+    return store_rows(index_buffer, values, SparseGradient(indices, rows, is_coalesced=not allow_duplicates))
 
 
-def lay(area: torch.Tensor, values: torch.Tensor, some: SparseGradient) -> torch.Tensor:
-    """Writes a sparse gradient to shared memory: row numbers to ``area``, rows to ``values``. Returns the rows."""
-    count = some.indices.shape[0]
-    values[: some.values.numel()].view(some.values.shape).copy_(some.values, non_blocking=True)
-    area[1 : count + 1].copy_(some.numbers, non_blocking=True)
-    area[0] = count if some.unique else -count
-    return some.values
+def store_rows(index_buffer: torch.Tensor, values: torch.Tensor, gradient: SparseGradient) -> torch.Tensor:
+    """Writes a sparse gradient to shared memory: row indices to ``index_buffer``, rows to ``values``. Returns the
+    rows."""
+    count = gradient.indices.shape[0]
+    values[: gradient.values.numel()].view(gradient.values.shape).copy_(gradient.values, non_blocking=True)
+    index_buffer[1 : count + 1].copy_(gradient.encoded_indices, non_blocking=True)
+    index_buffer[0] = count if gradient.is_coalesced else -count
+    return gradient.values
 
 
-def _share_values(values: torch.Tensor) -> bool:
+def _has_many_equal_rows(values: torch.Tensor) -> bool:
     """True if many rows have the same values as the row before. Examines only the first few hundred."""
     if values.device.type != "cpu" or not values.is_contiguous() or not values.numel():
         return False
-    few = _equal(values[:_LOOKED_AT])
-    return bool(np.count_nonzero(few) >= _OFTEN * max(len(few), 1))
+    sample = _equals_previous_row(values[:_NUM_SAMPLED_ROWS])
+    return bool(np.count_nonzero(sample) >= _MIN_DUPLICATE_FRACTION * max(len(sample), 1))
 
 
-def _equal(values: torch.Tensor) -> Any:
+def _equals_previous_row(values: torch.Tensor) -> Any:
     """Returns bool[n - 1]: whether each row after the first is bitwise equal to the row before."""
     bits: Any = values.detach().view(torch.int32).numpy()
     if bits.shape[1] % 2 == 0:
@@ -159,151 +169,165 @@ def _equal(values: torch.Tensor) -> Any:
     return ~(differ[:, 0] if differ.shape[1] == 1 else differ.any(axis=1))
 
 
-def _shared(indices: torch.Tensor, values: torch.Tensor) -> SparseGradient:
+def _deduplicate_values(indices: torch.Tensor, values: torch.Tensor) -> SparseGradient:
     """Returns the rows, with values stored only once for consecutive equal rows."""
-    again = np.zeros(len(values), dtype=bool)
-    again[1:] = _equal(values)
-    first = torch.from_numpy((~again).nonzero()[0])
-    return SparseGradient(indices, values.index_select(0, first), unique=False, which=torch.from_numpy(_places(again)))
+    is_repeat = np.zeros(len(values), dtype=bool)
+    is_repeat[1:] = _equals_previous_row(values)
+    first = torch.from_numpy((~is_repeat).nonzero()[0])
+    return SparseGradient(
+        indices,
+        values.index_select(0, first),
+        is_coalesced=False,
+        value_indices=torch.from_numpy(_value_indices(is_repeat)),
+    )
 
 
-def _places(again: Any) -> Any:
-    """Returns each row's index in the stored values. ``again``: True for a row that equals the row before."""
-    which = (~again).cumsum()
-    which -= 1
-    return which
+def _value_indices(is_repeat: Any) -> Any:
+    """Returns each row's index in the stored values. ``is_repeat``: True for a row that equals the row before."""
+    value_indices = (~is_repeat).cumsum()
+    value_indices -= 1
+    return value_indices
 
 
-def _come_often(indices: torch.Tensor) -> bool:
-    """True if many row numbers are duplicates. Examines only the first few hundred."""
-    few = indices[:_LOOKED_AT]
-    return len(torch.unique(few)) <= (1 - _OFTEN) * len(few)
+def _has_many_duplicates(indices: torch.Tensor) -> bool:
+    """True if many row indices are duplicates. Examines only the first few hundred."""
+    sample = indices[:_NUM_SAMPLED_ROWS]
+    return len(torch.unique(sample)) <= (1 - _MIN_DUPLICATE_FRACTION) * len(sample)
 
 
-def of_numbers(numbers: torch.Tensor, values: torch.Tensor, unique: bool) -> SparseGradient:
-    """Decodes a stored sparse gradient, without validating it or copying ``values``. A negative number -1 - n stands
+def decode_gradient(encoded_indices: torch.Tensor, values: torch.Tensor, is_coalesced: bool) -> SparseGradient:
+    """Decodes a stored sparse gradient, without validating it or copying ``values``. A negative index -1 - n stands
     for row n with the same values as the row before.
     """
-    count = numbers.shape[0]
-    if not unique:
-        told = numbers.numpy()
-        again = told < 0
-        if np.count_nonzero(again):
-            indices = torch.from_numpy(np.maximum(told, ~told)).to(torch.int64)
-            which = _places(again)
-            return SparseGradient(indices, values[: int(which[-1]) + 1], unique=False, which=torch.from_numpy(which))
-    return SparseGradient(numbers.to(torch.int64), values[:count], unique)
+    count = encoded_indices.shape[0]
+    if not is_coalesced:
+        encoded = encoded_indices.numpy()
+        is_repeat = encoded < 0
+        if np.count_nonzero(is_repeat):
+            indices = torch.from_numpy(np.maximum(encoded, ~encoded)).to(torch.int64)
+            value_indices = _value_indices(is_repeat)
+            return SparseGradient(
+                indices,
+                values[: int(value_indices[-1]) + 1],
+                is_coalesced=False,
+                value_indices=torch.from_numpy(value_indices),
+            )
+    return SparseGradient(encoded_indices.to(torch.int64), values[:count], is_coalesced)
 
 
-def stray(numbers: torch.Tensor, size: int, *, unique: bool) -> int | None:
-    """Returns a stored row number that is invalid for a table of ``size`` rows, or None if all are valid."""
-    if not len(numbers):
+def find_invalid_index(encoded_indices: torch.Tensor, num_rows: int, *, is_coalesced: bool) -> int | None:
+    """Returns a stored row index that is invalid for a table of ``num_rows`` rows, or None if all are valid."""
+    if not len(encoded_indices):
         return None
-    low, high = (int(bound) for bound in torch.aminmax(numbers))
-    shares = low < 0 and not unique
-    if shares and int(numbers[0]) < 0:
-        return int(numbers[0])
-    if high >= size:
+    low, high = (int(bound) for bound in torch.aminmax(encoded_indices))
+    has_repeats = low < 0 and not is_coalesced
+    if has_repeats and int(encoded_indices[0]) < 0:
+        return int(encoded_indices[0])
+    if high >= num_rows:
         return high
-    return low if low < (-size if shares else 0) else None
+    return low if low < (-num_rows if has_repeats else 0) else None
 
 
-def count_values(numbers: torch.Tensor) -> int:
-    """Returns how many rows of values are stored for these row numbers. Equal consecutive rows are stored once."""
-    return int(np.count_nonzero(numbers.numpy() >= 0))
+def count_value_rows(encoded_indices: torch.Tensor) -> int:
+    """Returns how many rows of values are stored for these row indices. Equal consecutive rows are stored once."""
+    return int(np.count_nonzero(encoded_indices.numpy() >= 0))
 
 
-class SharedSparseGradient(NamedTuple):
-    """A sparse gradient as stored in shared memory: row numbers (see ``SparseGradient.numbers``), values [m, row
-    length]."""
+class EncodedSparseGradient(NamedTuple):
+    """A sparse gradient as stored in shared memory: row indices (see ``SparseGradient.encoded_indices``), values [m,
+    row length]."""
 
-    numbers: torch.Tensor
+    encoded_indices: torch.Tensor
     values: torch.Tensor
-    unique: bool
+    is_coalesced: bool
 
     @classmethod
-    def of(cls, rows: SparseGradient) -> SharedSparseGradient:
-        return cls(rows.numbers, rows.values, rows.unique)
+    def from_gradient(cls, rows: SparseGradient) -> EncodedSparseGradient:
+        return cls(rows.encoded_indices, rows.values, rows.is_coalesced)
 
     @classmethod
-    def at(cls, area: torch.Tensor, values: torch.Tensor, row: int) -> SharedSparseGradient:
-        """Returns views of the sparse gradient in a worker's shared memory. ``row``: the length of a row."""
-        count = int(area[0])
-        numbers = area[1 : abs(count) + 1]
-        size = count if count >= 0 else count_values(numbers)
-        return cls(numbers, values[: size * row].view(-1, row), count >= 0)
+    def from_buffers(cls, index_buffer: torch.Tensor, values: torch.Tensor, row_length: int) -> EncodedSparseGradient:
+        """Returns views of the sparse gradient in a worker's shared memory. ``row_length``: the length of a row."""
+        count = int(index_buffer[0])
+        encoded_indices = index_buffer[1 : abs(count) + 1]
+        size = count if count >= 0 else count_value_rows(encoded_indices)
+        return cls(encoded_indices, values[: size * row_length].view(-1, row_length), count >= 0)
 
     @property
-    def rows(self) -> SparseGradient:
-        return of_numbers(*self)
+    def decoded(self) -> SparseGradient:
+        return decode_gradient(*self)
 
 
-def between(whole: SparseGradient, start: int, stop: int, size: int) -> SparseGradient:
-    """Returns the gradient of rows ``[start, stop)``, renumbered from 0. ``size``: rows in the whole table."""
-    if start == 0 and stop == size:
-        return whole
-    if not whole.unique:
-        numbers = whole.indices.numpy()
-        is_in = numbers < stop if start == 0 else numbers >= start
-        if start > 0 and stop < size:
-            is_in &= numbers < stop
-        among = is_in.nonzero()[0]  # numpy's nonzero takes a sixth of the time of torch's
-        indices, places = torch.from_numpy(numbers[among] - start), torch.from_numpy(among)
-        which = places if whole.which is None else whole.which[places]
-        if 2 * whole.values.shape[0] < len(among):
-            return SparseGradient(indices, whole.values, unique=False, which=which)
-        return SparseGradient(indices, whole.values.index_select(0, which), unique=False)
-    indices, rows, *_ = whole
+def select_row_range(gradient: SparseGradient, start: int, stop: int, num_rows: int) -> SparseGradient:
+    """Returns the gradient of rows ``[start, stop)``, renumbered from 0. ``num_rows``: rows in the whole table."""
+    if start == 0 and stop == num_rows:
+        return gradient
+    if not gradient.is_coalesced:
+        all_indices = gradient.indices.numpy()
+        is_in_range = all_indices < stop if start == 0 else all_indices >= start
+        if start > 0 and stop < num_rows:
+            is_in_range &= all_indices < stop
+        selected = is_in_range.nonzero()[0]  # numpy's nonzero takes a sixth of the time of torch's
+        indices, positions = torch.from_numpy(all_indices[selected] - start), torch.from_numpy(selected)
+        value_indices = positions if gradient.value_indices is None else gradient.value_indices[positions]
+        if 2 * gradient.values.shape[0] < len(selected):
+            return SparseGradient(indices, gradient.values, is_coalesced=False, value_indices=value_indices)
+        return SparseGradient(indices, gradient.values.index_select(0, value_indices), is_coalesced=False)
+    indices, rows, *_ = gradient
     first, last = torch.searchsorted(indices, torch.tensor([start, stop])).tolist()
     indices = indices[first:last]
     return SparseGradient(indices - start if start else indices, rows[first:last])
 
 
-def average(sources: Sequence[SparseGradient], shares: Sequence[float], wide: torch.dtype) -> SparseGradient:
-    """Returns the weighted sum of sparse gradients, added in their order. ``wide``: the dtype for sums."""
+def weighted_sum(sources: Sequence[SparseGradient], weights: Sequence[float], sum_dtype: torch.dtype) -> SparseGradient:
+    """Returns the weighted sum of sparse gradients, added in their order. ``sum_dtype``: the dtype for sums."""
     indices = torch.cat([source.indices for source in sources])
-    if not any(source.unique for source in sources) and wide == sources[0].values.dtype:
-        return _all_of(indices, sources, shares)
-    scaled = torch.cat([source.each.to(wide) * share for source, share in zip(sources, shares, strict=True)])
-    averaged = summed(indices, scaled)
+    if not any(source.is_coalesced for source in sources) and sum_dtype == sources[0].values.dtype:
+        return _concatenate_weighted(indices, sources, weights)
+    scaled = torch.cat(
+        [source.expanded_values.to(sum_dtype) * weight for source, weight in zip(sources, weights, strict=True)]
+    )
+    averaged = coalesce_rows(indices, scaled)
     return averaged._replace(values=averaged.values.to(sources[0].values.dtype))
 
 
-def _all_of(indices: torch.Tensor, sources: Sequence[SparseGradient], shares: Sequence[float]) -> SparseGradient:
-    scaled = torch.cat([source.values * share for source, share in zip(sources, shares, strict=True)])
-    if all(source.which is None for source in sources):
-        return SparseGradient(indices, scaled, unique=False)
-    which, before = [], 0
+def _concatenate_weighted(
+    indices: torch.Tensor, sources: Sequence[SparseGradient], weights: Sequence[float]
+) -> SparseGradient:
+    scaled = torch.cat([source.values * weight for source, weight in zip(sources, weights, strict=True)])
+    if all(source.value_indices is None for source in sources):
+        return SparseGradient(indices, scaled, is_coalesced=False)
+    value_indices, offset = [], 0
     for source in sources:
-        own = torch.arange(len(source.indices)) if source.which is None else source.which
-        which.append(own + before)
-        before += len(source.values)
-    return SparseGradient(indices, scaled, unique=False, which=torch.cat(which))
+        source_indices = torch.arange(len(source.indices)) if source.value_indices is None else source.value_indices
+        value_indices.append(source_indices + offset)
+        offset += len(source.values)
+    return SparseGradient(indices, scaled, is_coalesced=False, value_indices=torch.cat(value_indices))
 
 
-def fetch(table: torch.Tensor, indices: torch.Tensor) -> None:
+def prefetch_rows(table: torch.Tensor, indices: torch.Tensor) -> None:
     """Prefetches these rows of a large table into the CPU's cache. This gather loads a dozen rows in parallel, while
     torch's later row-by-row loop would load only one or two.
     """
-    if table.numel() * table.itemsize > _CACHE_BYTES:
+    if table.numel() * table.itemsize > _CPU_CACHE_BYTES:
         table[:, 0].index_select(0, indices)
 
 
-def add(table: torch.Tensor, rows: SparseGradient, rate: float) -> None:
+def add_to_table(table: torch.Tensor, rows: SparseGradient, rate: float) -> None:
     """Adds the rows times ``rate`` to a table, like plain SGD. Takes half the time of adding a sparse tensor."""
-    values = rows._replace(values=rows.values * rate).each
+    values = rows._replace(values=rows.values * rate).expanded_values
     table.scatter_add_(0, rows.indices[:, None].expand_as(values), values)
 
 
-def summed(indices: torch.Tensor, values: torch.Tensor) -> SparseGradient:
+def coalesce_rows(indices: torch.Tensor, values: torch.Tensor) -> SparseGradient:
     """Returns the rows in ascending order, with duplicates summed. Twice as fast as torch's ``coalesce``."""
     ascending, order = torch.sort(indices, stable=True)
-    unique, place, counts = torch.unique_consecutive(ascending, return_inverse=True, return_counts=True)
+    unique, inverse, counts = torch.unique_consecutive(ascending, return_inverse=True, return_counts=True)
     if len(unique) == len(indices):
         return SparseGradient(ascending, values.index_select(0, order))
     first = counts.cumsum(0) - counts
-    again = torch.ones(len(indices), dtype=torch.bool, device=indices.device).index_fill_(0, first, value=False)
-    again = again.nonzero()[:, 0]
+    duplicates = torch.ones(len(indices), dtype=torch.bool, device=indices.device).index_fill_(0, first, value=False)
+    duplicates = duplicates.nonzero()[:, 0]
     sums = values.index_select(0, order.index_select(0, first))
-    place, rest = place.index_select(0, again), values.index_select(0, order.index_select(0, again))
-    return SparseGradient(unique, sums.scatter_add_(0, place[:, None].expand_as(rest), rest))
+    inverse, rest = inverse.index_select(0, duplicates), values.index_select(0, order.index_select(0, duplicates))
+    return SparseGradient(unique, sums.scatter_add_(0, inverse[:, None].expand_as(rest), rest))

@@ -4,7 +4,7 @@
  * backup buffers, a progress counter is advanced, and then the block is averaged and stepped. After a crash, another
  * process restores the last block and continues. Backing up a whole chunk first takes half as long as the step.
  *
- * Every operation rounds as in torch; steps.py compares the results before it uses this file. A killed process
+ * Every operation rounds as in torch; compiled_optimizer.py compares the results before it uses this file. A killed process
  * leaves its stores in program order, so fences are needed only against reordering by the compiler.
  */
 #include <math.h>

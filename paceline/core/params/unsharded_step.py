@@ -2,7 +2,7 @@
 
 Such a class may use a norm over all parameters, as LAMB does, or change numbers in its ``param_groups``, as Prodigy
 changes ``d``. So a single process takes each step, though not always the same process. The changed numbers are
-therefore kept in shared memory (core/params/state.py), with the state of the group's first parameter:
+therefore kept in shared memory (core/params/optimizer_state.py), with the state of the group's first parameter:
 
     group.d     the value after the last step
     group.d=    the script's value before that step; if the script has set a new value since, that one is used
@@ -20,167 +20,199 @@ import torch
 from torch import optim
 
 from paceline.core.params import optimizer_probe, optimizers
-from paceline.core.params.flat_layout import DTYPES, FlatLayout, ParameterEntry
-from paceline.core.params.optimizers import Group, MakeForGroups, StateItem
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry
+from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
 from paceline.errors import ConfigError
 
-_GROUP, _AS_SET = "group.", "="
+_GROUP_PREFIX, _USER_VALUE_SUFFIX = "group.", "="
 # State key: 1 if the parameter has no optimizer state of its own, only stored copies of ``param_groups`` values.
-_ALONE = "group"
-_TRIED_STEPS = 4
+_ONLY_GROUP_VALUES_KEY = "group"
+_NUM_TRIAL_STEPS = 4
 _WHY = "any worker may take the next step, so the optimizer's state must be tensors and numbers in shared memory"
 _FIX = "--pace local:8, where each worker has its own optimizer"
 
 
-def clone(source: Mapping[str, Any], kind: type, groups: list[Group]) -> optim.Optimizer:
-    """Returns a new optimizer of class ``kind`` for ``groups``. Numbers that its steps change in ``param_groups`` are
-    kept in its state, so that workers can share them.
+def clone_unsharded(source: Mapping[str, Any], optimizer_class: type, groups: list[ParamGroup]) -> optim.Optimizer:
+    """Returns a new optimizer of class ``optimizer_class`` for ``groups``. Numbers that its steps change in
+    ``param_groups`` are kept in its state, so that workers can share them.
     """
-    for group, own in zip(groups, source.get("param_groups", ()), strict=False):
-        for key in own.keys() - group.keys():  # hyper-parameters that cannot be sent to other processes
-            group[key] = own[key]
-    return optimizers.clone(source, _class_of(kind), groups)
+    for group, user_group in zip(groups, source.get("param_groups", ()), strict=False):
+        for key in user_group.keys() - group.keys():  # hyper-parameters that cannot be sent to other processes
+            group[key] = user_group[key]
+    return optimizers.clone_optimizer(source, _subclass_with_mixin(optimizer_class), groups)
 
 
 def describe_state(
-    table: FlatLayout,
-    groups: list[Group],
+    layout: FlatLayout,
+    groups: list[ParamGroup],
     source: Mapping[str, Any],
-    kind: type,
+    optimizer_class: type,
     existing: Sequence[Mapping[str, Any]],
-) -> tuple[StateItem, ...]:
+) -> tuple[OptimizerStateItem, ...]:
     """Finds by trial steps which state a custom optimizer keeps, including numbers that it changes in ``param_groups``.
     Raises ConfigError if workers cannot share that state.
     """
-    make = partial(clone, source, kind)
-    first = {entry.group: index for index, entry in reversed(list(enumerate(table.entries)))}
-    found: list[StateItem] = []
+    make_optimizer = partial(clone_unsharded, source, optimizer_class)
+    first_param_by_group = {entry.group_index: index for index, entry in reversed(list(enumerate(layout.entries)))}
+    all_items: list[OptimizerStateItem] = []
     try:
-        groups = _in_training(groups, source, kind)
-        for index, entry in enumerate(table.entries):
-            items = optimizer_probe.probe(entry, groups[entry.group], make, elementwise=False)
-            items += optimizer_probe.items_of(existing[index], entry.shape)
-            if index == first[entry.group]:
-                items.append(StateItem(index, _ALONE, "float", "float64", ()))
+        groups = _groups_in_train_mode(groups, source, optimizer_class)
+        for index, entry in enumerate(layout.entries):
+            items = optimizer_probe.probe_state_items(
+                entry, groups[entry.group_index], make_optimizer, elementwise=False
+            )
+            items += optimizer_probe.describe_state_items(existing[index], entry.shape)
+            if index == first_param_by_group[entry.group_index]:
+                items.append(OptimizerStateItem(index, _ONLY_GROUP_VALUES_KEY, "float", "float64", ()))
             else:
-                items = [item for item in items if not item.key.startswith(_GROUP)]
-            found += [msgspec.structs.replace(item, param=index) for item in {one.key: one for one in items}.values()]
-        keys = frozenset(item.key for item in found)
-        if not _can_be_handed_over(table, groups, make, keys, partial(optimizers.clone, source, kind)):
-            raise ConfigError(f"{kind.__name__} has state that workers cannot share")
+                items = [item for item in items if not item.key.startswith(_GROUP_PREFIX)]
+            all_items += [
+                msgspec.structs.replace(item, param_index=index)
+                for item in {unique_item.key: unique_item for unique_item in items}.values()
+            ]
+        keys = frozenset(item.key for item in all_items)
+        if not _is_state_sufficient(
+            layout, groups, make_optimizer, keys, partial(optimizers.clone_optimizer, source, optimizer_class)
+        ):
+            raise ConfigError(f"{optimizer_class.__name__} has state that workers cannot share")
     except ConfigError as error:
         raise ConfigError(error.what, why=_WHY, fix=_FIX) from None
     except Exception as error:  # the user's class may raise anything
-        what = f"{kind.__name__} does not work with shared memory: {type(error).__name__}: {error}"
+        what = f"{optimizer_class.__name__} does not work with shared memory: {type(error).__name__}: {error}"
         raise ConfigError(what, why=_WHY, fix=_FIX) from error
-    return tuple(found)
+    return tuple(all_items)
 
 
-def kept_with(items: Sequence[StateItem]) -> list[int]:
+def group_value_holders(items: Sequence[OptimizerStateItem]) -> list[int]:
     """Returns the index of each group's first parameter, whose state also stores the group's hyper-parameters."""
-    return [item.param for item in items if item.key == _ALONE]
+    return [item.param_index for item in items if item.key == _ONLY_GROUP_VALUES_KEY]
 
 
-def show_numbers(groups: list[Group], states: Mapping[Any, Mapping[str, Any]]) -> None:
+def copy_values_to_groups(groups: list[ParamGroup], states: Mapping[Any, Mapping[str, Any]]) -> None:
     """Sets the numbers in the script's ``param_groups`` to their values after the last step."""
     for group in groups:
         for tensor in group["params"]:
             for name, value in states.get(tensor, {}).items():
-                if name.startswith(_GROUP) and not name.endswith(_AS_SET) and not isinstance(value, torch.Tensor):
-                    _set(group, name.removeprefix(_GROUP), value)
+                if (
+                    name.startswith(_GROUP_PREFIX)
+                    and not name.endswith(_USER_VALUE_SUFFIX)
+                    and not isinstance(value, torch.Tensor)
+                ):
+                    _set_group_value(group, name.removeprefix(_GROUP_PREFIX), value)
 
 
-def sort_out(groups: list[Group], states: dict[Any, dict[str, Any]], *, into_groups: bool = False) -> None:
+def strip_group_values(
+    groups: list[ParamGroup], states: dict[Any, dict[str, Any]], *, into_groups: bool = False
+) -> None:
     """Removes the ``param_groups`` values that are stored in the optimizer's state. If ``into_groups``, writes them
     back to the groups.
     """
     for group in groups:
         for tensor in group["params"]:
-            numbers = _take_numbers(states, tensor)
+            group_values = _pop_group_values(states, tensor)
             if into_groups:
-                _restore_numbers(group, numbers)
+                _restore_group_values(group, group_values)
 
 
-def forget_numbers(states: Sequence[dict[str, Any]], items: Sequence[StateItem]) -> None:
+def invalidate_group_values(states: Sequence[dict[str, Any]], items: Sequence[OptimizerStateItem]) -> None:
     """Makes the next step use the hyper-parameters just loaded into ``param_groups``, by invalidating their older
     copies in ``states``, the optimizer state of each parameter.
     """
     for item in items:
-        if item.key.startswith(_GROUP) and item.key.endswith(_AS_SET) and states[item.param]:
-            states[item.param][item.key] = math.inf
+        if item.key.startswith(_GROUP_PREFIX) and item.key.endswith(_USER_VALUE_SUFFIX) and states[item.param_index]:
+            states[item.param_index][item.key] = math.inf
 
 
-def _in_training(groups: list[Group], source: Mapping[str, Any], kind: type) -> list[Group]:
+def _groups_in_train_mode(
+    groups: list[ParamGroup], source: Mapping[str, Any], optimizer_class: type
+) -> list[ParamGroup]:
     """Returns the hyper-parameters that apply during training. Schedule-free optimizers set them in ``train()``."""
-    made = clone(source, kind, [group | {"params": []} for group in groups])
-    if callable(getattr(made, "train", None)):
-        made.train()  # type: ignore[attr-defined]
-    return [{key: value for key, value in group.items() if key != "params"} for group in made.param_groups]
+    optimizer = clone_unsharded(source, optimizer_class, [group | {"params": []} for group in groups])
+    if callable(getattr(optimizer, "train", None)):
+        optimizer.train()  # type: ignore[attr-defined]
+    return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
 
 
-def _can_be_handed_over(
-    table: FlatLayout, groups: list[Group], make: MakeForGroups, keys: frozenset[str], make_plain: MakeForGroups
+def _is_state_sufficient(
+    layout: FlatLayout,
+    groups: list[ParamGroup],
+    make_optimizer: OptimizerFromGroups,
+    keys: frozenset[str],
+    make_plain: OptimizerFromGroups,
 ) -> bool:
     """True if the state entries named in ``keys`` are all that a new optimizer object needs to continue training.
     Checks this with a few trial steps, on the smallest parameter per group and number of dimensions.
     """
-    tried = {(entry.group, len(entry.shape)): entry for entry in sorted(table.entries, key=lambda one: -one.size)}
-    once, each = (_take_steps(list(tried.values()), groups, *how) for how in ((make_plain, None), (make, keys)))
-    return all(torch.allclose(one, other, equal_nan=True) for one, other in zip(once, each, strict=True))
+    trial_entries = {
+        (entry.group_index, len(entry.shape)): entry for entry in sorted(layout.entries, key=lambda item: -item.numel)
+    }
+    expected, actual = (
+        _run_trial_steps(list(trial_entries.values()), groups, *variant)
+        for variant in ((make_plain, None), (make_optimizer, keys))
+    )
+    return all(torch.allclose(item, other, equal_nan=True) for item, other in zip(expected, actual, strict=True))
 
 
-def _take_steps(
-    entries: Sequence[ParameterEntry], groups: list[Group], make: MakeForGroups, shared: frozenset[str] | None
+def _run_trial_steps(
+    entries: Sequence[ParameterEntry],
+    groups: list[ParamGroup],
+    make_optimizer: OptimizerFromGroups,
+    shared_keys: frozenset[str] | None,
 ) -> list[torch.Tensor]:
-    """Returns the parameters after a few steps. ``shared``: names of the state to keep when a new optimizer takes each
-    step; None if one optimizer takes all steps."""
+    """Returns the parameters after a few steps. ``shared_keys``: names of the state to keep when a new optimizer takes
+    each step; None if one optimizer takes all steps."""
     generator = torch.Generator().manual_seed(0)
-    tensors = [torch.randn(entry.shape, generator=generator).to(DTYPES[entry.dtype]) for entry in entries]
+    tensors = [torch.randn(entry.shape, generator=generator).to(DTYPES_BY_NAME[entry.dtype]) for entry in entries]
 
-    def given() -> list[Group]:
-        of = [[t for t, entry in zip(tensors, entries, strict=True) if entry.group == g] for g in range(len(groups))]
-        return [group | {"params": params} for group, params in zip(groups, of, strict=True)]
+    def make_groups() -> list[ParamGroup]:
+        params_by_group = [
+            [t for t, entry in zip(tensors, entries, strict=True) if entry.group_index == g] for g in range(len(groups))
+        ]
+        return [group | {"params": params} for group, params in zip(groups, params_by_group, strict=True)]
 
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)  # some classes use random numbers
-        made = make(given())
-        for _ in range(_TRIED_STEPS):
+        optimizer = make_optimizer(make_groups())
+        for _ in range(_NUM_TRIAL_STEPS):
             for tensor, entry in zip(tensors, entries, strict=True):
                 gradient = torch.randn(tensor.shape, generator=generator).to(tensor.dtype)
-                tensor.grad = gradient.to_sparse(1) if entry.row else gradient
-            made.step()
-            if shared is not None:
-                kept = {t: {key: value for key, value in had.items() if key in shared} for t, had in made.state.items()}
-                made = make(given())
-                made.state.update(kept)
+                tensor.grad = gradient.to_sparse(1) if entry.sparse_row_length else gradient
+            optimizer.step()
+            if shared_keys is not None:
+                carried_state = {
+                    t: {key: value for key, value in state.items() if key in shared_keys}
+                    for t, state in optimizer.state.items()
+                }
+                optimizer = make_optimizer(make_groups())
+                optimizer.state.update(carried_state)
     return tensors
 
 
 @cache
-def _class_of(kind: type) -> type:
-    return type(kind.__name__, (_Together, kind), {})
+def _subclass_with_mixin(optimizer_class: type) -> type:
+    return type(optimizer_class.__name__, (_GroupValuesMixin, optimizer_class), {})
 
 
-class _Together(optim.Optimizer):
+class _GroupValuesMixin(optim.Optimizer):
     """Keeps numbers that a step changes in ``param_groups`` as part of the optimizer's state."""
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         groups = [group for group in self.param_groups if group["params"]]
-        attributes, as_set = dict(vars(self)), [dict(group) for group in groups]
-        numbers = [{key: _number(value) for key, value in group.items()} for group in groups]
+        attributes, user_groups = dict(vars(self)), [dict(group) for group in groups]
+        group_values = [{key: _to_float_or_nan(value) for key, value in group.items()} for group in groups]
         for group in groups:
-            _restore_numbers(group, _take_numbers(self.state, group["params"][0]))
+            _restore_group_values(group, _pop_group_values(self.state, group["params"][0]))
         super().step()
         changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
-        for group, before, set_to in zip(groups, as_set, numbers, strict=True):
+        for group, before, user_values in zip(groups, user_groups, group_values, strict=True):
             state = self.state[group["params"][0]]
             if not state:
-                state[_ALONE] = 1.0
+                state[_ONLY_GROUP_VALUES_KEY] = 1.0
             for key, value in list(group.items()):
                 is_tensor = isinstance(value, torch.Tensor)
-                if is_tensor or not math.isnan(_number(value)):
-                    state[_GROUP + key] = value if is_tensor else float(value)
-                    state[_GROUP + key + _AS_SET] = set_to.get(key, math.nan)
+                if is_tensor or not math.isnan(_to_float_or_nan(value)):
+                    state[_GROUP_PREFIX + key] = value if is_tensor else float(value)
+                    state[_GROUP_PREFIX + key + _USER_VALUE_SUFFIX] = user_values.get(key, math.nan)
                 elif before.get(key) is not value:
                     changed.append(key)
             group.clear()
@@ -190,30 +222,29 @@ class _Together(optim.Optimizer):
             raise ConfigError(what, why=_WHY, fix=_FIX)
 
 
-def _take_numbers(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.Tensor) -> dict[str, Any]:
+def _pop_group_values(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.Tensor) -> dict[str, Any]:
     state = states.get(tensor, {})
-    numbers = {key: state.pop(key) for key in list(state) if key.startswith(_GROUP)}
-    if state.pop(_ALONE, 0.0):
+    group_values = {key: state.pop(key) for key in list(state) if key.startswith(_GROUP_PREFIX)}
+    if state.pop(_ONLY_GROUP_VALUES_KEY, 0.0):
         del states[tensor]
-    return numbers
+    return group_values
 
 
-def _restore_numbers(group: Group, kept: Mapping[str, Any]) -> None:
+def _restore_group_values(group: ParamGroup, group_values: Mapping[str, Any]) -> None:
     """Sets the numbers in a group to their values after the last step, unless the script has changed them since."""
-    for name, value in kept.items():
-        if not name.endswith(_AS_SET):
-            key = name.removeprefix(_GROUP)
-            before, now = kept[name + _AS_SET], _number(group.get(key))
+    for name, value in group_values.items():
+        if not name.endswith(_USER_VALUE_SUFFIX):
+            key = name.removeprefix(_GROUP_PREFIX)
+            before, now = group_values[name + _USER_VALUE_SUFFIX], _to_float_or_nan(group.get(key))
             if before == now or (math.isnan(before) and math.isnan(now)):
-                _set(group, key, value)
+                _set_group_value(group, key, value)
 
 
-def _set(group: Group, key: str, value: Any) -> None:
-    is_whole = isinstance(value, float) and value.is_integer() and not isinstance(group.get(key), float)
-    group[key] = int(value) if is_whole else value
+def _set_group_value(group: ParamGroup, key: str, value: Any) -> None:
+    is_integer = isinstance(value, float) and value.is_integer() and not isinstance(group.get(key), float)
+    group[key] = int(value) if is_integer else value
 
 
-def _number(value: Any) -> float:
-    """Returns the value as a float; NaN if it is not a number."""
-    is_one = isinstance(value, int | float) or (isinstance(value, torch.Tensor) and value.numel() == 1)
-    return float(value) if is_one and not isinstance(value, bool) else math.nan
+def _to_float_or_nan(value: Any) -> float:
+    is_scalar = isinstance(value, int | float) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+    return float(value) if is_scalar and not isinstance(value, bool) else math.nan

@@ -11,27 +11,27 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 
-class SteadyRandom(TorchDispatchMode):
-    """Within ``with SteadyRandom():`` dropout keeps all values, noise is 0.5, and permutations change nothing."""
+class ConstantRandomMode(TorchDispatchMode):
+    """Within ``with ConstantRandomMode():`` dropout keeps all values, noise is 0.5, and permutations change nothing."""
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False  # prevents an import of torch's compiler, which takes seconds
 
-    def drew(self, count: int) -> None:
-        """A hook for subclasses, called for each random operation. ``count``: how many values the operation draws."""
+    def on_random_op(self, numel: int) -> None:
+        """A hook for subclasses, called for each random operation. ``numel``: how many values the operation draws."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.Tag.nondeterministic_seeded not in func.tags:
             return func(*args, **(kwargs or {}))
         name = func._schema.name
         if name == "aten::native_dropout":  # the dropout kernel of GPUs; ``train=False`` makes it keep all values
-            self.drew(args[0].numel())
+            self.on_random_op(args[0].numel())
             return func(*args[:2], False)
         torch.default_generator.manual_seed(0)
         result = func(*args, **(kwargs or {}))
         if isinstance(result, Tensor) and result.numel():
-            self.drew(result.numel())
+            self.on_random_op(result.numel())
             if result.is_floating_point():
                 result.fill_(1.0 if "bernoulli" in name else 0.5)  # a dropout mask of 1 keeps all values
             elif name == "aten::randperm":

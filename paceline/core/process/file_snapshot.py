@@ -13,18 +13,19 @@ import msgspec
 from msgspec.structs import replace
 
 from paceline.config import Job
-from paceline.core.process.entrypoint import MODULE, LaunchedFunction, Script
-from paceline.core.process.named_files import FILE_BYTES, SETTINGS, named_files
-from paceline.core.process.script_source import file_of
+from paceline.core.process.entrypoint import MODULE_FLAG, LaunchedFunction, Script
+from paceline.core.process.referenced_files import MAX_FILE_BYTES, SETTINGS_SUFFIXES, find_referenced_files
+from paceline.core.process.script_source import find_script_file
 
-DOCUMENT = "script"  # each checkpoint has the snapshot, without contents, in the file script.json
-PROGRAM = (".py", *SETTINGS)  # suffixes of the files that decide what a script does; other files count as data
-WRITTEN = "written"  # the mark of a file that the run has written
-_MARKS = ".file-marks"
+SNAPSHOT_DOCUMENT = "script"  # each checkpoint has the snapshot, without contents, in the file script.json
+# Suffixes of the files that decide what a script does; other files count as data.
+PROGRAM_SUFFIXES = (".py", *SETTINGS_SUFFIXES)
+WRITTEN_MARKER = "written"  # the marker of a file that the run has written
+_MARKERS_DIRECTORY = ".file-marks"
 
 
 class FileSnapshot(msgspec.Struct, frozen=True):
-    """The files of a run at its start. All paths are absolute, and those of the machine that took the snapshot."""
+    """The files of a run at its start. All paths are absolute, and those of the host that took the snapshot."""
 
     script: str = ""
     args: tuple[str, ...] = ()
@@ -34,64 +35,78 @@ class FileSnapshot(msgspec.Struct, frozen=True):
     data_hashes: dict[str, str] = {}  # of binary and large files
     contents: dict[str, bytes] = {}  # of the files in ``hashes``, as far as workers are to get them
 
-    def name(self, path: str) -> str:
-        """Returns a file's path relative to the script, which is the same on all machines."""
+    def relative_path(self, path: str) -> str:
+        """Returns a file's path relative to the script, which is the same on all hosts."""
         return os.path.relpath(path, os.path.dirname(self.script))
 
-    def mark(self, directory: Path, kind: str, path: str) -> Path:
-        """Returns the empty file in the run's ``directory`` that records a fact, such as WRITTEN, about a file."""
-        return directory / _MARKS / f"{kind}-{hash_of(os.fsencode(f'{self.taken_ns} {self.name(path)}'))}"
+    def marker_path(self, directory: Path, kind: str, path: str) -> Path:
+        """Returns the empty file in the run's ``directory`` that records a fact, such as WRITTEN_MARKER, about a
+        file."""
+        return (
+            directory
+            / _MARKERS_DIRECTORY
+            / f"{kind}-{hash_bytes(os.fsencode(f'{self.taken_ns} {self.relative_path(path)}'))}"
+        )
 
     def without_contents(self) -> FileSnapshot:
         return replace(self, contents={})
 
-    def for_other_machines(self, job: Job) -> FileSnapshot:
-        """Returns what other machines get. They only compare files without a suffix, such as ``hostname``, which tend
-        to be a machine's own. With data of their own, they get only modules, and compare only settings files."""
+    def for_remote_hosts(self, job: Job) -> FileSnapshot:
+        """Returns what other hosts get. They only compare files without a suffix, such as ``hostname``, which tend
+        to be specific to a host. With data of their own, they get only modules, and compare only settings files."""
         if job.data != "own":
-            kept = {path: text for path, text in self.contents.items() if Path(path).suffix or path == self.script}
-            return replace(self, contents=kept)
-        hashes = {path: found for path, found in self.hashes.items() if path.endswith(PROGRAM) or path == self.script}
-        contents = {path: self.contents[path] for path in hashes if not path.endswith(SETTINGS)}
+            portable_contents = {
+                path: text for path, text in self.contents.items() if Path(path).suffix or path == self.script
+            }
+            return replace(self, contents=portable_contents)
+        hashes = {
+            path: digest
+            for path, digest in self.hashes.items()
+            if path.endswith(PROGRAM_SUFFIXES) or path == self.script
+        }
+        contents = {path: self.contents[path] for path in hashes if not path.endswith(SETTINGS_SUFFIXES)}
         return replace(self, hashes=hashes, data_hashes={}, contents=contents)
 
 
-def take_snapshot(program: Script | LaunchedFunction) -> FileSnapshot:
+def take_file_snapshot(program: Script | LaunchedFunction) -> FileSnapshot:
     """Reads the files that the program may use. The snapshot is empty if the program has no file, as in a notebook."""
-    script = program if isinstance(program, Script) else _script_of(program)
-    main, taken_ns = file_of(script), time.time_ns()
+    script = program if isinstance(program, Script) else _main_script(program)
+    main, taken_ns = find_script_file(script), time.time_ns()
     if main is None:
         return FileSnapshot()
-    found = {str(path): content for path, content in named_files(script, main).items()}
-    contents = {path: content for path, content in found.items() if content is not None}
+    files = {str(path): content for path, content in find_referenced_files(script, main).items()}
+    contents = {path: content for path, content in files.items() if content is not None}
     return FileSnapshot(
         script=os.path.abspath(main),
         args=script.args,
         directory=os.getcwd(),
         taken_ns=taken_ns,
-        hashes={path: hash_of(content) for path, content in contents.items()},
-        data_hashes={path: hash_of_file(path) for path in found if path not in contents},
+        hashes={path: hash_bytes(content) for path, content in contents.items()},
+        data_hashes={path: hash_file(path) for path in files if path not in contents},
         contents=contents,
     )
 
 
-def _script_of(function: LaunchedFunction) -> Script:
-    if name := function.main.get("init_main_from_name"):
-        return Script(Path(MODULE), (str(name),))
-    return Script(Path(str(function.main.get("init_main_from_path", os.devnull))))
+def _main_script(function: LaunchedFunction) -> Script:
+    if name := function.main_module_data.get("init_main_from_name"):
+        return Script(Path(MODULE_FLAG), (str(name),))
+    return Script(Path(str(function.main_module_data.get("init_main_from_path", os.devnull))))
 
 
-def hash_of(content: bytes) -> str:
+def hash_bytes(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:16]
 
 
-def hash_of_file(path: str) -> str:
-    """Returns a file's hash, or "" if it cannot be read. Of a large file, hashes the size and the first FILE_BYTES."""
+def hash_file(path: str) -> str:
+    """Returns a file's hash, or "" if it cannot be read. Of a large file, hashes the size and the first
+    MAX_FILE_BYTES."""
     with suppress(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             size_bytes = os.fstat(descriptor).st_size
-            return hash_of(os.pread(descriptor, FILE_BYTES, 0) + (b"%d" % size_bytes) * (size_bytes > FILE_BYTES))
+            return hash_bytes(
+                os.pread(descriptor, MAX_FILE_BYTES, 0) + (b"%d" % size_bytes) * (size_bytes > MAX_FILE_BYTES)
+            )
         finally:
             os.close(descriptor)
     return ""
@@ -105,31 +120,35 @@ class FileChanges(msgspec.Struct, frozen=True):
     removed: list[str]
 
 
-def file_changes(before: FileSnapshot, now: FileSnapshot, directory: Path) -> FileChanges:
-    """Compares the modules and small text files of two snapshots, which may be from different machines or folders.
-    Leaves out the files that the run in ``directory`` has written since ``before``."""
-    changes, hashes = FileChanges([], [], []), now.hashes | now.data_hashes
-    if not (before.script and now.script):
+def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -> FileChanges:
+    """Compares the modules and small text files of two snapshots, which may be from different hosts or directories.
+    Leaves out the files that the run in ``directory`` has written since ``old``."""
+    changes, hashes = FileChanges([], [], []), new.hashes | new.data_hashes
+    if not (old.script and new.script):
         return changes
-    unmatched = {now.name(path): path for path in hashes}
-    for path, known in (before.hashes | before.data_hashes).items():
-        name = before.name(path)
-        if path == before.script or (name not in unmatched and path in hashes):
-            name = now.name(now.script if path == before.script else path)
+    unmatched = {new.relative_path(path): path for path in hashes}
+    for path, old_hash in (old.hashes | old.data_hashes).items():
+        name = old.relative_path(path)
+        if path == old.script or (name not in unmatched and path in hashes):
+            name = new.relative_path(new.script if path == old.script else path)
         # A file that the script no longer names may still exist.
-        here = unmatched.pop(name, os.path.join(os.path.dirname(now.script), name))
-        if path in before.hashes and not before.mark(directory, WRITTEN, path).exists():
-            found = hashes.get(here) or hash_of_file(here)
-            if found != known:
-                (changes.edited if found else changes.removed).append(name)
+        new_path = unmatched.pop(name, os.path.join(os.path.dirname(new.script), name))
+        if path in old.hashes and not old.marker_path(directory, WRITTEN_MARKER, path).exists():
+            new_hash = hashes.get(new_path) or hash_file(new_path)
+            if new_hash != old_hash:
+                (changes.edited if new_hash else changes.removed).append(name)
     for name, path in unmatched.items():
-        there = os.path.join(os.path.dirname(before.script), name)
-        if name.endswith(PROGRAM) and not before.mark(directory, WRITTEN, there).exists() and _is_newer(path, before):
+        old_path = os.path.join(os.path.dirname(old.script), name)
+        if (
+            name.endswith(PROGRAM_SUFFIXES)
+            and not old.marker_path(directory, WRITTEN_MARKER, old_path).exists()
+            and _changed_after_snapshot(path, old)
+        ):
             changes.added.append(name)
     return changes
 
 
-def _is_newer(path: str, snapshot: FileSnapshot) -> bool:
+def _changed_after_snapshot(path: str, snapshot: FileSnapshot) -> bool:
     with suppress(OSError):
         return os.stat(path).st_ctime_ns > snapshot.taken_ns
     return False

@@ -17,79 +17,80 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-_NAME = "torch._dynamo"
-_TESTED = "2.13."  # torch versions with which the placeholder is tested; other versions import the real module
+_DYNAMO_MODULE = "torch._dynamo"
+# Torch versions with which the placeholder is tested; other versions import the real module.
+_TESTED_TORCH_VERSION = "2.13."
 
 
-def put_off() -> None:
+def defer_dynamo_import() -> None:
     """Registers a placeholder as ``torch._dynamo``, unless the real module is imported already."""
     import torch
 
-    if _NAME not in sys.modules and torch.__version__.startswith(_TESTED):
-        spec = importlib.util.find_spec(_NAME)
+    if _DYNAMO_MODULE not in sys.modules and torch.__version__.startswith(_TESTED_TORCH_VERSION):
+        spec = importlib.util.find_spec(_DYNAMO_MODULE)
         if spec is not None:
-            stand_in = _StandIn(spec)
-            sys.modules[_NAME] = stand_in
-            sys.meta_path.insert(0, _Parts(stand_in))
+            placeholder = _DynamoPlaceholder(spec)
+            sys.modules[_DYNAMO_MODULE] = placeholder
+            sys.meta_path.insert(0, _SubmoduleImportHook(placeholder))
 
 
-def is_imported() -> bool:
+def is_dynamo_imported() -> bool:
     """True if the real ``torch._dynamo`` is imported, as it is once something is compiled."""
-    return not isinstance(sys.modules.get(_NAME), _StandIn | None)
+    return not isinstance(sys.modules.get(_DYNAMO_MODULE), _DynamoPlaceholder | None)
 
 
-class _StandIn(ModuleType):
+class _DynamoPlaceholder(ModuleType):
     def __init__(self, spec: ModuleSpec) -> None:
-        super().__init__(_NAME)
+        super().__init__(_DYNAMO_MODULE)
         self.__spec__, self.__file__ = spec, spec.origin
         self.__path__ = spec.submodule_search_locations or []
-        self._marked: list[tuple[Callable[..., Any], bool]] = []
-        self._loading = threading.RLock()
+        self._disabled_functions: list[tuple[Callable[..., Any], bool]] = []
+        self._import_lock = threading.RLock()
 
     def graph_break(self, msg: str = "") -> None:
         """Does nothing until the real ``torch._dynamo`` is imported, since no code is compiled before."""
-        real = sys.modules[_NAME]
+        real = sys.modules[_DYNAMO_MODULE]
         if real is not self:
             real.graph_break(msg)
 
     def disable(self, fn: Any = None, recursive: bool = True, **options: Any) -> Any:
         """Returns ``fn`` unchanged. The real module, once it is imported, will not compile ``fn``."""
-        if fn is None or options != {"wrapping": False} or sys.modules[_NAME] is not self:
-            return self.give_way().disable(fn, recursive, **options)
-        self._marked.append((fn, recursive))
+        if fn is None or options != {"wrapping": False} or sys.modules[_DYNAMO_MODULE] is not self:
+            return self.import_real_module().disable(fn, recursive, **options)
+        self._disabled_functions.append((fn, recursive))
         return fn
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        return getattr(self.give_way(), name)
+        return getattr(self.import_real_module(), name)
 
-    def give_way(self) -> Any:
+    def import_real_module(self) -> Any:
         """Replaces this placeholder by the real ``torch._dynamo``, and returns the real module."""
-        with self._loading:
-            if sys.modules[_NAME] is self:
-                del sys.modules[_NAME]
-                sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, _Parts)]
-                real = importlib.import_module(_NAME)
-                for function, recursive in self._marked:
+        with self._import_lock:
+            if sys.modules[_DYNAMO_MODULE] is self:
+                del sys.modules[_DYNAMO_MODULE]
+                sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, _SubmoduleImportHook)]
+                real = importlib.import_module(_DYNAMO_MODULE)
+                for function, recursive in self._disabled_functions:
                     vars(function)["__dynamo_disable"] = real.disable(function, recursive, wrapping=False)
-            return sys.modules[_NAME]
+            return sys.modules[_DYNAMO_MODULE]
 
 
-class _Parts(MetaPathFinder, Loader):
+class _SubmoduleImportHook(MetaPathFinder, Loader):
     """An import hook: imports the real ``torch._dynamo`` as soon as any of its submodules is imported."""
 
-    def __init__(self, stand_in: _StandIn) -> None:
-        self._stand_in = stand_in
-        self._specs: dict[str, ModuleSpec | None] = {}  # submodule -> its own spec, put back after the import
+    def __init__(self, placeholder: _DynamoPlaceholder) -> None:
+        self._placeholder = placeholder
+        self._original_specs: dict[str, ModuleSpec | None] = {}  # submodule -> its own spec, put back after the import
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not name.startswith(f"{_NAME}."):
+        if not name.startswith(f"{_DYNAMO_MODULE}."):
             return None
-        self._stand_in.give_way()
+        self._placeholder.import_real_module()
         if name not in sys.modules:
             return None
-        self._specs[name] = sys.modules[name].__spec__
+        self._original_specs[name] = sys.modules[name].__spec__
         vars(sys.modules[name])["__spec__"] = None  # otherwise Python would load the module again
         return ModuleSpec(name, self)
 
@@ -97,4 +98,4 @@ class _Parts(MetaPathFinder, Loader):
         return sys.modules[spec.name]
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__spec__"] = self._specs.pop(module.__name__)
+        vars(module)["__spec__"] = self._original_specs.pop(module.__name__)

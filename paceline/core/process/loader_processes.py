@@ -22,66 +22,66 @@ from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIt
 
 from paceline.system.system_calls import pidfd_open
 
-_POLL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 
 
-def keep_loaders() -> None:
+def shield_loaders_from_sigterm() -> None:
     """Patches ``DataLoader``, so that the loader processes that this process starts from now on ignore SIGTERM."""
-    create = _MultiProcessingDataLoaderIter.__init__
+    original_init = _MultiProcessingDataLoaderIter.__init__
 
-    def create_lasting(iterator: Any, loader: DataLoader[Any]) -> None:
-        given = loader.worker_init_fn
-        loader.worker_init_fn = partial(_begin, given, os.getpid())
+    def shielded_init(iterator: Any, loader: DataLoader[Any]) -> None:
+        user_init_fn = loader.worker_init_fn
+        loader.worker_init_fn = partial(_init_loader_process, user_init_fn, os.getpid())
         try:
-            create(iterator, loader)
+            original_init(iterator, loader)
         finally:
-            loader.worker_init_fn = given
+            loader.worker_init_fn = user_init_fn
         for process in iterator._workers:
-            process._popen.terminate = partial(_end, weakref.ref(iterator), process._popen)
+            process._popen.terminate = partial(_kill_loader_process, weakref.ref(iterator), process._popen)
 
-    _MultiProcessingDataLoaderIter.__init__ = create_lasting  # type: ignore[assignment, method-assign]
+    _MultiProcessingDataLoaderIter.__init__ = shielded_init  # type: ignore[assignment, method-assign]
 
 
-def _begin(given: Callable[[int], None] | None, worker: int, number: int) -> None:
-    """Makes a DataLoader process ignore SIGTERM, then calls the script's ``worker_init_fn`` (``given``). Uses an empty
-    handler instead of SIG_IGN, which programs started by the data set would inherit.
+def _init_loader_process(user_init_fn: Callable[[int], None] | None, parent_pid: int, worker_id: int) -> None:
+    """Makes a DataLoader process ignore SIGTERM, then calls the script's ``worker_init_fn`` (``user_init_fn``). Uses an
+    empty handler instead of SIG_IGN, which programs started by the data set would inherit.
     """
     signal.signal(signal.SIGTERM, lambda *_: None)
-    end_with(worker)  # torch's watchdog misses a death during this function
-    if given is not None:
-        given(number)
+    exit_with_process(parent_pid)  # torch's watchdog misses a death during this function
+    if user_init_fn is not None:
+        user_init_fn(worker_id)
 
 
-def end_with(pid: int) -> None:
+def exit_with_process(pid: int) -> None:
     """Exits this process when process ``pid`` ends. PR_SET_PDEATHSIG is unsuitable: it fires when the forking thread
     ends, and a script may train each epoch in a new thread.
     """
-    await_end: Callable[[], object]
+    wait_for_exit: Callable[[], object]
     try:
-        await_end = partial(wait, [pidfd_open(pid)])
+        wait_for_exit = partial(wait, [pidfd_open(pid)])
     except ProcessLookupError:
         os._exit(1)
     except OSError:  # Linux before 5.3, or a sandbox that refuses the call
-        await_end = partial(_poll_until_end, pid)
+        wait_for_exit = partial(_poll_until_exit, pid)
 
     def watch() -> None:
-        await_end()
+        wait_for_exit()
         os._exit(1)
 
     threading.Thread(target=watch, daemon=True).start()
 
 
-def _poll_until_end(pid: int) -> None:
+def _poll_until_exit(pid: int) -> None:
     with suppress(psutil.NoSuchProcess):
         process = psutil.Process(pid)
         while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
-def _end(iterator: weakref.ref[Any], process: Any) -> None:
+def _kill_loader_process(iterator_ref: weakref.ref[Any], process: Any) -> None:
     """Kills a DataLoader process, which ignores the SIGTERM of ``terminate()``. Keeps torch from reporting a crash."""
-    owner = iterator()
-    if owner is not None and owner._worker_pids_set:
-        signal_handling._remove_worker_pids(id(owner))  # type: ignore[attr-defined]
-        owner._worker_pids_set = False
+    iterator = iterator_ref()
+    if iterator is not None and iterator._worker_pids_set:
+        signal_handling._remove_worker_pids(id(iterator))  # type: ignore[attr-defined]
+        iterator._worker_pids_set = False
     process.kill()

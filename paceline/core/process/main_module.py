@@ -17,16 +17,16 @@ from pathlib import Path
 from pkgutil import get_importer
 from types import ModuleType
 
-from paceline.core.process.entrypoint import MODULE
+from paceline.core.process.entrypoint import MODULE_FLAG
 
 
-def run(script: str, args: Sequence[str]) -> None:
-    """Does what ``python script args...`` does; ``script`` may be ``-m``, a folder or an archive."""
-    sys.path.insert(0, import_directory(script))
-    sys.argv = [script, *args[script == MODULE :]]
+def run_as_main(script: str, args: Sequence[str]) -> None:
+    """Does what ``python script args...`` does; ``script`` may be ``-m``, a directory or an archive."""
+    sys.path.insert(0, script_import_directory(script))
+    sys.argv = [script, *args[script == MODULE_FLAG :]]
     main = sys.modules["__main__"] = ModuleType("__main__")
     vars(main)["__builtins__"] = builtins
-    if script == MODULE:
+    if script == MODULE_FLAG:
         runpy._run_module_as_main(args[0])  # type: ignore[attr-defined]
     elif get_importer(script) is not None:
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
@@ -38,8 +38,8 @@ def run(script: str, args: Sequence[str]) -> None:
         exec(compile(content, file, "exec", dont_inherit=True), vars(main))
 
 
-def import_directory(script: str) -> str:
+def script_import_directory(script: str) -> str:
     """Returns what Python sets as ``sys.path[0]`` for this script."""
-    if script == MODULE:
+    if script == MODULE_FLAG:
         return os.getcwd()
     return os.path.abspath(script) if get_importer(script) is not None else str(Path(script).resolve().parent)

@@ -10,36 +10,37 @@ import msgspec
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.process.file_snapshot import FileSnapshot
-from paceline.core.process.table_scalings import Scalings
+from paceline.core.process.table_scalings import ScalingsByTable
 from paceline.paces import parse_pace
 
 
-class Role(msgspec.Struct, frozen=True):
+class RoleOverride(msgspec.Struct, frozen=True):
     """A function that a process runs instead of its role's default. ``function``: "module:name", called with a
-    ``ForkArguments`` (core/launcher/forked_process.py). ``told``: encoded arguments for the function."""
+    ``ForkArguments`` (core/launcher/forked_process.py). ``encoded_args``: encoded arguments for the function."""
 
     function: str
-    told: bytes = b""
+    encoded_args: bytes = b""
 
 
 class ProcessConfig(msgspec.Struct, frozen=True):
     """The settings that each process of a run gets at its start. A worker runs the file ``script``, or else a function
-    whose main module ``call`` describes. ``threads``: number of torch's intra-op threads.
+    whose main module ``main_module_data`` describes. ``num_threads``: number of torch's intra-op threads.
     """
 
     job: dict[str, Any]
     directory: str
-    threads: int
+    num_threads: int
     script: str = ""
     args: tuple[str, ...] = ()
-    call: dict[str, Any] | None = None
-    resume: str = ""  # path of the checkpoint that the run continues from
-    trained: tuple[
+    main_module_data: dict[str, Any] | None = None
+    resume_checkpoint: str = ""  # path of the checkpoint that the run continues from
+    trained_batches: tuple[
         tuple[TrainedBatches, ...], ...
     ] = ()  # for each loader, the batches trained on before the checkpoint
-    roles: dict[str, Role] = {}  # "worker", "server" or "party" -> the function that replaces the default one
-    scalings: Scalings = {}  # feature scaling (``Table.fit``) saved with the initial weights
-    files: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
+    # "worker", "server" or "party" -> the function that replaces the default one.
+    role_overrides: dict[str, RoleOverride] = {}
+    scalings: ScalingsByTable = {}  # feature scaling (``Table.fit``) saved with the initial weights
+    file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
 
     @property
     def command(self) -> list[str]:

@@ -1,6 +1,7 @@
 """Forks copies of this process, whose side effects on attributes, buffers and RNG states do not reach this process.
 
-The child either runs one function (``aside``, ``fork``), or continues the script (``forked``, ``fork_with_pipe``).
+The child either runs one function (``call_in_fork``, ``fork_and_run``), or continues the script (``script_fork``,
+``fork_with_pipe``).
 """
 
 from __future__ import annotations
@@ -25,87 +26,89 @@ from typing import NoReturn, Protocol, TypeVar
 
 import torch
 
-from paceline.core.memory.channel import Closed
-from paceline.core.process.loader_processes import end_with
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.process.loader_processes import exit_with_process
 from paceline.errors import ConfigError
-from paceline.system.prctl import die_with
-from paceline.system.process_stats import activity
+from paceline.system.prctl import die_with_parent
+from paceline.system.process_stats import measure_activity
 from paceline.system.system_calls import memfd_create
 
-_PROC = Path("/proc")
-_LIBGOMP = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
-IDLE_S, LIMIT_S = 10.0, 600.0
-CRASHED = "a copy of the script was killed or crashed"  # the reason if a copy has given none
-_SCRIPT_IDLE_S, _LOOK_S = 2.0, 0.5
-_REASON_BYTES = 300
-_reason_file = -1  # in a copy and its own forks: where ``give_up`` writes
+_PROC_DIRECTORY = Path("/proc")
+_LIBGOMP_PATTERN = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
+IDLE_TIMEOUT_S, TOTAL_TIMEOUT_S = 10.0, 600.0
+CRASH_REASON = "a copy of the script was killed or crashed"  # the reason if a copy has given none
+_SCRIPT_IDLE_S, _POLL_INTERVAL_S = 2.0, 0.5
+_MAX_REASON_BYTES = 300
+_reason_fd = -1  # in a copy and its own forks: where ``exit_fork_with_reason`` writes
 
 T = TypeVar("T")
 
 
-class RunInCopy(Protocol):
-    """Runs ``work`` and returns its result, but discards its changes to the model. Raises CopyFailed, or the
+class IsolatedRunner(Protocol):
+    """Runs ``work`` and returns its result, but discards its changes to the model. Raises ForkFailedError, or the
     ConfigError that ``work`` raised."""
 
     def __call__(self, work: Callable[[], T]) -> T: ...
 
 
-class CopyFailed(Exception):
+class ForkFailedError(Exception):
     """A forked process ended without a result: the script raised an error, or the process was killed or hung."""
 
 
-def aside(work: Callable[[], T], idle_s: float = IDLE_S) -> T:
-    """Runs ``work`` in a forked process, and returns its result. Raises CopyFailed, or the ConfigError that ``work``
-    raised.
+def call_in_fork(work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) -> T:
+    """Runs ``work`` in a forked process, and returns its result. Raises ForkFailedError, or the ConfigError that
+    ``work`` raised.
 
     Other threads do not survive the fork, so ``work`` hangs if it waits for one. The forked process is killed after
-    ``idle_s`` seconds without progress.
+    ``idle_timeout_s`` seconds without progress.
     """
     receiver, sender = Pipe(duplex=False)
 
-    def answer() -> None:
+    def run_and_send() -> None:
         _raise_oom_score()
-        null = os.open(os.devnull, os.O_WRONLY)  # hides what the script prints
-        os.dup2(null, 1)
-        os.dup2(null, 2)
+        null_fd = os.open(os.devnull, os.O_WRONLY)  # hides what the script prints
+        os.dup2(null_fd, 1)
+        os.dup2(null_fd, 2)
         try:
             sender.send((work(), None))
         except ConfigError as error:
             sender.send((None, error))
         except BaseException as error:  # noqa: BLE001  the user's script may raise anything
-            sender.send((None, CopyFailed(traceback.format_exception_only(error)[-1].strip())))
+            sender.send((None, ForkFailedError(traceback.format_exception_only(error)[-1].strip())))
 
-    pid = fork(answer)
+    pid = fork_and_run(run_and_send)
     sender.close()
     try:
         timer, waited_s = _IdleTimer(pid), 0.0
-        while not receiver.poll(idle_s):
-            waited_s += idle_s
-            if waited_s >= LIMIT_S or timer.advance(idle_s) >= idle_s:
-                raise CopyFailed(f"it waits for something, perhaps another thread; it was ended after {waited_s:g} s")
+        while not receiver.poll(idle_timeout_s):
+            waited_s += idle_timeout_s
+            if waited_s >= TOTAL_TIMEOUT_S or timer.advance(idle_timeout_s) >= idle_timeout_s:
+                raise ForkFailedError(
+                    f"it waits for something, perhaps another thread; it was ended after {waited_s:g} s"
+                )
         result, error = receiver.recv()
     except EOFError:
-        raise CopyFailed("it was killed, probably because memory ran out") from None
+        raise ForkFailedError("it was killed, probably because memory ran out") from None
     finally:
         _kill_and_reap(pid)
         receiver.close()
     if error is not None:
         raise error
-    found: T = result
-    return found
+    typed_result: T = result
+    return typed_result
 
 
-def fork(work: Callable[[], object]) -> int:
+def fork_and_run(work: Callable[[], object]) -> int:
     """Forks a process that only runs ``work``, and returns its PID. The forked process ends with this process."""
-    numbers = random.getstate()
+    rng_state = random.getstate()
     sys.stdout.flush()
     sys.stderr.flush()
-    if pid := _fork(end_with):
+    if pid := _fork(exit_with_process):
         return pid
     try:
-        random.setstate(numbers)  # undoes the new seed that Python gives each forked process
+        random.setstate(rng_state)  # undoes the new seed that Python gives each forked process
         work()
-    except Closed:
+    except ChannelClosedError:
         pass
     except BaseException:  # noqa: BLE001  top-level handler of the forked process
         traceback.print_exc()
@@ -116,60 +119,60 @@ def fork(work: Callable[[], object]) -> int:
 @dataclass(frozen=True)
 class ScriptFork:
     """A fork of the worker, as seen by the parent or the child. ``pid``: the child's process ID, or 0 in the child.
-    ``pipe``: this process's end of the pipe from child to parent. ``directory``: where the child may write.
-    ``reason_file``: the file in which the child and its forks say why they have no result.
+    ``pipe_fd``: this process's end of the pipe from child to parent. ``scratch_directory``: where the child may write.
+    ``reason_fd``: the file in which the child and its forks say why they have no result.
     """
 
     pid: int
-    pipe: int
-    directory: str
-    reason_file: int
+    pipe_fd: int
+    scratch_directory: str
+    reason_fd: int
 
-    def reason(self) -> str:
-        """Returns why a copy has last given up; "" if none has."""
-        return os.pread(self.reason_file, _REASON_BYTES, 0).decode(errors="replace").strip()
+    def read_failure_reason(self) -> str:
+        """Returns why a fork has last failed; "" if none has."""
+        return os.pread(self.reason_fd, _MAX_REASON_BYTES, 0).decode(errors="replace").strip()
 
-    def answer(self, until_s: float) -> bytes | str:
+    def wait_for_result(self, deadline_s: float) -> bytes | str:
         """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
-        the deadline ``until_s`` passes, returns a string with the reason instead.
+        the deadline ``deadline_s`` passes, returns a string with the reason instead.
         """
         data, timer = b"", _IdleTimer(self.pid)
-        while time.monotonic() < until_s:
-            if wait([self.pipe], _LOOK_S):
-                if not (more := os.read(self.pipe, 1 << 16)):
+        while time.monotonic() < deadline_s:
+            if wait([self.pipe_fd], _POLL_INTERVAL_S):
+                if not (chunk := os.read(self.pipe_fd, 1 << 16)):
                     return data
-                data += more
+                data += chunk
                 continue
-            if timer.advance(_LOOK_S) >= _SCRIPT_IDLE_S:
+            if timer.advance(_POLL_INTERVAL_S) >= _SCRIPT_IDLE_S:
                 return "the script waits for something, perhaps another thread"
         return "it took too long"
 
 
 @contextmanager
-def forked() -> Iterator[ScriptFork]:
+def script_fork() -> Iterator[ScriptFork]:
     """Forks this process. When the parent leaves the ``with`` block, it kills the child and deletes the child's
-    temporary folder. Raises OSError if the folder or the process cannot be created.
+    temporary directory. Raises OSError if the directory or the process cannot be created.
     """
-    global _reason_file
-    directory, reason_file = tempfile.mkdtemp(prefix="paceline-"), memfd_create("paceline-reason")
-    pid, pipe = fork_with_pipe()
+    global _reason_fd
+    directory, reason_fd = tempfile.mkdtemp(prefix="paceline-"), memfd_create("paceline-reason")
+    pid, pipe_fd = fork_with_pipe()
     if not pid:
-        _reason_file = reason_file
-        yield ScriptFork(pid, pipe, directory, reason_file)
+        _reason_fd = reason_fd
+        yield ScriptFork(pid, pipe_fd, directory, reason_fd)
         return
     try:
-        yield ScriptFork(pid, pipe, directory, reason_file)
+        yield ScriptFork(pid, pipe_fd, directory, reason_fd)
     finally:
         _kill_and_reap(pid)
-        os.close(pipe)
-        os.close(reason_file)
+        os.close(pipe_fd)
+        os.close(reason_fd)
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def give_up(reason: str) -> NoReturn:
-    """Ends this copy of the worker, and leaves the reason for ``ScriptFork.reason``."""
+def exit_fork_with_reason(reason: str) -> NoReturn:
+    """Ends this copy of the worker, and leaves the reason for ``ScriptFork.read_failure_reason``."""
     try:
-        os.pwrite(_reason_file, reason.encode(errors="replace").ljust(_REASON_BYTES), 0)
+        os.pwrite(_reason_fd, reason.encode(errors="replace").ljust(_MAX_REASON_BYTES), 0)
     finally:
         os._exit(1)
 
@@ -177,7 +180,7 @@ def give_up(reason: str) -> NoReturn:
 def fork_with_pipe() -> tuple[int, int]:
     """Forks this process. Returns the PID, or 0 in the new process, and this process's end of a pipe between them."""
     receiver, sender = os.pipe()
-    if pid := _fork(die_with):
+    if pid := _fork(die_with_parent):
         os.close(sender)
         return pid, receiver
     try:
@@ -191,15 +194,16 @@ def fork_with_pipe() -> tuple[int, int]:
 def _fork(tie_to_parent: Callable[[int], None]) -> int:
     """Forks a child that ignores Ctrl-C and can use torch's threads. Returns its PID, or 0 in the child.
 
-    ``tie_to_parent``: ``die_with`` ends the child with the calling thread, ``end_with`` with this process.
+    ``tie_to_parent``: ``die_with_parent`` ends the child with the calling thread, ``exit_with_process`` with this
+    process.
     """
-    threads, parent = threads_after_fork(), os.getpid()
+    num_threads, parent_pid = prepare_threads_for_fork(), os.getpid()
     if pid := os.fork():
         return pid
     try:
-        tie_to_parent(parent)
+        tie_to_parent(parent_pid)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        torch.set_num_threads(threads)
+        torch.set_num_threads(num_threads)
     except BaseException:  # noqa: BLE001  the child must never act as its parent
         try:
             traceback.print_exc()
@@ -210,7 +214,7 @@ def _fork(tie_to_parent: Callable[[int], None]) -> int:
 
 def _raise_oom_score() -> None:
     """Makes the kernel kill this process first if memory runs short."""
-    (_PROC / "self/oom_score_adj").write_text("1000")
+    (_PROC_DIRECTORY / "self/oom_score_adj").write_text("1000")
 
 
 def _kill_and_reap(pid: int) -> None:
@@ -222,19 +226,23 @@ class _IdleTimer:
     """Measures how long a process has been idle without a break."""
 
     def __init__(self, pid: int) -> None:
-        self._pid, self._activity, self._idle_s = pid, activity(_PROC, pid), 0.0
+        self._pid, self._activity, self._idle_s = pid, measure_activity(_PROC_DIRECTORY, pid), 0.0
 
     def advance(self, interval_s: float) -> float:
         """Returns the idle time in seconds. ``interval_s``: the time since the previous call."""
-        previous, self._activity = self._activity, activity(_PROC, self._pid)
+        previous, self._activity = self._activity, measure_activity(_PROC_DIRECTORY, self._pid)
         self._idle_s = 0.0 if self._activity.was_active_since(previous, interval_s) else self._idle_s + interval_s
         return self._idle_s
 
 
-def threads_after_fork() -> int:
+def prepare_threads_for_fork() -> int:
     """Prepares a fork: stops the thread pool of GNU OpenMP (libgomp), and returns how many threads torch may use in the
     child. Returns 1 if the pool cannot be stopped, because the child would wait forever for the parent's threads.
     LLVM's OpenMP, which conda's torch uses, restarts its threads by itself."""
-    libraries = [ctypes.CDLL(path) for path in set(_LIBGOMP.findall((_PROC / "self/maps").read_text()))]
-    ended = [hasattr(one, "omp_pause_resource_all") and one.omp_pause_resource_all(2) == 0 for one in libraries]
-    return torch.get_num_threads() if all(ended) else 1
+    libraries = [
+        ctypes.CDLL(path) for path in set(_LIBGOMP_PATTERN.findall((_PROC_DIRECTORY / "self/maps").read_text()))
+    ]
+    paused = [
+        hasattr(library, "omp_pause_resource_all") and library.omp_pause_resource_all(2) == 0 for library in libraries
+    ]
+    return torch.get_num_threads() if all(paused) else 1

@@ -16,15 +16,18 @@ from typing import Any
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 # Signals that SLURM can send shortly before it kills a job. Windows has neither.
-SENT_BEFORE_THE_END = (signal.SIGUSR1, signal.SIGUSR2) if hasattr(signal, "SIGUSR1") else ()
+PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2) if hasattr(signal, "SIGUSR1") else ()
 
-_ALONE_S = 3.0  # seconds to wait after a SIGTERM to see if the whole run is stopping; if not, the worker exits
+# Seconds to wait after a SIGTERM to see if the whole run is stopping; if not, the worker exits.
+_RUN_STOP_TIMEOUT_S = 3.0
 
-# Folders of paceline whose code calls the user's script. If any other paceline file is on the call stack, an optimizer
-# step may be in progress.
-_CALLERS = tuple(str(PACKAGE_DIRECTORY / name) for name in ("core/launcher", "core/process", "examples"))
-_handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}  # signal -> handler of the script
-_late: list[int] = []  # signals that arrived during a step
+# Directories of paceline whose code calls the user's script. If any other paceline file is on the call stack, an
+# optimizer step may be in progress.
+_SCRIPT_CALLER_DIRECTORIES = tuple(
+    str(PACKAGE_DIRECTORY / name) for name in ("core/launcher", "core/process", "examples")
+)
+_script_handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}  # signal -> handler of the script
+_deferred_signals: list[int] = []  # signals that arrived during a step
 
 
 class SigtermHandler:
@@ -32,59 +35,60 @@ class SigtermHandler:
     ignores the signal and finishes its step. A SIGTERM sent to this worker alone ends it.
     """
 
-    def __init__(self, is_stopping: Callable[[], bool]) -> None:
-        self._is_stopping, self._worker = is_stopping, os.getpid()
+    def __init__(self, is_run_stopping: Callable[[], bool]) -> None:
+        self._is_run_stopping, self._worker_pid = is_run_stopping, os.getpid()
 
-    def __call__(self, number: int, frame: FrameType | None) -> None:
-        until_s = time.monotonic() + _ALONE_S
-        while os.getpid() == self._worker and time.monotonic() < until_s:  # processes forked by the script end at once
-            if self._is_stopping():
+    def __call__(self, signum: int, frame: FrameType | None) -> None:
+        deadline_s = time.monotonic() + _RUN_STOP_TIMEOUT_S
+        # Processes forked by the script end at once.
+        while os.getpid() == self._worker_pid and time.monotonic() < deadline_s:
+            if self._is_run_stopping():
                 return
             time.sleep(0.01)
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
+        signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)
 
 
-def keep_handlers() -> None:
+def defer_script_handlers() -> None:
     """Replaces ``signal.signal``, so that handlers that the script sets are called between steps."""
     set_handler, get_handler = signal.signal, signal.getsignal
 
-    def replaced_signal(signalnum: int, handler: Any) -> Any:
-        is_held = callable(handler) and signalnum in SENT_BEFORE_THE_END
-        before = set_handler(signalnum, _come if is_held else handler)
-        before = _handlers.pop(signalnum, _shown(before))
+    def patched_signal(signalnum: int, handler: Any) -> Any:
+        is_deferred = callable(handler) and signalnum in PREEMPTION_SIGNALS
+        previous = set_handler(signalnum, _handle_or_defer if is_deferred else handler)
+        previous = _script_handlers.pop(signalnum, _hide_sigterm_handler(previous))
         if callable(handler):
-            _handlers[signalnum] = handler
-        return before
+            _script_handlers[signalnum] = handler
+        return previous
 
-    def replaced_getsignal(signalnum: int) -> Any:
-        return _handlers.get(signalnum) or _shown(get_handler(signalnum))
+    def patched_getsignal(signalnum: int) -> Any:
+        return _script_handlers.get(signalnum) or _hide_sigterm_handler(get_handler(signalnum))
 
-    signal.signal, signal.getsignal = replaced_signal, replaced_getsignal
+    signal.signal, signal.getsignal = patched_signal, patched_getsignal
 
 
-def _shown(handler: Any) -> Any:
+def _hide_sigterm_handler(handler: Any) -> Any:
     return signal.SIG_DFL if isinstance(handler, SigtermHandler) else handler
 
 
-def call_handler(number: int, frame: FrameType | None = None) -> None:
-    if number in _handlers:
-        _handlers[number](number, frame)
+def call_script_handler(signum: int, frame: FrameType | None = None) -> None:
+    if signum in _script_handlers:
+        _script_handlers[signum](signum, frame)
 
 
-def call_late_handlers() -> None:
+def call_deferred_handlers() -> None:
     """Calls the handlers of signals that arrived during the last step."""
-    while _late:
-        call_handler(_late.pop(0))
+    while _deferred_signals:
+        call_script_handler(_deferred_signals.pop(0))
 
 
-def _come(number: int, frame: FrameType | None) -> None:
+def _handle_or_defer(signum: int, frame: FrameType | None) -> None:
     """Calls the script's handler now, or after the step if a signal arrives during a step."""
-    above = frame
-    while above is not None:
-        file = above.f_code.co_filename
-        if file.startswith(str(PACKAGE_DIRECTORY)) and not file.startswith(_CALLERS):
-            _late.append(number)
+    caller = frame
+    while caller is not None:
+        file = caller.f_code.co_filename
+        if file.startswith(str(PACKAGE_DIRECTORY)) and not file.startswith(_SCRIPT_CALLER_DIRECTORIES):
+            _deferred_signals.append(signum)
             return
-        above = above.f_back
-    call_handler(number, frame)
+        caller = caller.f_back
+    call_script_handler(signum, frame)

@@ -11,41 +11,43 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import Path
 
-from paceline.core.process.entrypoint import MODULE, Script
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
 
 
 @dataclass(frozen=True)
 class ParsedSource:
-    """What a Python file mentions, also inside functions. ``names``: its parameters and annotated names."""
+    """What a Python file mentions, also inside functions. ``declared_names``: its parameters and annotated names."""
 
-    strings: set[str] = field(default_factory=set)
-    names: set[str] = field(default_factory=set)
+    string_literals: set[str] = field(default_factory=set)
+    declared_names: set[str] = field(default_factory=set)
     imports: set[str] = field(default_factory=set)  # dotted names; ``from a import b`` gives "a.b"
     relative_imports: set[Path] = field(default_factory=set)  # the files that ``from . import b`` runs
 
 
-def parse(file: Path, content: bytes) -> ParsedSource:
+def parse_source(file: Path, content: bytes) -> ParsedSource:
     """Returns what the Python file mentions; nothing if it has a syntax error."""
-    found = ParsedSource()
+    source = ParsedSource()
     try:
         with warnings.catch_warnings(action="ignore"):  # Python warns again when it runs the file
             tree = ast.parse(content)
     except (SyntaxError, ValueError, RecursionError):
-        return found
+        return source
     for node in ast.walk(tree):
         match node:
             case ast.Constant(value=str(text)):
-                found.strings.add(text)
+                source.string_literals.add(text)
             case ast.arg(arg=name) | ast.AnnAssign(target=ast.Name(id=name)):
-                found.names.add(name)
+                source.declared_names.add(name)
             case ast.Import(names=names):
-                found.imports.update(alias.name for alias in names)
+                source.imports.update(alias.name for alias in names)
             case ast.ImportFrom(module=module, names=names, level=0):
-                found.imports.update(f"{module}.{alias.name}" for alias in names)
+                source.imports.update(f"{module}.{alias.name}" for alias in names)
             case ast.ImportFrom(module=module, names=names, level=level) if level <= len(file.parents):
                 for alias in names:
-                    found.relative_imports.update(module_files(file.parents[level - 1], f"{module or ''}.{alias.name}"))
-    return found
+                    source.relative_imports.update(
+                        module_files(file.parents[level - 1], f"{module or ''}.{alias.name}")
+                    )
+    return source
 
 
 def module_files(directory: Path, name: str) -> Iterator[Path]:
@@ -57,25 +59,25 @@ def module_files(directory: Path, name: str) -> Iterator[Path]:
             return
 
 
-def file_of(program: Script) -> Path | None:
-    """Returns the script's file, or None if it does not exist. For a folder, returns the ``__main__.py`` in it."""
-    if str(program.path) == MODULE:
-        return _module(program.args[0]) if program.args else None
+def find_script_file(program: Script) -> Path | None:
+    """Returns the script's file, or None if it does not exist. For a directory, returns the ``__main__.py`` in it."""
+    if str(program.path) == MODULE_FLAG:
+        return _find_module_file(program.args[0]) if program.args else None
     path = program.path.absolute()
     file = path / "__main__.py" if path.is_dir() else path
     return file if file.is_file() else None
 
 
-def _module(name: str) -> Path | None:
+def _find_module_file(name: str) -> Path | None:
     """Returns the file that ``python -m NAME`` would run. Imports nothing."""
     path: Sequence[str] | None = [os.getcwd(), *sys.path]
     origin = None
-    for full in accumulate(name.split("."), "{}.{}".format):
-        specs = (finder.find_spec(full, path) for finder in sys.meta_path)
+    for full_name in accumulate(name.split("."), "{}.{}".format):
+        specs = (finder.find_spec(full_name, path) for finder in sys.meta_path)
         spec = next(filter(None, specs), None) if path is not None else None
         if spec is None:
             return None
         path, origin = spec.submodule_search_locations, spec.origin
     if path is not None:
-        return None if name.endswith("__main__") else _module(f"{name}.__main__")
+        return None if name.endswith("__main__") else _find_module_file(f"{name}.__main__")
     return Path(origin) if origin else None

@@ -29,110 +29,145 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from paceline.core.memory.channel import Closed
-from paceline.core.process.file_snapshot import PROGRAM, WRITTEN, FileSnapshot, hash_of_file
-from paceline.core.process.named_files import FILE_BYTES, TOTAL_BYTES
-from paceline.core.process.user_traceback import is_users
-from paceline.errors import warning
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, WRITTEN_MARKER, FileSnapshot, hash_file
+from paceline.core.process.referenced_files import MAX_FILE_BYTES, MAX_TOTAL_BYTES
+from paceline.core.process.user_traceback import is_user_file
+from paceline.errors import format_warning
 from paceline.system.system_calls import memfd_create
 
-_REREAD, _TOLD = "reread", "told"  # marks: a worker has read the changed file; the user has been told of the file
-_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.truncate", "shutil.rmtree"})
-_MAX_MARKS = 1000  # for files that the snapshot lacks, in each process
-_NOT_KEPT = (
-    f"a run keeps only text files and modules that the script names, up to {FILE_BYTES // 10**6} MB each and "
-    f"{TOTAL_BYTES // 10**6} MB in all"
+# markers: a worker has read the changed file; the user has been told of the file.
+_REREAD_MARKER, _NOTIFIED_MARKER = "reread", "told"
+_AUDITED_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.truncate", "shutil.rmtree"})
+_MAX_MARKERS = 1000  # for files that the snapshot lacks, in each process
+_NOT_KEPT_REASON = (
+    f"a run keeps only text files and modules that the script names, up to {MAX_FILE_BYTES // 10**6} MB each and "
+    f"{MAX_TOTAL_BYTES // 10**6} MB in all"
 )
-_NO_SUFFIX = "a file without a suffix may be a machine's own, so it is not replaced"
-_stat = os.stat
+_NO_SUFFIX_REASON = "a file without a suffix may be a machine's own, so it is not replaced"
+_original_stat = os.stat
 
 
-def read_from(
+def install_snapshot_reads(
     snapshot: FileSnapshot,
     directory: Path | None,
-    who: str,
-    tell: Callable[[str], None] | None = None,
+    process_name: str,
+    notify_user: Callable[[str], None] | None = None,
     *,
-    why_not: str = "",
+    no_content_reason: str = "",
 ) -> None:
     """Makes this process use the snapshot from now on. Call it once, before the script runs.
 
-    ``directory``: the run's directory, if the process knows it. ``who``: the process's name in messages. ``tell``:
-    shows the user a message; is called only in the main thread. ``why_not``: why the snapshot lacks contents.
+    ``directory``: the run's directory, if the process knows it. ``process_name``: the process's name in messages.
+    ``notify_user``: shows the user a message; is called only in the main thread. ``no_content_reason``: why the
+    snapshot lacks contents.
     """
     if snapshot.script:
-        SnapshotReads(snapshot, directory, who, tell, why_not or _NOT_KEPT).install()
+        SnapshotFileHooks(
+            snapshot, directory, process_name, notify_user, no_content_reason or _NOT_KEPT_REASON
+        ).install()
 
 
-class SnapshotReads:
+class SnapshotFileHooks:
     """Decides for each file whether this process gets the snapshot. A *key* is a file's path in the snapshot."""
 
     def __init__(
-        self, snapshot: FileSnapshot, directory: Path | None, who: str, tell: Callable[[str], None] | None, why_not: str
+        self,
+        snapshot: FileSnapshot,
+        directory: Path | None,
+        process_name: str,
+        notify_user: Callable[[str], None] | None,
+        no_content_reason: str,
     ) -> None:
-        self._snapshot, self._who, self._tell, self._why_not = snapshot, who, tell, why_not
-        self._directory = directory.resolve() if directory is not None and directory.is_dir() else None
-        self._pid, self._started_ns, self._folder = os.getpid(), time.time_ns(), os.getcwd()
+        self._snapshot, self._process_name, self._notify_user, self._no_content_reason = (
+            snapshot,
+            process_name,
+            notify_user,
+            no_content_reason,
+        )
+        self._run_directory = directory.resolve() if directory is not None and directory.is_dir() else None
+        self._pid, self._started_ns, self._cwd = os.getpid(), time.time_ns(), os.getcwd()
         self._hashes = snapshot.hashes | snapshot.data_hashes
-        # A file's paths on this machine. The working directory may be elsewhere here, as in a host's copy.
-        moved = {os.path.join(self._folder, os.path.relpath(key, snapshot.directory)): key for key in self._hashes}
-        self._keys = {
-            _located(path): key for path, key in (*zip(self._hashes, self._hashes, strict=True), *moved.items())
+        # A file's paths on this host. The working directory may be elsewhere here, as in a host's copy.
+        moved = {os.path.join(self._cwd, os.path.relpath(key, snapshot.directory)): key for key in self._hashes}
+        self._snapshot_paths = {
+            _resolve_parent_links(path): key
+            for path, key in (*zip(self._hashes, self._hashes, strict=True), *moved.items())
         }
-        self._names = {os.path.basename(path) for path in self._keys}
-        self._modules = {path for path, key in self._keys.items() if key in snapshot.contents and key.endswith(".py")}
-        self._module_names = {part.removesuffix(".py") for path in self._modules for part in path.split(os.sep)}
-        self._versions = {path: _version(path) for path in self._keys}  # of each file, when this process started
-        self._stale = {path for path, key in self._keys.items() if key in snapshot.contents and self._differs(path)}
-        self._marks = set[tuple[str, str]]()  # those that this process has set
-        self._imported = {snapshot.script}  # keys of the files that this process has run
-        self._regenerated = set[str]()  # keys of the files that this process has run, and then written
-        self._checked = dict[str, object]()  # path -> the version that was compared last
-        self._inside = threading.local()  # ``is_busy`` is True while this class opens files itself
+        self._file_names = {os.path.basename(path) for path in self._snapshot_paths}
+        self._module_paths = {
+            path for path, key in self._snapshot_paths.items() if key in snapshot.contents and key.endswith(".py")
+        }
+        self._module_names = {part.removesuffix(".py") for path in self._module_paths for part in path.split(os.sep)}
+        # Of each file, when this process started.
+        self._initial_versions = {path: _file_version(path) for path in self._snapshot_paths}
+        self._stale_paths = {
+            path
+            for path, key in self._snapshot_paths.items()
+            if key in snapshot.contents and self._differs_from_snapshot(path)
+        }
+        self._local_markers = set[tuple[str, str]]()  # those that this process has set
+        self._imported_files = {snapshot.script}  # keys of the files that this process has run
+        self._rewritten_modules = set[str]()  # keys of the files that this process has run, and then written
+        self._checked_versions = dict[str, object]()  # path -> the version that was compared last
+        self._thread_state = threading.local()  # ``is_busy`` is True while this class opens files itself
 
     def install(self) -> None:
         self._patch_imports()
-        if self._stale:
+        if self._stale_paths:
             self._patch_open()
-        sys.addaudithook(self._audit_hook())
+        sys.addaudithook(self._make_audit_hook())
 
     # --- which version ---
 
-    def _path(self, file: object) -> str | None:
-        """Returns the path in ``_keys`` of what the script has passed to ``open``, or None."""
-        if not isinstance(file, str | bytes | os.PathLike) or os.path.basename(os.fsdecode(file)) not in self._names:
+    def _tracked_path(self, file: object) -> str | None:
+        """Returns the path in ``_snapshot_paths`` of what the script has passed to ``open``, or None."""
+        if (
+            not isinstance(file, str | bytes | os.PathLike)
+            or os.path.basename(os.fsdecode(file)) not in self._file_names
+        ):
             return None
-        path = _located(os.fsdecode(file))
-        return path if path in self._keys else None
+        path = _resolve_parent_links(os.fsdecode(file))
+        return path if path in self._snapshot_paths else None
 
-    def _differs(self, path: str) -> bool:
-        return hash_of_file(path) != self._hashes[self._keys[path]]
+    def _differs_from_snapshot(self, path: str) -> bool:
+        return hash_file(path) != self._hashes[self._snapshot_paths[path]]
 
     def _is_code(self, path: str) -> bool:
-        return path in self._modules or self._keys[path] == self._snapshot.script
+        return path in self._module_paths or self._snapshot_paths[path] == self._snapshot.script
 
-    def _content(self, path: str) -> bytes | None:
+    def _snapshot_content(self, path: str) -> bytes | None:
         """Returns the snapshot's content of a file, or None if the process is to read the file as it is."""
-        key = self._keys[path]
-        if key in self._regenerated or self._has(WRITTEN, key):
+        key = self._snapshot_paths[path]
+        if key in self._rewritten_modules or self._has_marker(WRITTEN_MARKER, key):
             return None
         if not self._is_code(path):
-            version = _version(path)
-            if path not in self._stale or version != self._versions[path] or self._has(_REREAD, key):
+            version = _file_version(path)
+            if (
+                path not in self._stale_paths
+                or version != self._initial_versions[path]
+                or self._has_marker(_REREAD_MARKER, key)
+            ):
                 return None
-            if self._directory is None and version is not None and version[-1] > self._snapshot.taken_ns:
-                return None  # an earlier worker on this machine may have written the file, and could leave no mark
+            if self._run_directory is None and version is not None and version[-1] > self._snapshot.taken_ns:
+                return None  # an earlier worker on this host may have written the file, and could leave no marker
         return self._snapshot.contents.get(key)
 
     def _replacement_content(self, file: object) -> bytes | None:
         """Returns the snapshot's content if it replaces the file's, and tells the user. Else returns None."""
-        path = self._path(file)
-        if path is None or (content := self._content(path)) is None or not self._quietly(self._differs, path):
+        path = self._tracked_path(file)
+        if (
+            path is None
+            or (content := self._snapshot_content(path)) is None
+            or not self._call_unaudited(self._differs_from_snapshot, path)
+        ):
             return None
-        is_there, key = _version(path) is not None, self._keys[path]
-        if is_there or not self._is_code(path):
-            what = f"{self._shown(key)} {'is different' if is_there else 'is missing'} where {self._who} runs"
-            self._notify_once(key, f"note: {what}; {self._who} gets the file as it was when the run started")
+        exists, key = _file_version(path) is not None, self._snapshot_paths[path]
+        if exists or not self._is_code(path):
+            what = (
+                f"{self._format_path(key)} {'is different' if exists else 'is missing'} where {self._process_name} runs"
+            )
+            self._notify_once(key, f"note: {what}; {self._process_name} gets the file as it was when the run started")
         return content
 
     # --- imports ---
@@ -141,46 +176,51 @@ class SnapshotReads:
         """Changes Python's own loader, so that tracebacks have no frames of paceline, and all import hooks use it."""
         get_data, path_stats, open_code = SourceFileLoader.get_data, SourceFileLoader.path_stats, io.open_code
 
-        def stats(loader: SourceFileLoader, path: str) -> Any:
-            if self._source(path) is not None:
+        def patched_path_stats(loader: SourceFileLoader, path: str) -> Any:
+            if self._module_source(path) is not None:
                 raise OSError  # makes the loader neither read nor write a .pyc file
             return path_stats(loader, path)
 
-        def data(loader: SourceFileLoader, path: str) -> bytes:
+        def patched_get_data(loader: SourceFileLoader, path: str) -> bytes:
             return get_data(loader, path) if (content := self._replacement_content(path)) is None else content
 
-        def code(path: str) -> Any:
-            return open_code(path) if (content := self._source(path)) is None else io.BytesIO(content)
+        def patched_open_code(path: str) -> Any:
+            return open_code(path) if (content := self._module_source(path)) is None else io.BytesIO(content)
 
-        SourceFileLoader.path_stats, SourceFileLoader.get_data, io.open_code = stats, data, code  # type: ignore[method-assign,assignment]
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+        SourceFileLoader.path_stats = patched_path_stats  # type: ignore[method-assign,assignment]
+        SourceFileLoader.get_data = patched_get_data  # type: ignore[method-assign,assignment]
+        io.open_code = patched_open_code
 
-    def _source(self, file: str) -> bytes | None:
+    def _module_source(self, file: str) -> bytes | None:
         """Returns ``_replacement_content`` of a module, and puts it into ``linecache`` for tracebacks."""
-        path = self._path(file)
-        if path is None or self._keys[path] not in self._snapshot.contents:
-            if is_users(file):
-                self._quietly(self._check, file)
+        path = self._tracked_path(file)
+        if path is None or self._snapshot_paths[path] not in self._snapshot.contents:
+            if is_user_file(file):
+                self._call_unaudited(self._warn_if_changed, file)
             return None
-        self._imported.add(self._keys[path])
+        self._imported_files.add(self._snapshot_paths[path])
         linecache.cache.pop(file, None)
-        if (content := self._content(path)) is not None:
+        if (content := self._snapshot_content(path)) is not None:
             with suppress(SyntaxError, UnicodeDecodeError):
                 # Without a time of modification, linecache never reads the file again.
                 linecache.cache[file] = (len(content), None, io.StringIO(decode_source(content)).readlines(), file)
         return self._replacement_content(file)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Finds the snapshot's modules that this machine lacks. Part of ``sys.meta_path``."""
-        last = name.rpartition(".")[2]
-        if last not in self._module_names or ((found := PathFinder.find_spec(name, path)) and found.origin):
+        """Finds the snapshot's modules that this host lacks. Part of ``sys.meta_path``."""
+        leaf_name = name.rpartition(".")[2]
+        if leaf_name not in self._module_names or ((spec := PathFinder.find_spec(name, path)) and spec.origin):
             return None
-        stems = [os.path.join(entry or os.getcwd(), last) for entry in (sys.path if path is None else path)]
-        for file in (stem + end for stem in stems for end in (f"{os.sep}__init__.py", ".py")):
-            if (located := _located(file)) in self._modules and self._content(located) is not None:
+        stems = [os.path.join(entry or os.getcwd(), leaf_name) for entry in (sys.path if path is None else path)]
+        for file in (stem + suffix for stem in stems for suffix in (f"{os.sep}__init__.py", ".py")):
+            if (located := _resolve_parent_links(file)) in self._module_paths and self._snapshot_content(
+                located
+            ) is not None:
                 return spec_from_file_location(name, file)
-        directories = [stem for stem in stems if any(map(_is_in(os.path.realpath(stem)), self._modules))]
-        if found is not None or not directories:
+        directories = [
+            stem for stem in stems if any(map(_in_directory_predicate(os.path.realpath(stem)), self._module_paths))
+        ]
+        if spec is not None or not directories:
             return None
         namespace = ModuleSpec(name, None, is_package=True)
         namespace.submodule_search_locations = directories
@@ -189,14 +229,14 @@ class SnapshotReads:
     # --- other files ---
 
     def _patch_open(self) -> None:
-        plain_open = builtins.open
+        original_open = builtins.open
 
-        @wraps(plain_open)
+        @wraps(original_open)
         def snapshot_open(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
             content = self._replacement_content(file) if {*mode} <= {*"rbt"} else None
             if content is None:
-                return plain_open(file, mode, *args, **kwargs)
-            opened = plain_open(_in_memory(content), mode, *args, **kwargs)
+                return original_open(file, mode, *args, **kwargs)
+            opened = original_open(_create_memory_file(content), mode, *args, **kwargs)
             buffer: Any = getattr(opened, "buffer", opened)
             getattr(buffer, "raw", buffer).name = os.fspath(file)
             return opened
@@ -204,12 +244,16 @@ class SnapshotReads:
         def snapshot_stat(path: Any, **kwargs: Any) -> os.stat_result:
             """Makes missing modules and settings files exist. Not others: a script may wait until a lock is gone."""
             try:
-                return _stat(path, **kwargs)
+                return _original_stat(path, **kwargs)
             except FileNotFoundError:
-                found = None if kwargs.get("dir_fd") else self._path(path)
-                if found is None or not found.endswith(PROGRAM) or (content := self._content(found)) is None:
+                tracked_path = None if kwargs.get("dir_fd") else self._tracked_path(path)
+                if (
+                    tracked_path is None
+                    or not tracked_path.endswith(PROGRAM_SUFFIXES)
+                    or (content := self._snapshot_content(tracked_path)) is None
+                ):
                     raise
-            with plain_open(_in_memory(content), "rb") as file:
+            with original_open(_create_memory_file(content), "rb") as file:
                 return os.fstat(file.fileno())
 
         builtins.open = io.open = snapshot_open
@@ -217,147 +261,151 @@ class SnapshotReads:
             functions.add(snapshot_stat)
         os.stat = snapshot_stat
 
-    def _audit_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
+    def _make_audit_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
         def audit_hook(event: str, args: tuple[Any, ...]) -> None:
-            if event in _EVENTS and not getattr(self._inside, "is_busy", False):
-                self._quietly(self._on_file_event, event, args)
+            if event in _AUDITED_EVENTS and not getattr(self._thread_state, "is_busy", False):
+                self._call_unaudited(self._on_file_event, event, args)
 
         return audit_hook
 
-    def _quietly(self, function: Callable[..., Any], *args: Any) -> Any:
+    def _call_unaudited(self, function: Callable[..., Any], *args: Any) -> Any:
         """Calls a function, while the audit hook ignores this thread. Returns None for a path that is invalid."""
-        was_busy, self._inside.is_busy = getattr(self._inside, "is_busy", False), True
+        was_busy, self._thread_state.is_busy = getattr(self._thread_state, "is_busy", False), True
         try:
             return function(*args)
         except (OSError, ValueError):
             return None
         finally:
-            self._inside.is_busy = was_busy
+            self._thread_state.is_busy = was_busy
 
     def _on_file_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Called before Python opens, renames or deletes a file."""
         if event == "os.remove" and args[1] not in (None, -1):
-            return  # the name is relative to another folder, as within ``shutil.rmtree``
+            return  # the name is relative to another directory, as within ``shutil.rmtree``
         for file in args[: 2 if event == "os.rename" else 1]:
             if not isinstance(file, str | bytes | os.PathLike):
                 continue
             name = os.fsdecode(file)
-            if event in ("os.rename", "shutil.rmtree"):  # these may get folders
-                for path in filter(_is_in(os.path.realpath(name)), self._keys):
-                    self._writes(path)
+            if event in ("os.rename", "shutil.rmtree"):  # these may get directories
+                for path in filter(_in_directory_predicate(os.path.realpath(name)), self._snapshot_paths):
+                    self._record_write(path)
             if event != "open" or args[2] & (os.O_WRONLY | os.O_RDWR):
-                self._writes(name)
+                self._record_write(name)
             elif not name.endswith(".py"):
-                self._check(name)
+                self._warn_if_changed(name)
 
-    def _writes(self, file: str) -> None:
-        if (path := self._path(file)) is None:
-            if len(self._marks) < _MAX_MARKS and (key := self._key_outside_snapshot(file)) is not None:
-                self._set(WRITTEN, key)
-        elif self._keys[path] in self._imported:
-            self._regenerated.add(self._keys[path])  # a new process runs the old version first, as this one has
+    def _record_write(self, file: str) -> None:
+        if (path := self._tracked_path(file)) is None:
+            if len(self._local_markers) < _MAX_MARKERS and (key := self._untracked_file_key(file)) is not None:
+                self._set_marker(WRITTEN_MARKER, key)
+        elif self._snapshot_paths[path] in self._imported_files:
+            # A new process runs the old version first, as this one has.
+            self._rewritten_modules.add(self._snapshot_paths[path])
         else:
-            self._set(WRITTEN, self._keys[path])
+            self._set_marker(WRITTEN_MARKER, self._snapshot_paths[path])
 
-    def _check(self, file: str) -> None:
+    def _warn_if_changed(self, file: str) -> None:
         """Warns if the process is about to read a file that is not as it was when the run started."""
-        if (path := self._path(file)) is None:
+        if (path := self._tracked_path(file)) is None:
             # Only a change before this process started is certain to make it differ from the others.
-            key = self._key_outside_snapshot(file)
+            key = self._untracked_file_key(file)
             if key is None or not (key.endswith(".py") or key.startswith(self._snapshot.directory + os.sep)):
                 return
-            if not self._snapshot.taken_ns < _stat(file).st_mtime_ns < self._started_ns:
+            if not self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._started_ns:
                 return
         else:
-            key, version = self._keys[path], _version(path)
-            if version is None or self._checked.get(path) == version:
+            key, version = self._snapshot_paths[path], _file_version(path)
+            if version is None or self._checked_versions.get(path) == version:
                 return
-            self._checked[path] = version
-            if key in self._snapshot.data_hashes and version != self._versions[path]:
+            self._checked_versions[path] = version
+            if key in self._snapshot.data_hashes and version != self._initial_versions[path]:
                 return  # the run may have written the file in C
-            if key in self._regenerated or not self._differs(path):
+            if key in self._rewritten_modules or not self._differs_from_snapshot(path):
                 return
-        if self._has(WRITTEN, key):
+        if self._has_marker(WRITTEN_MARKER, key):
             return
-        why = self._why_not if Path(key).suffix or key in self._snapshot.data_hashes else _NO_SUFFIX
+        why = self._no_content_reason if Path(key).suffix or key in self._snapshot.data_hashes else _NO_SUFFIX_REASON
         if path is not None and key in self._snapshot.contents:
             why = "paceline cannot replace the file for the code that reads it"
-            if _version(path) != self._versions[path]:
+            if _file_version(path) != self._initial_versions[path]:
                 why = "the file has changed while the script ran, and the script may depend on that change"
-                self._set(_REREAD, key)
-        what = f"{self._who} reads {self._shown(key)}, which is not as it was when the run started"
+                self._set_marker(_REREAD_MARKER, key)
+        what = f"{self._process_name} reads {self._format_path(key)}, which is not as it was when the run started"
         fix = "if workers must agree on this file, give all the same one, and change only a copy while they train"
-        self._notify_once(key, warning(what, why=why, fix=fix))
+        self._notify_once(key, format_warning(what, why=why, fix=fix))
 
-    def _key_outside_snapshot(self, file: str) -> str | None:
+    def _untracked_file_key(self, file: str) -> str | None:
         """Returns the key that a module or settings file of the user would have in the snapshot; None for others."""
-        if not file.endswith(PROGRAM):
+        if not file.endswith(PROGRAM_SUFFIXES):
             return None
         path = Path(os.path.abspath(file))
-        relative = os.path.relpath(path, self._folder)
+        relative = os.path.relpath(path, self._cwd)
         is_hidden = any(part.startswith(".") and part != ".." for part in relative.split(os.sep))
-        is_in_run_directory = self._directory is not None and path.is_relative_to(self._directory)
+        is_in_run_directory = self._run_directory is not None and path.is_relative_to(self._run_directory)
         if (
-            is_hidden or is_in_run_directory or not is_users(str(path)) or "torchinductor" in relative
+            is_hidden or is_in_run_directory or not is_user_file(str(path)) or "torchinductor" in relative
         ):  # torch.compile's cache
             return None
         return os.path.normpath(os.path.join(self._snapshot.directory, relative))
 
-    # --- marks and messages ---
+    # --- markers and messages ---
 
-    def _has(self, kind: str, key: str) -> bool:
-        if (kind, key) in self._marks:
+    def _has_marker(self, kind: str, key: str) -> bool:
+        if (kind, key) in self._local_markers:
             return True
-        return self._directory is not None and os.path.exists(self._snapshot.mark(self._directory, kind, key))
+        return self._run_directory is not None and os.path.exists(
+            self._snapshot.marker_path(self._run_directory, kind, key)
+        )
 
-    def _set(self, kind: str, key: str) -> bool:
-        """Sets a mark for all processes that see the run's directory. Returns False if it was set before."""
-        if (kind, key) in self._marks:
+    def _set_marker(self, kind: str, key: str) -> bool:
+        """Sets a marker for all processes that see the run's directory. Returns False if it was set before."""
+        if (kind, key) in self._local_markers:
             return False
-        self._marks.add((kind, key))
-        if self._directory is not None:
-            mark = self._snapshot.mark(self._directory, kind, key)
+        self._local_markers.add((kind, key))
+        if self._run_directory is not None:
+            marker = self._snapshot.marker_path(self._run_directory, kind, key)
             try:
-                mark.parent.mkdir(exist_ok=True)
-                mark.touch(exist_ok=False)
+                marker.parent.mkdir(exist_ok=True)
+                marker.touch(exist_ok=False)
             except OSError as error:
                 return not isinstance(error, FileExistsError)
         return True
 
-    def _shown(self, key: str) -> str:
+    def _format_path(self, key: str) -> str:
         return os.path.relpath(key, self._snapshot.directory)
 
     def _notify_once(self, key: str, text: str) -> None:
         """Tells the user once for each file. Other threads, and processes of a DataLoader, write to the log."""
-        if not self._set(f"{_TOLD}-{text.partition(':')[0]}", key):
+        if not self._set_marker(f"{_NOTIFIED_MARKER}-{text.partition(':')[0]}", key):
             return
-        with suppress(Closed, OSError):
-            if self._tell and os.getpid() == self._pid and threading.current_thread() is threading.main_thread():
-                self._tell(text)
+        with suppress(ChannelClosedError, OSError):
+            if self._notify_user and os.getpid() == self._pid and threading.current_thread() is threading.main_thread():
+                self._notify_user(text)
             else:
                 os.write(2, f"paceline: {text}\n".encode(errors="replace"))
 
 
-def _located(file: str) -> str:
-    """Returns a file's absolute path. Resolves symbolic links among its folders; the file itself may stay a link."""
+def _resolve_parent_links(file: str) -> str:
+    """Returns a file's absolute path. Resolves symbolic links among its directories; the file itself may stay a
+    link."""
     directory, name = os.path.split(file)
     return os.path.join(os.path.realpath(directory), name)
 
 
-def _is_in(directory: str) -> Callable[[str], bool]:
+def _in_directory_predicate(directory: str) -> Callable[[str], bool]:
     return lambda path: path.startswith(directory + os.sep)
 
 
-def _version(path: str) -> tuple[int, int, int] | None:
+def _file_version(path: str) -> tuple[int, int, int] | None:
     """Returns a file's inode, size and time of modification; None if it does not exist."""
     try:
-        found = _stat(path)
+        status = _original_stat(path)
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def _in_memory(content: bytes) -> int:
+def _create_memory_file(content: bytes) -> int:
     """Returns the descriptor of a file in memory that has this content."""
     descriptor = memfd_create("paceline-file")
     os.pwrite(descriptor, content, 0)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache
 from types import CodeType, FrameType
 
-from paceline.core.process.user_traceback import is_users
+from paceline.core.process.user_traceback import is_user_file
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,9 @@ class RunningLoop:
 
     def is_running(self) -> bool:
         """True while the calling thread is inside this loop."""
-        return any(frame is self.frame for frame in _stack()) and has_line(self.statement, self.frame.f_lineno)
+        return any(frame is self.frame for frame in _walk_stack()) and contains_line(
+            self.statement, self.frame.f_lineno
+        )
 
 
 def running_loops() -> list[RunningLoop]:
@@ -34,38 +36,38 @@ def running_loops() -> list[RunningLoop]:
     only pass batches on, and code without source."""
     return [
         RunningLoop(frame, loop)
-        for frame in _stack()
-        if is_users(frame.f_code.co_filename) and not frame.f_code.co_flags & inspect.CO_GENERATOR
-        for loop in reversed(_loops_of(frame.f_code))
-        if has_line(loop, frame.f_lineno)
+        for frame in _walk_stack()
+        if is_user_file(frame.f_code.co_filename) and not frame.f_code.co_flags & inspect.CO_GENERATOR
+        for loop in reversed(_loop_statements(frame.f_code))
+        if contains_line(loop, frame.f_lineno)
     ]
 
 
 @cache
-def statements_of(code: CodeType) -> tuple[ast.stmt, ...]:
+def code_statements(code: CodeType) -> tuple[ast.stmt, ...]:
     """Returns all statements of a function or module in the order of its source, without those of inner functions."""
-    module = _parse(code.co_filename)
+    module = _parse_file(code.co_filename)
     if code.co_name == "<module>":
-        return tuple(_flatten(module))
+        return tuple(_walk_statements(module))
     for node in ast.walk(module):
         if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
             first_line = min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)])
             if first_line == code.co_firstlineno:
-                return tuple(_flatten(node))
+                return tuple(_walk_statements(node))
     return ()
 
 
-def has_line(statement: ast.stmt, line: int) -> bool:
+def contains_line(statement: ast.stmt, line: int) -> bool:
     return statement.lineno <= line <= (statement.end_lineno or statement.lineno)
 
 
 @cache
-def _loops_of(code: CodeType) -> tuple[ast.For | ast.While, ...]:
-    return tuple(statement for statement in statements_of(code) if isinstance(statement, ast.For | ast.While))
+def _loop_statements(code: CodeType) -> tuple[ast.For | ast.While, ...]:
+    return tuple(statement for statement in code_statements(code) if isinstance(statement, ast.For | ast.While))
 
 
 @cache
-def _parse(path: str) -> ast.Module:
+def _parse_file(path: str) -> ast.Module:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python has shown them when it compiled the file
             return ast.parse("".join(linecache.getlines(path)))
@@ -73,15 +75,15 @@ def _parse(path: str) -> ast.Module:
         return ast.Module([], [])
 
 
-def _flatten(node: ast.AST) -> Iterator[ast.stmt]:
+def _walk_statements(node: ast.AST) -> Iterator[ast.stmt]:
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.stmt):
             yield child
         if not isinstance(child, ast.expr | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield from _flatten(child)
+            yield from _walk_statements(child)
 
 
-def _stack() -> Iterator[FrameType]:
+def _walk_stack() -> Iterator[FrameType]:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         yield frame

@@ -17,106 +17,113 @@ from contextlib import suppress
 
 from paceline.system.system_calls import memfd_create
 
-_ENDED = b"\x01"
+_EOF_FLAG = b"\x01"
 # Offsets of two lock bytes: one is locked while a worker reads new input, the other while worker 0 waits for input.
-_READING, _ASKED = 0, 1
+_READ_LOCK_OFFSET, _PROMPT_LOCK_OFFSET = 0, 1
 # The end-of-file character, and how many are queued on a worker's dummy terminal; each read consumes one.
-_CTRL_D, _ENDS = b"\x04", 1000
-_LOOK_S = 0.5
-_PATIENCE = 4  # number of polls without input after which the user is told that a worker waits for input
+_CTRL_D, _NUM_QUEUED_EOFS = b"\x04", 1000
+_POLL_INTERVAL_S = 0.5
+_POLLS_BEFORE_NOTICE = 4  # number of polls without input after which the user is told that a worker waits for input
 
 
-class StandardInput:
+class SharedStdin:
     """The standard input of ``paceline run``, and shared memory from which each worker reads all input so far."""
 
     def __init__(self) -> None:
-        self._given = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
-        self._read = memfd_create("paceline-input")
-        os.write(self._read, b"\x00")  # byte 0 is a flag, set once the input has ended; the input follows it
+        self._stdin_fd = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
+        self._history_fd = memfd_create("paceline-input")
+        os.write(self._history_fd, b"\x00")  # byte 0 is a flag, set once the input has ended; the input follows it
 
-    def open(self, rank: int, is_interrupted: Callable[[], bool], waits: Callable[[], None]) -> None:
+    def install_in_worker(self, rank: int, is_interrupted: Callable[[], bool], on_waiting: Callable[[], None]) -> None:
         """Sets ``sys.stdin`` of worker ``rank``. The script's subprocesses get no input, but see the terminal's size.
 
-        ``waits``: called if this worker waits for input while worker 0 does not, so that the user sees no prompt.
+        ``on_waiting``: called if this worker waits for input while worker 0 does not, so that the user sees no prompt.
         """
-        empty = os.open(os.devnull, os.O_RDONLY)
-        if os.isatty(self._given):
+        empty_fd = os.open(os.devnull, os.O_RDONLY)
+        if os.isatty(self._stdin_fd):
             with suppress(OSError):  # some containers have no /dev/pts
-                os.dup2(_empty_terminal(self._given), empty)
-            _tell_size()
-        os.dup2(empty, 0)
-        os.close(empty)
-        sys.stdin = io.TextIOWrapper(io.BufferedReader(_Reader(self._given, self._read, rank, is_interrupted, waits)))
+                os.dup2(_open_dummy_terminal(self._stdin_fd), empty_fd)
+            _patch_terminal_size()
+        os.dup2(empty_fd, 0)
+        os.close(empty_fd)
+        sys.stdin = io.TextIOWrapper(
+            io.BufferedReader(_SharedStdinReader(self._stdin_fd, self._history_fd, rank, is_interrupted, on_waiting))
+        )
 
 
-def _empty_terminal(given: int) -> int:
-    """Returns a new terminal of the same size as ``given``, without input. So programs that scripts start cannot take
-    the user's input, nor change settings of the user's terminal."""
+def _open_dummy_terminal(stdin_fd: int) -> int:
+    """Returns a new terminal of the same size as ``stdin_fd``, without input. So programs that scripts start cannot
+    take the user's input, nor change settings of the user's terminal."""
     keyboard, terminal = os.openpty()  # ``keyboard`` stays open, as closing it closes the terminal
-    termios.tcsetwinsize(terminal, termios.tcgetwinsize(given))
-    os.write(keyboard, _CTRL_D * _ENDS)
+    termios.tcsetwinsize(terminal, termios.tcgetwinsize(stdin_fd))
+    os.write(keyboard, _CTRL_D * _NUM_QUEUED_EOFS)
     return terminal
 
 
-def _tell_size() -> None:
+def _patch_terminal_size() -> None:
     """Makes ``os.get_terminal_size`` return the size of the user's terminal, although this process prints to a log."""
-    size_of = os.get_terminal_size
+    original_get_size = os.get_terminal_size
 
     def get_terminal_size(fd: int = 1, /) -> os.terminal_size:
-        return size_of(0 if fd in (1, 2) else fd)
+        return original_get_size(0 if fd in (1, 2) else fd)
 
     os.get_terminal_size = get_terminal_size
 
 
-class _Reader(io.RawIOBase):
+class _SharedStdinReader(io.RawIOBase):
     def __init__(
-        self, given: int, read: int, rank: int, is_interrupted: Callable[[], bool], waits: Callable[[], None]
+        self,
+        stdin_fd: int,
+        history_fd: int,
+        rank: int,
+        is_interrupted: Callable[[], bool],
+        on_waiting: Callable[[], None],
     ) -> None:
-        self._given, self._read, self._place = given, read, 1
-        self._rank, self._is_interrupted, self._waits = rank, is_interrupted, waits
+        self._stdin_fd, self._history_fd, self._offset = stdin_fd, history_fd, 1
+        self._rank, self._is_interrupted, self._on_waiting = rank, is_interrupted, on_waiting
 
     def readable(self) -> bool:
         return True
 
     def fileno(self) -> int:
-        return self._given
+        return self._stdin_fd
 
     def isatty(self) -> bool:
-        return os.isatty(self._given)
+        return os.isatty(self._stdin_fd)
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        data = os.pread(self._read, len(buffer), self._place)
+        data = os.pread(self._history_fd, len(buffer), self._offset)
         if not data:
             try:  # the kernel releases the locks of a worker that dies
                 if self._rank == 0:
-                    fcntl.lockf(self._read, fcntl.LOCK_EX, 1, _ASKED)
-                fcntl.lockf(self._read, fcntl.LOCK_EX, 1, _READING)
-                data = os.pread(self._read, len(buffer), self._place) or self._more(len(buffer))
+                    fcntl.lockf(self._history_fd, fcntl.LOCK_EX, 1, _PROMPT_LOCK_OFFSET)
+                fcntl.lockf(self._history_fd, fcntl.LOCK_EX, 1, _READ_LOCK_OFFSET)
+                data = os.pread(self._history_fd, len(buffer), self._offset) or self._read_new_input(len(buffer))
             finally:
-                fcntl.lockf(self._read, fcntl.LOCK_UN)
+                fcntl.lockf(self._history_fd, fcntl.LOCK_UN)
         buffer[: len(data)] = data
-        self._place += len(data)
+        self._offset += len(data)
         return len(data)
 
-    def _more(self, most: int) -> bytes:
+    def _read_new_input(self, max_bytes: int) -> bytes:
         """Blocks until there is input that no worker has read yet, and returns this input."""
-        if os.pread(self._read, 1, 0) == _ENDED:
+        if os.pread(self._history_fd, 1, 0) == _EOF_FLAG:
             return b""
-        looks = 0
-        while not select.select([self._given], [], [], _LOOK_S)[0]:
-            looks += 1
+        num_polls = 0
+        while not select.select([self._stdin_fd], [], [], _POLL_INTERVAL_S)[0]:
+            num_polls += 1
             if self._is_interrupted():
                 raise KeyboardInterrupt
-            if looks == _PATIENCE and self._rank and not self._is_asked():
-                self._waits()
-        data = os.read(self._given, most)
-        os.pwrite(self._read, data or _ENDED, self._place if data else 0)
+            if num_polls == _POLLS_BEFORE_NOTICE and self._rank and not self._is_rank_zero_waiting():
+                self._on_waiting()
+        data = os.read(self._stdin_fd, max_bytes)
+        os.pwrite(self._history_fd, data or _EOF_FLAG, self._offset if data else 0)
         return data
 
-    def _is_asked(self) -> bool:
+    def _is_rank_zero_waiting(self) -> bool:
         """True if worker 0 waits for input, too. In that case the user sees the question on the screen."""
         try:
-            fcntl.lockf(self._read, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _ASKED)
+            fcntl.lockf(self._history_fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _PROMPT_LOCK_OFFSET)
         except OSError:
             return True
         return False

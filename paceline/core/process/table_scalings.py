@@ -13,49 +13,50 @@ from typing import Any, TypeVar
 from paceline.errors import UsageError
 
 SavedScaling = dict[str, list[Any]]  # column -> mean and deviation, or categories
-Scalings = dict[str, list[SavedScaling]]  # table's name, or "" -> the scalings that calls of ``Table.fit`` returned
+# table's name, or "" -> the scalings that calls of ``Table.fit`` returned.
+ScalingsByTable = dict[str, list[SavedScaling]]
 T = TypeVar("T", bound=SavedScaling)
 
-made: Scalings = {}  # feature scalings that ``Table.fit`` has returned in this process
-saved: Scalings = {}  # feature scalings saved with the initial weights
-_name = ""
+fitted_scalings: ScalingsByTable = {}  # feature scalings that ``Table.fit`` has returned in this process
+saved_scalings: ScalingsByTable = {}  # feature scalings saved with the initial weights
+_current_table = ""
 
 
-def take_up(scalings: Mapping[str, list[SavedScaling]]) -> None:
+def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
     """Sets the scalings that were saved with the initial weights. Raises UsageError if ``Table.fit`` has already
     computed different scalings."""
-    if scalings and any(one not in scalings.get("", []) for one in made.get("", [])):
+    if scalings and any(scaling not in scalings.get("", []) for scaling in fitted_scalings.get("", [])):
         raise UsageError(
             "the script called table.fit before paceline.init",
             why="the run begins with saved weights, which need the feature scaling that was saved with them",
             fix="call paceline.init() first",
         )
-    saved.clear()
-    saved.update(scalings)
+    saved_scalings.clear()
+    saved_scalings.update(scalings)
 
 
-def keep(columns: Sequence[str], find: Callable[[], T]) -> SavedScaling | T:
-    """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``find``."""
-    there, mine = saved.get(_name, []), made.setdefault(_name, [])
-    alike = [one for one in there if list(one) == list(columns)]
-    if there and not alike:
+def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
+    """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``."""
+    saved, fitted = saved_scalings.get(_current_table, []), fitted_scalings.setdefault(_current_table, [])
+    matching = [scaling for scaling in saved if list(scaling) == list(columns)]
+    if saved and not matching:
         what = f"the saved model has no scaling for {', '.join(columns)}, so a new scaling is computed"
         warnings.warn(what, stacklevel=4)  # shows the script's line that calls Table.fit
-    before = sum(list(one) == list(columns) for one in mine)
-    found = alike[min(before, len(alike) - 1)] if alike else find()
-    mine.append(found)
-    return found
+    num_earlier_fits = sum(list(scaling) == list(columns) for scaling in fitted)
+    result = matching[min(num_earlier_fits, len(matching) - 1)] if matching else fit()
+    fitted.append(result)
+    return result
 
 
 @contextmanager
-def of_columns(name: str, scalings: Sequence[SavedScaling] | None) -> Iterator[list[SavedScaling]]:
+def record_table_scalings(name: str, scalings: Sequence[SavedScaling] | None) -> Iterator[list[SavedScaling]]:
     """Yields a list to which ``Table.fit`` adds its feature scalings within the ``with`` block. ``name``: the table's
     name. ``scalings``: if given, ``Table.fit`` returns these saved scalings instead of new ones."""
-    global _name
+    global _current_table
     if scalings is not None:
-        saved[name] = list(scalings)
-    _name, made[name] = name, []
+        saved_scalings[name] = list(scalings)
+    _current_table, fitted_scalings[name] = name, []
     try:
-        yield made[name]
+        yield fitted_scalings[name]
     finally:
-        _name = ""
+        _current_table = ""

@@ -12,39 +12,39 @@ from typing import cast
 
 import torch
 
-from paceline.core.process.context import Context
+from paceline.core.process.process_context import ProcessContext
 from paceline.protocol import messages
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
-_NOT_SCRIPTS = (str(PACKAGE_DIRECTORY), str(Path(torch.__file__).parent), "<frozen")
-_EXAMPLES = str(PACKAGE_DIRECTORY / "examples")  # these files are scripts, although they lie in the package
-_FRAMES = 4  # stack frames hashed to identify a call site; several, so that callers of one helper function differ
+_LIBRARY_PREFIXES = (str(PACKAGE_DIRECTORY), str(Path(torch.__file__).parent), "<frozen")
+_EXAMPLES_DIR = str(PACKAGE_DIRECTORY / "examples")  # these files are scripts, although they lie in the package
+_MAX_FRAMES = 4  # stack frames hashed to identify a call site; several, so that callers of one helper function differ
 # Paceline function -> its name in messages to the user.
-_CALLS = {"step": "optimizer.step", "one_pass": "the end of the epoch"}
+_DISPLAY_NAMES = {"step": "optimizer.step", "iter_epoch": "the end of the epoch"}
 
 
 @cache
 def _is_script(file: str) -> bool:
-    return not file.startswith(_NOT_SCRIPTS) or file.startswith(_EXAMPLES)
+    return not file.startswith(_LIBRARY_PREFIXES) or file.startswith(_EXAMPLES_DIR)
 
 
-def script_place() -> tuple[int, str]:
+def script_call_site() -> tuple[int, str]:
     """Returns the script's current line: as an ID that is the same on all workers, and as text, such as
     ``train.py:41``. The text is "" if no script runs."""
-    return _named(_calls()[1])
+    return _call_site_id_and_text(_inspect_stack()[1])
 
 
-def waits_in() -> str:
+def describe_blocking_call() -> str:
     """Returns the call in which the script waits: ``run.sum at train.py:41``, or "" if no script runs."""
-    called, lines = _calls()
-    name = _CALLS.get(called.rpartition(".")[2], called.replace("Run.", "run."))
-    return f"{name} at {_named(lines)[1]}" if lines else ""
+    called, lines = _inspect_stack()
+    name = _DISPLAY_NAMES.get(called.rpartition(".")[2], called.replace("Run.", "run."))
+    return f"{name} at {_call_site_id_and_text(lines)[1]}" if lines else ""
 
 
-def _calls() -> tuple[str, tuple[tuple[str, int], ...]]:
+def _inspect_stack() -> tuple[str, tuple[tuple[str, int], ...]]:
     """Returns the name of the paceline function that the script has called, and the script's lines, innermost first."""
     called, lines, frame = "", list[tuple[str, int]](), cast("FrameType | None", sys._getframe(1))
-    while frame is not None and len(lines) < _FRAMES:
+    while frame is not None and len(lines) < _MAX_FRAMES:
         if _is_script(file := frame.f_code.co_filename):
             lines.append((file, frame.f_lineno))
         elif lines:
@@ -55,21 +55,23 @@ def _calls() -> tuple[str, tuple[tuple[str, int], ...]]:
     return called, tuple(lines)
 
 
-def tell_where_asked(context: Context, script_waits_in: Callable[[], str] = waits_in) -> None:
+def report_call_site_on_wakeup(
+    context: ProcessContext, get_call_site: Callable[[], str] = describe_blocking_call
+) -> None:
     """Makes this worker report the script line at which it waits to the launcher, when ``run_state.notify_all()`` wakes
     it."""
-    run_state, hear, told = context.run_state, context.run_state.on_alarm, [""]
+    run_state, original_handler, last_reported = context.run_state, context.run_state.on_wakeup, [""]
 
-    def on_alarm(ask: Callable[[], object]) -> None:
-        if (place := script_waits_in()) != told[0]:
-            told[0] = place
-            context.channel.send(messages.BlockedAt(place))
-        hear(ask)
+    def on_wakeup(poll: Callable[[], object]) -> None:
+        if (call_site := get_call_site()) != last_reported[0]:
+            last_reported[0] = call_site
+            context.channel.send(messages.WorkerBlocked(call_site))
+        original_handler(poll)
 
-    run_state.on_alarm = on_alarm
+    run_state.on_wakeup = on_wakeup
 
 
 @cache
-def _named(lines: tuple[tuple[str, int], ...]) -> tuple[int, str]:
+def _call_site_id_and_text(lines: tuple[tuple[str, int], ...]) -> tuple[int, str]:
     names = [f"{Path(file).name}:{line}" for file, line in lines]
     return zlib.crc32(" ".join(names).encode()), names[0] if names else ""

@@ -22,44 +22,44 @@ from typing import Any, Protocol
 import torch
 from torch.nn.utils import clip_grad
 
-from paceline.core.params.flat_layout import is_remote, is_window
+from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.errors import ConfigError
 
 Tensors = torch.Tensor | Iterable[torch.Tensor]
 
 
-class Measuring(Protocol):
+class ClippingWorker(Protocol):
     """The methods of a worker that clipping uses."""
 
     @property
     def dist_optimizers(self) -> Sequence[Any]: ...  # the wrapped optimizers; each has an attribute ``parameters``
 
-    def norm(self, dist_optimizer: Any, chosen: bytes, order: float) -> float: ...
+    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float: ...
 
-    def clipped(self, dist_optimizer: Any, factor: torch.Tensor) -> None: ...
+    def on_clip(self, dist_optimizer: Any, clip_coef: torch.Tensor) -> None: ...
 
 
-class SentForNorm:
+class ServerSideParameters:
     """Base class for parameters on servers, whose gradients must be sent there before a gradient norm is computed."""
 
-    def begin_norm(self) -> None:
+    def before_grad_norm(self) -> None:
         """Called before the computation of any gradient norm that includes this object's parameters."""
 
 
 @dataclass(frozen=True)
-class _Share:
-    worker: Measuring
-    dist_optimizer: Any
-    parameters: set[int]  # ``id`` of each parameter that is clipped or measured
+class _OptimizerParams:
+    worker: ClippingWorker
+    step_optimizer: Any
+    param_ids: set[int]  # ``id`` of each parameter that is clipped or measured
 
 
 # Worker -> its thread. Tests run all workers in one process, and a thread must not read another thread's gradients:
 # backward passes may free them at any time.
-_workers: weakref.WeakKeyDictionary[Measuring, int] = weakref.WeakKeyDictionary()
-_registering = threading.Lock()
+_worker_threads: weakref.WeakKeyDictionary[ClippingWorker, int] = weakref.WeakKeyDictionary()
+_registry_lock = threading.Lock()
 
 
-def cell_of(wrapper: Any) -> types.CellType:
+def wrapped_function_cell(wrapper: Any) -> types.CellType:
     """Returns the closure cell that holds the original of a function that torch has decorated with ``no_grad``.
 
     Patching the cell also affects scripts that have already imported the function. Torch 2.6 to 2.14 use this
@@ -69,20 +69,20 @@ def cell_of(wrapper: Any) -> types.CellType:
     return cell
 
 
-def _cell(name: str) -> types.CellType:
-    return cell_of(getattr(clip_grad, name))
+def _clip_function_cell(name: str) -> types.CellType:
+    return wrapped_function_cell(getattr(clip_grad, name))
 
 
-_usual_norm = _cell("_get_total_norm").cell_contents
-_usual_scaling = _cell("_clip_grads_with_norm_").cell_contents
+_original_total_norm = _clip_function_cell("_get_total_norm").cell_contents
+_original_clip_grads = _clip_function_cell("_clip_grads_with_norm_").cell_contents
 
 
-def register(worker: Measuring) -> None:
-    with _registering:
-        _workers[worker] = threading.get_ident()
-    _cell("_get_total_norm").cell_contents = _get_total_norm
-    _cell("_clip_grads_with_norm_").cell_contents = _clip_grads_with_norm_
-    _cell("clip_grad_norm_").cell_contents = _clip_grad_norm_
+def patch_clipping(worker: ClippingWorker) -> None:
+    with _registry_lock:
+        _worker_threads[worker] = threading.get_ident()
+    _clip_function_cell("_get_total_norm").cell_contents = _get_total_norm
+    _clip_function_cell("_clip_grads_with_norm_").cell_contents = _clip_grads_with_norm_
+    _clip_function_cell("clip_grad_norm_").cell_contents = _clip_grad_norm_
 
 
 def _clip_grad_norm_(
@@ -92,15 +92,15 @@ def _clip_grad_norm_(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> torch.Tensor:
-    clipped = _listed(parameters)
+    clipped = _as_list(parameters)
     if not clipped and isinstance(parameters, types.GeneratorType):  # torch gives the same warning
         warnings.warn("`parameters` is an empty generator, no gradient clipping will occur.", stacklevel=3)
     gradients = [parameter.grad for parameter in clipped if parameter.grad is not None]
-    shares = _shares(set(map(id, clipped)))
-    if shares:
-        norm = _norm_of_all(shares, gradients, norm_type, must_be_finite=error_if_nonfinite)
+    groups = _group_by_optimizer(set(map(id, clipped)))
+    if groups:
+        norm = _global_grad_norm(groups, gradients, norm_type, must_be_finite=error_if_nonfinite)
     else:
-        norm = _usual_norm(gradients, norm_type, error_if_nonfinite, foreach)
+        norm = _original_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
     _clip_grads_with_norm_(clipped, max_norm, norm, foreach)
     return norm
 
@@ -108,90 +108,102 @@ def _clip_grad_norm_(
 def _get_total_norm(
     tensors: Tensors, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
 ) -> torch.Tensor:
-    given = _listed(tensors)
-    asked = set(map(id, given))
-    wrapped = [p for _, dist_optimizer in _shared() for p in dist_optimizer.parameters]
-    shares = _shares({id(p) for p in wrapped if p.grad is not None and id(p.grad) in asked})
-    if not shares:  # not the gradients of a wrapped optimizer
-        local: torch.Tensor = _usual_norm(given, norm_type, error_if_nonfinite, foreach)
+    gradients = _as_list(tensors)
+    tensor_ids = set(map(id, gradients))
+    wrapped = [p for _, dist_optimizer in _wrapped_optimizers() for p in dist_optimizer.parameters]
+    groups = _group_by_optimizer({id(p) for p in wrapped if p.grad is not None and id(p.grad) in tensor_ids})
+    if not groups:  # not the gradients of a wrapped optimizer
+        local: torch.Tensor = _original_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
         return local
-    return _norm_of_all(shares, given, norm_type, must_be_finite=error_if_nonfinite)
+    return _global_grad_norm(groups, gradients, norm_type, must_be_finite=error_if_nonfinite)
 
 
 def _clip_grads_with_norm_(
     parameters: Tensors, max_norm: float, total_norm: torch.Tensor, foreach: bool | None = None
 ) -> None:
-    clipped = _listed(parameters)
-    _usual_scaling([p for p in clipped if not is_remote(p)], max_norm, total_norm, foreach)
-    factor = torch.clamp(float(max_norm) / (total_norm + 1e-6), max=1.0)  # the same formula as in torch
-    for share in _shares(set(map(id, clipped))):
-        share.worker.clipped(share.dist_optimizer, factor)
+    clipped = _as_list(parameters)
+    _original_clip_grads([p for p in clipped if not is_remote(p)], max_norm, total_norm, foreach)
+    clip_coef = torch.clamp(float(max_norm) / (total_norm + 1e-6), max=1.0)  # the same formula as in torch
+    for group in _group_by_optimizer(set(map(id, clipped))):
+        group.worker.on_clip(group.step_optimizer, clip_coef)
 
 
-def _listed(tensors: Tensors) -> list[torch.Tensor]:
+def _as_list(tensors: Tensors) -> list[torch.Tensor]:
     return [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
 
 
-def _shared() -> list[tuple[Measuring, Any]]:
+def _wrapped_optimizers() -> list[tuple[ClippingWorker, Any]]:
     """Returns each wrapped optimizer with its worker. If this thread has workers, leaves out those of other threads."""
-    with _registering:
-        workers = dict(_workers)
-    own = [one for one, thread in workers.items() if thread == threading.get_ident()]
-    return [(one, dist_optimizer) for one in own or workers for dist_optimizer in one.dist_optimizers]
+    with _registry_lock:
+        workers = dict(_worker_threads)
+    local_workers = [worker for worker, thread in workers.items() if thread == threading.get_ident()]
+    return [
+        (worker, dist_optimizer) for worker in local_workers or workers for dist_optimizer in worker.dist_optimizers
+    ]
 
 
-def _shares(parameters: set[int]) -> list[_Share]:
+def _group_by_optimizer(param_ids: set[int]) -> list[_OptimizerParams]:
     """Divides the given parameter ids among the wrapped optimizers that own them, in the order of wrapping.
 
     A parameter that is in several optimizers goes to the one with most of the given parameters, since that one is about
     to step. In a tie, it goes to the one wrapped last.
     """
-    left, found = set(parameters), {}
-    known = [(worker, dist_optimizer, set(map(id, dist_optimizer.parameters))) for worker, dist_optimizer in _shared()]
-    while left:
-        place, most = max(enumerate(known), key=lambda one: (len(one[1][2] & left), one[0]), default=(0, None))
-        if most is None or not most[2] & left:
+    remaining, groups = set(param_ids), {}
+    candidates = [
+        (worker, dist_optimizer, set(map(id, dist_optimizer.parameters)))
+        for worker, dist_optimizer in _wrapped_optimizers()
+    ]
+    while remaining:
+        index, best = max(
+            enumerate(candidates), key=lambda item: (len(item[1][2] & remaining), item[0]), default=(0, None)
+        )
+        if best is None or not best[2] & remaining:
             break
-        found[place] = _Share(most[0], most[1], most[2] & left)
-        left -= most[2]
-    return [found[place] for place in sorted(found)]
+        groups[index] = _OptimizerParams(best[0], best[1], best[2] & remaining)
+        remaining -= best[2]
+    return [groups[index] for index in sorted(groups)]
 
 
-def _norm_of_all(
-    shares: Sequence[_Share], gradients: Sequence[torch.Tensor], order: float, *, must_be_finite: bool
+def _global_grad_norm(
+    groups: Sequence[_OptimizerParams], gradients: Sequence[torch.Tensor], norm_type: float, *, must_be_finite: bool
 ) -> torch.Tensor:
     """Returns the norm of the gradient averaged over all workers. ``gradients``: those of this worker.
 
     Raises ConfigError if a gradient belongs to no wrapped optimizer, RuntimeError if the norm must be finite and is
     not.
     """
-    listed = [[p if id(p) in share.parameters else None for p in share.dist_optimizer.parameters] for share in shares]
+    selected = [[p if id(p) in group.param_ids else None for p in group.step_optimizer.parameters] for group in groups]
     # Always include embedding tables kept on servers, even without a gradient here: their servers must get the same
     # norm request from all workers.
-    chosen = [bytes(p is not None and (p.grad is not None or is_window(p)) for p in its) for its in listed]
-    found, given = (
-        sum(p is not None and p.grad is not None for its in listed for p in its),
+    masks = [
+        bytes(p is not None and (p.grad is not None or is_active_rows_weight(p)) for p in params) for params in selected
+    ]
+    num_wrapped, num_gradients = (
+        sum(p is not None and p.grad is not None for params in selected for p in params),
         len(set(map(id, gradients))),
     )
-    if found != given:
+    if num_wrapped != num_gradients:
         raise ConfigError(
-            f"clip_grad_norm_ got {given} gradients, but {given - found} of them belong to no wrapped optimizer",
+            f"clip_grad_norm_ got {num_gradients} gradients, but {num_gradients - num_wrapped} of them belong to no "
+            f"wrapped optimizer",
             why="only gradients of wrapped optimizers are averaged over the workers, and the norm is of the average",
             fix="wrap the optimizer of these parameters; or, before loss.backward(): parameter.requires_grad_(False)",
         )
-    for share in shares:
-        if isinstance(share.dist_optimizer, SentForNorm):
-            share.dist_optimizer.begin_norm()
-    parts = [
-        share.worker.norm(share.dist_optimizer, mask, float(order)) for share, mask in zip(shares, chosen, strict=True)
+    for group in groups:
+        if isinstance(group.step_optimizer, ServerSideParameters):
+            group.step_optimizer.before_grad_norm()
+    norms = [
+        group.worker.grad_norm(group.step_optimizer, mask, float(norm_type))
+        for group, mask in zip(groups, masks, strict=True)
     ]
-    total: torch.Tensor = torch.linalg.vector_norm(torch.tensor(parts, dtype=torch.float64), float(order))
+    total: torch.Tensor = torch.linalg.vector_norm(torch.tensor(norms, dtype=torch.float64), float(norm_type))
     if must_be_finite and not torch.isfinite(total):
         raise RuntimeError(
-            f"The total norm of order {order} for gradients from `parameters` is non-finite, so it cannot be clipped. "
+            f"The total norm of order {norm_type} for gradients from `parameters` is non-finite, so it cannot be "
+            f"clipped. "
             "To disable this error and scale the gradients by the non-finite norm anyway, set "
             "`error_if_nonfinite=False`"
         )
-    like = gradients[0] if gradients else shares[0].dist_optimizer.parameters[0]
+    reference = gradients[0] if gradients else groups[0].step_optimizer.parameters[0]
     # ``torch.full`` avoids the GPU synchronization that copying ``total`` to the device would cause.
-    return torch.full((), float(total), dtype=like.dtype, device=like.device)
+    return torch.full((), float(total), dtype=reference.dtype, device=reference.device)

@@ -13,40 +13,40 @@ from typing import Any, TypeAlias
 import msgspec
 import torch
 
-from paceline.core.checkpoint.snapshot import ResumeState
-from paceline.core.exchange.async_synchronizer import Close
+from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
+from paceline.core.exchange.async_synchronizer import EntryCallback
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.spec import compare
-from paceline.core.memory.channel import Closed
-from paceline.core.memory.optimizer_memory import OptimizerMemory, by_place, size_bytes
-from paceline.core.memory.run_state import COLLECTIVES, Aborted
-from paceline.core.memory.worker_slot import carve_vectors
-from paceline.core.params.flat_layout import FlatLayout, checksum, differences, tabulate
-from paceline.core.process.context import Context
+from paceline.core.exchange.optimizer_spec import check_spec_matches
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.optimizer_memory import OptimizerMemory, per_worker_regions, size_bytes
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
+from paceline.core.memory.worker_slot import vector_views
+from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch
+from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.protocol import messages
-from paceline.protocol.sync_steps import LEFT, Waiting
+from paceline.protocol.sync_steps import EXITED, Waiting
 from paceline.system import segment
-from paceline.system.segment import page_up
+from paceline.system.segment import round_up_to_page
 
 # A callback that copies a remote worker's values to this host. It is called only if they must be broadcast.
-Fetch: TypeAlias = Callable[[], None]
+FetchCallback: TypeAlias = Callable[[], None]
 
 
-class _Start(msgspec.Struct):
-    table: FlatLayout
+class _BroadcastHeader(msgspec.Struct):
+    layout: FlatLayout
     checksums: list[int]  # one for each tensor
 
 
 class Collectives:
     """Makes one worker's collective calls: barriers, broadcasts and allocations of shared memory.
 
-    ``before_call`` runs before each call. ``script_waits_in`` returns a text such as ``run.sum at train.py:41``, for
+    ``before_call`` runs before each call. ``get_call_site`` returns a text such as ``run.sum at train.py:41``, for
     messages about where the script waits.
     """
 
     def __init__(
-        self, context: Context, *, before_call: Callable[[], None], script_waits_in: Callable[[], str]
+        self, context: ProcessContext, *, before_call: Callable[[], None], get_call_site: Callable[[], str]
     ) -> None:
         self._run_state, self._channel, self._rank, self._lock = (
             context.run_state,
@@ -54,92 +54,102 @@ class Collectives:
             context.rank,
             context.lock,
         )
-        self.number = 0
-        self._before_call, self._script_waits_in = before_call, script_waits_in
-        self.keeps = False  # True: ``open`` leaves the shared memory's file descriptor open, in ``self.kept``
-        self.kept = -1
+        self.collective_id = 0
+        self._before_call, self._get_call_site = before_call, get_call_site
+        # True: ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``self.kept``.
+        self.keeps_descriptor = False
+        self.open_descriptor = -1
         # False in a restarted worker until it joins the run.
-        self.takes_part = not context.run_state.deaths[context.rank]
+        self.is_participating = not context.run_state.num_deaths[context.rank]
 
-    def ask(
+    def allocate_shared(
         self,
         kind: str,
         spec: bytes,
         size: int,
-        what: str,
-        by_place: tuple[tuple[int, int, int], ...] = (),
+        description: str,
+        per_worker_regions: tuple[tuple[int, int, int], ...] = (),
         *,
-        keeps: bool = False,
+        keep_descriptor: bool = False,
     ) -> tuple[Any, bytes]:
         """Allocates memory that all workers share. Returns it and the ``spec`` bytes that worker 0 has passed.
 
-        Blocks until all workers have called this. ``by_place`` lists the per-worker arrays in the memory, each as
-        (start, bytes per worker, workers). If ``keeps`` is True, the memory's file descriptor stays open.
+        Blocks until all workers have called this. ``per_worker_regions`` lists the per-worker arrays in the memory,
+        each as (start, bytes per worker, workers). If ``keep_descriptor`` is True, the memory's file descriptor stays
+        open.
         """
         self._before_call()
-        self.number += 1
-        done = self._run_state.passes(COLLECTIVES)
-        done[self._rank] = max(done[self._rank], self.number)
-        self._channel.send(messages.Wrap(self.number, kind, spec, size, what, by_place, self._script_waits_in()))
+        self.collective_id += 1
+        done = self._run_state.finished_epochs(COLLECTIVES_LOADER_ID)
+        done[self._rank] = max(done[self._rank], self.collective_id)
+        self._channel.send(
+            messages.RequestMemory(
+                self.collective_id, kind, spec, size, description, per_worker_regions, self._get_call_site()
+            )
+        )
         # Mark this worker as waiting, so that other workers' steps do not wait for it. A restarted worker that has not
         # joined the run yet takes no part in steps, and needs no mark.
-        if self.takes_part:
+        if self.is_participating:
             with self._lock:
-                self._run_state.roll.enter_barrier(self._rank, COLLECTIVES + 1)
-        message, descriptor = self._receive(self.number)
-        if self.takes_part:
+                self._run_state.participants.enter_barrier(self._rank, COLLECTIVES_LOADER_ID + 1)
+        message, descriptor = self._receive_memory(self.collective_id)
+        if self.is_participating:
             with self._lock:
-                self._run_state.roll.unpark(self._rank)
+                self._run_state.participants.leave_barrier(self._rank)
         memory = segment.attach(descriptor)
-        if keeps:
-            self.kept = descriptor
+        if keep_descriptor:
+            self.open_descriptor = descriptor
         else:
             os.close(descriptor)
         return memory, message.spec
 
-    def ask_for_sums(self, size: int, by_place: tuple[tuple[int, int, int], ...]) -> Any:
+    def request_reduce_memory(self, size: int, per_worker_regions: tuple[tuple[int, int, int], ...]) -> Any:
         """Returns the shared memory of ``run.sum``. Does not wait for other workers."""
-        self._channel.send(messages.Wrap(messages.SUMS, "sums", b"", size, "sums", by_place))
-        _, descriptor = self._receive(messages.SUMS)
+        self._channel.send(
+            messages.RequestMemory(messages.REDUCE_COLLECTIVE_ID, "sums", b"", size, "sums", per_worker_regions)
+        )
+        _, descriptor = self._receive_memory(messages.REDUCE_COLLECTIVE_ID)
         memory = segment.attach(descriptor)
         os.close(descriptor)
         return memory
 
-    def _receive(self, number: int) -> tuple[messages.Memory, int]:
+    def _receive_memory(self, collective_id: int) -> tuple[messages.MemoryGranted, int]:
         while True:
             try:
-                with self._run_state.waiting():
+                with self._run_state.report_waiting():
                     message, descriptors = self._channel.receive()
-            except Closed:
-                raise Aborted("the launcher is gone") from None
-            if isinstance(message, messages.Memory):
-                assert message.number == number, f"memory {message.number} came where {number} was asked for"
+            except ChannelClosedError:
+                raise RunAbortedError("the launcher is gone") from None
+            if isinstance(message, messages.MemoryGranted):
+                assert message.collective_id == collective_id, (
+                    f"memory {message.collective_id} came where {collective_id} was asked for"
+                )
                 return message, descriptors[0]
-            if not isinstance(message, messages.Kept):
-                raise Aborted("the run was stopped while workers shared a model")
+            if not isinstance(message, messages.ScriptStateSent):
+                raise RunAbortedError("the run was stopped while workers shared a model")
             for descriptor in descriptors:  # this message was meant for a dead worker with the same rank
                 os.close(descriptor)
 
     def barrier(self) -> None:
-        self.ask("barrier", b"", 1, "a barrier")
+        self.allocate_shared("barrier", b"", 1, "a barrier")
 
-    def count(self, name: str) -> int:
+    def count_distinct(self, name: str) -> int:
         """Returns the number of distinct non-empty ``name`` values over all workers. Blocks until all call it."""
         size = hashlib.sha256().digest_size
-        own = hashlib.sha256(name.encode()).digest() if name else bytes(size)
-        memory, _ = self.ask("names", b"", self._run_state.workers * size, "names to count")
-        names = memoryview(memory)[: self._run_state.workers * size]
+        local = hashlib.sha256(name.encode()).digest() if name else bytes(size)
+        memory, _ = self.allocate_shared("names", b"", self._run_state.max_workers * size, "names to count")
+        names = memoryview(memory)[: self._run_state.max_workers * size]
         start = self._rank * size
         if not any(names[start : start + size]):  # a replacement worker keeps the name that its predecessor has stored
-            names[start : start + size] = own
+            names[start : start + size] = local
         self.barrier()
         return len({bytes(names[i : i + size]) for i in range(0, len(names), size)} - {bytes(size)})
 
-    def copy_from_first(
+    def broadcast(
         self,
         tensors: Sequence[tuple[str, torch.Tensor]],
         checksums: list[int] | None = None,
-        fetch: Fetch | None = None,
+        fetch: FetchCallback | None = None,
     ) -> list[int]:
         """Broadcasts worker 0's values into these tensors, in place. Blocks until all workers have called it.
 
@@ -149,120 +159,138 @@ class Collectives:
         For a worker on another host, pass the ``checksums`` of its values; ``tensors`` are then just buffers, which
         ``fetch`` fills.
         """
-        table = tabulate((name, 0, tensor) for name, tensor in tensors)
-        mine = _Start(table, [checksum(tensor) for _, tensor in tensors] if checksums is None else checksums)
-        marks_bytes = page_up(len(tensors))
-        size = marks_bytes + max(table.offsets_bytes()[""], 1)
+        layout = build_layout((name, 0, tensor) for name, tensor in tensors)
+        local_header = _BroadcastHeader(
+            layout, [checksum(tensor) for _, tensor in tensors] if checksums is None else checksums
+        )
+        flags_bytes = round_up_to_page(len(tensors))
+        size = flags_bytes + max(layout.offsets_bytes()[""], 1)
         # This range of shared memory takes no RAM until tensors are copied to it.
-        unused = (marks_bytes, size - marks_bytes, 0)
-        memory, data = self.ask("copy", msgspec.msgpack.encode(mine), size, f"{len(tensors)} tensors", (unused,))
-        first = msgspec.msgpack.decode(data, type=_Start)
-        if first.table != table:
-            told = differences(table, first.table, f"worker {self._rank}", "worker 0")
+        unused = (flags_bytes, size - flags_bytes, 0)
+        memory, data = self.allocate_shared(
+            "copy", msgspec.msgpack.encode(local_header), size, f"{len(tensors)} tensors", (unused,)
+        )
+        first = msgspec.msgpack.decode(data, type=_BroadcastHeader)
+        if first.layout != layout:
+            mismatch = describe_mismatch(layout, first.layout, f"worker {self._rank}", "worker 0")
             raise ConfigError(
-                f"workers have built different models: {told}",
+                f"workers have built different models: {mismatch}",
                 why="all workers train one model, so each must build the same layers",
                 fix="do not let the model depend on run.rank, the host name or random numbers",
             )
-        marks = memoryview(memory)[: len(tensors)]
-        differs = [own != other for own, other in zip(mine.checksums, first.checksums, strict=True)]
-        for place, is_other in enumerate(differs if self.takes_part else ()):
-            if is_other:
-                marks[place] = 1
+        flags = memoryview(memory)[: len(tensors)]
+        differs = [local != other for local, other in zip(local_header.checksums, first.checksums, strict=True)]
+        for index, is_different in enumerate(differs if self.is_participating else ()):
+            if is_different:
+                flags[index] = 1
         self.barrier()  # wait until all workers have marked the tensors that they need
-        wanted = [place for place in range(len(tensors)) if marks[place]]
-        if any(is_other and not marks[place] for place, is_other in enumerate(differs)):
+        requested = [index for index in range(len(tensors)) if flags[index]]
+        if any(is_different and not flags[index] for index, is_different in enumerate(differs)):
             raise ConfigError(
                 f"worker {self._rank} joined the run later and built a model with other values than the other workers",
                 fix="call torch.manual_seed(0) before building the model, or load its values from a file",
             )
-        if wanted:
-            vectors = carve_vectors(memory, marks_bytes, table.sizes)
-            self._copy_wanted(
-                [(table.view(table.entries[i], vectors[table.entries[i].vector]), tensors[i][1]) for i in wanted], fetch
+        if requested:
+            vectors = vector_views(memory, flags_bytes, layout.vector_sizes)
+            self._broadcast_tensors(
+                [
+                    (layout.param_view(layout.entries[i], vectors[layout.entries[i].vector_name]), tensors[i][1])
+                    for i in requested
+                ],
+                fetch,
             )
-        return wanted
+        return requested
 
-    def _copy_wanted(self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], fetch: Fetch | None) -> None:
+    def _broadcast_tensors(
+        self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], fetch: FetchCallback | None
+    ) -> None:
         """Copies worker 0's values to all workers. ``pairs``: (view of shared memory, this worker's tensor)."""
         with torch.no_grad():
-            if not self._is_filled():
+            if not self._wait_for_initial_values():
                 if fetch is not None:
                     fetch()
-                for shared, own in pairs:
-                    shared.copy_(own)
-                self._publish()
-            for shared, own in pairs:
-                own.copy_(shared)
+                for shared, local in pairs:
+                    shared.copy_(local)
+                self._mark_initialized()
+            for shared, local in pairs:
+                local.copy_(shared)
 
-    def open(
+    def open_optimizer_memory(
         self,
         dist_optimizer: DistOptimizer,
-        account: Close,
-        attached: Callable[[], None],
-        checkpoint: Callable[[], ResumeState | None] = lambda: None,
+        on_log_entry: EntryCallback,
+        on_attached: Callable[[], None],
+        checkpoint: Callable[[], ResumeCheckpoint | None] = lambda: None,
         index: int = 0,
-        before: DistOptimizer | None = None,
+        replaced: DistOptimizer | None = None,
         *,
-        fetch: Fetch | None = None,
+        fetch: FetchCallback | None = None,
     ) -> None:
         """Maps the shared memory of optimizer ``index``; the first worker fills it. Raises ConfigError, HostError.
 
-        ``account``: called for each asynchronous step. ``attached``: called once the memory is mapped. ``before``: the
-        wrapped optimizer that this one replaces. ``fetch``: copies a remote worker's values to this host.
+        ``on_log_entry``: called for each asynchronous step. ``on_attached``: called once the memory is mapped.
+        ``replaced``: the wrapped optimizer that this one replaces. ``fetch``: copies a remote worker's values to this
+        host.
         """
         spec = dist_optimizer.spec
-        what = f"{type(dist_optimizer.optimizer).__name__} over {spec.table.numel} parameters"
-        what += (
-            f" by {spec.groups}"
-            if spec.groups
-            else f" ({dist_optimizer.way.reason})"
-            if dist_optimizer.way.reason
+        description = f"{type(dist_optimizer.optimizer).__name__} over {spec.param_layout.numel} parameters"
+        description += (
+            f" by {spec.process_group_backend}"
+            if spec.process_group_backend
+            else f" ({dist_optimizer.reduce_backend.fallback_reason})"
+            if dist_optimizer.reduce_backend.fallback_reason
             else ""
         )
-        data, size, places = msgspec.msgpack.encode(spec), size_bytes(spec), by_place(spec)
-        memory, first = self.ask("exchange", data, size, what, places, keeps=True)
+        data, size, regions = msgspec.msgpack.encode(spec), size_bytes(spec), per_worker_regions(spec)
+        memory, first = self.allocate_shared("exchange", data, size, description, regions, keep_descriptor=True)
         try:
-            compare(spec, first, self._rank, is_restarted=not self.takes_part)
-            dist_optimizer.attach(OptimizerMemory(memory, spec), self.number, account)
-            attached()  # from now on, this worker may have to finish a dead worker's update in this memory
-            if not self._is_filled():
-                segment.enlarge(memory, segment.in_use(size, places, self._run_state.width))
+            check_spec_matches(spec, first, self._rank, is_restarted=not self.is_participating)
+            dist_optimizer.attach_memory(OptimizerMemory(memory, spec), self.collective_id, on_log_entry)
+            on_attached()  # from now on, this worker may have to finish a dead worker's update in this memory
+            if not self._wait_for_initial_values():
+                segment.use_huge_pages(memory, segment.reserved_ranges(size, regions, self._run_state.rank_limit))
                 if fetch is not None:
                     fetch()
                 resumed = checkpoint()
                 if resumed is not None:
-                    resumed.fill(index, dist_optimizer)
-                elif before is not None and before.step_synchronizer is None:
-                    before.refresh()  # other workers may have stepped since this worker has last copied the parameters
-                dist_optimizer.publish()
-                numbers = None if before is None else before.counters()
+                    resumed.load_into_optimizer(index, dist_optimizer)
+                elif replaced is not None and replaced.step_synchronizer is None:
+                    # Other workers may have stepped since this worker has last copied the parameters.
+                    replaced.refresh_parameters()
+                dist_optimizer.publish_initial_state()
+                counters = None if replaced is None else replaced.counters()
                 if resumed is not None:
-                    numbers = resumed.state["exchanges"][index]
-                if numbers is not None:
-                    dist_optimizer.load_counters(numbers)
-                self._publish()
-            dist_optimizer.pull_initial_parameters(self.kept)
+                    counters = resumed.training_state["exchanges"][index]
+                if counters is not None:
+                    dist_optimizer.load_counters(counters)
+                self._mark_initialized()
+            dist_optimizer.pull_initial_parameters(self.open_descriptor)
         finally:
-            if not self.keeps:
-                os.close(self.kept)
+            if not self.keeps_descriptor:
+                os.close(self.open_descriptor)
 
-    def _is_filled(self) -> bool:
+    def _wait_for_initial_values(self) -> bool:
         """Waits until this call's shared memory has its initial values. Returns False if this worker must write the
         values: it is the first worker that is still in the run."""
-        run_state, number = self._run_state, self.number
+        run_state, collective_id = self._run_state, self.collective_id
 
-        def ask() -> bool | Waiting:
-            if run_state.published >= number:
+        def poll() -> bool | Waiting:
+            if run_state.num_published_collectives >= collective_id:
                 return True
-            # Skip workers that have left, and dead ones that will not be replaced (``given_up`` is set before LEFT).
-            first = next(w for w, gone in enumerate(run_state.gone) if gone != LEFT and not run_state.given_up[w])
+            # Skip workers that have left, and dead ones that will not be replaced (``given_up`` is set before EXITED).
+            first = next(
+                w
+                for w, state in enumerate(run_state.worker_state)
+                if state != EXITED and not run_state.permanently_lost[w]
+            )
             return (
-                False if first == self._rank else Waiting(run_state.common, f"worker {first} has not shared its model")
+                False
+                if first == self._rank
+                else Waiting(run_state.any_rank, f"worker {first} has not shared its model")
             )
 
-        return run_state.wait(ask)
+        return run_state.wait_until(poll)
 
-    def _publish(self) -> None:
+    def _mark_initialized(self) -> None:
         with self._lock:
-            self._run_state.publish(self.number)
+            self._run_state.publish_collective(self.collective_id)

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.errors import ConfigError, warning
+from paceline.errors import ConfigError, format_warning
 
-_DEPENDS = "the result depends on the number of workers"
-_GUARD = "if run.stepped: ..."
+_DEPENDS_ON_WORKERS_TEXT = "the result depends on the number of workers"
+_STEPPED_GUARD_FIX = "if run.stepped: ..."
 
 
 # --- errors ---
 
 
-def accumulates() -> ConfigError:
+def accumulation_error() -> ConfigError:
     return ConfigError(
         "--batches-per-step needs one optimizer.step() after each batch, and the script has read two without one",
         why="each worker gets other batches, so a script that accumulates, skips, or reads ahead would group them "
@@ -22,7 +22,7 @@ def accumulates() -> ConfigError:
     )
 
 
-def steps_without_batch() -> ConfigError:
+def step_without_batch_error() -> ConfigError:
     return ConfigError(
         "--batches-per-step needs a new batch before each optimizer.step(), and the script has not read one",
         why="the step takes its batches from a wrapped loader, in a loop that begins in training mode after run.wrap; "
@@ -31,21 +31,21 @@ def steps_without_batch() -> ConfigError:
     )
 
 
-def second_optimizer() -> ConfigError:
+def second_optimizer_error() -> ConfigError:
     return ConfigError(
         "--batches-per-step works with one optimizer, and run.wrap got a second one",
         fix="give one optimizer several param_groups, or train without --batches-per-step",
     )
 
 
-def clips_a_part() -> ConfigError:
+def partial_clipping_error() -> ConfigError:
     return ConfigError(
         "--batches-per-step clips all parameters of the optimizer together, and the script clips some of them",
         fix="clip_grad_norm_(model.parameters(), ...)",
     )
 
 
-def changes_measured_gradients() -> ConfigError:
+def grad_changed_after_norm_error() -> ConfigError:
     return ConfigError(
         "the script has changed its gradients after their norm was computed",
         why="with --batches-per-step, a gradient is stored when the script asks for the norm, and can only be clipped",
@@ -53,58 +53,58 @@ def changes_measured_gradients() -> ConfigError:
     )
 
 
-def sums_before_step() -> ConfigError:
+def sum_before_step_error() -> ConfigError:
     return ConfigError(
         "the script calls run.sum or run.mean between a batch and its optimizer.step()",
         why="with --batches-per-step, workers compute different numbers of batches, and cannot all reach this call",
-        fix=f"after optimizer.step(): {_GUARD}",
+        fix=f"after optimizer.step(): {_STEPPED_GUARD_FIX}",
     )
 
 
 # --- warnings and notes ---
 
 
-def runs_more_often() -> str:
+def several_batches_note() -> str:
     return (
         "a worker computes several batches of each step: count steps by run.step, not by the loop, "
         "and do what belongs to a step only `if run.stepped`"
     )
 
 
-def sums_in_step() -> str:
-    return warning(
-        f"{_DEPENDS} if the script decides by this run.sum or run.mean",
+def sum_mid_step_warning() -> str:
+    return format_warning(
+        f"{_DEPENDS_ON_WORKERS_TEXT} if the script decides by this run.sum or run.mean",
         why="after a batch that does not complete a step, it returns only this worker's values",
-        fix=_GUARD,
+        fix=_STEPPED_GUARD_FIX,
     )
 
 
-def leaves_step() -> str:
-    return warning(
-        f"{_DEPENDS}: the script has left its loop within a step",
+def break_mid_step_warning() -> str:
+    return format_warning(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: the script has left its loop within a step",
         why="it counts its own batches, and fewer workers get more of them",
         fix="if run.stepped and run.step >= 500: break",
     )
 
 
-def settings_differ(step: int) -> str:
-    return warning(
-        f"{_DEPENDS}: the batches of step {step} had different learning rates or other settings",
+def settings_differ_warning(step: int) -> str:
+    return format_warning(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: the batches of step {step} had different learning rates or other settings",
         why="the script sets them by its own count of batches, or by values of its own",
-        fix=f"compute them from run.step, or set them only after a step: {_GUARD}",
+        fix=f"compute them from run.step, or set them only after a step: {_STEPPED_GUARD_FIX}",
     )
 
 
-def later_schedule() -> str:
-    return warning(
-        f"{_DEPENDS} if the script's new learning-rate schedule has its length from len(loader)",
+def late_scheduler_warning() -> str:
+    return format_warning(
+        f"{_DEPENDS_ON_WORKERS_TEXT} if the script's new learning-rate schedule has its length from len(loader)",
         why="after an epoch, len(loader) is the number of batches that this worker has got",
         fix="before the first epoch: steps_per_epoch = len(loader)",
     )
 
 
-def edits_parameters() -> str:
-    return warning(
+def parameter_edit_warning() -> str:
+    return format_warning(
         "the result may depend on the workers: the script changes parameters outside optimizer.step()",
         why="a worker that joins computes its first batch without the last change, and a change after every batch is "
         "made more often by fewer workers",
@@ -112,50 +112,50 @@ def edits_parameters() -> str:
     )
 
 
-def reads_unevenly() -> str:
-    return warning(
+def uneven_reads_warning() -> str:
+    return format_warning(
         "workers may read some batches twice, or not at all, in a loop that does not train",
         why="the loop has begun like a training epoch, while a worker had ended or had no batch in the first step",
         fix="with torch.no_grad(): for batch in loader: ...",
     )
 
 
-def buffers_differ(step: int) -> str:
-    return warning(
-        f"{_DEPENDS}: they have different buffers, such as batch norm's statistics, before step {step}",
+def buffers_differ_warning(step: int) -> str:
+    return format_warning(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: they have different buffers, such as batch norm's statistics, before step {step}",
         why="the script has run the model in training mode on batches that it does not train on",
         fix="call model.eval() before it runs the model on them, and model.train() afterwards",
     )
 
 
-def skips_by_scaler() -> str:
-    return warning(
-        f"{_DEPENDS}: a GradScaler has skipped a batch",
+def grad_scaler_skip_warning() -> str:
+    return format_warning(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: a GradScaler has skipped a batch",
         why="each worker has its own scale",
         fix="torch.autocast(device_type, dtype=torch.bfloat16), which needs no GradScaler",
     )
 
 
-def stops_by_loss() -> str:
-    return warning(
+def loss_stop_rule_warning() -> str:
+    return format_warning(
         "with another number of workers, --until-loss and --patience may stop at another step",
         why="the loss that a worker logs after a step counts with the next one",
         fix="for the same result with any workers: --steps or --epochs",
     )
 
 
-def schedule_unknown() -> str:
-    return warning(
+def schedule_lost_warning() -> str:
+    return format_warning(
         "the result may differ from that of an undisturbed run: all workers were lost at once",
         why="nothing tells how far the script had stepped its learning-rate schedule, if it steps one after each batch",
         fix="--restarts 0: a death then ends the run, and paceline resume continues from a checkpoint",
     )
 
 
-def other_processor(worker: int, there: str, here: str) -> str:
-    return warning(
+def different_cpu_warning(worker: int, worker_platform: str, first_platform: str) -> str:
+    return format_warning(
         f"the result has other last bits whenever worker {worker} computes other batches",
-        why=f"its machine has {there}; the first machine has {here}",
+        why=f"its machine has {worker_platform}; the first machine has {first_platform}",
         fix="use machines of one kind, with the same version of PyTorch",
     )
 
@@ -163,28 +163,28 @@ def other_processor(worker: int, there: str, here: str) -> str:
 # --- messages of ``--audit``, which has several workers compute a gradient and compares the results ---
 
 
-def cannot_audit(worker: int, there: str, here: str) -> ConfigError:
+def cannot_audit_error(worker: int, worker_platform: str, first_platform: str) -> ConfigError:
     return ConfigError(
         f"--audit cannot compare the gradients of worker {worker}: its machine rounds differently",
-        why=f"it has {there}; the first machine has {here}",
+        why=f"it has {worker_platform}; the first machine has {first_platform}",
         fix="use machines of one kind, with the same version of PyTorch; or train without --audit",
     )
 
 
-def computes_wrongly(worker: int, batch: int, step: int, *, is_last: bool) -> str:
-    follows = "its gradients are not used any more" if is_last else "its batches of this step are computed again"
-    return warning(
+def faulty_worker_warning(worker: int, batch: int, step: int, *, is_last: bool) -> str:
+    consequence = "its gradients are not used any more" if is_last else "its batches of this step are computed again"
+    return format_warning(
         f"worker {worker} computes wrongly: two workers agree on another gradient of batch {batch} in step {step}",
-        why=f"its memory or processor may be faulty; {follows}",
+        why=f"its memory or processor may be faulty; {consequence}",
         fix="test the memory of its machine; earlier steps may have used wrong gradients that were not audited",
     )
 
 
-def disputed(workers: Sequence[int], batch: int, step: int) -> str:
+def disputed_audit_warning(workers: Sequence[int], batch: int, step: int) -> str:
     *first, last = workers
-    named = f"workers {', '.join(map(str, first))} and {last}" if first else f"two processes of worker {last}"
-    return warning(
-        f"{named} compute different gradients of batch {batch} in step {step}; such batches are left out",
+    subject = f"workers {', '.join(map(str, first))} and {last}" if first else f"two processes of worker {last}"
+    return format_warning(
+        f"{subject} compute different gradients of batch {batch} in step {step}; such batches are left out",
         why="a machine computes wrongly, or the script has random generators of its own or carries a state from batch "
         "to batch",
         fix="with three workers, the audit can identify the faulty worker",

@@ -13,20 +13,20 @@ from torch import optim
 from torch.amp.grad_scaler import GradScaler
 
 
-class GradScalerSkips(Protocol):
-    def dist_optimizer(self, index: int, *, void: bool) -> object: ...
+class SteppingWorker(Protocol):
+    def step_optimizer(self, index: int, *, skip_gradient: bool) -> object: ...
 
 
 # Wrapped optimizer -> (its worker, its index). The references are weak, since tests create many workers in one process.
-_wrapped: weakref.WeakKeyDictionary[optim.Optimizer, tuple[weakref.ref[GradScalerSkips], int]] = (
+_wrapped_optimizers: weakref.WeakKeyDictionary[optim.Optimizer, tuple[weakref.ref[SteppingWorker], int]] = (
     weakref.WeakKeyDictionary()
 )
-_usual_step = GradScaler._maybe_opt_step
+_original_maybe_opt_step = GradScaler._maybe_opt_step
 
 
-def register(optimizer: optim.Optimizer, worker: GradScalerSkips, index: int) -> None:
+def patch_grad_scaler(optimizer: optim.Optimizer, worker: SteppingWorker, index: int) -> None:
     """Makes the worker take part without a gradient whenever a GradScaler skips a step of this optimizer."""
-    _wrapped[optimizer] = weakref.ref(worker), index
+    _wrapped_optimizers[optimizer] = weakref.ref(worker), index
     # The scaler must unscale gradients before they are averaged. Fused optimizers would do so later, in their kernel.
     optimizer._step_supports_amp_scaling = False  # type: ignore[attr-defined]
     GradScaler._maybe_opt_step = _step_or_skip  # type: ignore[method-assign, assignment]
@@ -35,9 +35,9 @@ def register(optimizer: optim.Optimizer, worker: GradScalerSkips, index: int) ->
 def _step_or_skip(
     scaler: GradScaler, optimizer: optim.Optimizer, optimizer_state: dict[str, Any], *args: Any, **kwargs: Any
 ) -> float | None:
-    known, index = _wrapped.get(optimizer, (None, 0))
-    worker = None if known is None else known()
-    if worker is not None and sum(found.item() for found in optimizer_state["found_inf_per_device"].values()):
-        worker.dist_optimizer(index, void=True)
+    worker_ref, index = _wrapped_optimizers.get(optimizer, (None, 0))
+    worker = None if worker_ref is None else worker_ref()
+    if worker is not None and sum(found_inf.item() for found_inf in optimizer_state["found_inf_per_device"].values()):
+        worker.step_optimizer(index, skip_gradient=True)
         return None
-    return _usual_step(scaler, optimizer, optimizer_state, *args, **kwargs)
+    return _original_maybe_opt_step(scaler, optimizer, optimizer_state, *args, **kwargs)

@@ -1,6 +1,6 @@
 """Merges the metrics of all workers into one record per step.
 
-For each step, each worker sends 15 float64 values: the fields of ``Row``, without ``stepped``.
+For each step, each worker sends 15 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from dataclasses import astuple, dataclass, field
 
 from paceline.events import Metric
 
-ROW = struct.Struct("=15d")
-GRADIENT = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
+ROW_STRUCT = struct.Struct("=15d")
+GRAD_NORM_PREFIX = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
 
 
 @dataclass
-class Row:
+class StepMetricsRow:
     """One worker's metrics of one step."""
 
     stepped: bool = False  # True once the step was applied; the script may log its loss later
-    key: int = 0  # number of the step
-    contributors: int = 0
+    step: int = 0
+    num_contributors: int = 0
     epoch: int = 0
     time_s: float = 0.0  # end of the step, on the host's monotonic clock
     steps: int = 0
@@ -34,11 +34,11 @@ class Row:
     staleness: float = 0.0  # steps that were applied between reading the parameters and applying the gradient
     dropped: int = 0  # number of gradients before this step that were not applied
     bytes_sent: int = 0  # number of bytes sent over networks
-    round_samples: float = 0.0  # samples of all workers in this step; 0 if unknown
+    global_samples: float = 0.0  # samples of all workers in this step; 0 if unknown
 
     def pack(self) -> bytes:
-        _, *numbers = vars(self).values()
-        return ROW.pack(*numbers)
+        _, *fields = vars(self).values()
+        return ROW_STRUCT.pack(*fields)
 
 
 @dataclass
@@ -51,7 +51,7 @@ class TimeBreakdown:
     exchanging_s: float = 0.0  # seconds spent exchanging gradients and parameters; included in ``busy_s``
     samples: float = 0.0
 
-    def add(self, row: Row) -> None:
+    def add(self, row: StepMetricsRow) -> None:
         self.steps += row.steps
         self.busy_s += row.computing_s + row.exchanging_s
         self.waiting_s += row.waiting_s
@@ -62,24 +62,24 @@ class TimeBreakdown:
         return TimeBreakdown(*(now - then for now, then in zip(astuple(self), astuple(before), strict=True)))
 
 
-def unpack(rows: bytes) -> Iterator[Row]:
-    for numbers in ROW.iter_unpack(rows):
-        yield Row(True, *numbers)
+def unpack_rows(rows: bytes) -> Iterator[StepMetricsRow]:
+    for fields in ROW_STRUCT.iter_unpack(rows):
+        yield StepMetricsRow(True, *fields)
 
 
-def seconds_a_step(rows: bytes) -> Iterator[float]:
+def compute_times_per_step(rows: bytes) -> Iterator[float]:
     """Yields, for each row of metrics, the computing time per optimizer step."""
-    for row in unpack(rows):
+    for row in unpack_rows(rows):
         yield row.computing_s / max(row.steps, 1.0)
 
 
 @dataclass
-class _Round:
+class _PendingStep:
     """The metrics of one step so far, and the workers that have sent them."""
 
-    contributors: int
-    rows: list[Row] = field(default_factory=list)
-    workers: set[int] = field(default_factory=set)
+    num_contributors: int
+    rows: list[StepMetricsRow] = field(default_factory=list)
+    reporting_workers: set[int] = field(default_factory=set)
 
     @property
     def epoch(self) -> int:
@@ -93,138 +93,159 @@ class _Round:
 
 
 @dataclass
-class _Behind:
+class _EpochEndValues:
     """Values that workers have logged after an epoch, before the next epoch began."""
 
     losses: dict[int, tuple[float, float]] = field(default_factory=dict)  # worker -> (loss, number of samples)
     values: dict[str, float | None] = field(default_factory=dict)  # name -> value logged by worker 0
 
 
-class Merger:
+class MetricsMerger:
     """Collects the workers' metrics in the launcher. Returns a step's record when all its workers have reported."""
 
-    def __init__(self, started_s: float, *, after: int = 0, steps: int = 0) -> None:
-        """For a resumed run, ``after`` is the last step number reported before, and ``steps`` the step count then."""
+    def __init__(self, started_s: float, *, last_step: int = 0, steps: int = 0) -> None:
+        """For a resumed run, ``last_step`` is the last step number reported before, and ``steps`` the step count
+        then."""
         self._started_s = started_s
-        self._open: dict[int, _Round] = {}
-        self._next = after + 1
-        self._steps = steps
-        self._values: dict[int, dict[str, float | None]] = {}
+        self._pending_steps: dict[int, _PendingStep] = {}
+        self._next_step = last_step + 1
+        self._num_steps = steps
+        self._logged_values: dict[int, dict[str, float | None]] = {}
         # Step -> (layer name, gradient norm) pairs from all workers.
-        self._gradients: dict[int, list[tuple[str, float]]] = {}
-        self._behind: dict[int, _Behind] = {}  # epoch -> values logged after it
-        self._time_s = 0.0  # seconds from the start of the run to the last reported step
-        self._gaps = False
+        self._grad_norms: dict[int, list[tuple[str, float]]] = {}
+        self._epoch_end_values: dict[int, _EpochEndValues] = {}  # epoch -> values logged after it
+        self._elapsed_s = 0.0  # seconds from the start of the run to the last reported step
+        self._has_missing_reports = False
         # Steps that were reported with their full sample count, although some workers' metrics were missing.
-        self._filled = set[int]()
-        self._samples: dict[int, float] = {}  # worker -> number of samples that it has reported
-        self._unreported = 0  # samples that dead workers have trained on and not reported
-        self._epoch = 0  # highest epoch number in the records emitted so far
-        self._told: dict[int, int] = {}  # worker -> the last step that it has reported
-        self._shares_steps = False  # True if a step may have several gradients of one worker (``--pace async``)
-        self.begun_s: float | None = None
-        self.spent: dict[int, TimeBreakdown] = {}  # rank -> time spent computing, waiting and exchanging
-        self.dropped: dict[int, int] = {}  # worker -> number of its gradients that came too late
+        self._fully_counted_steps = set[int]()
+        self._reported_samples: dict[int, float] = {}  # worker -> number of samples that it has reported
+        self._unreported_samples = 0  # samples that dead workers have trained on and not reported
+        self._latest_epoch = 0  # highest epoch number in the records emitted so far
+        self._last_reported_steps: dict[int, int] = {}  # worker -> the last step that it has reported
+        self._has_multi_push_steps = False  # True if a step may have several gradients of one worker (``--pace async``)
+        self.first_step_start_s: float | None = None
+        self.time_by_worker: dict[int, TimeBreakdown] = {}  # rank -> time spent computing, waiting and exchanging
+        self.dropped_by_worker: dict[int, int] = {}  # worker -> number of its gradients that came too late
 
-    def add(self, rows: bytes, worker: int) -> None:
-        for row in unpack(rows):
-            key = int(row.key)
-            self._told[worker] = max(key, self._told.get(worker, 0))
-            merged = self._open.setdefault(key, _Round(int(row.contributors)))
+    def add_rows(self, rows: bytes, worker: int) -> None:
+        for row in unpack_rows(rows):
+            step = int(row.step)
+            self._last_reported_steps[worker] = max(step, self._last_reported_steps.get(worker, 0))
+            merged = self._pending_steps.setdefault(step, _PendingStep(int(row.num_contributors)))
             merged.rows.append(row)
-            self._shares_steps |= worker in merged.workers
-            merged.workers.add(worker)
-            self._samples[worker] = self._samples.get(worker, 0.0) + row.samples
-            self.spent.setdefault(worker, TimeBreakdown()).add(row)
+            self._has_multi_push_steps |= worker in merged.reporting_workers
+            merged.reporting_workers.add(worker)
+            self._reported_samples[worker] = self._reported_samples.get(worker, 0.0) + row.samples
+            self.time_by_worker.setdefault(worker, TimeBreakdown()).add(row)
             if row.dropped:
-                self.dropped[worker] = self.dropped.get(worker, 0) + int(row.dropped)
-            begun_s = row.time_s - row.computing_s - row.waiting_s - row.exchanging_s
-            self.begun_s = min(begun_s, self.begun_s or begun_s)
+                self.dropped_by_worker[worker] = self.dropped_by_worker.get(worker, 0) + int(row.dropped)
+            start_s = row.time_s - row.computing_s - row.waiting_s - row.exchanging_s
+            self.first_step_start_s = min(start_s, self.first_step_start_s or start_s)
 
-    def log(self, step: int, values: dict[str, float]) -> None:
+    def add_logged_values(self, step: int, values: dict[str, float]) -> None:
         """Records the values that worker 0 has logged in a step, or the per-layer gradient norms of any worker."""
-        norms = {name.removeprefix(GRADIENT): value for name, value in values.items() if name.startswith(GRADIENT)}
+        norms = {
+            name.removeprefix(GRAD_NORM_PREFIX): value
+            for name, value in values.items()
+            if name.startswith(GRAD_NORM_PREFIX)
+        }
         if norms:
-            self._gradients.setdefault(step, []).extend(norms.items())
+            self._grad_norms.setdefault(step, []).extend(norms.items())
         else:
-            self._values.setdefault(step, {}).update(values)
+            self._logged_values.setdefault(step, {}).update(values)
 
-    def log_behind(self, epoch: int, worker: int, loss: float | None, samples: float, values: dict[str, float]) -> None:
+    def add_epoch_end_values(
+        self, epoch: int, worker: int, loss: float | None, samples: float, values: dict[str, float]
+    ) -> None:
         """Records values logged after an epoch: the last loss of each worker, other values of worker 0."""
-        behind = self._behind.setdefault(epoch, _Behind())
+        epoch_end = self._epoch_end_values.setdefault(epoch, _EpochEndValues())
         if loss is not None:
-            behind.losses[worker] = (loss, samples)
+            epoch_end.losses[worker] = (loss, samples)
         if worker == 0:
-            behind.values.update(values)
+            epoch_end.values.update(values)
 
-    def lost(self, worker: int, trained_samples: int = 0) -> None:
+    def on_worker_died(self, worker: int, trained_samples: int = 0) -> None:
         """Called when a worker has died, so its missing metrics will never come."""
-        self._gaps = True
-        self.add_unreported(worker, trained_samples)
-        self.left(worker)
+        self._has_missing_reports = True
+        self.add_unreported_samples(worker, trained_samples)
+        self.on_worker_exited(worker)
 
-    def add_unreported(self, worker: int, trained_samples: int) -> None:
+    def add_unreported_samples(self, worker: int, trained_samples: int) -> None:
         """Counts the samples that a dead worker trained on but never reported.
 
         ``trained_samples`` is the worker's total since the start of the run; 0 if unknown.
         """
-        missing = trained_samples - round(self._samples.get(worker, 0.0))
+        missing = trained_samples - round(self._reported_samples.get(worker, 0.0))
         if missing > 0:
-            self._samples[worker] = trained_samples
-            self._unreported += missing
+            self._reported_samples[worker] = trained_samples
+            self._unreported_samples += missing
 
-    def left(self, worker: int) -> None:
+    def on_worker_exited(self, worker: int) -> None:
         """Expects no more metrics from this worker."""
-        self._told.pop(worker, None)
+        self._last_reported_steps.pop(worker, None)
 
-    def ready(self, *, everything: bool = False) -> Iterator[Metric]:
-        """Yields the records of complete steps in order; with ``everything``, also of incomplete steps."""
-        if self._unreported and self._steps:
-            yield Metric(self._steps, self._epoch, self._time_s, None, self._unreported, 0.0, 0.0, 0.0)
-            self._unreported = 0
-        behind = 0
-        if self._gaps:  # a worker has died, so some steps will never get all their reports
-            whole = [key for key, merged in self._open.items() if len(merged.workers) >= merged.contributors]
-            slowest = min(self._told.values(), default=0)
+    def pop_ready_metrics(self, *, include_incomplete: bool = False) -> Iterator[Metric]:
+        """Yields the records of complete steps in order; with ``include_incomplete``, also of incomplete steps."""
+        if self._unreported_samples and self._num_steps:
+            yield Metric(
+                self._num_steps, self._latest_epoch, self._elapsed_s, None, self._unreported_samples, 0.0, 0.0, 0.0
+            )
+            self._unreported_samples = 0
+        final_below = 0
+        if self._has_missing_reports:  # a worker has died, so some steps will never get all their reports
+            complete = [
+                step
+                for step, merged in self._pending_steps.items()
+                if len(merged.reporting_workers) >= merged.num_contributors
+            ]
+            slowest = min(self._last_reported_steps.values(), default=0)
             # Steps below this number get no more reports: all live workers have reported later steps.
-            behind = max(*whole, slowest, 0) if self._shares_steps else min(max(whole, default=0), slowest + 1)
-        for key in sorted(self._open):
-            merged = self._open[key]
-            if not everything and key >= behind and (key != self._next or len(merged.rows) < merged.contributors):
+            final_below = (
+                max(*complete, slowest, 0) if self._has_multi_push_steps else min(max(complete, default=0), slowest + 1)
+            )
+        for step in sorted(self._pending_steps):
+            merged = self._pending_steps[step]
+            if (
+                not include_incomplete
+                and step >= final_below
+                and (step != self._next_step or len(merged.rows) < merged.num_contributors)
+            ):
                 return
-            yield from self._metrics_behind(before=merged.epoch)
-            is_late = key < self._next  # this step was already reported, without this worker's metrics
-            self._next = max(self._next, key + 1)
-            yield self._metric(key, self._open.pop(key), is_late=is_late)
-        if everything:
-            yield from self._metrics_behind()
+            yield from self._pop_epoch_end_metrics(before=merged.epoch)
+            is_late = step < self._next_step  # this step was already reported, without this worker's metrics
+            self._next_step = max(self._next_step, step + 1)
+            yield self._merge_step(step, self._pending_steps.pop(step), is_late=is_late)
+        if include_incomplete:
+            yield from self._pop_epoch_end_metrics()
 
-    def _metrics_behind(self, before: int | None = None) -> Iterator[Metric]:
+    def _pop_epoch_end_metrics(self, before: int | None = None) -> Iterator[Metric]:
         """Yields a record of the values logged after each epoch; with ``before``, only for earlier epochs."""
-        for epoch in sorted(known for known in self._behind if before is None or known < before):
-            behind = self._behind.pop(epoch)
-            samples = sum(count for _, count in behind.losses.values())
-            total = sum(loss * count for loss, count in behind.losses.values())
-            if samples or behind.values:
+        for epoch in sorted(
+            logged_epoch for logged_epoch in self._epoch_end_values if before is None or logged_epoch < before
+        ):
+            epoch_end = self._epoch_end_values.pop(epoch)
+            samples = sum(count for _, count in epoch_end.losses.values())
+            total = sum(loss * count for loss, count in epoch_end.losses.values())
+            if samples or epoch_end.values:
                 loss = total / samples if samples else None
-                yield Metric(self._steps, epoch, self._time_s, loss, 0, 0.0, 0.0, 0.0, values=behind.values)
+                yield Metric(self._num_steps, epoch, self._elapsed_s, loss, 0, 0.0, 0.0, 0.0, values=epoch_end.values)
 
-    def _metric(self, key: int, merged: _Round, *, is_late: bool) -> Metric:
+    def _merge_step(self, step: int, merged: _PendingStep, *, is_late: bool) -> Metric:
         if not is_late:
-            # The step count is at least ``key``, the step's number: a killed worker may have left steps unreported.
-            self._steps = max(self._steps + int(max(row.steps for row in merged.rows)), key)
-        samples, of_round = merged.total("samples"), max(row.round_samples for row in merged.rows)
-        if key in self._filled:
+            # The step count is at least ``step``, the step's number: a killed worker may have left steps unreported.
+            self._num_steps = max(self._num_steps + int(max(row.steps for row in merged.rows)), step)
+        samples, global_samples = merged.total("samples"), max(row.global_samples for row in merged.rows)
+        if step in self._fully_counted_steps:
             samples = 0.0
-        elif len(merged.workers) < merged.contributors and of_round > samples:
-            samples = of_round
-            self._filled.add(key)
+        elif len(merged.reporting_workers) < merged.num_contributors and global_samples > samples:
+            samples = global_samples
+            self._fully_counted_steps.add(step)
         time_s = round(max(row.time_s for row in merged.rows) - self._started_s, 6)
-        self._time_s = max(self._time_s, time_s)
-        self._epoch = max(self._epoch, merged.epoch)
+        self._elapsed_s = max(self._elapsed_s, time_s)
+        self._latest_epoch = max(self._latest_epoch, merged.epoch)
         loss_samples = merged.total("loss_samples")
         return Metric(
-            step=self._steps,
+            step=self._num_steps,
             epoch=merged.epoch,
             time_s=time_s,
             loss=merged.total("loss_sum") / loss_samples if loss_samples else None,
@@ -235,21 +256,21 @@ class Merger:
             bytes_sent=round(merged.total("bytes_sent")),
             staleness=round(merged.mean("staleness"), 3),
             dropped=round(merged.total("dropped")),
-            values=self._values_up_to(key),
-            gradients=self._gradients_up_to(key),
+            values=self._pop_logged_values(step),
+            gradients=self._pop_grad_norms(step),
         )
 
-    def _values_up_to(self, key: int) -> dict[str, float | None]:
-        """Returns the values logged with ``run.log`` since the last record, up to step ``key``."""
+    def _pop_logged_values(self, step: int) -> dict[str, float | None]:
+        """Returns the values logged with ``run.log`` since the last record, up to step ``step``."""
         values: dict[str, float | None] = {}
-        for known in sorted(known for known in self._values if known <= key):
-            values |= self._values.pop(known)
+        for logged_step in sorted(logged_step for logged_step in self._logged_values if logged_step <= step):
+            values |= self._logged_values.pop(logged_step)
         return values
 
-    def _gradients_up_to(self, key: int) -> dict[str, float | None]:
+    def _pop_grad_norms(self, step: int) -> dict[str, float | None]:
         """Returns the mean of each layer's gradient norms over the workers, as measured since the last record."""
         norms: dict[str, list[float]] = {}
-        for known in sorted(known for known in self._gradients if known <= key):
-            for layer, norm in self._gradients.pop(known):
+        for logged_step in sorted(logged_step for logged_step in self._grad_norms if logged_step <= step):
+            for layer, norm in self._grad_norms.pop(logged_step):
                 norms.setdefault(layer, []).append(norm)
         return {layer: sum(measured) / len(measured) for layer, measured in norms.items()}

@@ -9,64 +9,76 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.shards import VOID
-from paceline.core.exchange.synchronizer import GO_ON, PushMetadata, StepResult
-from paceline.core.process.context import Context
+from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
+from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata, StepResult
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.termination import TrainingTermination
-from paceline.core.steps.worker_progress import Progress
-from paceline.protocol.sync_steps import CLOSING, NOT_PARKED, Waiting, closes_first
+from paceline.core.steps.worker_progress import WorkerProgress
+from paceline.protocol.sync_steps import AWAITS_FINAL_AVERAGE, NOT_WAITING, Waiting, check_final_average_turn
 
 
-class Periods:
+class LocalStepFlusher:
     def __init__(
         self,
-        context: Context,
+        context: ProcessContext,
         dist_optimizers: Sequence[DistOptimizer],
-        progress: Progress,
-        ending: TrainingTermination,
-        after_synchronizer: Callable[[int, StepResult], None],
+        progress: WorkerProgress,
+        termination: TrainingTermination,
+        after_sync: Callable[[int, StepResult], None],
     ) -> None:
         self._run_state, self._rank, self._dist_optimizers = context.run_state, context.rank, dist_optimizers
-        self._in_rounds = context.job.pace.averages_parameters
-        self._progress, self._ending, self._after_synchronizer = progress, ending, after_synchronizer
+        self._averages_parameters = context.job.pace.averages_parameters
+        self._progress, self._termination, self._after_sync = progress, termination, after_sync
 
-    def close_period(self) -> None:
+    def flush_local_steps(self) -> None:
         """Shares the result of pending local steps early. At ``--pace local``, waits for all workers with data."""
-        if not self._in_rounds:
-            for index in self._open():
-                self._close(index)
+        if not self._averages_parameters:
+            for index in self._pending_optimizers():
+                self._flush_optimizer(index)
             return
         run_state, rank = self._run_state, self._rank
-        if self._open():
-            run_state.parked[rank] = CLOSING
+        if self._pending_optimizers():
+            run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
             run_state.notify(rank)
-            while (place := run_state.wait(self._next)) is not None:
-                self._close(place)
-            run_state.parked[rank] = NOT_PARKED
+            while (next_index := run_state.wait_until(self._next_optimizer)) is not None:
+                self._flush_optimizer(next_index)
+            run_state.wait_state[rank] = NOT_WAITING
 
-    def _open(self) -> list[int]:
-        return [] if self._ending.over else [index for index, one in enumerate(self._dist_optimizers) if one.in_period]
+    def _pending_optimizers(self) -> list[int]:
+        return (
+            []
+            if self._termination.finished
+            else [
+                index
+                for index, dist_optimizer in enumerate(self._dist_optimizers)
+                if dist_optimizer.has_unsent_local_steps
+            ]
+        )
 
-    def _next(self) -> int | Waiting | None:
+    def _next_optimizer(self) -> int | Waiting | None:
         """Returns the index of the optimizer whose parameters to average next; None if no local steps are pending."""
-        open_ = self._open()
-        if not open_:
+        pending = self._pending_optimizers()
+        if not pending:
             return None
         for index, dist_optimizer in enumerate(self._dist_optimizers):
-            rounds = dist_optimizer.step_synchronizer
-            if rounds is not None and any(rounds.awaits(w) for w in range(self._run_state.width) if w != self._rank):
+            synchronizer = dist_optimizer.step_synchronizer
+            if synchronizer is not None and any(
+                synchronizer.is_blocking_worker(w) for w in range(self._run_state.rank_limit) if w != self._rank
+            ):
                 return index
-        return closes_first(self._rank, self._run_state) or open_[0]
+        return check_final_average_turn(self._rank, self._run_state) or pending[0]
 
-    def _close(self, index: int) -> None:
+    def _flush_optimizer(self, index: int) -> None:
         """Averages an optimizer's parameters with other workers, even if this worker has taken no local step."""
         dist_optimizer, progress = self._dist_optimizers[index], self._progress
         progress.start_clock()
-        round_ = (
-            dist_optimizer.push_period()
-            or dist_optimizer.push_and_pull(PushMetadata(VOID, progress.look, GO_ON))
-            or dist_optimizer.push_period()
+        step_result = (
+            dist_optimizer.flush_local_steps()
+            or dist_optimizer.push_and_pull(
+                PushMetadata(SKIP_GRADIENT_WEIGHT, progress.unchecked_loss, ACTION_CONTINUE)
+            )
+            or dist_optimizer.flush_local_steps()
         )
-        progress.end_step(round_)
-        if round_ is not None:
-            self._after_synchronizer(index, round_)
+        progress.record_exchange_time(step_result)
+        if step_result is not None:
+            self._after_sync(index, step_result)

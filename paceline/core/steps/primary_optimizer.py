@@ -1,7 +1,7 @@
 """Decides which optimizer's steps count as the run's steps when a script has several optimizers.
 
-Stop rules, metrics and ``run.step`` follow one optimizer at a time, the *leading* one. An optimizer takes the lead if
-it is the first to step after an epoch or a collective, or if it steps twice while the leading one has not stepped. So a
+Stop rules, metrics and ``run.step`` follow one optimizer at a time, the *primary* one. An optimizer becomes primary if
+it is the first to step after an epoch or a collective, or if it steps twice while the primary one has not stepped. So a
 GAN's two steps per batch count as one, and a student that is trained after its teacher continues the teacher's count.
 """
 
@@ -11,95 +11,116 @@ from collections.abc import Sequence
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.journal import JournaledArray
-from paceline.core.memory.lock import Lock
-from paceline.system.segment import Memory
+from paceline.core.memory.process_lock import InterProcessLock
+from paceline.system.segment import MappedMemory
 
 SIZE_BYTES = 24
 # Indices into three shared integers: which optimizer's steps are counted, the run's step count when that optimizer was
 # chosen, and the optimizer's own step count at that time.
-_INDEX, _IN_RUN, _THEN = range(3)
+_OPTIMIZER_INDEX, _BASE_GLOBAL_STEP, _BASE_OPTIMIZER_STEP = range(3)
 
 
 class PrimaryOptimizer:
-    """Tracks which optimizer's steps count as the run's steps. Until ``share`` is called, the first optimizer's do."""
+    """Tracks which optimizer's steps count as the run's steps. Until ``attach_memory`` is called, the first optimizer's
+    do."""
 
-    def __init__(self, dist_optimizers: Sequence[DistOptimizer], lock: Lock) -> None:
+    def __init__(self, dist_optimizers: Sequence[DistOptimizer], lock: InterProcessLock) -> None:
         self._dist_optimizers, self._lock = dist_optimizers, lock
-        self._shared: JournaledArray | None = None
+        self._shared_choice: JournaledArray | None = None
         # Local copy of (index of the optimizer whose steps are counted, the run's step count when it was chosen, its
         # own step count at that time).
-        self._known = (0, 0, 0)
-        self._is_first = True  # True if the next step is the first after an epoch or a collective call
-        self._stepped: set[int] = set()  # optimizers that have stepped since the leading optimizer's last step
+        self._cached_choice = (0, 0, 0)
+        self._is_first_step = True  # True if the next step is the first after an epoch or a collective call
+        # Optimizers that have stepped since the primary optimizer's last step.
+        self._stepped_since_primary: set[int] = set()
 
-    def share(self, memory: Memory, segment: int, begin: tuple[int, int, int] | None) -> None:
-        """Keeps the choice of the leading optimizer in the shared ``memory`` from now on.
+    def attach_memory(self, memory: MappedMemory, segment: int, saved_choice: tuple[int, int, int] | None) -> None:
+        """Keeps the choice of the primary optimizer in the shared ``memory`` from now on.
 
-        In a resumed run, ``begin`` is the checkpoint's (optimizer index, run's step count, optimizer's step count).
+        In a resumed run, ``saved_choice`` is the checkpoint's (optimizer index, run's step count, optimizer's step
+        count).
         """
         journal = self._lock.journal
         assert journal is not None
-        journal.map(segment, memoryview(memory).cast("Q"))
-        self._shared = journal.watch(segment, 0, 3)
-        if begin is not None:
+        journal.register_segment(segment, memoryview(memory).cast("Q"))
+        self._shared_choice = journal.journaled_view(segment, 0, 3)
+        if saved_choice is not None:
             with self._lock:
-                if not any(self._shared):
-                    self._write(begin)
+                if not any(self._shared_choice):
+                    self._write_choice(saved_choice)
 
-    def _write(self, words: tuple[int, int, int]) -> None:
-        assert self._shared is not None
-        for place, word in enumerate(words):
-            self._shared[place] = word
+    def _write_choice(self, words: tuple[int, int, int]) -> None:
+        assert self._shared_choice is not None
+        for offset, word in enumerate(words):
+            self._shared_choice[offset] = word
 
-    def step_counts(self, pushes_a_step: int) -> tuple[int, int, int]:
-        """Returns, for a checkpoint: (leading optimizer's index, run's step count, that optimizer's step count)."""
-        number = self.exchange.step
-        return self._known[_INDEX], self.to_global_step(number) // pushes_a_step, number // pushes_a_step
+    def step_counts(self, pushes_per_step: int) -> tuple[int, int, int]:
+        """Returns, for a checkpoint: (primary optimizer's index, run's step count, that optimizer's step count)."""
+        step = self.dist_optimizer.step
+        return (
+            self._cached_choice[_OPTIMIZER_INDEX],
+            self.to_global_step(step) // pushes_per_step,
+            step // pushes_per_step,
+        )
 
     @property
-    def exchange(self) -> DistOptimizer:
+    def dist_optimizer(self) -> DistOptimizer:
         """The optimizer whose steps are counted; the last wrapped one if a resumed script has not wrapped it yet."""
-        return self._dist_optimizers[min(self._known[_INDEX], len(self._dist_optimizers) - 1)]
+        return self._dist_optimizers[min(self._cached_choice[_OPTIMIZER_INDEX], len(self._dist_optimizers) - 1)]
 
-    def to_global_step(self, number: int) -> int:
-        """Converts a step number of the leading optimizer to a step number of the run."""
-        return self._known[_IN_RUN] + number - self._known[_THEN]
+    def to_global_step(self, step: int) -> int:
+        """Converts a step number of the primary optimizer to a step number of the run."""
+        return self._cached_choice[_BASE_GLOBAL_STEP] + step - self._cached_choice[_BASE_OPTIMIZER_STEP]
 
-    def reset_lead(self) -> None:
+    def reset_choice(self) -> None:
         """Makes the run count the steps of whichever optimizer steps next. All workers call it at the same line."""
-        self._is_first = True
-        self._stepped.clear()
+        self._is_first_step = True
+        self._stepped_since_primary.clear()
 
-    def read_lead(self) -> None:
+    def refresh_choice(self) -> None:
         """Reads from shared memory which optimizer's steps the run counts: another worker may have changed this."""
-        if self._shared is not None:
-            self._known = self._shared[_INDEX], self._shared[_IN_RUN], self._shared[_THEN]
+        if self._shared_choice is not None:
+            self._cached_choice = (
+                self._shared_choice[_OPTIMIZER_INDEX],
+                self._shared_choice[_BASE_GLOBAL_STEP],
+                self._shared_choice[_BASE_OPTIMIZER_STEP],
+            )
 
-    def counts_step(self, index: int) -> bool:
+    def register_step(self, index: int) -> bool:
         """Called before each step of optimizer ``index``. Returns True if the step counts as a step of the run."""
-        self.read_lead()
-        if index != self._known[_INDEX] and (self._is_first or index in self._stepped):
-            self._take(index)
-        self._is_first = False
-        if index != self._known[_INDEX]:
-            self._stepped.add(index)
+        self.refresh_choice()
+        if index != self._cached_choice[_OPTIMIZER_INDEX] and (
+            self._is_first_step or index in self._stepped_since_primary
+        ):
+            self._make_primary(index)
+        self._is_first_step = False
+        if index != self._cached_choice[_OPTIMIZER_INDEX]:
+            self._stepped_since_primary.add(index)
             return False
-        self._stepped.clear()
+        self._stepped_since_primary.clear()
         return True
 
-    def is_to_follow(self, index: int) -> bool:
-        """True if optimizer ``index`` has yet to step after the *leading* optimizer's latest step in this epoch.
+    def has_pending_step(self, index: int) -> bool:
+        """True if optimizer ``index`` has yet to step after the *primary* optimizer's latest step in this epoch.
 
-        The leading optimizer is the one whose steps the run counts. For that optimizer, the result is always False.
+        The primary optimizer is the one whose steps the run counts. For that optimizer, the result is always False.
         """
-        return index != self._known[_INDEX] and not self._is_first and index not in self._stepped
+        return (
+            index != self._cached_choice[_OPTIMIZER_INDEX]
+            and not self._is_first_step
+            and index not in self._stepped_since_primary
+        )
 
-    def leads(self, index: int) -> bool:
-        return index == self._known[_INDEX]
+    def is_primary(self, index: int) -> bool:
+        return index == self._cached_choice[_OPTIMIZER_INDEX]
 
-    def _take(self, index: int) -> None:
+    def _make_primary(self, index: int) -> None:
         with self._lock:
-            self.read_lead()
-            if index != self._known[_INDEX]:
-                self._known = index, self.to_global_step(self.exchange.step), self._dist_optimizers[index].step
-                self._write(self._known)
+            self.refresh_choice()
+            if index != self._cached_choice[_OPTIMIZER_INDEX]:
+                self._cached_choice = (
+                    index,
+                    self.to_global_step(self.dist_optimizer.step),
+                    self._dist_optimizers[index].step,
+                )
+                self._write_choice(self._cached_choice)

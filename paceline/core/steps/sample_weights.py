@@ -15,103 +15,113 @@ from torch import nn
 from paceline.errors import ConfigError
 
 
-def gradient_marks(parameters: Sequence[nn.Parameter]) -> list[tuple[int, int]]:
+def gradient_versions(parameters: Sequence[nn.Parameter]) -> list[tuple[int, int]]:
     """Returns a value that changes whenever a backward pass has added to a gradient of these parameters."""
     return [(id(gradient), gradient._version) for p in parameters if (gradient := p.grad) is not None]
 
 
-class Weights:
+class GradientSampleCounter:
     def __init__(self) -> None:
-        self.samples = 0  # number of samples read for training so far
+        self.num_samples = 0  # number of samples read for training so far
         # Loader index -> (total samples read before its current batch, size of that batch).
         self._current_batch: dict[int, tuple[int, int]] = {}
-        # For each optimizer: the value of ``samples`` at which the count for its next gradient begins.
-        self._since: list[int] = []
+        # For each optimizer: the value of ``num_samples`` at which the count for its next gradient begins.
+        self._count_starts: list[int] = []
 
     def register_optimizer(self) -> None:
         """Registers an optimizer. The batch that the script has already read counts towards its first gradient."""
-        self._since.append(min((before for before, _ in self._current_batch.values()), default=self.samples))
+        self._count_starts.append(min((before for before, _ in self._current_batch.values()), default=self.num_samples))
 
-    def begin_batch(self, loader: int, samples: int) -> None:
-        self._current_batch[loader] = (self.samples, samples)
-        self.samples += samples
+    def start_batch(self, loader: int, samples: int) -> None:
+        self._current_batch[loader] = (self.num_samples, samples)
+        self.num_samples += samples
 
-    def read_ahead(self, loader: int, samples: int, ahead: int) -> None:
+    def discount_prefetched(self, loader: int, samples: int, prefetched: int) -> None:
         """Corrects the sample count for a script that prefetches batches.
 
-        The script now computes on a batch of ``samples`` samples. The ``ahead`` samples that it has read beyond that
-        batch do not count yet.
+        The script now computes on a batch of ``samples`` samples. The ``prefetched`` samples that it has read beyond
+        that batch do not count yet.
         """
-        start, last = self._current_batch.get(loader, (self.samples, 0))
-        begun = start + last - ahead - samples
-        if begun < 0:
-            raise ConfigError(f"loader {loader} has not given {samples} and {ahead} samples")
+        start, last = self._current_batch.get(loader, (self.num_samples, 0))
+        batch_start = start + last - prefetched - samples
+        if batch_start < 0:
+            raise ConfigError(f"loader {loader} has not given {samples} and {prefetched} samples")
         self._current_batch = {
-            other: (before - ahead if before > begun else before, size)
+            other: (before - prefetched if before > batch_start else before, size)
             for other, (before, size) in self._current_batch.items()
         }
-        self._current_batch[loader] = (begun, samples)
-        self.samples -= ahead
-        self._since = [min(since, self.samples) for since in self._since]
+        self._current_batch[loader] = (batch_start, samples)
+        self.num_samples -= prefetched
+        self._count_starts = [min(count_start, self.num_samples) for count_start in self._count_starts]
 
-    def end_pass(self, loader: int) -> None:
+    def end_epoch(self, loader: int) -> None:
         self._current_batch.pop(loader, None)
 
-    def unread(self, samples: int) -> None:
+    def rewind(self, samples: int) -> None:
         """Sets the count of samples back to ``samples``, since those read later belong to an evaluation."""
-        self.samples = samples
-        self._since = [min(since, samples) for since in self._since]
+        self.num_samples = samples
+        self._count_starts = [min(count_start, samples) for count_start in self._count_starts]
 
-    def samples_of(self, dist_optimizer: int) -> int:
-        """Returns from how many samples the gradient of optimizer number ``dist_optimizer`` was computed.
+    def samples_in_gradient(self, index: int) -> int:
+        """Returns from how many samples the gradient of optimizer number ``index`` was computed.
 
         If the script steps again without reading a new batch, returns the size of the current batches.
         """
-        return self.samples - self._since[dist_optimizer] or sum(samples for _, samples in self._current_batch.values())
+        return self.num_samples - self._count_starts[index] or sum(
+            samples for _, samples in self._current_batch.values()
+        )
 
-    def restart_count(self, dist_optimizer: int) -> None:
-        self._since[dist_optimizer] = self.samples
+    def restart_count(self, index: int) -> None:
+        self._count_starts[index] = self.num_samples
 
-    def dropped(self, dist_optimizer: int, *, current_batch: bool) -> None:
+    def discount_zeroed(self, index: int, *, current_batch: bool) -> None:
         """Stops counting samples whose gradients the script has cleared; with ``current_batch``, also the current
         batch."""
-        since, kept = self._since[dist_optimizer], 0
+        count_start, retained = self._count_starts[index], 0
         if not current_batch:
-            kept = sum(samples for before, samples in self._current_batch.values() if before >= since)
-        self._since[dist_optimizer] = max(since, self.samples - kept)
+            retained = sum(samples for before, samples in self._current_batch.values() if before >= count_start)
+        self._count_starts[index] = max(count_start, self.num_samples - retained)
 
 
 class ZeroGradTracker:
     """Tracks the script's ``zero_grad`` calls, so that samples with cleared gradients are not counted.
 
-    Calls ``before()`` on each call, then ``tell(optimizer index, whether the current batch's gradient was cleared)``.
+    Calls ``before_zero_grad()`` on each call, then ``report_zero_grad(optimizer index, whether the current batch's
+    gradient was cleared)``.
     """
 
     def __init__(
-        self, dist_optimizers: Sequence[Any], tell: Callable[[int, bool], None], before: Callable[[], None]
+        self,
+        dist_optimizers: Sequence[Any],
+        report_zero_grad: Callable[[int, bool], None],
+        before_zero_grad: Callable[[], None],
     ) -> None:
-        self._dist_optimizers, self._tell, self._before = dist_optimizers, tell, before
+        self._dist_optimizers, self._report_zero_grad, self._before_zero_grad = (
+            dist_optimizers,
+            report_zero_grad,
+            before_zero_grad,
+        )
         # Optimizer index -> ids and versions of its gradients right after zero_grad.
-        self._marks: dict[int, object] = {}
+        self._versions_after_zero_grad: dict[int, object] = {}
 
-    def zeroed(self, dist_optimizer: int) -> None:
-        self._before()
-        self._tell(dist_optimizer, False)
-        self._marks[dist_optimizer] = gradient_marks(self._dist_optimizers[dist_optimizer].with_windows)
+    def on_zero_grad(self, index: int) -> None:
+        self._before_zero_grad()
+        self._report_zero_grad(index, False)
+        self._versions_after_zero_grad[index] = gradient_versions(self._dist_optimizers[index].params_with_active_rows)
 
-    def zeroed_in(self, model: nn.Module) -> None:
+    def on_model_zero_grad(self, model: nn.Module) -> None:
         """Handles ``model.zero_grad()`` for each optimizer whose parameters all belong to this model."""
-        given = {id(parameter) for parameter in model.parameters()}
+        param_ids = {id(parameter) for parameter in model.parameters()}
         for index, dist_optimizer in enumerate(self._dist_optimizers):
-            if all(id(parameter) in given for parameter in dist_optimizer.with_windows):
-                self.zeroed(index)
+            if all(id(parameter) in param_ids for parameter in dist_optimizer.params_with_active_rows):
+                self.on_zero_grad(index)
 
-    def forget_zeroing(self, dist_optimizer: int) -> None:
-        self._marks.pop(dist_optimizer, None)
+    def forget_zero_grad(self, index: int) -> None:
+        self._versions_after_zero_grad.pop(index, None)
 
-    def drawing(self) -> None:
+    def before_batch(self) -> None:
         """Before each new batch: discounts the previous batch if no backward pass has followed ``zero_grad``."""
-        while self._marks:
-            dist_optimizer, marks = self._marks.popitem()
-            if gradient_marks(self._dist_optimizers[dist_optimizer].with_windows) == marks:
-                self._tell(dist_optimizer, True)
+        while self._versions_after_zero_grad:
+            index, versions = self._versions_after_zero_grad.popitem()
+            if gradient_versions(self._dist_optimizers[index].params_with_active_rows) == versions:
+                self._report_zero_grad(index, True)

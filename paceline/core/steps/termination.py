@@ -14,43 +14,47 @@ from typing import Any, Protocol
 
 from paceline.core.checkpoint.worker_checkpointer import WorkerCheckpointer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.synchronizer import SAVE, STOP, StepResult
-from paceline.core.process.context import Context
-from paceline.core.process.script_signals import call_handler
-from paceline.core.steps.worker_progress import Progress
+from paceline.core.exchange.synchronizer import ACTION_SAVE, ACTION_STOP, StepResult
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.script_signals import call_script_handler
+from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol import messages
-from paceline.protocol.stopping import CHECK_ROUNDS, Stopping
-from paceline.protocol.update_log import Entry
+from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
+from paceline.protocol.update_log import LogEntry
 
 # A script that keeps calling step() after training has ended is stopped once it exceeds both limits: calls, seconds.
-_IDLE_STEPS, _IDLE_S = 1000, 10.0
+_MAX_IDLE_STEPS, _IDLE_TIMEOUT_S = 1000, 10.0
 _TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
-_GOES_ON = (
+_TRAINING_ENDED_NOTICE = (
     "paceline: training has ended. The rest of the script's loop gets one batch per epoch and trains nothing. "
     "To end the loop: if run.finished: break\n"
 )
 
 
-class Leave(SystemExit):
+class WorkerExit(SystemExit):
     """Ends the script of a worker that was asked to leave, between two steps. ``finally`` and exit functions run."""
 
 
-class FinalFile(Protocol):
+class FinalWeightsWriter(Protocol):
     """Interface to the file in which the trained weights are saved at the end of a run (``--save-weights``).
 
     ``FinalWeightsFile`` in ``run/weight_files.py`` implements and documents the methods.
     """
 
-    def keep_buffers(self) -> None: ...
+    def snapshot_buffers(self) -> None: ...
 
-    def named(self, shared: Any) -> Any: ...
+    def named_entries(self, shared: Any) -> Any: ...
 
-    def save_weights(self, newest: Any) -> None: ...
+    def save_weights(self, latest_values: Any) -> None: ...
 
 
 class TrainingTermination:
     def __init__(
-        self, context: Context, dist_optimizers: Sequence[DistOptimizer], progress: Progress, saving: WorkerCheckpointer
+        self,
+        context: ProcessContext,
+        dist_optimizers: Sequence[DistOptimizer],
+        progress: WorkerProgress,
+        checkpointer: WorkerCheckpointer,
     ) -> None:
         job = context.job
         self._run_state, self._channel, self._lock, self._rank = (
@@ -59,254 +63,287 @@ class TrainingTermination:
             context.lock,
             context.rank,
         )
-        self._dist_optimizers, self._progress, self._saving, self._pace = dist_optimizers, progress, saving, job.pace
-        self._stopping = Stopping(job.steps, job.epochs, job.until_loss, job.patience)
-        self._ended = _DONE if job.steps == 0 else _TRAINING
-        self.departed = False  # True if this worker has left the run before the others
-        self._owes_interrupt = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
-        self._ended_s, self._idle_steps = 0.0, 0
-        self._ended_in = 0  # number of the batch during which training ended; 0 if there is none
-        self._steps_together = job.pace.averages_gradients and context.pushing is None
-        self._came_late = False  # True if training was over before this worker's last step was applied
+        self._dist_optimizers, self._progress, self._checkpointer, self._pace = (
+            dist_optimizers,
+            progress,
+            checkpointer,
+            job.pace,
+        )
+        self._stop_rules = StopRules(job.steps, job.epochs, job.until_loss, job.patience)
+        self._end_status = _DONE if job.steps == 0 else _TRAINING
+        self.has_left_run = False  # True if this worker has left the run before the others
+        self._interrupt_pending = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
+        self._end_time_s, self._idle_steps = 0.0, 0
+        self._final_batch = 0  # number of the batch during which training ended; 0 if there is none
+        self._allows_trailing_steps = job.pace.averages_gradients and context.pusher_class is None
+        self._last_step_was_late = False  # True if training was over before this worker's last step was applied
         # Saves the trained weights at the end; None without ``--save-weights``.
-        self.final_file: FinalFile | None = None
+        self.final_weights_writer: FinalWeightsWriter | None = None
 
     @property
-    def over(self) -> bool:
-        return self._ended != _TRAINING
+    def finished(self) -> bool:
+        return self._end_status != _TRAINING
 
     @property
     def is_interrupted(self) -> bool:
-        return self._ended == _INTERRUPTED
+        return self._end_status == _INTERRUPTED
 
     @property
     def has_raised_interrupt(self) -> bool:
-        return self.is_interrupted and not self._owes_interrupt
+        return self.is_interrupted and not self._interrupt_pending
 
-    def may_follow(self, index: int) -> bool:
+    def may_take_trailing_step(self, index: int) -> bool:
         """True if optimizer ``index`` may still step although training has just ended.
 
         This lets a GAN finish its batch: another optimizer's step ended training on the current batch, and this
-        optimizer has not stepped since. Always False with workers on several machines.
+        optimizer has not stepped since. Always False with workers on several hosts.
         """
-        in_batch = 0 < self._ended_in == self._progress.batches
-        return in_batch and self._steps_together and self._progress.lead.is_to_follow(index)
+        in_batch = 0 < self._final_batch == self._progress.num_batches
+        return in_batch and self._allows_trailing_steps and self._progress.primary_optimizer.has_pending_step(index)
 
     @property
-    def holds(self) -> bool:
+    def schedulers_frozen(self) -> bool:
         """True after the end of training, when schedulers must not step any more. The scheduler step that follows the
         last real optimizer step is still allowed."""
-        return self._idle_steps > 0 or self._came_late
+        return self._idle_steps > 0 or self._last_step_was_late
 
     # --- synchronous modes: ``--pace sync`` and ``local`` ---
 
-    def after_round(self, round_: StepResult) -> None:
+    def after_sync_step(self, step_result: StepResult) -> None:
         """Ends training, or requests a checkpoint, if that is due after this synchronous step."""
-        progress, number, contributors = self._progress, round_.number, round_.contributors
-        rounds, in_run = progress.lead.exchange.step_synchronizer, progress.lead.to_global_step(number)
-        assert rounds is not None
-        every, before = 1, progress.step_number - 1
+        progress, step, contributors = self._progress, step_result.step, step_result.contributors
+        synchronizer, global_step = (
+            progress.primary_optimizer.dist_optimizer.step_synchronizer,
+            progress.primary_optimizer.to_global_step(step),
+        )
+        assert synchronizer is not None
+        interval, previous_step = 1, progress.step_number - 1
         if self._pace.averages_parameters:
-            every, before = self._pace.local_steps, progress.steps
-            progress.steps = rounds.count_steps(number, contributors, progress.steps)
-        lowest = contributors[0] == self._rank
-        then = rounds.then(number, contributors)
-        if then == STOP:
-            self._saving.want(in_run, progress.step_number, shares=lowest)
+            interval, previous_step = self._pace.local_steps, progress.steps_at_last_average
+            progress.steps_at_last_average = synchronizer.advance_local_step_count(
+                step, contributors, progress.steps_at_last_average
+            )
+        is_lowest_rank = contributors[0] == self._rank
+        next_action = synchronizer.next_action(step, contributors)
+        if next_action == ACTION_STOP:
+            self._checkpointer.schedule_checkpoint(global_step, progress.step_number, with_shared_state=is_lowest_rank)
             self.end_training(messages.INTERRUPTED, _INTERRUPTED)
-            self._owes_interrupt = True
+            self._interrupt_pending = True
             return
-        self._saving.after(in_run, before, progress.step_number, shares=lowest, is_asked=then == SAVE)
-        reason = self._stopping.after_round(progress.steps if self._pace.averages_parameters else in_run)
-        look = reason is None and self._stopping.needs_loss and in_run % max(1, CHECK_ROUNDS // every) == 0
+        self._checkpointer.schedule_if_due(
+            global_step,
+            previous_step,
+            progress.step_number,
+            with_shared_state=is_lowest_rank,
+            is_requested=next_action == ACTION_SAVE,
+        )
+        reason = self._stop_rules.check_step_limit(
+            progress.steps_at_last_average if self._pace.averages_parameters else global_step
+        )
+        should_check_loss = (
+            reason is None
+            and self._stop_rules.needs_loss
+            and global_step % max(1, LOSS_CHECK_INTERVAL // interval) == 0
+        )
         # Check the loss only if every worker took part in this step. A worker that has no data or has just joined would
         # miss the check, and then disagree with the others.
-        if look and all(
-            w in contributors or self._run_state.gone[w] or not rounds.counts(w, number)
-            for w in range(self._run_state.width)
+        if should_check_loss and all(
+            w in contributors or self._run_state.worker_state[w] or not synchronizer.is_participating(w, step)
+            for w in range(self._run_state.rank_limit)
         ):
-            total, samples = rounds.losses(number, contributors)
-            progress.look = (0.0, 0.0)
-            reason = self._look_once(in_run, total, samples)
+            total, samples = synchronizer.total_loss_and_samples(step, contributors)
+            progress.unchecked_loss = (0.0, 0.0)
+            reason = self._check_loss_once(global_step, total, samples)
         if reason is not None:
             self.end_training(reason)
 
-    def after_local_step(self) -> str | None:
+    def local_step_stop_reason(self) -> str | None:
         """Returns the reason to end training now, or None."""
-        return self._stopping.after_round(self._progress.step_number)
+        return self._stop_rules.check_step_limit(self._progress.step_number)
 
     def stop_if_done(self) -> None:
         """Ends training if a resumed run had taken all steps already."""
-        reason = self._stopping.after_round(self._progress.step_number)
+        reason = self._stop_rules.check_step_limit(self._progress.step_number)
         if reason is not None:
             self.end_training(reason)
 
-    def after_pass(self, number: int, loss: float, samples: float) -> None:
-        """Ends training after epoch ``number`` if a stop rule says so. ``loss`` and ``samples``: sums over all workers
+    def after_epoch(self, epoch: int, loss: float, samples: float) -> None:
+        """Ends training after epoch ``epoch`` if a stop rule says so. ``loss`` and ``samples``: sums over all workers
         since the last check."""
-        reason = self._stopping.after_pass(number)
-        if self._stopping.needs_loss and samples:
-            self._progress.look = (0.0, 0.0)
-            found = self._look_once(self._progress.number, loss, samples)
-            reason = found if found is not None else reason
+        reason = self._stop_rules.check_epoch_limit(epoch)
+        if self._stop_rules.needs_loss and samples:
+            self._progress.unchecked_loss = (0.0, 0.0)
+            loss_reason = self._check_loss_once(self._progress.num_updates, loss, samples)
+            reason = loss_reason if loss_reason is not None else reason
         if reason is not None:
             self.end_training(reason)
 
-    def _look_once(self, number: int, loss: float, samples: float) -> str | None:
+    def _check_loss_once(self, step: int, loss: float, samples: float) -> str | None:
         """Applies the loss-based stop rules once for all workers; workers that come later read the stored result.
 
         Returns the reason to end training, None to continue, or "" to end without reporting a reason again.
         """
         stop_stats = self._run_state.stop_stats
-        at = self._progress.passes << 32 | number
+        check_id = self._progress.num_finished_epochs << 32 | step
         with self._lock:
-            if stop_stats.looked < at:
-                stop_stats.looked = at
-                reason = self._look(loss / samples) if samples else None
-                stop_stats.found = float(reason is not None)
+            if stop_stats.last_check_position < check_id:
+                stop_stats.last_check_position = check_id
+                reason = self._check_loss(loss / samples) if samples else None
+                stop_stats.should_stop = float(reason is not None)
                 return reason
-            return "" if stop_stats.found else None
+            return "" if stop_stats.should_stop else None
 
     # --- asynchronous modes: one worker calls these for all, under the run's lock ---
 
-    def account(self, entry: Entry) -> None:
+    def after_async_step(self, entry: LogEntry) -> None:
         """Adds up the losses, steps and samples of an asynchronous step. Ends training, or requests a checkpoint, if
         that is due."""
-        stop_stats, progress, a_step = self._run_state.stop_stats, self._progress, self._progress.pushes_a_step
-        version = progress.lead.to_global_step(entry.version)
-        for loss, samples, steps in progress.lead.exchange.memory.losses(entry.members):
+        stop_stats, progress, pushes_per_step = (
+            self._run_state.stop_stats,
+            self._progress,
+            self._progress.pushes_per_step,
+        )
+        version = progress.primary_optimizer.to_global_step(entry.param_version)
+        for loss, samples, steps in progress.primary_optimizer.dist_optimizer.memory.worker_losses(entry.members):
             stop_stats.loss_sum += loss
-            stop_stats.samples += samples
-            stop_stats.steps += steps
+            stop_stats.num_samples += samples
+            stop_stats.total_steps += steps
         for member in entry.members:
-            self._run_state.trained_samples[member] += self._run_state.sent_samples[member]
-        reason = self._stopping.after_round(version if self._pace.quorum else int(stop_stats.steps) // progress.workers)
-        step = version // a_step
-        is_asked = self._saving.is_timed and progress.lead.exchange.memory.requests(entry.members) == SAVE
-        if is_asked or version % a_step == 0:
-            self._saving.after(version, step - 1, step, shares=True, is_asked=is_asked)
-        if reason is None and version % (CHECK_ROUNDS * a_step) == 0:
-            reason = self._take_look()
-        self._end_for_all(reason)
+            self._run_state.trained_samples[member] += self._run_state.last_gradient_samples[member]
+        reason = self._stop_rules.check_step_limit(
+            version if self._pace.quorum else int(stop_stats.total_steps) // progress.initial_workers
+        )
+        step = version // pushes_per_step
+        is_requested = (
+            self._checkpointer.is_time_based
+            and progress.primary_optimizer.dist_optimizer.memory.requested_action(entry.members) == ACTION_SAVE
+        )
+        if is_requested or version % pushes_per_step == 0:
+            self._checkpointer.schedule_if_due(
+                version, step - 1, step, with_shared_state=True, is_requested=is_requested
+            )
+        if reason is None and version % (LOSS_CHECK_INTERVAL * pushes_per_step) == 0:
+            reason = self._check_accumulated_loss()
+        self._end_all_workers(reason)
 
-    def decide(self, loader: int, number: int) -> None:
-        """Decides once for all workers whether training ends after epoch ``number`` of this data loader."""
+    def decide_at_epoch_end(self, loader: int, epoch: int) -> None:
+        """Decides once for all workers whether training ends after epoch ``epoch`` of this data loader."""
         run_state = self._run_state
-        if run_state.decided[loader] >= number:
+        if run_state.last_stop_check_epoch[loader] >= epoch:
             return
-        run_state.decided[loader] = number
-        looks = [
-            run_state.epoch_stats(loader, number, w)
-            for w in range(run_state.width)
-            if run_state.passes(loader)[w] >= number
+        run_state.last_stop_check_epoch[loader] = epoch
+        epoch_stats = [
+            run_state.epoch_stats(loader, epoch, w)
+            for w in range(run_state.rank_limit)
+            if run_state.finished_epochs(loader)[w] >= epoch
         ]
-        if not sum(look[2] for look in looks) or max(run_state.ended):
+        if not sum(stats[2] for stats in epoch_stats) or max(run_state.end_status):
             return
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.synchronizer.align_clocks()
-        run_state.stop_stats.loss_sum += sum(look[0] for look in looks)
-        run_state.stop_stats.samples += sum(look[1] for look in looks)
-        reason = self._stopping.after_pass(self._progress.epoch_of(loader, number))
-        self._end_for_all(self._take_look() or reason)
+        run_state.stop_stats.loss_sum += sum(stats[0] for stats in epoch_stats)
+        run_state.stop_stats.num_samples += sum(stats[1] for stats in epoch_stats)
+        reason = self._stop_rules.check_epoch_limit(self._progress.to_global_epoch(loader, epoch))
+        self._end_all_workers(self._check_accumulated_loss() or reason)
 
-    def _take_look(self) -> str | None:
+    def _check_accumulated_loss(self) -> str | None:
         stop_stats = self._run_state.stop_stats
-        if not self._stopping.needs_loss or not stop_stats.samples:
+        if not self._stop_rules.needs_loss or not stop_stats.num_samples:
             return None
-        reason = self._look(stop_stats.loss_sum / stop_stats.samples)
-        stop_stats.loss_sum = stop_stats.samples = 0.0
+        reason = self._check_loss(stop_stats.loss_sum / stop_stats.num_samples)
+        stop_stats.loss_sum = stop_stats.num_samples = 0.0
         return reason
 
-    def _look(self, loss: float) -> str | None:
-        stop_stats, stopping = self._run_state.stop_stats, self._stopping
-        stopping.best, stopping.looks_without_gain = stop_stats.best, int(stop_stats.looks_without_gain)
-        reason = stopping.look(loss)
-        stop_stats.best, stop_stats.looks_without_gain = stopping.best, stopping.looks_without_gain
+    def _check_loss(self, loss: float) -> str | None:
+        stop_stats, stop_rules = self._run_state.stop_stats, self._stop_rules
+        stop_rules.best_loss, stop_rules.num_bad_checks = stop_stats.best_loss, int(stop_stats.num_bad_checks)
+        reason = stop_rules.check_loss(loss)
+        stop_stats.best_loss, stop_stats.num_bad_checks = stop_rules.best_loss, stop_rules.num_bad_checks
         return reason
 
-    def _end_for_all(self, reason: str | None) -> None:
+    def _end_all_workers(self, reason: str | None) -> None:
         if reason is not None:
-            self._run_state.ended[self._rank] = _DONE
-            self._channel.send(messages.Ended(reason))
+            self._run_state.end_status[self._rank] = _DONE
+            self._channel.send(messages.TrainingEnded(reason))
             self._run_state.wake_all()
 
     # --- ending training on this worker ---
 
-    def depart(self) -> None:
+    def mark_left_run(self) -> None:
         """Ends training for this worker only, because it leaves the run."""
-        self.departed, self._ended, self._ended_s = True, _DONE, time.monotonic()
+        self.has_left_run, self._end_status, self._end_time_s = True, _DONE, time.monotonic()
 
     @property
-    def others(self) -> int:
+    def global_end_status(self) -> int:
         """The highest end status of any worker: _INTERRUPTED (Ctrl-C), _DONE, or 0 if all still train."""
-        return max(self._run_state.ended)
+        return max(self._run_state.end_status)
 
-    def follow(self, *, interrupt: bool = False) -> None:
+    def end_if_peers_ended(self, *, interrupt: bool = False) -> None:
         """In asynchronous modes, ends training if another worker has. After Ctrl-C, raises KeyboardInterrupt."""
-        ended = self.others or (_INTERRUPTED if interrupt and self._run_state.interrupt else _TRAINING)
-        if ended and not self.over:
-            self._came_late = interrupt and not self._progress.row.stepped
-            self.stop_if_interrupted(ended)
-            self.end_training("", ended)
+        status = self.global_end_status or (_INTERRUPTED if interrupt and self._run_state.is_interrupted else _TRAINING)
+        if status and not self.finished:
+            self._last_step_was_late = interrupt and not self._progress.step_metrics.stepped
+            self.stop_if_interrupted(status)
+            self.end_training("", status)
             for dist_optimizer in self._dist_optimizers:
-                dist_optimizer.refresh()  # copies the final parameters
+                dist_optimizer.refresh_parameters()  # copies the final parameters
 
-    def follow_parked(self, ended: int) -> None:
+    def end_after_barrier(self, status: int) -> None:
         """In synchronous modes, ends training if other workers ended it while this one waited at an epoch's end."""
-        if ended and not self.over:
-            self.end_training(self._stopping.after_round(self._progress.step_number) or "", ended)
+        if status and not self.finished:
+            self.end_training(self._stop_rules.check_step_limit(self._progress.step_number) or "", status)
 
-    def stop_if_interrupted(self, ended: int) -> None:
+    def stop_if_interrupted(self, status: int) -> None:
         """After Ctrl-C: copies the last parameters, saves this worker's part of a checkpoint, and raises
         KeyboardInterrupt."""
-        if ended != _INTERRUPTED:
+        if status != _INTERRUPTED:
             return
         if self._dist_optimizers:
-            number = self._progress.number
+            step = self._progress.num_updates
             with self._lock:
-                shares = not any(ended == _INTERRUPTED for ended in self._run_state.ended)
-                self._run_state.ended[self._rank] = _INTERRUPTED
-            if not self._progress.in_rounds:
+                saves_shared = not any(status == _INTERRUPTED for status in self._run_state.end_status)
+                self._run_state.end_status[self._rank] = _INTERRUPTED
+            if not self._progress.is_synchronous:
                 for dist_optimizer in self._dist_optimizers:
-                    dist_optimizer.refresh()
-            if shares or self._progress.in_rounds:
-                self._saving.want(number, self._progress.step_number, shares=shares)
+                    dist_optimizer.refresh_parameters()
+            if saves_shared or self._progress.is_synchronous:
+                self._checkpointer.schedule_checkpoint(step, self._progress.step_number, with_shared_state=saves_shared)
         self.end_training(messages.INTERRUPTED, _INTERRUPTED)
-        self._owes_interrupt = True
+        self._interrupt_pending = True
         self.raise_if_interrupted()
 
     def raise_if_interrupted(self) -> None:
         """After Ctrl-C, calls the script's own signal handler and raises KeyboardInterrupt, once. Call it between two
         steps."""
-        if self._owes_interrupt:
-            self._saving.at_step_boundary()
-            self._owes_interrupt = False
+        if self._interrupt_pending:
+            self._checkpointer.save_if_due()
+            self._interrupt_pending = False
             with suppress(SystemExit):  # ignores the exit code of the script's handler: the run sets its own
-                call_handler(self._run_state.interrupted_by)
+                call_script_handler(self._run_state.interrupt_signal)
             raise KeyboardInterrupt
 
-    def idle(self) -> None:
+    def on_step_after_end(self) -> None:
         """Handles an ``optimizer.step()`` that comes after the end of training and has no effect.
 
         Ends the script if it keeps looping for too long, or if the user presses Ctrl-C.
         """
-        if self._run_state.interrupt and not self.is_interrupted:
+        if self._run_state.is_interrupted and not self.is_interrupted:
             self.stop_if_interrupted(_INTERRUPTED)
         if self._idle_steps == 0 and self._rank == 0:
-            sys.stderr.write(_GOES_ON)
+            sys.stderr.write(_TRAINING_ENDED_NOTICE)
             sys.stderr.flush()
         self._idle_steps += 1
-        self._progress.last_idle_step_batch = self._progress.batches
-        if self._idle_steps > _IDLE_STEPS and time.monotonic() - self._ended_s > _IDLE_S:
+        self._progress.last_idle_step_batch = self._progress.num_batches
+        if self._idle_steps > _MAX_IDLE_STEPS and time.monotonic() - self._end_time_s > _IDLE_TIMEOUT_S:
             raise SystemExit(0)
 
-    def end_training(self, reason: str, how: int = _DONE) -> None:
+    def end_training(self, reason: str, status: int = _DONE) -> None:
         """Ends training for this worker. ``reason``: reported to the launcher if not empty."""
-        if not self.over:
-            if self.final_file is not None:
-                self.final_file.keep_buffers()
-            self._ended_in = self._progress.batches
-        self._ended, self._ended_s = how, time.monotonic()
-        self._run_state.ended[self._rank] = how
+        if not self.finished:
+            if self.final_weights_writer is not None:
+                self.final_weights_writer.snapshot_buffers()
+            self._final_batch = self._progress.num_batches
+        self._end_status, self._end_time_s = status, time.monotonic()
+        self._run_state.end_status[self._rank] = status
         if reason:  # if this worker does not know the reason, another worker reports it
-            self._channel.send(messages.Ended(reason))
+            self._channel.send(messages.TrainingEnded(reason))

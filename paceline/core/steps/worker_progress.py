@@ -8,71 +8,74 @@ from dataclasses import dataclass
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.synchronizer import StepResult
-from paceline.core.memory.channel import Closed
-from paceline.core.memory.run_state import Aborted
-from paceline.core.process.context import Context
-from paceline.core.steps.metrics import Row
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.metrics import StepMetricsRow
 from paceline.core.steps.primary_optimizer import PrimaryOptimizer
-from paceline.core.steps.sample_weights import Weights
+from paceline.core.steps.sample_weights import GradientSampleCounter
 from paceline.protocol import messages
 
-_FLUSH_S = 0.2
+_FLUSH_INTERVAL_S = 0.2
 
 
 @dataclass(frozen=True)
-class PartialPass:
-    """A finished loop without gradients over this worker's part of a loader. ``begun``: the batch count at its start.
-    ``line``: such as "train.py:41". ``trains``: True if it began in training mode, with autograd on.
-    ``summed_at``: the batch count at the last ``run.sum`` before its end.
+class ShardEvaluation:
+    """A finished loop without gradients over this worker's part of a loader. ``start_batch``: the batch count at its
+    start. ``call_site``: such as "train.py:41". ``in_training_mode``: True if it began in training mode, with autograd
+    on. ``last_reduce_batch``: the batch count at the last ``run.sum`` before its end.
     """
 
     loader: int
-    begun: int
-    line: str
-    trains: bool
-    summed_at: int
+    start_batch: int
+    call_site: str
+    in_training_mode: bool
+    last_reduce_batch: int
 
 
-class Progress:
-    def __init__(self, context: Context, dist_optimizers: Sequence[DistOptimizer]) -> None:
+class WorkerProgress:
+    def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer]) -> None:
         self._channel, self._dist_optimizers, self._pace = context.channel, dist_optimizers, context.job.pace
         self._run_state, self._rank = context.run_state, context.rank
-        self.in_rounds = self._pace.meets_in_rounds
-        self.workers = context.job.workers
+        self.is_synchronous = self._pace.is_synchronous
+        self.initial_workers = context.job.workers
         # How many gradients count as one step of the run. The number stays the same when workers join or leave, so that
         # a step always means the same number of samples.
-        self.pushes_a_step = self.workers if self._pace.applies_on_arrival else 1
-        self.weights = Weights()
-        self.lead = PrimaryOptimizer(dist_optimizers, context.lock)
+        self.pushes_per_step = self.initial_workers if self._pace.applies_on_arrival else 1
+        self.sample_counter = GradientSampleCounter()
+        self.primary_optimizer = PrimaryOptimizer(dist_optimizers, context.lock)
         # Loader index -> number of finished epochs when the loader was wrapped.
-        self._passes_before: dict[int, int] = {}
-        self.batches = 0  # number of batches that the script has got
-        self.evaluated_from = -1  # batch count at the start of the last finished evaluation; -1 if there was none
+        self._epochs_before_wrap: dict[int, int] = {}
+        self.num_batches = 0  # number of batches that the script has got
+        # Batch count at the start of the last finished evaluation; -1 if there was none.
+        self.last_eval_start_batch = -1
         self.last_idle_step_batch = -1  # batch count at the last ``optimizer.step()`` after the end of training
-        self.summed_at = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
-        self.partial_passes: list[PartialPass] = []  # since the last optimizer step
-        self.samples_before: dict[int, int] = {}  # loader index -> total samples read when its last iteration began
+        self.last_reduce_batch = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
+        self.shard_evaluations: list[ShardEvaluation] = []  # since the last optimizer step
+        # Loader index -> total samples read when its last iteration began.
+        self.samples_at_epoch_start: dict[int, int] = {}
         self.batch_samples = 1
-        self.own_steps = 0  # number of steps of all optimizers of this worker
-        self.steps = 0  # only with ``--pace local``: number of steps when parameters were last averaged
-        self.passes = 0  # number of training epochs that the run has finished
+        self.num_worker_steps = 0  # number of steps of all optimizers of this worker
+        self.steps_at_last_average = 0  # only with ``--pace local``: number of steps when parameters were last averaged
+        self.num_finished_epochs = 0  # number of training epochs that the run has finished
         self.epoch = 0
         # Between two epochs: (number of the finished epoch, this worker's samples in it). None during an epoch. With
         # ``--steps 0`` it is never None, as no epoch begins.
-        self.behind: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None
-        self.look = (0.0, 0.0)  # losses since the stop rules last checked them: (sum of loss * samples, samples)
+        self.just_finished_epoch: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None
+        # Losses since the stop rules last checked them: (sum of loss * samples, samples).
+        self.unchecked_loss = (0.0, 0.0)
         self.batch_stepped = self.batch_dropped = False
-        self.row = Row()
-        self._unstepped = (0.0, 0.0)  # losses logged since the last step: (sum of loss * samples, samples)
-        self._rows = bytearray()
-        self._flushed_s = self._step_done_s = time.monotonic()
-        self._waited_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
-        # For a remote worker: this step's computing time in seconds, measured on its own machine. Otherwise 0.
-        self.computed_there_s = 0.0
-        self.computed_s = 0.0  # seconds that this worker has computed since it began, without waiting
-        self._times_slower = context.job.slowed.get(context.rank, 1.0)
-        self._follows_check = False  # True from a gradient check until the next step has ended
-        self._longest_s = 0.0  # longest computing time between two steps
+        self.step_metrics = StepMetricsRow()
+        self._pending_loss = (0.0, 0.0)  # losses logged since the last step: (sum of loss * samples, samples)
+        self._unsent_metrics = bytearray()
+        self._last_flush_s = self._clock_start_s = time.monotonic()
+        self._wait_at_clock_start_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
+        # For a remote worker: this step's computing time in seconds, measured on its own host. Otherwise 0.
+        self.remote_compute_s = 0.0
+        self.total_compute_s = 0.0  # seconds that this worker has computed since it began, without waiting
+        self._slowdown_factor = context.job.slowed.get(context.rank, 1.0)
+        self._is_after_grad_check = False  # True from a gradient check until the next step has ended
+        self._max_compute_s = 0.0  # longest computing time between two steps
 
     @property
     def step_number(self) -> int:
@@ -82,84 +85,86 @@ class Progress:
         """
         if not self._dist_optimizers:
             return 0
-        if self._pace.averages_parameters and self.lead.exchange.inner is not None:
-            return self.steps + self.lead.exchange.inner.steps
-        return self.number // self.pushes_a_step
+        if self._pace.averages_parameters and self.primary_optimizer.dist_optimizer.inner_optimizer is not None:
+            return self.steps_at_last_average + self.primary_optimizer.dist_optimizer.inner_optimizer.steps_in_period
+        return self.num_updates // self.pushes_per_step
 
     @property
-    def number(self) -> int:
+    def num_updates(self) -> int:
         """Number of synchronous steps, or of asynchronously applied gradients, in the run so far."""
-        return self.lead.to_global_step(self.lead.exchange.step)
+        return self.primary_optimizer.to_global_step(self.primary_optimizer.dist_optimizer.step)
 
     def add_loader(self, loader: int) -> None:
-        self._passes_before[loader] = self.passes
+        self._epochs_before_wrap[loader] = self.num_finished_epochs
 
-    def epoch_of(self, loader: int, number: int) -> int:
+    def to_global_epoch(self, loader: int, epoch: int) -> int:
         """Converts the number of an epoch over a loader to the number of the run's epoch. Both begin at 1."""
-        return self._passes_before.get(loader, 0) + number
+        return self._epochs_before_wrap.get(loader, 0) + epoch
 
-    def catch_up(self) -> None:
+    def refresh_step_count(self) -> None:
         """Updates the step count after steps that other workers have taken without this worker."""
-        self.lead.read_lead()
+        self.primary_optimizer.refresh_choice()
         if self._pace.averages_parameters:
-            self.steps = max((max(dist_optimizer.memory.clocks) for dist_optimizer in self._dist_optimizers), default=0)
+            self.steps_at_last_average = max(
+                (max(dist_optimizer.memory.worker_clocks) for dist_optimizer in self._dist_optimizers), default=0
+            )
 
     # --- batches, losses and steps of the training loop ---
 
     @property
-    def samples(self) -> int:
+    def num_samples(self) -> int:
         """Number of samples read so far for training."""
-        return self.weights.samples
+        return self.sample_counter.num_samples
 
-    def begin_batch(self, loader: int, samples: int) -> None:
-        self.close_row()
-        self.batches += 1
+    def start_batch(self, loader: int, samples: int) -> None:
+        self.queue_step_metrics()
+        self.num_batches += 1
         self.batch_stepped = self.batch_dropped = False
-        self.weights.begin_batch(loader, samples)
+        self.sample_counter.start_batch(loader, samples)
         self.batch_samples = samples
         # Write the current batch's number to shared memory, except before the first step, which may be slow as it
         # compiles kernels.
-        if self.own_steps:
-            self._run_state.current_batch[self._rank] = self.batches
+        if self.num_worker_steps:
+            self._run_state.current_batch[self._rank] = self.num_batches
 
     def end_batch(self) -> None:
         self._run_state.current_batch[self._rank] = 0
 
     def log_loss(self, loss: float) -> None:
         """Records a loss of the current batch."""
-        self._unstepped = _added(self._unstepped, (loss * self.batch_samples, self.batch_samples))
+        self._pending_loss = _add_pairs(self._pending_loss, (loss * self.batch_samples, self.batch_samples))
         if self.batch_stepped:
-            self.take_in_losses()
+            self.commit_pending_loss()
 
-    def log_behind(self, loss: float | None, values: dict[str, float]) -> None:
+    def log_after_epoch(self, loss: float | None, values: dict[str, float]) -> None:
         """Records values that the script logs after an epoch."""
-        assert self.behind is not None
+        assert self.just_finished_epoch is not None
         self.send_metrics()
-        epoch, samples = self.behind
-        self._channel.send(messages.LoggedBehind(epoch, loss, max(samples, 1), values))
+        epoch, samples = self.just_finished_epoch
+        self._channel.send(messages.EpochValuesLogged(epoch, loss, max(samples, 1), values))
         if loss is not None and self.batch_stepped:  # the last batch was trained on, so stop rules use its loss
-            self.look = _added(self.look, (loss * self.batch_samples, self.batch_samples))
+            self.unchecked_loss = _add_pairs(self.unchecked_loss, (loss * self.batch_samples, self.batch_samples))
 
-    def forget_losses(self) -> None:
+    def discard_pending_loss(self) -> None:
         """Drops the losses logged since the last step, because they belong to an evaluation."""
-        self._unstepped = (0.0, 0.0)
+        self._pending_loss = (0.0, 0.0)
 
-    def take_in_losses(self) -> None:
+    def commit_pending_loss(self) -> None:
         """Adds the losses logged since the last step to the current step's metrics."""
-        self.row.loss_sum += self._unstepped[0]
-        self.row.loss_samples += self._unstepped[1]
-        self.look = _added(self.look, self._unstepped)
-        self._unstepped = (0.0, 0.0)
+        self.step_metrics.loss_sum += self._pending_loss[0]
+        self.step_metrics.loss_samples += self._pending_loss[1]
+        self.unchecked_loss = _add_pairs(self.unchecked_loss, self._pending_loss)
+        self._pending_loss = (0.0, 0.0)
         self.batch_stepped = True
 
-    def forget_step(self) -> None:
+    def discard_step(self) -> None:
         """Drops a step whose gradient came after the end of training."""
-        self.row = Row()
+        self.step_metrics = StepMetricsRow()
 
-    def drop_step(self) -> None:
+    def record_dropped_step(self) -> None:
         """Drops a step whose gradient came too late to be applied. The script gets the step's samples again."""
-        row = self.row
-        self.row = Row(
+        row = self.step_metrics
+        self.step_metrics = StepMetricsRow(
             dropped=row.dropped + 1,
             computing_s=row.computing_s,
             waiting_s=row.waiting_s,
@@ -168,78 +173,78 @@ class Progress:
         )
         self.batch_dropped = True
 
-    def count_step(self, round_: StepResult) -> None:
+    def record_step(self, step_result: StepResult) -> None:
         """Fills in a step's metrics, for the optimizer whose steps count as the run's."""
-        row = self.row
-        row.stepped, row.epoch, row.staleness = True, self.epoch, round_.staleness
-        row.key = -(-self.lead.to_global_step(round_.number) // self.pushes_a_step)
-        row.contributors = len(round_.contributors) if self.pushes_a_step == 1 else self.pushes_a_step
-        if self.samples and (rounds := self.lead.exchange.step_synchronizer) is not None:
-            row.round_samples = sum(rounds.weights(round_.number, round_.contributors).values())
+        row = self.step_metrics
+        row.stepped, row.epoch, row.staleness = True, self.epoch, step_result.staleness
+        row.step = -(-self.primary_optimizer.to_global_step(step_result.step) // self.pushes_per_step)
+        row.num_contributors = len(step_result.contributors) if self.pushes_per_step == 1 else self.pushes_per_step
+        if self.num_samples and (synchronizer := self.primary_optimizer.dist_optimizer.step_synchronizer) is not None:
+            row.global_samples = sum(synchronizer.gradient_weights(step_result.step, step_result.contributors).values())
 
     # --- time ---
 
-    def begin_step(self) -> None:
+    def record_compute_time(self) -> None:
         """Adds the time since the last step to the computing time, minus any wait for a gradient norm."""
-        waited_s = self._run_state.waited_s - self._waited_s
-        computing_s = time.monotonic() - self._step_done_s - waited_s
-        if 0 < self.computed_there_s < computing_s:  # the rest of the elapsed time was spent on communication
-            self.row.exchanging_s += computing_s - self.computed_there_s
-            computing_s = self.computed_there_s
-        if self._times_slower > 1:
-            time.sleep((self._times_slower - 1) * computing_s)
-            computing_s *= self._times_slower
-        self.computed_s += computing_s
-        self.row.computing_s += computing_s
-        self.row.waiting_s += waited_s
-        self._step_done_s = time.monotonic()
-        if computing_s > self._longest_s:
-            self._longest_s, self._run_state.longest_ns[self._rank] = computing_s, int(computing_s * 1e9)
+        waited_s = self._run_state.waited_s - self._wait_at_clock_start_s
+        computing_s = time.monotonic() - self._clock_start_s - waited_s
+        if 0 < self.remote_compute_s < computing_s:  # the rest of the elapsed time was spent on communication
+            self.step_metrics.exchanging_s += computing_s - self.remote_compute_s
+            computing_s = self.remote_compute_s
+        if self._slowdown_factor > 1:
+            time.sleep((self._slowdown_factor - 1) * computing_s)
+            computing_s *= self._slowdown_factor
+        self.total_compute_s += computing_s
+        self.step_metrics.computing_s += computing_s
+        self.step_metrics.waiting_s += waited_s
+        self._clock_start_s = time.monotonic()
+        if computing_s > self._max_compute_s:
+            self._max_compute_s, self._run_state.longest_step_ns[self._rank] = computing_s, int(computing_s * 1e9)
 
-    def end_step(self, round_: StepResult | None) -> None:
-        row, now = self.row, time.monotonic()
-        waited = round_.waiting_s if round_ is not None else 0.0
+    def record_exchange_time(self, step_result: StepResult | None) -> None:
+        row, now = self.step_metrics, time.monotonic()
+        waited = step_result.waiting_s if step_result is not None else 0.0
         # Do not count the wait in the first step, when other workers' scripts may still be starting up.
-        row.waiting_s += waited * (self.own_steps > 1 and not self._follows_check)
-        self._follows_check = False
-        row.exchanging_s += now - self._step_done_s - waited
-        self._step_done_s = row.time_s = now
-        self._waited_s = self._run_state.waited_s
+        row.waiting_s += waited * (self.num_worker_steps > 1 and not self._is_after_grad_check)
+        self._is_after_grad_check = False
+        row.exchanging_s += now - self._clock_start_s - waited
+        self._clock_start_s = row.time_s = now
+        self._wait_at_clock_start_s = self._run_state.waited_s
 
-    def waited_since(self, begun: float) -> None:
-        self.row.waiting_s += time.monotonic() - begun
+    def record_wait_time(self, start_s: float) -> None:
+        self.step_metrics.waiting_s += time.monotonic() - start_s
         self.start_clock()
 
-    def end_check(self) -> None:
+    def after_grad_check(self) -> None:
         """Leaves a gradient check out of the next step's times, and also the wait for other workers' checks."""
-        self._follows_check = True
+        self._is_after_grad_check = True
         self.start_clock()
 
     def start_clock(self) -> None:
         """Starts to measure computing time anew."""
-        self._step_done_s, self._waited_s = time.monotonic(), self._run_state.waited_s
+        self._clock_start_s, self._wait_at_clock_start_s = time.monotonic(), self._run_state.waited_s
 
     # --- reports to the launcher ---
 
-    def close_row(self) -> None:
+    def queue_step_metrics(self) -> None:
         """Queues the metrics of the last step for the launcher."""
-        if self.row.stepped:
-            self._rows += self.row.pack()
-            self.row = Row()
+        if self.step_metrics.stepped:
+            self._unsent_metrics += self.step_metrics.pack()
+            self.step_metrics = StepMetricsRow()
 
-    def flush_now_and_then(self) -> None:
-        if self.row.time_s - self._flushed_s > _FLUSH_S:
+    def send_metrics_if_due(self) -> None:
+        if self.step_metrics.time_s - self._last_flush_s > _FLUSH_INTERVAL_S:
             self.send_metrics()
 
     def send_metrics(self) -> None:
-        if self._rows:
+        if self._unsent_metrics:
             try:
-                self._channel.send(messages.Steps(bytes(self._rows)))
-            except Closed:
-                raise Aborted("the launcher is gone") from None
-            self._rows.clear()
-        self._flushed_s = time.monotonic()
+                self._channel.send(messages.StepMetrics(bytes(self._unsent_metrics)))
+            except ChannelClosedError:
+                raise RunAbortedError("the launcher is gone") from None
+            self._unsent_metrics.clear()
+        self._last_flush_s = time.monotonic()
 
 
-def _added(a: tuple[float, float], b: tuple[float, float]) -> tuple[float, float]:
+def _add_pairs(a: tuple[float, float], b: tuple[float, float]) -> tuple[float, float]:
     return a[0] + b[0], a[1] + b[1]

@@ -12,46 +12,48 @@ from typing import Any
 import numpy as np
 import torch
 
-from paceline.core.params.flat_layout import is_remote, is_window
+from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 
-SCALARS = frozenset((type(None), bool, int, float, str))
-_SUMMED_BYTES = 1 << 20  # every element of a tensor or array up to this size counts
-_SAMPLED_ELEMENTS = 256
-_SAMPLED_ITEMS = (32, 8, 4)  # of a container, of each container in it, and so on
+SCALAR_TYPES = frozenset((type(None), bool, int, float, str))
+_MAX_FULL_CHECKSUM_BYTES = 1 << 20  # every element of a tensor or array up to this size counts
+_NUM_SAMPLED_ELEMENTS = 256
+_SAMPLED_ITEMS_BY_DEPTH = (32, 8, 4)  # of a container, of each container in it, and so on
 
 
-def checksum(value: Any, depth: int = 0) -> int:
+def sampled_checksum(value: Any, depth: int = 0) -> int:
     """Returns a checksum that is the same in every process."""
     if isinstance(value, torch.Tensor):
-        return _of_tensor(value) if is_dense(value) else 0
+        return _tensor_checksum(value) if is_plain_dense(value) else 0
     if isinstance(value, np.ndarray):
-        return _of_array(value)
-    if type(value) in SCALARS or isinstance(value, np.generic):
+        return _array_checksum(value)
+    if type(value) in SCALAR_TYPES or isinstance(value, np.generic):
         return zlib.crc32(ascii(value[:100] if isinstance(value, str) else value).encode())
     if isinstance(value, set | frozenset | bytes):  # the order of a set differs between processes
         return len(value)
-    parts = value if isinstance(value, list | tuple | deque | dict) else getattr(value, "__dict__", None)
-    if depth >= len(_SAMPLED_ITEMS) or not isinstance(parts, list | tuple | deque | dict):
+    container = value if isinstance(value, list | tuple | deque | dict) else getattr(value, "__dict__", None)
+    if depth >= len(_SAMPLED_ITEMS_BY_DEPTH) or not isinstance(container, list | tuple | deque | dict):
         return 0
-    sample = _sample(parts, _SAMPLED_ITEMS[depth])
-    return zlib.crc32(repr([len(parts), *(checksum(one, depth + 1) for one in sample)]).encode())
+    sample = _sample_items(container, _SAMPLED_ITEMS_BY_DEPTH[depth])
+    return zlib.crc32(repr([len(container), *(sampled_checksum(item, depth + 1) for item in sample)]).encode())
 
 
-def _sample(parts: Any, count: int) -> Iterable[Any]:
-    if isinstance(parts, list | tuple):
-        return (*parts[:: len(parts) // count + 1], *parts[-1:])
-    items: Any = dict.values(parts) if isinstance(parts, Mapping) else parts  # type: ignore[arg-type]
+def _sample_items(container: Any, count: int) -> Iterable[Any]:
+    if isinstance(container, list | tuple):
+        return (*container[:: len(container) // count + 1], *container[-1:])
+    items: Any = dict.values(container) if isinstance(container, Mapping) else container  # type: ignore[arg-type]
     return list(chain(islice(items, count // 2), islice(reversed(items), count // 2)))
 
 
-def is_dense(tensor: torch.Tensor) -> bool:
+def is_plain_dense(tensor: torch.Tensor) -> bool:
     """True for an ordinary tensor whose values are in this process."""
     is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
-    is_special = tensor.is_meta or tensor.is_quantized or tensor.is_nested or is_remote(tensor) or is_window(tensor)
+    is_special = (
+        tensor.is_meta or tensor.is_quantized or tensor.is_nested or is_remote(tensor) or is_active_rows_weight(tensor)
+    )
     return is_plain and not is_special
 
 
-def bytes_of(value: torch.Tensor | np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+def as_byte_array(value: torch.Tensor | np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     """Returns the elements' bytes in row-major order; without a copy if they are stored in that order on the CPU."""
     if isinstance(value, np.ndarray):
         return np.ascontiguousarray(value).reshape(-1).view(np.uint8)
@@ -61,34 +63,36 @@ def bytes_of(value: torch.Tensor | np.ndarray[Any, Any]) -> np.ndarray[Any, Any]
     )
 
 
-def _of_tensor(tensor: torch.Tensor) -> int:
+def _tensor_checksum(tensor: torch.Tensor) -> int:
     if not tensor.numel():
         return 0
-    if tensor.is_cpu and tensor.nbytes <= _SUMMED_BYTES:
-        return _of_all_bytes(bytes_of(tensor))
+    if tensor.is_cpu and tensor.nbytes <= _MAX_FULL_CHECKSUM_BYTES:
+        return _full_checksum(as_byte_array(tensor))
     values = tensor.detach().view(-1) if tensor.is_contiguous() else tensor.detach()
-    indices = np.unravel_index(_indices(tensor.numel()), values.shape)
-    return zlib.crc32(bytes_of(values[tuple(torch.tensor(one, device=tensor.device) for one in indices)]).data)
+    indices = np.unravel_index(_sample_indices(tensor.numel()), values.shape)
+    return zlib.crc32(
+        as_byte_array(values[tuple(torch.tensor(axis_indices, device=tensor.device) for axis_indices in indices)]).data
+    )
 
 
-def _of_array(array: np.ndarray[Any, Any]) -> int:
+def _array_checksum(array: np.ndarray[Any, Any]) -> int:
     if not array.size:
         return 0
     if array.dtype.hasobject:
-        return checksum(array.flat[_indices(array.size)].tolist(), 1)
-    if array.nbytes <= _SUMMED_BYTES:
-        return _of_all_bytes(bytes_of(array))
-    return zlib.crc32(bytes_of(array.flat[_indices(array.size)]).data)
+        return sampled_checksum(array.flat[_sample_indices(array.size)].tolist(), 1)
+    if array.nbytes <= _MAX_FULL_CHECKSUM_BYTES:
+        return _full_checksum(as_byte_array(array))
+    return zlib.crc32(as_byte_array(array.flat[_sample_indices(array.size)]).data)
 
 
-def _of_all_bytes(data: np.ndarray[Any, Any]) -> int:
+def _full_checksum(data: np.ndarray[Any, Any]) -> int:
     """A sum is ten times as fast as a CRC. The sample adds the order of the elements."""
     words = data[: data.size // 8 * 8].view(np.uint64)
-    sample = words[_indices(words.size)] if words.size else words
+    sample = words[_sample_indices(words.size)] if words.size else words
     return zlib.crc32(words.sum().tobytes() + sample.tobytes() + data[words.nbytes :].tobytes())
 
 
 @lru_cache(maxsize=256)
-def _indices(count: int) -> np.ndarray[Any, Any]:
+def _sample_indices(count: int) -> np.ndarray[Any, Any]:
     """Returns indices below ``count`` that are spread by the golden ratio, so that they fall into every column."""
-    return (np.arange(_SAMPLED_ELEMENTS) * 0.6180339887498949 % 1 * count).astype(np.int64)
+    return (np.arange(_NUM_SAMPLED_ELEMENTS) * 0.6180339887498949 % 1 * count).astype(np.int64)

@@ -1,4 +1,4 @@
-"""Lists the folders that a run has made, so that a restarted script can tell them from those of other runs."""
+"""Lists the directories that a run has made, so that a restarted script can tell them from those of other runs."""
 
 from __future__ import annotations
 
@@ -12,42 +12,43 @@ from typing import Any
 
 from paceline.core.variables.log_files import is_called_by_script
 
-_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
-_TEMPORARY = ("tmp", "pymp-", "torchinductor")  # how libraries' names in the temporary folder begin
+_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
+_TEMPORARY_PREFIXES = ("tmp", "pymp-", "torchinductor")  # how libraries' names in the temporary directory begin
 
 
-class MadeDirectories:
-    """Replaces ``os.mkdir`` in this process. ``earlier``: the folders that were made before this process began."""
+class CreatedDirectories:
+    """Replaces ``os.mkdir`` in this process. ``created_before_restart``: the directories that were made before this
+    process began."""
 
     def __init__(self, directory: Path) -> None:
-        self._path, self.earlier = os.path.abspath(directory / _FILE), set[str]()
+        self._list_path, self.created_before_restart = os.path.abspath(directory / _LIST_FILE), set[str]()
         with suppress(OSError):
-            self.earlier = set(map(os.fsdecode, Path(self._path).read_bytes().split(b"\0")[:-1]))
+            self.created_before_restart = set(map(os.fsdecode, Path(self._list_path).read_bytes().split(b"\0")[:-1]))
         mkdir = os.mkdir
 
         @wraps(mkdir)
-        def mkdir_and_note(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        def mkdir_and_record(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
             mkdir(path, mode, dir_fd=dir_fd)
             if dir_fd is None and is_called_by_script():
-                self._note(os.path.realpath(os.fsdecode(path)))
+                self._record_directory(os.path.realpath(os.fsdecode(path)))
 
-        os.mkdir = mkdir_and_note
+        os.mkdir = mkdir_and_record
 
-    def claim(self, directory: str) -> bool:
-        """True if an existing folder is this run's. Without a list, as in a new run's directory, every folder is."""
-        if not self.earlier:
-            self._note(directory)
-        return not self.earlier or directory in self.earlier or is_cache(directory)
+    def claim_for_run(self, directory: str) -> bool:
+        """True if an existing directory is this run's. Without a list, as in a new run's directory, every one is."""
+        if not self.created_before_restart:
+            self._record_directory(directory)
+        return not self.created_before_restart or directory in self.created_before_restart or is_cache_path(directory)
 
-    def _note(self, directory: str) -> None:
-        if not is_cache(directory):
-            # Not ``open``, which would take the list for a log. The run's directory may be on another machine.
-            with suppress(OSError), io.FileIO(self._path, "a") as file:
+    def _record_directory(self, directory: str) -> None:
+        if not is_cache_path(directory):
+            # Not ``open``, which would take the list for a log. The run's directory may be on another host.
+            with suppress(OSError), io.FileIO(self._list_path, "a") as file:
                 file.write(os.fsencode(directory) + b"\0")
 
 
-def is_cache(path: str) -> bool:
+def is_cache_path(path: str) -> bool:
     """True for what libraries write for themselves: hidden and temporary files, and those of ``torch.compile``."""
     path = path.removeprefix(os.getcwd() + os.sep)
-    is_temporary = path.startswith(tuple(os.path.join(tempfile.gettempdir(), name) for name in _TEMPORARY))
+    is_temporary = path.startswith(tuple(os.path.join(tempfile.gettempdir(), name) for name in _TEMPORARY_PREFIXES))
     return is_temporary or any(part.startswith(".") for part in path.split(os.sep))

@@ -18,49 +18,53 @@ from typing import IO, Any
 from paceline.core.process.user_traceback import is_paceline_file
 
 _MAX_FILES = 100
-_OWN_DIRECTORY, _PYTHON_DIRECTORY = (os.path.dirname(file) + os.sep for file in (__file__, os.__file__))
-_WRAPPERS = tuple(f"{_OWN_DIRECTORY}{name}.py" for name in ("log_files", "made_folders", "write_protection"))
+_THIS_DIRECTORY, _STDLIB_DIRECTORY = (os.path.dirname(file) + os.sep for file in (__file__, os.__file__))
+_PATCHING_MODULE_FILES = tuple(
+    f"{_THIS_DIRECTORY}{name}.py" for name in ("log_files", "created_directories", "write_protection")
+)
 
 
-class LogFiles:
-    """Replaces ``open`` in this process. ``divert(path)`` returns a descriptor to write to instead of a file, or None
-    to open the file itself."""
+class LogFileTracker:
+    """Replaces ``open`` in this process. ``redirect_write(path)`` returns a descriptor to write to instead of a file,
+    or None to open the file itself."""
 
     def __init__(self) -> None:
-        self.divert: Callable[[str], int | None] = lambda _: None
-        self._appended = set[str]()
-        self._open = weakref.WeakKeyDictionary[IO[Any], str]()
+        self.redirect_write: Callable[[str], int | None] = lambda _: None
+        self._appended_paths = set[str]()
+        self._paths_by_open_file = weakref.WeakKeyDictionary[IO[Any], str]()
         for file in gc.get_objects():
             if type(file) in (io.TextIOWrapper, io.BufferedWriter) and not file.closed and file.writable():
                 name = getattr(file, "name", None)
                 if isinstance(name, str | os.PathLike) and os.path.isfile(name):
-                    self._note(file, os.path.abspath(name), "a")
-        self._usual_open = builtins.open
-        builtins.open = io.open = update_wrapper(_Open(self._open_and_note), builtins.open, ("__name__", "__doc__"))
+                    self._track_file(file, os.path.abspath(name), "a")
+        self._original_open = builtins.open
+        builtins.open = io.open = update_wrapper(
+            _PatchedOpen(self._open_and_track), builtins.open, ("__name__", "__doc__")
+        )
 
-    def _open_and_note(self, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
+    def _open_and_track(self, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         is_written = isinstance(mode, str) and not {*"wax"}.isdisjoint(mode) and isinstance(file, str | os.PathLike)
         if not is_written or kwargs.get("opener") or len(args) > 5 or not is_called_by_script():
-            return self._usual_open(file, mode, *args, **kwargs)
+            return self._original_open(file, mode, *args, **kwargs)
         path = os.path.abspath(os.fsdecode(file))
-        if (descriptor := self.divert(path)) is not None:
+        if (descriptor := self.redirect_write(path)) is not None:
             kwargs["opener"] = lambda *_: descriptor
-        opened = self._usual_open(file, mode, *args, **kwargs)
-        self._note(opened, path, mode)
+        opened = self._original_open(file, mode, *args, **kwargs)
+        self._track_file(opened, path, mode)
         return opened
 
-    def _note(self, file: IO[Any], path: str, mode: str) -> None:
+    def _track_file(self, file: IO[Any], path: str, mode: str) -> None:
         with suppress(TypeError):  # another replacement of ``open`` has returned what cannot be referred to weakly
-            self._open[file] = path
-        if "a" in mode and len(self._appended) < _MAX_FILES:
-            self._appended.add(path)
+            self._paths_by_open_file[file] = path
+        if "a" in mode and len(self._appended_paths) < _MAX_FILES:
+            self._appended_paths.add(path)
 
     def open_files(self) -> list[tuple[IO[Any], str]]:
-        return [(file, path) for file, path in list(self._open.items()) if not file.closed]
+        return [(file, path) for file, path in list(self._paths_by_open_file.items()) if not file.closed]
 
-    def inherit(self, paths: list[str]) -> None:
+    def inherit_logs(self, paths: list[str]) -> None:
         """Adds the logs of the process that this one replaces."""
-        self._appended.update(paths)
+        self._appended_paths.update(paths)
 
     def flush(self) -> None:
         """Writes out what the open files have buffered, which a kill would lose."""
@@ -68,19 +72,19 @@ class LogFiles:
             with suppress(OSError, ValueError):  # the disk is full, or another thread has closed the file
                 file.flush()
 
-    def flushed_sizes(self) -> dict[str, int]:
+    def flush_and_get_sizes(self) -> dict[str, int]:
         """Returns each log's size in bytes."""
         self.flush()
-        paths = self._appended | {path for _, path in self.open_files()[:_MAX_FILES]}
-        return {path: size for path in paths if (size := size_of(path)) is not None and path.isprintable()}
+        paths = self._appended_paths | {path for _, path in self.open_files()[:_MAX_FILES]}
+        return {path: size for path in paths if (size := regular_file_size(path)) is not None and path.isprintable()}
 
 
-class _Open(partial[Any]):
+class _PatchedOpen(partial[Any]):
     """Like the built-in ``open``, this does not become a method in a class, and is sent to other processes by name."""
 
     __module__ = "builtins"
 
-    def __get__(self, *_: Any) -> _Open:
+    def __get__(self, *_: Any) -> _PatchedOpen:
         return self
 
     def __reduce__(self) -> str:
@@ -92,14 +96,14 @@ def is_called_by_script() -> bool:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         file = frame.f_code.co_filename
-        is_pythons = file.startswith(("<frozen", _PYTHON_DIRECTORY)) and f"-packages{os.sep}" not in file
-        if not is_pythons and file not in _WRAPPERS:
+        is_stdlib = file.startswith(("<frozen", _STDLIB_DIRECTORY)) and f"-packages{os.sep}" not in file
+        if not is_stdlib and file not in _PATCHING_MODULE_FILES:
             return not is_paceline_file(file)
         frame = frame.f_back
     return True
 
 
-def size_of(path: str) -> int | None:
+def regular_file_size(path: str) -> int | None:
     """Returns None unless ``path`` is a regular file."""
     try:
         status = os.stat(path)

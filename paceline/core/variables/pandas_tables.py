@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.variables.checksums import SCALARS, checksum
+from paceline.core.variables.checksums import SCALAR_TYPES, sampled_checksum
 
-_COMPARED_CELLS = 4096  # a larger table is compared by a sample
-_SAMPLED_ROWS = _SAMPLED_COLUMNS = 24
-_SAVED_CELLS = 100_000
+_MAX_COMPARED_CELLS = 4096  # a larger table is compared by a sample
+_NUM_SAMPLED_ROWS = _NUM_SAMPLED_COLUMNS = 24
+_MAX_SAVED_CELLS = 100_000
 _PLAIN_DTYPES = ("bool", "int", "uint", "float", "object", "str")
 
 
@@ -23,22 +23,22 @@ def is_pandas_type(kind: type) -> bool:
 
 def pandas_checksum(table: Any) -> int:
     shape = table.shape
-    if table.size > _COMPARED_CELLS:
-        counts = zip(shape, (_SAMPLED_ROWS, _SAMPLED_COLUMNS), strict=False)
+    if table.size > _MAX_COMPARED_CELLS:
+        counts = zip(shape, (_NUM_SAMPLED_ROWS, _NUM_SAMPLED_COLUMNS), strict=False)
         for axis, (length, count) in enumerate(counts):
             table = table.take([*range(0, length, length // count + 1), length - 1], axis=axis)
     content = shape, [axis.tolist() for axis in table.axes], table.to_numpy(object).tolist()
-    return zlib.crc32(msgspec.msgpack.encode(content, enc_hook=checksum))
+    return zlib.crc32(msgspec.msgpack.encode(content, enc_hook=sampled_checksum))
 
 
 def encode_pandas(table: Any) -> bytes | None:
     """Returns None if the table is large, or has other labels or cells than numbers and texts."""
-    if table.size > _SAVED_CELLS:
+    if table.size > _MAX_SAVED_CELLS:
         return None
     columns = [table] if table.ndim == 1 else [column for _, column in table.items()]
     parts = [(part.tolist(), str(part.dtype), part.name) for part in (*table.axes, *columns)]
     for cells, dtype, name in parts:
-        if not (dtype.startswith(_PLAIN_DTYPES) and SCALARS.issuperset(map(type, (*cells, name)))):
+        if not (dtype.startswith(_PLAIN_DTYPES) and SCALAR_TYPES.issuperset(map(type, (*cells, name)))):
             return None
     return msgspec.msgpack.encode((parts[: table.ndim], parts[table.ndim :]))
 

@@ -23,89 +23,97 @@ from typing import Any
 import msgspec
 import torch
 
-from paceline.core.data.batch_sharder import BatchSharder, Count
+from paceline.core.data.batch_sharder import BatchSharder, CountSamplesFn
 from paceline.core.data.data_shard import DataShard
-from paceline.core.data.loader import deal
-from paceline.core.data.loader_iterator import LeaseCalls, LoaderCalls, WorkerLoader
-from paceline.core.memory.batch_bytes import decode, encode
-from paceline.core.memory.run_state import Aborted
+from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerLoader
+from paceline.core.data.loader_wrapper import make_sharder
+from paceline.core.memory.batch_serialization import decode_batch, encode_batch
+from paceline.core.memory.run_state import RunAbortedError
 from paceline.errors import ConfigError
 from paceline.system.socket_frames import receive_frame, send_frame
 
-_PEER = struct.Struct("3i")
-_PATIENCE_S = 60.0  # how long worker 0 waits for the other workers to connect
+_PEER_CREDENTIALS = struct.Struct("3i")
+_CONNECT_TIMEOUT_S = 60.0  # how long worker 0 waits for the other workers to connect
 
 
-class _Elsewhere:
+class _PeerLoaderCalls:
     """A stub that gives a loader another worker's epoch number, while worker 0 reads batches for that worker."""
 
-    now = 0
+    current_epoch = 0
 
     def epoch(self, loader: int) -> int:
-        return self.now
+        return self.current_epoch
 
-    def deal(self, loader: int) -> None: ...
+    def shard_assignment(self, loader: int) -> None: ...
 
-    def fetching(self) -> None: ...
+    def before_first_fetch(self) -> None: ...
 
-    def reads(self, loader: int, mark: int) -> None: ...
+    def report_fingerprint(self, loader: int, fingerprint: int) -> None: ...
 
 
-class Reader:
+class BatchDispatcher:
     """Reads batches in worker 0 for the other workers, in a thread for each, until they close their connections."""
 
     def __init__(
-        self, loader: Any, index: int, count: Count | None, part_of: Callable[[int], DataShard], *, seed: int
+        self,
+        loader: Any,
+        index: int,
+        count: CountSamplesFn | None,
+        shard_for_rank: Callable[[int], DataShard],
+        *,
+        seed: int,
     ) -> None:
         self._seed = seed
-        self.turn = threading.Lock()  # only one thread may read at a time, as data sets need not be thread-safe
-        self.orders: dict[int, Any] = {}
+        self.read_lock = threading.Lock()  # only one thread may read at a time, as data sets need not be thread-safe
+        self.sample_orders: dict[int, Any] = {}
         self._directory = Path(tempfile.mkdtemp(prefix="paceline-"))
         self._listener = socket.socket(socket.AF_UNIX)
-        self._listener.settimeout(_PATIENCE_S)
-        self.path = str(self._directory / "batches")
-        self._listener.bind(self.path)
+        self._listener.settimeout(_CONNECT_TIMEOUT_S)
+        self.socket_path = str(self._directory / "batches")
+        self._listener.bind(self.socket_path)
         self._listener.listen(256)
-        self._read: Callable[[int, Any], BatchSharder] = lambda rank, passes: deal(
-            loader, index, part_of(rank), passes, count, self.orders
+        self._make_sharder: Callable[[int, Any], BatchSharder] = lambda rank, loader_calls: make_sharder(
+            loader, index, shard_for_rank(rank), loader_calls, count, self.sample_orders
         )
         self._threads: list[threading.Thread] = []
 
-    def accept(self, leases: dict[int, LeaseCalls | None]) -> None:
+    def accept_workers(self, leases: dict[int, LeaseSource | None]) -> None:
         """Waits until the other workers have connected, and starts a thread for each.
 
         ``leases`` maps each of their ranks to its handle for claiming batches with ``--assign lease``, else to None.
         """
         for _ in leases:
             connection, _ = self._listener.accept()
-            _, user, _ = _PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+            _, user, _ = _PEER_CREDENTIALS.unpack(
+                connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+            )
             rank = int.from_bytes(connection.recv(4, socket.MSG_WAITALL), "little")
             assert user == os.getuid(), "another user asks for batches"
             assert rank in leases, "batches are asked for by no worker"
             args = (connection, rank, leases[rank])
-            thread = threading.Thread(target=self._serve, args=args, name=f"batches for {rank}", daemon=True)
+            thread = threading.Thread(target=self._serve_worker, args=args, name=f"batches for {rank}", daemon=True)
             self._threads.append(thread)
             thread.start()
         self._listener.close()
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    def in_turn(self, loader: Any) -> Any:
+    def with_read_lock(self, loader: Any) -> Any:
         """Makes worker 0's own loader read under the same lock as the threads that read for other workers."""
         sharder = loader._paceline
         # Disable access to the whole, unsharded loader: only worker 0 has it, and all workers must behave alike.
-        sharder.whole = None
-        batches = sharder.batches
+        sharder.original_loader = None
+        batches = sharder.iter_shard
 
-        def one_by_one(leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
-            given = batches(leases, skip)
+        def locked_batches(leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
+            iterator = batches(leases, skip)
             while True:
-                with self.turn:
-                    item = next(given, None)
+                with self.read_lock:
+                    item = next(iterator, None)
                 if item is None:
                     return
                 yield item
 
-        sharder.batches = one_by_one
+        sharder.iter_shard = locked_batches
         return loader
 
     def join(self) -> None:
@@ -113,42 +121,42 @@ class Reader:
         for thread in self._threads:
             thread.join()
 
-    def _serve(self, connection: socket.socket, rank: int, leases: Any) -> None:
-        passes = _Elsewhere()
+    def _serve_worker(self, connection: socket.socket, rank: int, leases: Any) -> None:
+        loader_calls = _PeerLoaderCalls()
         loader: Any = None
         batches: Iterator[tuple[Any, int]] = iter(())
         with connection:
-            while (question := _receive(connection)) is not None:
-                kind, epoch, leased = msgspec.msgpack.decode(question, type=tuple[str, int, bool])
+            while (request := _receive_message(connection)) is not None:
+                kind, epoch, leased = msgspec.msgpack.decode(request, type=tuple[str, int, bool])
                 try:
-                    with self.turn:
+                    with self.read_lock:
                         if loader is None:
-                            loader = self._read(rank, passes)
+                            loader = self._make_sharder(rank, loader_calls)
                             # Use a separate generator: worker 0's script uses the global RNG at the same time.
-                            loader.seeds = torch.Generator().manual_seed(self._seed + rank)
-                        passes.now = epoch
+                            loader.worker_seed_generator = torch.Generator().manual_seed(self._seed + rank)
+                        loader_calls.current_epoch = epoch
                         if kind == "length":
-                            answer: Any = len(loader)
+                            response: Any = len(loader)
                         elif kind == "dealt":
-                            answer = loader.dealt()
+                            response = loader.exact_length()
                         elif kind == "begin":
-                            batches = loader.batches(leases if leased else None)
-                            answer = True
+                            batches = loader.iter_shard(leases if leased else None)
+                            response = True
                         else:
-                            answer = next(batches, None)
-                    data = encode(answer)
+                            response = next(batches, None)
+                    data = encode_batch(response)
                 except Exception as error:  # noqa: BLE001  raised again in the other worker's script
-                    data = encode([type(error).__name__, str(error)])
-                if not _send(connection, data):
+                    data = encode_batch([type(error).__name__, str(error)])
+                if not _send_message(connection, data):
                     return
 
 
-class ServedBatches(WorkerLoader):
+class DispatchedLoader(WorkerLoader):
     """Iterates over this worker's batches of a loader, which worker 0 reads and sends."""
 
-    def __init__(self, source: Any, index: int, passes: LoaderCalls, path: str, rank: int) -> None:
-        super().__init__(index, passes)
-        self._source = source
+    def __init__(self, source: Any, index: int, loader_calls: LoaderHooks, path: str, rank: int) -> None:
+        super().__init__(index, loader_calls)
+        self._source_loader = source
         self._connection = socket.socket(socket.AF_UNIX)
         self._connection.connect(path)
         self._connection.sendall(rank.to_bytes(4, "little"))
@@ -156,32 +164,32 @@ class ServedBatches(WorkerLoader):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        return getattr(self._source, name)
+        return getattr(self._source_loader, name)
 
-    def usual_length(self) -> int:
-        return int(self._ask("length"))
+    def nominal_length(self) -> int:
+        return int(self._request("length"))
 
-    def dealt(self) -> int:
-        return int(self._ask("dealt"))
+    def exact_length(self) -> int:
+        return int(self._request("dealt"))
 
     def close(self) -> None:
         self._connection.close()
 
-    def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
-        self._ask("begin", leased=leases is not None)
-        self._passes.fetching()
-        while (item := self._ask("next")) is not None:
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
+        self._request("begin", leased=leases is not None)
+        self._epoch_tracker.before_fetch()
+        while (item := self._request("next")) is not None:
             if skip:
                 skip -= 1
             else:
                 yield item
 
-    def _ask(self, kind: str, *, leased: bool = False) -> Any:
-        question = msgspec.msgpack.encode((kind, self._passes.epoch(self._index), leased))
-        answer = _receive(self._connection) if _send(self._connection, question) else None
-        if answer is None:
-            raise Aborted("worker 0, which reads the data for this worker, has ended")
-        match decode(answer):
+    def _request(self, kind: str, *, leased: bool = False) -> Any:
+        request = msgspec.msgpack.encode((kind, self._epoch_tracker.current_epoch(self._loader_id), leased))
+        response = _receive_message(self._connection) if _send_message(self._connection, request) else None
+        if response is None:
+            raise RunAbortedError("worker 0, which reads the data for this worker, has ended")
+        match decode_batch(response):
             case ["TypeError", str(text)]:
                 raise TypeError(text)
             case [str(kind), str(text)]:
@@ -193,7 +201,7 @@ class ServedBatches(WorkerLoader):
                 return other
 
 
-def _send(connection: socket.socket, data: bytes) -> bool:
+def _send_message(connection: socket.socket, data: bytes) -> bool:
     try:
         send_frame(connection, data)
     except ConnectionError:
@@ -201,7 +209,7 @@ def _send(connection: socket.socket, data: bytes) -> bool:
     return True
 
 
-def _receive(connection: socket.socket) -> bytearray | None:
+def _receive_message(connection: socket.socket) -> bytearray | None:
     """Returns a message, or None if the connection was closed."""
     try:
         return receive_frame(connection)

@@ -5,25 +5,31 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from paceline.core.data.loader import Count, share
-from paceline.core.data.loader_iterator import LoaderCalls
-from paceline.core.worker.batch_dispatcher import Reader, ServedBatches
+from paceline.core.data.loader_iterator import LoaderHooks
+from paceline.core.data.loader_wrapper import CountSamplesFn, wrap_loader
+from paceline.core.worker.batch_dispatcher import BatchDispatcher, DispatchedLoader
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.runtime import WorkerRuntime
 
 
-def share_served(runtime: WorkerRuntime, loader: Any, index: int, passes: LoaderCalls, count: Count | None) -> Any:
-    """Returns a loader that yields this worker's share of the batches. All workers must call this together."""
+def wrap_dispatched_loader(
+    runtime: WorkerRuntime, loader: Any, index: int, loader_calls: LoaderHooks, count: CountSamplesFn | None
+) -> Any:
+    """Returns a loader that yields this worker's shard of the batches. All workers must call this together."""
     assert isinstance(runtime, LocalRuntime), "--data served is for one machine"
-    what = f"the batches of loader {index}"
+    description = f"the batches of loader {index}"
     if runtime.rank:
-        _, path = runtime.collectives.ask("served", b"", 1, what)
-        served = ServedBatches(loader, index, passes, path.decode(), runtime.rank)
-        runtime.closing.callback(served.close)
-        return served
-    reader = Reader(loader, index, count, lambda rank: replace(runtime.data_shard, rank=rank), seed=runtime.job.seed)
-    runtime.collectives.ask("served", reader.path.encode(), 1, what)
+        _, path = runtime.collectives.allocate_shared("served", b"", 1, description)
+        dispatched = DispatchedLoader(loader, index, loader_calls, path.decode(), runtime.rank)
+        runtime.exit_stack.callback(dispatched.close)
+        return dispatched
+    dispatcher = BatchDispatcher(
+        loader, index, count, lambda rank: replace(runtime.data_shard, rank=rank), seed=runtime.job.seed
+    )
+    runtime.collectives.allocate_shared("served", dispatcher.socket_path.encode(), 1, description)
     leases = runtime.leases.get(index)
-    reader.accept({w: leases.for_worker(w) if leases else None for w in range(1, runtime.job.workers)})
-    runtime.closing.callback(reader.join)
-    return reader.in_turn(share(loader, index, runtime.data_shard, passes, count, reader.orders))
+    dispatcher.accept_workers({w: leases.for_worker(w) if leases else None for w in range(1, runtime.job.workers)})
+    runtime.exit_stack.callback(dispatcher.join)
+    return dispatcher.with_read_lock(
+        wrap_loader(loader, index, runtime.data_shard, loader_calls, count, dispatcher.sample_orders)
+    )

@@ -1,6 +1,6 @@
 """Implements the parts of ``paceline.Embedding`` that must run on the coordinator's host.
 
-These calls share the addresses of the row servers (the processes that hold the embedding rows), and read which
+These calls share the addresses of the embedding servers (the processes that hold the embedding rows), and read which
 optimizer steps these servers must still apply. ``extensions/embeddings/servers/worker_tables.py`` is the script's side.
 """
 
@@ -14,52 +14,52 @@ from contextlib import suppress
 from typing import Protocol
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.recent_steps import recent_steps
-from paceline.core.memory.run_state import Aborted
-from paceline.core.process.context import Context
-from paceline.core.process.entrypoint import ROWS
+from paceline.core.exchange.recent_steps import read_recent_steps
+from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.process.entrypoint import EMBEDDINGS_DIRECTORY
+from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError, HostError
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import RecentSteps
 
-_NAME = re.compile(r"[a-z]{1,20}(-[0-9]{1,6})?")
-_VALUE_BYTES = 1 << 20
+_NAME_PATTERN = re.compile(r"[a-z]{1,20}(-[0-9]{1,6})?")
+_MAX_VALUE_BYTES = 1 << 20
 
 
-class RowCalls(Protocol):
-    """What a worker needs from the run to use embedding tables that are kept on separate servers (row servers)."""
+class EmbeddingCalls(Protocol):
+    """What a worker needs from the run to use embedding tables that are kept on embedding servers."""
 
-    def agree(self, name: str, value: bytes) -> bytes:
+    def set_if_absent(self, name: str, value: bytes) -> bytes:
         """Stores ``value`` under ``name`` unless a worker has stored one before, and returns the stored value.
 
         An empty ``value`` only reads. The result is empty if no value is stored yet.
         """
 
-    def follow_steps(self, index: int) -> int:
+    def subscribe_to_steps(self, index: int) -> int:
         """Registers that optimizer ``index`` trains embeddings. Returns how often this rank's process has died."""
 
-    def serve_rows(self, told: bytes) -> None:
-        """Sends the launcher the addresses and tables of the embedding servers, encoded in ``told``."""
+    def report_servers(self, encoded_tables: bytes) -> None:
+        """Sends the launcher the addresses and tables of the embedding servers, encoded in ``encoded_tables``."""
 
-    def new_steps(self, index: int) -> RecentSteps:
+    def take_new_steps(self, index: int) -> RecentSteps:
         """Returns the steps of optimizer ``index`` since the last call; embedding servers may not have applied them."""
 
 
-class RowRuntime(RowCalls):
-    def __init__(self, context: Context, dist_optimizers: Sequence[DistOptimizer]) -> None:
+class EmbeddingRuntime(EmbeddingCalls):
+    def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer]) -> None:
         self._context, self._dist_optimizers = context, dist_optimizers
-        # Index of an optimizer with embeddings -> last step that ``new_steps`` has returned.
-        self.followed = dict[int, int]()
+        # Index of an optimizer with embeddings -> last step that ``take_new_steps`` has returned.
+        self.last_reported_steps = dict[int, int]()
 
-    def agree(self, name: str, value: bytes) -> bytes:
-        if not _NAME.fullmatch(name) or len(value) > _VALUE_BYTES:
+    def set_if_absent(self, name: str, value: bytes) -> bytes:
+        if not _NAME_PATTERN.fullmatch(name) or len(value) > _MAX_VALUE_BYTES:
             raise ConfigError(f"received {len(value)} bytes for {name[:50]!r}, which row servers have no use for")
-        if self._context.run_state.abort:
-            raise Aborted("the run is being stopped")
-        path = self._context.directory / ROWS / name
+        if self._context.run_state.is_aborting:
+            raise RunAbortedError("the run is being stopped")
+        path = self._context.directory / EMBEDDINGS_DIRECTORY / name
         try:
             if value and not path.exists():
-                path.parent.mkdir(mode=0o700, exist_ok=True)  # owner only: the folder holds the servers' secret key
+                path.parent.mkdir(mode=0o700, exist_ok=True)  # owner only: the directory holds the servers' secret key
                 with tempfile.NamedTemporaryFile(dir=path.parent, buffering=0) as file, suppress(FileExistsError):
                     file.write(value)
                     os.link(file.name, path)
@@ -67,16 +67,16 @@ class RowRuntime(RowCalls):
         except OSError as error:
             raise HostError(f"cannot write to {path.parent}: {error.strerror}", fix="--run-dir DIR") from None
 
-    def follow_steps(self, index: int) -> int:
+    def subscribe_to_steps(self, index: int) -> int:
         if index >= len(self._dist_optimizers):
             raise ConfigError(f"worker {self._context.rank} named exchange {index}, which does not exist")
-        self.followed.setdefault(index, 0)
-        return self._context.run_state.deaths[self._context.rank]
+        self.last_reported_steps.setdefault(index, 0)
+        return self._context.run_state.num_deaths[self._context.rank]
 
-    def serve_rows(self, told: bytes) -> None:
-        self._context.channel.send(messages.RowServers(told))
+    def report_servers(self, encoded_tables: bytes) -> None:
+        self._context.channel.send(messages.EmbeddingServersStarted(encoded_tables))
 
-    def new_steps(self, index: int) -> RecentSteps:
-        recent = recent_steps(self._dist_optimizers[index], self.followed[index])
-        self.followed[index] = recent.number
+    def take_new_steps(self, index: int) -> RecentSteps:
+        recent = read_recent_steps(self._dist_optimizers[index], self.last_reported_steps[index])
+        self.last_reported_steps[index] = recent.latest_step
         return recent

@@ -1,6 +1,6 @@
 """Protects files that several workers write at the same time.
 
-All workers run the same script. If all write the same file, they damage it; if all create the same folder, only the
+All workers run the same script. If all write the same file, they damage it; if all create the same directory, only the
 first succeeds. So each worker reports to the launcher what it writes. ``torch.save`` replaces files atomically, since
 many scripts save the best weights on every worker to one file, and load it at the end.
 """
@@ -19,37 +19,37 @@ from typing import Any
 
 import torch
 
-from paceline.core.memory.channel import Closed
-from paceline.core.process.context import Context
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.process.process_context import ProcessContext
 from paceline.protocol import messages
 
-_MOST = 100  # report at most this many files and folders
+_MAX_REPORTED_PATHS = 100
 
 
-def share_files(context: Context) -> None:
-    if context.job.places > 1:
-        save_whole_files()
-        sys.addaudithook(Writing(context).hear)
+def guard_file_writes(context: ProcessContext) -> None:
+    if context.job.worker_limit > 1:
+        make_torch_save_atomic()
+        sys.addaudithook(FileWriteTracker(context).on_audit_event)
 
 
-class Writing:
-    """Reports to the launcher what a script writes in the current folder and the run's directory. Ignores hidden files,
-    which libraries write, and files of ``torch.save``, which are replaced atomically."""
+class FileWriteTracker:
+    """Reports to the launcher what a script writes in the current directory and the run's directory. Ignores hidden
+    files, which libraries write, and files of ``torch.save``, which are replaced atomically."""
 
-    def __init__(self, context: Context) -> None:
-        self._context, self._pid, self._told = context, os.getpid(), set[str]()
+    def __init__(self, context: ProcessContext) -> None:
+        self._context, self._pid, self._reported_paths = context, os.getpid(), set[str]()
 
-    def hear(self, event: str, args: tuple[Any, ...]) -> None:
-        """An audit hook (``sys.addaudithook``), called before the file is opened or the folder created."""
+    def on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
+        """An audit hook (``sys.addaudithook``), called before the file is opened or the directory created."""
         if event == "open" and isinstance(args[1], str) and not {*"wax+"}.isdisjoint(args[1]):
-            # ``tempfile`` also calls ``open`` on folders; ignore those calls.
+            # ``tempfile`` also calls ``open`` on directories; ignore those calls.
             if not (isinstance(args[0], str | os.PathLike) and os.path.isdir(args[0])):
-                self._writes(args[0])
+                self._report_write(args[0])
         elif event == "os.mkdir":
-            self._writes(args[0], is_directory=True)
+            self._report_write(args[0], is_directory=True)
 
-    def _writes(self, file: object, *, is_directory: bool = False) -> None:
-        if not isinstance(file, str | os.PathLike) or len(self._told) >= _MOST:
+    def _report_write(self, file: object, *, is_directory: bool = False) -> None:
+        if not isinstance(file, str | os.PathLike) or len(self._reported_paths) >= _MAX_REPORTED_PATHS:
             return
         # Only the main thread of the worker's own process may send messages to the launcher.
         if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
@@ -57,46 +57,46 @@ class Writing:
         path = os.path.abspath(file)
         directory = next((f for f in (os.getcwd(), str(self._context.directory)) if path.startswith(f + os.sep)), None)
         if (
-            path in self._told
+            path in self._reported_paths
             or directory is None
             or any(p.startswith(".") for p in Path(path).relative_to(directory).parts)
         ):
             return
-        self._told.add(path)
-        with suppress(Closed):
+        self._reported_paths.add(path)
+        with suppress(ChannelClosedError):
             self._context.channel.send(
-                messages.Writes(path, is_new=not os.path.exists(path), is_directory=is_directory)
+                messages.FileWriteStarted(path, is_new=not os.path.exists(path), is_directory=is_directory)
             )
 
 
-def save_whole_files() -> None:
+def make_torch_save_atomic() -> None:
     """Makes ``torch.save`` replace files atomically in this process. A worker that is killed while saving leaves a
-    hidden folder beside the file."""
+    hidden directory beside the file."""
     save = torch.save  # noqa: TID251  # the script's own
 
     @wraps(save)
-    def save_whole(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
+    def save_atomically(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         path = os.path.realpath(f) if isinstance(f, str | os.PathLike) else ""
-        directory = _directory_beside(path) if path else None
+        directory = _make_sibling_temp_dir(path) if path else None
         if directory is None:
             save(obj, f, *args, **kwargs)
             return
         try:
             # Keep the file's name: torch.save records it inside the file.
-            written = os.path.join(directory, os.path.basename(path))
-            save(obj, written, *args, **kwargs)
+            temp_path = os.path.join(directory, os.path.basename(path))
+            save(obj, temp_path, *args, **kwargs)
             if os.path.exists(path):
-                shutil.copymode(path, written)
-            os.replace(written, path)
+                shutil.copymode(path, temp_path)
+            os.replace(temp_path, path)
         finally:
             shutil.rmtree(directory, ignore_errors=True)
 
-    torch.save = save_whole  # noqa: TID251
+    torch.save = save_atomically  # noqa: TID251
 
 
-def _directory_beside(path: str) -> str | None:
-    """Creates a hidden folder beside ``path``. Returns None if ``path`` cannot be replaced: a device, a read-only file,
-    or a file in a read-only folder."""
+def _make_sibling_temp_dir(path: str) -> str | None:
+    """Creates a hidden directory beside ``path``. Returns None if ``path`` cannot be replaced: a device, a read-only
+    file, or a file in a read-only directory."""
     if os.path.exists(path) and not (os.path.isfile(path) and os.access(path, os.W_OK)):
         return None
     try:

@@ -13,36 +13,36 @@ from typing import Any
 import torch
 from torch import optim
 
-from paceline.core.advice.weight_load_check import Loading
+from paceline.core.advice.weight_load_check import WeightLoadCheck
+from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
 from paceline.core.checkpoint.script_state import ScriptState
-from paceline.core.checkpoint.snapshot import ResumeState
-from paceline.core.data.batch_sharder import batch_size_of
-from paceline.core.data.fingerprint import fingerprint
-from paceline.core.epochs.epoch_hashes import mark_of
-from paceline.core.epochs.leases import Leases
+from paceline.core.data.batch_sharder import loader_batch_size
+from paceline.core.data.fingerprint import fingerprint_of_loader
+from paceline.core.epochs.epoch_hashes import params_fingerprint
+from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.epochs.leases import size_bytes as leases_bytes
 from paceline.core.exchange import average_buffers as buffers
-from paceline.core.exchange.average_buffers import Buffers
+from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer, way_for
+from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer, backend_for_optimizer
 from paceline.core.exchange.store_optimizer import StoreOptimizer
-from paceline.core.memory.reduce_buffer import Numbers
-from paceline.core.params.flat_layout import tabulate
-from paceline.core.process.context import Context
+from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.params.flat_layout import build_layout
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps import determinism_errors, primary_optimizer
-from paceline.core.steps.call_site import waits_in
-from paceline.core.steps.collectives import Collectives, Fetch
-from paceline.core.steps.termination import FinalFile, Leave
-from paceline.core.worker.embedding_runtime import RowRuntime
+from paceline.core.steps.call_site import describe_blocking_call
+from paceline.core.steps.collectives import Collectives, FetchCallback
+from paceline.core.steps.termination import FinalWeightsWriter, WorkerExit
+from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.runtime_steps import RuntimeSteps
-from paceline.core.worker.scalar_allreduce import ReduceRequest, Sums
-from paceline.errors import warning
+from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
+from paceline.errors import format_warning
 from paceline.paces import Async
 from paceline.protocol import messages
-from paceline.protocol.sync_steps import LEFT
-from paceline.protocol.update_log import Entry
+from paceline.protocol.sync_steps import EXITED
+from paceline.protocol.update_log import LogEntry
 
-_ENDED_EARLY = warning(
+_ENDED_EARLY_WARNING = format_warning(
     "the script has ended while it repeated finished epochs, so the resumed run has trained nothing",
     why="it gets one batch in each of these epochs, and has perhaps stopped early by that batch's loss",
     fix="loss = run.mean(loss)   # returns the earlier results while epochs are repeated",
@@ -55,30 +55,34 @@ class LocalRuntime(RuntimeSteps):
     It implements the protocol ``WorkerRuntime`` (``runtime.py``), which documents the methods.
     """
 
-    has_ended = False
+    is_closed = False
 
     def __init__(
-        self, context: Context, keeper: ScriptState | None = None, script_waits_in: Callable[[], str] = waits_in
+        self,
+        context: ProcessContext,
+        script_state: ScriptState | None = None,
+        get_call_site: Callable[[], str] = describe_blocking_call,
     ) -> None:
         """Both optional arguments are for a proxy, whose script runs in another process.
 
-        ``keeper`` saves and restores the script's state; ``script_waits_in`` returns the line where the script waits.
+        ``script_state`` saves and restores the script's state; ``get_call_site`` returns the line where the script
+        waits.
         """
-        collectives = Collectives(context, before_call=self._before_collective, script_waits_in=script_waits_in)
-        super().__init__(context, keeper or ScriptState(), collectives)
-        self._loading = Loading(context)
+        collectives = Collectives(context, before_call=self._before_collective, get_call_site=get_call_site)
+        super().__init__(context, script_state or ScriptState(), collectives)
+        self._weight_load_check = WeightLoadCheck(context)
         # Callback that saves the trained weights when the last worker ends. It gets {id(parameter): newest value}.
-        self.leave: Callable[[dict[int, torch.Tensor]], None] | None = None
-        self.closing = ExitStack()  # what to close when this worker has left the run
-        self._sums: Sums | None = None
-        self.rows = RowRuntime(context, self.dist_optimizers)
-        self.saving.followed = self.rows.followed
+        self.save_final_weights: Callable[[dict[int, torch.Tensor]], None] | None = None
+        self.exit_stack = ExitStack()  # what to close when this worker has left the run
+        self._scalar_reducer: ScalarReducer | None = None
+        self.embedding_calls = EmbeddingRuntime(context, self.dist_optimizers)
+        self.checkpointer.embedding_reported_steps = self.embedding_calls.last_reported_steps
 
     @property
     def saved_setup(self) -> Any:
-        resumed = self.catching_up.resumed
-        own = None if resumed is None else resumed.own(self.rank, ())
-        return None if own is None else own[0].get("setup")
+        resumed = self.fast_forward.resume_state
+        worker_state = None if resumed is None else resumed.worker_state(self.rank, ())
+        return None if worker_state is None else worker_state[0].get("setup")
 
     # --- collective calls: all workers make them in the same order ---
 
@@ -86,158 +90,182 @@ class LocalRuntime(RuntimeSteps):
         self,
         optimizer: optim.Optimizer,
         names: dict[int, str],
-        with_rows: set[int],
+        sparse_param_ids: set[int],
         *,
-        share: bool = False,
+        use_shared_memory: bool = False,
         replaces: int | None = None,
-        mark: int | None = None,
-        fetch: Fetch | None = None,
+        fingerprint: int | None = None,
+        fetch: FetchCallback | None = None,
     ) -> DistOptimizer:
         """Wraps an optimizer, and shares its parameters and state with the other workers.
 
-        ``share``: no script uses these parameters, so they may be views of shared memory. If their values are on
-        another host, ``mark`` is their hash, and ``fetch`` copies them to this host.
+        ``use_shared_memory``: no script uses these parameters, so they may be views of shared memory. If their values
+        are on another host, ``fingerprint`` is their hash, and ``fetch`` copies them to this host.
         """
         if self.batch_gradients is not None and self.dist_optimizers and replaces is None:
-            raise determinism_errors.second_optimizer()
-        way = way_for(optimizer, with_rows, self.context, self._pace, self.collectives.count)
-        kind = ProcessGroupOptimizer if way.groups else DistOptimizer
-        dist_optimizer = kind(optimizer, names, with_rows, self.context, share=share, pace=self._pace, way=way)
+            raise determinism_errors.second_optimizer_error()
+        backend = backend_for_optimizer(
+            optimizer, sparse_param_ids, self.context, self._pace, self.collectives.count_distinct
+        )
+        optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
+        dist_optimizer = optimizer_class(
+            optimizer,
+            names,
+            sparse_param_ids,
+            self.context,
+            use_shared_views=use_shared_memory,
+            pace=self._pace,
+            reduce_backend=backend,
+        )
         index = len(self.dist_optimizers) if replaces is None else replaces
-        before = None if replaces is None else self.dist_optimizers[replaces]
-        if before is not None:
-            self.periods.close_period()  # share pending local steps first, or they are lost with the old memory
+        replaced = None if replaces is None else self.dist_optimizers[replaces]
+        if replaced is not None:
+            # Share pending local steps first, or they are lost with the old memory.
+            self.period_flusher.flush_local_steps()
 
-        def attached() -> None:
+        def on_attached() -> None:
             self.dist_optimizers[index : index + 1] = [dist_optimizer]
 
-        if index == 0 and replaces is None and not self.catching_up.joined:
+        if index == 0 and replaces is None and not self.fast_forward.has_joined:
             # A restarted script may have loaded its own checkpoint before ``run.wrap``. If so, the epochs before that
             # checkpoint are skipped.
-            self.passes.loads(mark_of(dist_optimizer.parameters) if mark is None else mark, state=bool(optimizer.state))
+            self.epoch_tracker.on_checkpoint_load(
+                params_fingerprint(dist_optimizer.parameters) if fingerprint is None else fingerprint,
+                has_optimizer_state=bool(optimizer.state),
+            )
         if index == 1 and replaces is None:
-            self._share_lead()
-        self.collectives.open(
+            self._share_primary_optimizer()
+        self.collectives.open_optimizer_memory(
             dist_optimizer,
-            partial(self._count_entry, dist_optimizer, index),
-            attached,
-            self._checkpoint,
+            partial(self._on_log_entry, dist_optimizer, index),
+            on_attached,
+            self._resume_state,
             index,
-            before,
+            replaced,
             fetch=fetch,
         )
         if replaces is None:
-            self.progress.weights.register_optimizer()
+            self.progress.sample_counter.register_optimizer()
         if self.batch_gradients is not None and replaces is None:
             # Releases any batch that a dead worker with this rank had claimed.
-            dist_optimizer.memory.claims.withdraw(self.rank)
+            dist_optimizer.memory.batch_claims.release_claim(self.rank)
         dist_optimizer.register_optimizers(self.dist_optimizers)
         return dist_optimizer
 
-    def _count_entry(self, dist_optimizer: DistOptimizer, index: int, entry: Entry) -> None:
+    def _on_log_entry(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:
         """Counts the samples and the loss of an asynchronous step, when the step is appended to the log of steps."""
         for member in entry.members:
-            self.settling.commit_position(member, dist_optimizer.memory.data_position(member))
-        if self.progress.lead.leads(index):
-            self.ending.account(entry)
+            self.reconciler.commit_position(member, dist_optimizer.memory.data_position(member))
+        if self.progress.primary_optimizer.is_primary(index):
+            self.termination.after_async_step(entry)
 
-    def _share_lead(self) -> None:
+    def _share_primary_optimizer(self) -> None:
         """Lets all workers agree on which optimizer's steps the run counts. Called when a second one is wrapped."""
-        resumed = self._checkpoint()
-        memory, _ = self.collectives.ask("leading", b"", primary_optimizer.SIZE_BYTES, "which optimizer leads")
-        before = None if resumed is None else resumed.state.get("leading")
-        if before is not None:
-            index, *numbers = before
-            before = index, *(number * self.progress.pushes_a_step for number in numbers)
-        self.progress.lead.share(memory, self.collectives.number, before)
+        resumed = self._resume_state()
+        memory, _ = self.collectives.allocate_shared(
+            "leading", b"", primary_optimizer.SIZE_BYTES, "which optimizer leads"
+        )
+        saved_counts = None if resumed is None else resumed.training_state.get("leading")
+        if saved_counts is not None:
+            index, *counts = saved_counts
+            saved_counts = index, *(count * self.progress.pushes_per_step for count in counts)
+        self.progress.primary_optimizer.attach_memory(memory, self.collectives.collective_id, saved_counts)
 
     def add_store(
-        self, optimizer: optim.Optimizer, names: dict[int, str], fetch: Fetch | None = None
+        self, optimizer: optim.Optimizer, names: dict[int, str], fetch: FetchCallback | None = None
     ) -> StoreOptimizer:
-        dist_optimizer = StoreOptimizer(optimizer, names, set(), self.context, share=True, pace=Async())
-        self.collectives.open(
+        dist_optimizer = StoreOptimizer(optimizer, names, set(), self.context, use_shared_views=True, pace=Async())
+        self.collectives.open_optimizer_memory(
             dist_optimizer, lambda entry: None, lambda: self.stores.append(dist_optimizer), fetch=fetch
         )
         return dist_optimizer
 
     def average_buffers(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
-        table = tabulate((name, 0, tensor) for name, tensor in tensors)
-        gradients, members = self.batch_gradients, self._run_state.workers
-        averaged, places = self._parking.buffers, buffers.by_place(table, members)
+        table = build_layout((name, 0, tensor) for name, tensor in tensors)
+        gradients, members = self.batch_gradients, self._run_state.max_workers
+        averaged, regions = self._epoch_barrier.model_buffers, buffers.per_worker_regions(table, members)
         if gradients is not None:
-            averaged, members, places = gradients.buffers, gradients.per_step + 1, ()
-        size = buffers.size_bytes(table, members)
-        memory, _ = self.collectives.ask("buffers", b"", size, f"{len(tensors)} buffers", places)
-        averaged.append(Buffers(memory, table, tensors, self.rank, members))
+            averaged, members, regions = gradients.model_buffers, gradients.batches_per_step + 1, ()
+        size = buffers.buffer_memory_bytes(table, members)
+        memory, _ = self.collectives.allocate_shared("buffers", b"", size, f"{len(tensors)} buffers", regions)
+        averaged.append(BufferAverager(memory, table, tensors, self.rank, members))
 
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
-        self.collectives.copy_from_first(tensors)
+        self.collectives.broadcast(tensors)
 
     def barrier(self) -> None:
         self.collectives.barrier()
 
     def add_loader(self, loader: Any) -> int:
-        return self.register_loader(fingerprint(loader), batch_size_of(loader))
+        return self.register_loader(fingerprint_of_loader(loader), loader_batch_size(loader))
 
-    def register_loader(self, mark: int, size: int) -> int:
-        """Registers a loader and returns its number. ``mark``: hash of its data. ``size``: batch size, 0 if unknown.
-        With ``--assign lease``, all workers must call this together."""
-        index = self.passes.add_loader(size)
-        self.data_shard = self.data_shard.cut_by(index, size)
-        before = self.data_shard.dealt_anew(index)
-        if before is not None:
-            self.passes.dealt_anew[index] = before
+    def register_loader(self, data_fingerprint: int, batch_size: int) -> int:
+        """Registers a loader and returns its number. ``data_fingerprint``: hash of its data. ``batch_size``: batch
+        size, 0 if unknown. With ``--assign lease``, all workers must call this together."""
+        index = self.epoch_tracker.add_loader(batch_size)
+        self.data_shard = self.data_shard.with_batch_size(index, batch_size)
+        trained_batches = self.data_shard.trained_at_old_batch_size(index)
+        if trained_batches is not None:
+            self.epoch_tracker.resharded_on_resume[index] = trained_batches
         self.progress.add_loader(index)
         if self.job.data == "shared":
-            self._channel.send(messages.DataFingerprint(index, mark))
+            self._channel.send(messages.DataFingerprint(index, data_fingerprint))
         if self.job.assign == "lease":
             self._share_leases(index)
         return index
 
     def _share_leases(self, loader: int) -> None:
-        workers = self._run_state.workers
-        memory, _ = self.collectives.ask("ledger", b"", leases_bytes(workers), f"the ledger of loader {loader}")
-        tell = partial(self.passes.tell_returned, loader)
-        leases = Leases(memory, self.collectives.number, self.context.lock, self.rank, workers, tell)
+        workers = self._run_state.max_workers
+        memory, _ = self.collectives.allocate_shared(
+            "ledger", b"", leases_bytes(workers), f"the ledger of loader {loader}"
+        )
+        on_returned = partial(self.epoch_tracker.publish_returned_batches, loader)
+        leases = WorkerLeases(
+            memory, self.collectives.collective_id, self.context.lock, self.rank, workers, on_returned
+        )
         self.leases[loader] = leases
-        resumed = self._checkpoint() if leases.is_new else None
-        if resumed is not None and loader < len(resumed.state["loaders"]):
-            lease_table = resumed.state["loaders"][loader]["ledger"]
-            if lease_table is not None and loader not in self.passes.dealt_anew:
-                leases.refill(*lease_table)
+        resumed = self._resume_state() if leases.is_unused else None
+        if resumed is not None and loader < len(resumed.training_state["loaders"]):
+            lease_table = resumed.training_state["loaders"][loader]["ledger"]
+            if lease_table is not None and loader not in self.epoch_tracker.resharded_on_resume:
+                leases.restore_from_checkpoint(*lease_table)
 
-    def _checkpoint(self) -> ResumeState | None:
+    def _resume_state(self) -> ResumeCheckpoint | None:
         """Returns the checkpoint that the run resumes from, or None if no worker needs it any more.
 
         The first worker that needs the checkpoint reads it. That may be a new worker, if the others have died. Once
         there is a later checkpoint, no worker needs this one.
         """
-        resumed, path = self.catching_up.resumed, self.context.resume
-        is_early = not self.catching_up.joined or self.saving.keeper.rest is not None
-        if resumed is None and path is not None and is_early and not self._run_state.checkpoint:
-            return ResumeState(path, self._pace)
+        resumed, path = self.fast_forward.resume_state, self.context.resume_checkpoint
+        is_early = not self.fast_forward.has_joined or self.checkpointer.script_state.deferred_load is not None
+        if resumed is None and path is not None and is_early and not self._run_state.checkpoint_step:
+            return ResumeCheckpoint(path, self._pace)
         return resumed
 
     def _before_collective(self) -> None:
-        if self.ending.departed:
-            raise Leave
-        self.passes.finish_broken_loops()
-        self.passes.meet_left()
-        resumed = self.catching_up.resumed
-        has_more_to_wrap = resumed is not None and 0 < len(self.dist_optimizers) < len(resumed.state["exchanges"])
-        if self.catching_up.is_through and not has_more_to_wrap:  # the replay is over: joins the run before this call
-            self._membership.join(self.passes.count)
-            self.catching_up.restore_once()
-        if not self.passes.count:
-            self.periods.close_period()  # averages local steps now: without loaders, there is no end of an epoch
-        self.progress.lead.reset_lead()
+        if self.termination.has_left_run:
+            raise WorkerExit
+        self.epoch_tracker.finish_broken_loops()
+        self.epoch_tracker.wait_at_pending_barriers()
+        resumed = self.fast_forward.resume_state
+        has_more_to_wrap = resumed is not None and 0 < len(self.dist_optimizers) < len(
+            resumed.training_state["exchanges"]
+        )
+        # The replay is over: joins the run before this call.
+        if self.fast_forward.is_replay_finished and not has_more_to_wrap:
+            self._membership.join(self.epoch_tracker.num_loaders)
+            self.fast_forward.restore_if_pending()
+        if not self.epoch_tracker.num_loaders:
+            # Averages local steps now: without loaders, there is no end of an epoch.
+            self.period_flusher.flush_local_steps()
+        self.progress.primary_optimizer.reset_choice()
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.mark_idle()
 
-    def all_reduce_sum(self, reduce_request: ReduceRequest) -> Numbers:
-        self.progress.summed_at = self.progress.batches
-        self._sums = self._sums or Sums(self)
-        return self._sums.meet(reduce_request)
+    def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
+        self.progress.last_reduce_batch = self.progress.num_batches
+        self._scalar_reducer = self._scalar_reducer or ScalarReducer(self)
+        return self._scalar_reducer.all_reduce(reduce_request)
 
     # --- what the script loads ---
 
@@ -245,64 +273,71 @@ class LocalRuntime(RuntimeSteps):
         """Does nothing: the values before the load need no backup, since shared memory still has them."""
 
     def after_load(self, index: int) -> None:
-        self._load(self.dist_optimizers[index], state=False)
+        self._handle_load(self.dist_optimizers[index], is_optimizer_state=False)
 
-    def loaded_state(self, index: int) -> None:
-        self._load(self.dist_optimizers[index], state=True)
+    def after_state_load(self, index: int) -> None:
+        self._handle_load(self.dist_optimizers[index], is_optimizer_state=True)
 
-    def _load(self, dist_optimizer: DistOptimizer, *, state: bool) -> None:
-        if not self.catching_up.joined and not self.passes.has_begun and dist_optimizer.step:
-            first = not state and dist_optimizer is self.dist_optimizers[0]
-            self.passes.loads(mark_of(dist_optimizer.replica.loaded) if first else 0, state=state)
-            dist_optimizer.loads.keep_newest(state=state)
+    def _handle_load(self, dist_optimizer: DistOptimizer, *, is_optimizer_state: bool) -> None:
+        if not self.fast_forward.has_joined and not self.epoch_tracker.has_started and dist_optimizer.step:
+            first = not is_optimizer_state and dist_optimizer is self.dist_optimizers[0]
+            self.epoch_tracker.on_checkpoint_load(
+                params_fingerprint(dist_optimizer.replica.loaded_parameters) if first else 0,
+                has_optimizer_state=is_optimizer_state,
+            )
+            dist_optimizer.load_broadcaster.revert_load(is_optimizer_state=is_optimizer_state)
             return
-        if self.catching_up.is_repeating_changes:
-            dist_optimizer.loads.repeat(state=state)
+        if self.fast_forward.is_replaying_changes:
+            dist_optimizer.load_broadcaster.count_replayed_load(is_optimizer_state=is_optimizer_state)
             return
-        if self.catching_up.last is not None and dist_optimizer.loads.may_be_first(state=state):
+        if self.fast_forward.last_replayed_loader is not None and dist_optimizer.load_broadcaster.may_be_first_to_load(
+            is_optimizer_state=is_optimizer_state
+        ):
             self.is_participating()  # called for its effect: joins the run, and waits for workers still in the epoch
-        if not state:
-            self._loading.loaded(dist_optimizer)
-        dist_optimizer.loads.share_loaded(state=state)
+        if not is_optimizer_state:
+            self._weight_load_check.on_weights_loaded(dist_optimizer)
+        dist_optimizer.load_broadcaster.on_script_load(is_optimizer_state=is_optimizer_state)
 
     # --- the end ---
 
-    def set_output_file(self, weights: FinalFile) -> None:
-        self.leave = weights.save_weights
-        self.ending.final_file = weights
+    def set_output_file(self, weights: FinalWeightsWriter) -> None:
+        self.save_final_weights = weights.save_weights
+        self.termination.final_weights_writer = weights
         if self.finished:
-            weights.keep_buffers()
+            weights.snapshot_buffers()
 
     def flush_metrics(self) -> None:
-        self.progress.close_row()
+        self.progress.queue_step_metrics()
         self.progress.send_metrics()
 
     def finish(self) -> None:
-        is_resumed = self.catching_up.resumed is not None and not (self.finished or self._run_state.interrupt)
-        if is_resumed and self.rank == 0 and self.catching_up.is_behind:
-            self._channel.send(messages.UserNotice(_ENDED_EARLY))
-        self._tell_left_out(at_end=True)
+        is_resumed = self.fast_forward.resume_state is not None and not (
+            self.finished or self._run_state.is_interrupted
+        )
+        if is_resumed and self.rank == 0 and self.fast_forward.has_epochs_to_replay:
+            self._channel.send(messages.UserNotice(_ENDED_EARLY_WARNING))
+        self._warn_of_unwrapped(at_end=True)
         for dist_optimizer in self.dist_optimizers:
-            dist_optimizer.loads.share_parameters()
-        self.saving.at_step_boundary()
-        self.periods.close_period()  # averages the local steps taken since the last epoch
+            dist_optimizer.load_broadcaster.broadcast_pending_load()
+        self.checkpointer.save_if_due()
+        self.period_flusher.flush_local_steps()  # averages the local steps taken since the last epoch
         self.flush_metrics()
-        if self.recording is not None:
-            self.recording.write_trace()
-        if self.leave_run() and self.leave is not None and not self._run_state.interrupt:
+        if self.profiler is not None:
+            self.profiler.write_trace()
+        if self.leave_run() and self.save_final_weights is not None and not self._run_state.is_interrupted:
             for dist_optimizer in self.dist_optimizers:
                 with self.context.lock:
-                    dist_optimizer.pushing.fetch_values(parameters=True, state=False)
-            newest = {
+                    dist_optimizer.pusher.fetch_from_servers(parameters=True, state=False)
+            latest_values = {
                 id(parameter): values
                 for dist_optimizer in self.dist_optimizers
                 for parameter, (_, values) in zip(
-                    dist_optimizer.parameters, dist_optimizer.shared_values(), strict=True
+                    dist_optimizer.parameters, dist_optimizer.named_parameter_values(), strict=True
                 )
             }
-            self.leave(newest)
-        self.closing.close()
-        self._channel.send(messages.Finished())
+            self.save_final_weights(latest_values)
+        self.exit_stack.close()
+        self._channel.send(messages.ScriptFinished())
 
     def leave_run(self) -> bool:
         """Tells the other workers that this worker has left the run. Returns True if no worker is left."""
@@ -310,9 +345,10 @@ class LocalRuntime(RuntimeSteps):
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.prepare_to_leave()
         with self.context.lock:
-            self.settling.leave(self.rank)
+            self.reconciler.remove_worker(self.rank)
             is_last = all(
-                run_state.gone[worker] == LEFT or run_state.given_up[worker] for worker in range(run_state.width)
+                run_state.worker_state[worker] == EXITED or run_state.permanently_lost[worker]
+                for worker in range(run_state.rank_limit)
             )
-        self.context.notify()
+        self.context.notify_waiters()
         return is_last

@@ -1,7 +1,7 @@
 """Defines ``WorkerRuntime``, a worker's connection to the run: all calls that involve other workers or the launcher.
 
 ``Worker`` (``worker.py``) handles the user's script and calls its ``WorkerRuntime``. A ``LocalRuntime``
-(``local_runtime.py``) uses the run's shared memory. On a machine without that memory, a ``RemoteRuntime``
+(``local_runtime.py``) uses the run's shared memory. On a host without that memory, a ``RemoteRuntime``
 (``hosts/remote/remote_runtime.py``) forwards each call to a ``LocalRuntime`` in a proxy process on the coordinator's
 host.
 """
@@ -22,9 +22,9 @@ from paceline.core.data.data_shard import DataShard
 from paceline.core.epochs.script_loops import LoopState
 from paceline.core.epochs.stored_variables import VariableCalls
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.memory.reduce_buffer import Numbers
-from paceline.core.steps.termination import FinalFile
-from paceline.core.worker.embedding_runtime import RowCalls
+from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.steps.termination import FinalWeightsWriter
+from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.loop_calls import LoopCalls
@@ -36,10 +36,10 @@ class SharedTensors(Protocol):
     def push(self) -> None:
         """Sends the tensors' gradients, after waiting until this worker's previous ones are applied."""
 
-    def pull(self, place: int) -> None:
-        """Copies the newest shared value of the tensor with index ``place`` into the script's tensor."""
+    def pull(self, index: int) -> None:
+        """Copies the latest shared value of the tensor with index ``index`` into the script's tensor."""
 
-    def await_applied(self) -> None:
+    def wait_until_applied(self) -> None:
         """Waits until this worker's last gradients are applied."""
 
 
@@ -52,33 +52,31 @@ class WorkerRuntime(Protocol):
     rank: int
     job: Job
     directory: Path
-    keeper: ScriptState  # saves and restores the script's own state
+    script_state: ScriptState  # saves and restores the script's own state
     # Warns of models, optimizers and loaders that the script has not passed to run.wrap.
-    left_out: UnwrappedCheck | None
+    unwrapped_check: UnwrappedCheck | None
 
     @property
     def saved_setup(self) -> Any:
-        """What the checkpoint from which this worker resumes has of ``ScriptSetup.state()``; else None."""
+        """What the checkpoint from which this worker resumes has of ``ResumeSetupChecker.state_dict()``; else None."""
 
     @property
-    def dist_optimizers(self) -> Sequence[DistOptimizerBase]:
-        """The wrapped optimizers."""
+    def dist_optimizers(self) -> Sequence[DistOptimizerBase]: ...
 
     @property
     def loop_calls(self) -> LoopCalls: ...
 
     @property
-    def decided(self) -> LoopState: ...
+    def loop_state(self) -> LoopState: ...
 
     @property
-    def data_shard(self) -> DataShard:
-        """Describes which shard of the data this worker reads."""
+    def data_shard(self) -> DataShard: ...
 
     @property
     def variable_calls(self) -> VariableCalls: ...
 
     @property
-    def rows(self) -> RowCalls: ...
+    def embedding_calls(self) -> EmbeddingCalls: ...
 
     # --- state of the run ---
 
@@ -112,12 +110,18 @@ class WorkerRuntime(Protocol):
     # --- collectives: all workers make these calls in the same order ---
 
     def register_optimizer(
-        self, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], *, replaces: int | None = None
+        self,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        sparse_param_ids: set[int],
+        *,
+        replaces: int | None = None,
     ) -> DistOptimizerBase:
         """Shares an optimizer's parameters and state. Raises ConfigError, HostError.
 
-        ``names``: ``id`` of a parameter -> its name. ``with_rows``: ``id`` of each parameter with sparse gradients.
-        ``replaces``: number of the wrapped optimizer that this one replaces, and whose step count it continues.
+        ``names``: ``id`` of a parameter -> its name. ``sparse_param_ids``: ``id`` of each parameter with sparse
+        gradients. ``replaces``: number of the wrapped optimizer that this one replaces, and whose step count it
+        continues.
         """
 
     def add_store(self, optimizer: optim.Optimizer, names: dict[int, str]) -> SharedTensors:
@@ -134,7 +138,7 @@ class WorkerRuntime(Protocol):
 
     def barrier(self) -> None: ...
 
-    def all_reduce_sum(self, reduce_request: ReduceRequest) -> Numbers:
+    def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
         """Returns the sum over all workers of the values that the script has passed to ``run.sum`` or ``run.mean``."""
 
     # --- steps ---
@@ -145,28 +149,30 @@ class WorkerRuntime(Protocol):
     def may_step(self, index: int) -> bool:
         """Called before each step. Returns False if training is over, or the script replays finished epochs."""
 
-    def step_optimizer(self, index: int, *, void: bool) -> bool:
+    def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
         """Takes one step of an optimizer, together with other workers as ``--pace`` says, and copies the new parameters
-        to the script's. Returns True if this worker's gradient was applied. ``void``: takes part without a gradient."""
+        to the script's. Returns True if this worker's gradient was applied. ``skip_gradient``: takes part without a
+        gradient."""
 
-    def norm(self, index: int, chosen: bytes, order: float) -> float:
-        """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
+    def grad_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+        """Returns the norm of the averaged gradient. ``param_mask`` has a byte per parameter: 1 to include it."""
 
-    # --- ``--batches-per-step``: once ``store_batch`` returns None, call ``norm`` and ``step_optimizer`` ---
+    # --- ``--batches-per-step``: once ``store_batch_gradient`` returns None, call ``grad_norm`` and ``step_optimizer``
+    # ---
 
-    def claim_batch(self, count: int, reads_ahead: bool) -> BatchClaim:
-        """Claims this worker's first batch of the next step, which consists of ``count`` batches.
+    def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
+        """Claims this worker's first batch of the next step, which consists of ``num_batches`` batches.
 
-        ``reads_ahead``: the worker prefetches data, so it should get only the batches that it has planned to read.
+        ``prefetches``: the worker prefetches data, so it should get only the batches that it has planned to read.
         """
 
-    def store_batch(self, *, void: bool) -> BatchClaim | None:
+    def store_batch_gradient(self, *, skip_gradient: bool) -> BatchClaim | None:
         """Stores the gradient of the batch that this worker has claimed, and returns its next batch of the step.
 
         Blocks until there is such a batch. Returns None once the step has the gradients of all its batches.
         """
 
-    def scale_step(self, factor: float) -> None:
+    def set_clip_coef(self, clip_coef: float) -> None:
         """Records that the script has clipped the step's gradient by this factor."""
 
     def release_claim(self) -> None:
@@ -180,7 +186,7 @@ class WorkerRuntime(Protocol):
     def after_load(self, index: int) -> None:
         """Sends the parameters that the script has loaded to all workers."""
 
-    def loaded_state(self, index: int) -> None:
+    def after_state_load(self, index: int) -> None:
         """Sends the state that the script has loaded into this optimizer to all workers."""
 
     # --- reports ---
@@ -195,21 +201,22 @@ class WorkerRuntime(Protocol):
         """Records a ``zero_grad`` without a step. ``current_batch``: it has also cleared the current batch's
         gradient."""
 
-    def report_gradient_fingerprint(self, mark: int) -> None:
+    def report_gradient_fingerprint(self, fingerprint: int) -> None:
         """Reports a hash of this worker's first gradients. The launcher warns if two workers have the same."""
 
-    def orders_rows(self, column: str, rows: int, order: int) -> None:
-        """Reports hashes of a column of the data. The launcher warns if two workers differ only in the ``order``."""
+    def report_row_order(self, column: str, row_set_hash: int, order_hash: int) -> None:
+        """Reports hashes of a column of the data. The launcher warns if two workers differ only in the
+        ``order_hash``."""
 
     def report_batch_norm(self) -> None:
         """Reports that the script's model has batch norm, to warn about it. Only called with ``--balance``."""
 
-    def check_left_out(self) -> None:
+    def check_unwrapped(self) -> None:
         """Before each batch, warns of models, optimizers and loaders that the script has not wrapped, if known."""
 
     # --- the end ---
 
-    def set_output_file(self, weights: FinalFile) -> None:
+    def set_output_file(self, weights: FinalWeightsWriter) -> None:
         """Registers the file for the trained weights (``--save-weights``), which the last worker saves when it ends.
 
         Calls ``weights.keep_buffers()`` when training ends, before the script's next batch; at once if training has
@@ -217,7 +224,7 @@ class WorkerRuntime(Protocol):
         """
 
     @property
-    def has_ended(self) -> bool:
+    def is_closed(self) -> bool:
         """True once this worker can no longer send reports to the launcher."""
 
     def flush_metrics(self) -> None:
@@ -233,25 +240,26 @@ class StepHooks:
     In this base class, the hooks do nothing.
     """
 
-    def parameters(self, index: int) -> list[nn.Parameter]:
+    def remote_parameters(self, index: int) -> list[nn.Parameter]:
         """Returns the parameters of optimizer ``index`` that are in other processes."""
         return []
 
-    def sharing_again(self, index: int, optimizer: optim.Optimizer) -> None:
+    def on_optimizer_rewrap(self, index: int, optimizer: optim.Optimizer) -> None:
         """Called when the script has changed which parameters an optimizer trains. Raises ConfigError."""
 
-    def measuring(self, index: int) -> None:
+    def before_grad_norm(self, index: int) -> None:
         """Called before the norm of optimizer ``index``'s averaged gradient is computed."""
 
-    def measured(self, index: int) -> None:
+    def after_grad_norm(self, index: int) -> None:
         """Called after a gradient norm was computed. ``WorkerRuntime.gradient_weights`` then says how much each worker
         counted."""
 
-    def loaded_state(self, index: int) -> None:
+    def after_state_load(self, index: int) -> None:
         """Called when the script has loaded or cleared the state of an optimizer."""
 
-    def send_gradients(self, index: int, *, void: bool) -> None:
-        """Called before each step, after gradient clipping. ``void``: the step does not use this worker's gradients."""
+    def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
+        """Called before each step, after gradient clipping. ``skip_gradient``: the step does not use this worker's
+        gradients."""
 
-    def follow_step(self, index: int, averaged: dict[int, float]) -> None:
-        """Called after each step. ``averaged``: worker -> weight of its gradient in the average."""
+    def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
+        """Called after each step. ``gradient_weights``: worker -> weight of its gradient in the average."""

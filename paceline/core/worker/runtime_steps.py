@@ -7,7 +7,7 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from paceline.core.advice.nonfinite_loss_check import LossWatch
+from paceline.core.advice.nonfinite_loss_check import NonfiniteLossCheck
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.data_shard import DataShard
@@ -17,57 +17,62 @@ from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_tracker import EpochTracker
 from paceline.core.epochs.membership import Membership
 from paceline.core.epochs.worker_components import WorkerComponents
-from paceline.core.exchange.shards import VOID
-from paceline.core.exchange.synchronizer import GO_ON, SAVE, STOP, PushMetadata, StepResult
-from paceline.core.process.context import Context
+from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
+from paceline.core.exchange.synchronizer import ACTION_CONTINUE, ACTION_SAVE, ACTION_STOP, PushMetadata, StepResult
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.collectives import Collectives
-from paceline.core.steps.metrics import GRADIENT
+from paceline.core.steps.metrics import GRAD_NORM_PREFIX
 from paceline.core.steps.nonfinite_check import NonfiniteCounter
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.sync_steps import IN_QUORUM, NOT_PARKED
+from paceline.protocol.sync_steps import AWAITS_QUORUM, NOT_WAITING
 
 if TYPE_CHECKING:
-    from paceline.core.worker.profiler import Recording
+    from paceline.core.worker.profiler import StepProfiler
 
 
 class RuntimeSteps(WorkerComponents):
     """The optimizer-step methods of ``LocalRuntime``, a worker's connection to the run through shared memory."""
 
-    def __init__(self, context: Context, keeper: ScriptState, collectives: Collectives) -> None:
+    def __init__(self, context: ProcessContext, script_state: ScriptState, collectives: Collectives) -> None:
         super().__init__(
             context,
-            keeper,
+            script_state,
             collectives,
-            after_synchronizer=self._after_synchronizer,
-            position=self._position,
-            own_state=lambda: self.passes.state_dict(),
+            after_sync=self._after_sync,
+            get_position=self._position_state_dict,
+            get_worker_state=lambda: self.epoch_tracker.state_dict(),
         )
         self.rank, self.job, self.directory = context.rank, context.job, context.directory
         self._run_state, self._channel, self._pace = context.run_state, context.channel, context.job.pace
-        self.keeper = self.saving.keeper
-        self._parking = EpochBarrier(self)
-        self._membership = Membership(self, self._parking)
-        self.passes = EpochTracker(self, self._parking, self._membership)
-        self.loop_calls = self.decided = self.passes
+        self.script_state = self.checkpointer.script_state
+        self._epoch_barrier = EpochBarrier(self)
+        self._membership = Membership(self, self._epoch_barrier)
+        self.epoch_tracker = EpochTracker(self, self._epoch_barrier, self._membership)
+        self.loop_calls = self.loop_state = self.epoch_tracker
         self.variable_calls = self.stored_variables
-        self.sizes = self.passes.balance
-        self.data_shard = replace(DataShard.of_worker(context.job, context.rank, context.trained), sizes=self.sizes)
-        self._run_state.on_alarm = self._membership.hear
+        self.batch_balancer = self.epoch_tracker.batch_balancer
+        self.data_shard = replace(
+            DataShard.for_worker(context.job, context.rank, context.trained_batches), balanced_sizes=self.batch_balancer
+        )
+        self._run_state.on_wakeup = self._membership.on_wakeup
         # Warns of objects that were not wrapped; None if the script runs in another process.
-        self.left_out: UnwrappedCheck | None = None
-        self._strikes = NonfiniteCounter(context)
-        self._losses, self._epoch_losses = LossWatch(context, most=16), LossWatch(context, most=3)
-        self._samples_at_step = 0  # number of samples read before the last optimizer step
+        self.unwrapped_check: UnwrappedCheck | None = None
+        self._nonfinite_counter = NonfiniteCounter(context)
+        self._step_loss_check, self._epoch_loss_check = (
+            NonfiniteLossCheck(context, warn_threshold=16),
+            NonfiniteLossCheck(context, warn_threshold=3),
+        )
+        self._samples_at_last_step = 0  # number of samples read before the last optimizer step
         # True in the first step after joining mid-run, in which this worker's gradient counts as 0 samples.
         self._has_just_joined = False
         self.gradient_weights: dict[int, float] = {}  # rank -> how much its gradient counted in the last average
-        self.recording: Recording | None = None
+        self.profiler: StepProfiler | None = None
         if self.job.profile:
-            from paceline.core.worker.profiler import Recording  # imported late, since it loads torch's profiler
+            from paceline.core.worker.profiler import StepProfiler  # imported late, since it loads torch's profiler
 
-            self.recording = Recording(context)
+            self.profiler = StepProfiler(context)
 
     @property
     def step_number(self) -> int:
@@ -75,256 +80,287 @@ class RuntimeSteps(WorkerComponents):
 
     @property
     def num_workers(self) -> int:
-        return self._run_state.wanted
+        return self._run_state.desired_workers
 
     @property
     def is_main(self) -> bool:
-        return all(self._run_state.given_up[worker] for worker in range(self.rank))
+        return all(self._run_state.permanently_lost[worker] for worker in range(self.rank))
 
     @property
     def is_replaying(self) -> bool:
-        return self.catching_up.is_repeating
+        return self.fast_forward.is_replaying
 
     @property
     def has_joined(self) -> bool:
-        return self.catching_up.joined
+        return self.fast_forward.has_joined
 
     @property
     def finished(self) -> bool:
-        return self.ending.over
+        return self.termination.finished
 
     @property
     def schedulers_frozen(self) -> bool:
-        return self.ending.holds
+        return self.termination.schedulers_frozen
 
-    def step_optimizer(self, index: int, *, void: bool) -> bool:
+    def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
         dist_optimizer, progress = self.dist_optimizers[index], self.progress
-        progress.own_steps += 1
-        if leads := progress.lead.counts_step(index):
-            progress.close_row()
-            progress.take_in_losses()
-        push = self._make_push(index, leads=leads, void=void)
+        progress.num_worker_steps += 1
+        if is_primary := progress.primary_optimizer.register_step(index):
+            progress.queue_step_metrics()
+            progress.commit_pending_loss()
+        push = self._make_push_metadata(index, is_primary=is_primary, skip_gradient=skip_gradient)
         if (gradients := self.batch_gradients) is not None:
-            push = replace(push, weight=gradients.own_samples, factor=gradients.factor)
-        elif self._has_just_joined and not void:
+            push = replace(push, weight=gradients.local_samples, clip_coef=gradients.clip_coef)
+        elif self._has_just_joined and not skip_gradient:
             push = replace(push, weight=0.0)
         if self._pace.quorum:
-            self._run_state.parked[self.rank] = IN_QUORUM + index
+            self._run_state.wait_state[self.rank] = AWAITS_QUORUM + index
         # ``dist_optimizer.push_and_pull`` sends the gradient, waits for other workers as ``--pace`` says, and copies
         # the new parameters. Returns None after a local step, which sends nothing.
-        round_ = dist_optimizer.push_and_pull(push)
+        step_result = dist_optimizer.push_and_pull(push)
         if self._pace.quorum:
-            self._run_state.parked[self.rank] = NOT_PARKED
-        self.gradient_weights = {self.rank: 1.0} if not void and dist_optimizer.was_finite else {}
-        if round_ is not None and (rounds := dist_optimizer.step_synchronizer) is not None:
-            self.gradient_weights = rounds.weights(round_.number, round_.contributors)
-        self._after_step(index, round_, push, leads=leads, void=void)
-        if leads and self.recording is not None:
-            self.recording.profile_step(is_last=self.finished)
+            self._run_state.wait_state[self.rank] = NOT_WAITING
+        self.gradient_weights = {self.rank: 1.0} if not skip_gradient and dist_optimizer.was_gradient_finite else {}
+        if step_result is not None and (synchronizer := dist_optimizer.step_synchronizer) is not None:
+            self.gradient_weights = synchronizer.gradient_weights(step_result.step, step_result.contributors)
+        self._after_step(index, step_result, push, is_primary=is_primary, skip_gradient=skip_gradient)
+        if is_primary and self.profiler is not None:
+            self.profiler.profile_step(is_last=self.finished)
         if gradients is not None:
-            progress.row.round_samples = gradients.end_batches()
+            progress.step_metrics.global_samples = gradients.finish_step()
             return True
-        return self.rank in self.gradient_weights and (round_ is None or round_.counted)
+        return self.rank in self.gradient_weights and (step_result is None or step_result.is_applied)
 
-    def claim_batch(self, count: int, reads_ahead: bool) -> BatchClaim:
-        return self.passes.claim(count, reads_ahead)
+    def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
+        return self.epoch_tracker.claim_batch(num_batches, prefetches)
 
-    def store_batch(self, *, void: bool) -> BatchClaim | None:
+    def store_batch_gradient(self, *, skip_gradient: bool) -> BatchClaim | None:
         self.progress.end_batch()
-        self.progress.begin_step()
+        self.progress.record_compute_time()
         self.progress.start_clock()
-        turn = self._gradients.store(self.progress.batch_samples, void=void)
+        claim = self._required_batch_gradients.store_gradient(self.progress.batch_samples, skip_gradient=skip_gradient)
         # A batch that was recomputed only to check another worker's gradient does not count its samples again.
-        self._samples_at_step += self.progress.batch_samples * self._gradients.has_repeated
-        return turn
+        self._samples_at_last_step += self.progress.batch_samples * self._required_batch_gradients.was_audit_recompute
+        return claim
 
-    def scale_step(self, factor: float) -> None:
+    def set_clip_coef(self, clip_coef: float) -> None:
         # The factor must be above 0, since 0 in shared memory means "not clipped".
-        self._gradients.factor = max(factor, sys.float_info.min)
+        self._required_batch_gradients.clip_coef = max(clip_coef, sys.float_info.min)
 
     def release_claim(self) -> None:
-        self._gradients.withdraw()
+        self._required_batch_gradients.release_claim()
 
     @property
-    def _gradients(self) -> BatchGradients:
+    def _required_batch_gradients(self) -> BatchGradients:
         if self.batch_gradients is None or not self.dist_optimizers:
             raise ConfigError(f"worker {self.rank} named a batch of a step, which needs --batches-per-step")
         return self.batch_gradients
 
     def may_step(self, index: int) -> bool:
-        ending = self.ending
-        self._has_just_joined = not self.catching_up.joined and self.catching_up.resumed is None
-        self.passes.finish_broken_loops()
+        termination = self.termination
+        self._has_just_joined = not self.fast_forward.has_joined and self.fast_forward.resume_state is None
+        self.epoch_tracker.finish_broken_loops()
         self.progress.end_batch()
-        if ending.over and not ending.may_follow(index):
-            ending.raise_if_interrupted()
-            ending.idle()
+        if termination.finished and not termination.may_take_trailing_step(index):
+            termination.raise_if_interrupted()
+            termination.on_step_after_end()
             return False
         if not self.is_participating():
             return False
-        if not self.passes.count:
+        if not self.epoch_tracker.num_loaders:
             # Save a due checkpoint and let workers join or leave. With loaders, this runs before each batch instead.
-            self.passes.on_step_boundary()
-        if not self.progress.in_rounds and self._run_state.interrupt:
-            ending.follow(interrupt=True)
+            self.epoch_tracker.on_step_boundary()
+        if not self.progress.is_synchronous and self._run_state.is_interrupted:
+            termination.end_if_peers_ended(interrupt=True)
         return True
 
-    def _make_push(self, index: int, *, leads: bool, void: bool) -> PushMetadata:
+    def _make_push_metadata(self, index: int, *, is_primary: bool, skip_gradient: bool) -> PushMetadata:
         """Returns what this worker sends with its gradient, such as its number of samples and its loss."""
-        progress, weight = self.progress, self._weight(index)
-        progress.weights.restart_count(index)
-        if leads:
+        progress, weight = self.progress, self._sample_weight(index)
+        progress.sample_counter.restart_count(index)
+        if is_primary:
             # Samples count in the metrics even if the script discarded their gradients. Without loaders, the count is
             # 0.
-            progress.row.samples += progress.samples - self._samples_at_step if self.passes.count else 0
-            self._samples_at_step = progress.samples
-            progress.row.steps += 1
-            self._run_state.sent_samples[self.rank] = int(progress.row.samples)
-        progress.begin_step()
-        then = STOP if self._run_state.interrupt else SAVE if leads and self.saving.is_late else GO_ON
-        return PushMetadata(VOID if void else weight, progress.look, then, 1, self.passes.position())
+            progress.step_metrics.samples += (
+                progress.num_samples - self._samples_at_last_step if self.epoch_tracker.num_loaders else 0
+            )
+            self._samples_at_last_step = progress.num_samples
+            progress.step_metrics.steps += 1
+            self._run_state.last_gradient_samples[self.rank] = int(progress.step_metrics.samples)
+        progress.record_compute_time()
+        next_action = (
+            ACTION_STOP
+            if self._run_state.is_interrupted
+            else ACTION_SAVE
+            if is_primary and self.checkpointer.should_request_timed_save
+            else ACTION_CONTINUE
+        )
+        return PushMetadata(
+            SKIP_GRADIENT_WEIGHT if skip_gradient else weight,
+            progress.unchecked_loss,
+            next_action,
+            1,
+            self.epoch_tracker.data_position(),
+        )
 
-    def _weight(self, index: int) -> float:
+    def _sample_weight(self, index: int) -> float:
         """Returns from how many samples the gradient of this step was computed."""
-        return float(self.progress.weights.samples_of(index)) if self.passes.count else 1.0
+        return float(self.progress.sample_counter.samples_in_gradient(index)) if self.epoch_tracker.num_loaders else 1.0
 
     def _after_step(
-        self, index: int, round_: StepResult | None, push: PushMetadata, *, leads: bool, void: bool
+        self, index: int, step_result: StepResult | None, push: PushMetadata, *, is_primary: bool, skip_gradient: bool
     ) -> None:
         """Called after each optimizer step: checks for NaN gradients, a due checkpoint, and the end of training."""
-        ending, progress = self.ending, self.progress
-        if push.then == SAVE and round_ is not None and round_.counted:
-            self.saving.was_asked_for()
-        if not void:
-            self._strikes.check_gradient(index, self.dist_optimizers[index], self.step_number)
-            self._losses.check()
-        progress.end_step(round_)
-        if self.sizes is not None and leads and not void:
-            self.sizes.measure_step(push.place, progress.computed_s, int(progress.row.samples))
-        self._tell_left_out()
-        if round_ is not None:
-            self._after_synchronizer(index, round_)
+        termination, progress = self.termination, self.progress
+        if push.next_action == ACTION_SAVE and step_result is not None and step_result.is_applied:
+            self.checkpointer.on_save_requested()
+        if not skip_gradient:
+            self._nonfinite_counter.check_gradient(index, self.dist_optimizers[index], self.step_number)
+            self._step_loss_check.raise_if_diverged()
+        progress.record_exchange_time(step_result)
+        if self.batch_balancer is not None and is_primary and not skip_gradient:
+            self.batch_balancer.measure_step(
+                push.data_position, progress.total_compute_s, int(progress.step_metrics.samples)
+            )
+        self._warn_of_unwrapped()
+        if step_result is not None:
+            self._after_sync(index, step_result)
         else:
-            self.passes.tell_trained()
-            reason = ending.after_local_step() if leads and self._pace.averages_parameters else None
+            self.epoch_tracker.publish_training_loader()
+            reason = termination.local_step_stop_reason() if is_primary and self._pace.averages_parameters else None
             if reason is not None:
-                self.periods.close_period()
-                if not ending.over:
-                    ending.end_training(reason)
-        progress.flush_now_and_then()
+                self.period_flusher.flush_local_steps()
+                if not termination.finished:
+                    termination.end_training(reason)
+        progress.send_metrics_if_due()
 
-    def _after_synchronizer(self, index: int, round_: StepResult) -> None:
+    def _after_sync(self, index: int, step_result: StepResult) -> None:
         """Counts a step taken with the other workers. Ends training if this was the last step."""
-        progress, leads = self.progress, self.progress.lead.leads(index)
-        if not round_.over:
-            self.passes.on_step_result(counted=round_.counted)
-        if not round_.counted and not leads:
-            progress.row.dropped += not round_.over
-        elif round_.over:
-            progress.forget_step()
-        elif not round_.counted:
-            progress.drop_step()
-        elif leads:
-            progress.count_step(round_)
-        if not progress.in_rounds:
-            if leads:
-                progress.look = (0.0, 0.0)
-            self.ending.follow(interrupt=True)
-        elif leads:
-            if self._run_state.owes:
-                self._membership.hear()
-            self.ending.after_round(round_)
-            if not self.passes.count:  # with loaders, KeyboardInterrupt is raised at the next batch instead
-                self.ending.raise_if_interrupted()
+        progress, is_primary = self.progress, self.progress.primary_optimizer.is_primary(index)
+        if not step_result.is_finished:
+            self.epoch_tracker.on_step_result(applied=step_result.is_applied)
+        if not step_result.is_applied and not is_primary:
+            progress.step_metrics.dropped += not step_result.is_finished
+        elif step_result.is_finished:
+            progress.discard_step()
+        elif not step_result.is_applied:
+            progress.record_dropped_step()
+        elif is_primary:
+            progress.record_step(step_result)
+        if not progress.is_synchronous:
+            if is_primary:
+                progress.unchecked_loss = (0.0, 0.0)
+            self.termination.end_if_peers_ended(interrupt=True)
+        elif is_primary:
+            if self._run_state.is_recovery_pending:
+                self._membership.on_wakeup()
+            self.termination.after_sync_step(step_result)
+            # With loaders, KeyboardInterrupt is raised at the next batch instead.
+            if not self.epoch_tracker.num_loaders:
+                self.termination.raise_if_interrupted()
 
-    def norm(self, index: int, chosen: bytes, order: float) -> float:
-        self.passes.finish_broken_loops()
+    def grad_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+        self.epoch_tracker.finish_broken_loops()
         if not self.is_participating():
             return 1.0
         dist_optimizer = self.dist_optimizers[index]
-        norm = dist_optimizer.reduce_norm(chosen, order, self._weight(index))
-        if (rounds := dist_optimizer.step_synchronizer) is not None:
-            self.gradient_weights = rounds.measured
+        norm = dist_optimizer.reduce_norm(param_mask, norm_type, self._sample_weight(index))
+        if (synchronizer := dist_optimizer.step_synchronizer) is not None:
+            self.gradient_weights = synchronizer.weights_at_last_norm
         return norm
 
     def is_participating(self) -> bool:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
-        if self.catching_up.is_muted or self.catching_up.is_behind:
+        if self.fast_forward.are_steps_ignored or self.fast_forward.has_epochs_to_replay:
             return False
-        return self.catching_up.joined or self._membership.join(self.passes.count)
+        return self.fast_forward.has_joined or self._membership.join(self.epoch_tracker.num_loaders)
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
-        self.passes.finish_broken_loops()
-        self.progress.weights.dropped(index, current_batch=current_batch)
+        self.epoch_tracker.finish_broken_loops()
+        self.progress.sample_counter.discount_zeroed(index, current_batch=current_batch)
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
         progress = self.progress
-        if self.catching_up.is_muted or not self.catching_up.joined:
+        if self.fast_forward.are_steps_ignored or not self.fast_forward.has_joined:
             return
-        self.passes.finish_broken_loops()
-        if self.passes.is_between_epochs and not progress.row.stepped:
-            progress.log_behind(loss, values if self.rank == 0 else {})
+        self.epoch_tracker.finish_broken_loops()
+        if self.epoch_tracker.is_between_epochs and not progress.step_metrics.stepped:
+            progress.log_after_epoch(loss, values if self.rank == 0 else {})
             if loss is not None:
-                self._epoch_losses.record_loss(loss, self.step_number, progress.epoch)
+                self._epoch_loss_check.record_loss(loss, self.step_number, progress.epoch)
             return
-        if (self.finished and not progress.row.stepped) or (progress.batch_stepped and progress.batch_dropped):
+        if (self.finished and not progress.step_metrics.stepped) or (progress.batch_stepped and progress.batch_dropped):
             return
-        step = progress.row.key if progress.row.stepped else progress.step_number
+        step = progress.step_metrics.step if progress.step_metrics.stepped else progress.step_number
         if loss is not None:
             progress.log_loss(loss)
-            self._losses.record_loss(loss, step + (not progress.row.stepped), progress.epoch)
-        if values and (self.rank == 0 or next(iter(values)).startswith(GRADIENT)):
-            self._channel.send(messages.Logged(step, values))
+            self._step_loss_check.record_loss(loss, step + (not progress.step_metrics.stepped), progress.epoch)
+        if values and (self.rank == 0 or next(iter(values)).startswith(GRAD_NORM_PREFIX)):
+            self._channel.send(messages.ValuesLogged(step, values))
 
     def show_notice(self, text: str, kind: str = "alarm") -> None:
         self._channel.send(messages.UserNotice(text, kind))
 
-    def report_gradient_fingerprint(self, mark: int) -> None:
-        if not self._run_state.deaths[self.rank]:
-            self._channel.send(messages.GradientFingerprint(mark, self.progress.batches > 0))
+    def report_gradient_fingerprint(self, fingerprint: int) -> None:
+        if not self._run_state.num_deaths[self.rank]:
+            self._channel.send(messages.GradientFingerprint(fingerprint, self.progress.num_batches > 0))
 
-    def orders_rows(self, column: str, rows: int, order: int) -> None:
-        self._channel.send(messages.DataFingerprint(0, order, column=column, rows=rows))
+    def report_row_order(self, column: str, row_set_hash: int, order_hash: int) -> None:
+        self._channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
 
     def report_batch_norm(self) -> None:
-        if self.sizes is not None:
-            self.sizes.warn_of_batch_norm()
+        if self.batch_balancer is not None:
+            self.batch_balancer.warn_of_batch_norm()
 
-    def check_left_out(self) -> None:
-        if not self.dist_optimizers or (self.left_out is not None and self.left_out.is_due):
-            self._tell_left_out()
+    def check_unwrapped(self) -> None:
+        if not self.dist_optimizers or (self.unwrapped_check is not None and self.unwrapped_check.is_check_due):
+            self._warn_of_unwrapped()
 
-    def _position(self) -> dict[str, Any]:
+    def _position_state_dict(self) -> dict[str, Any]:
         """Returns, for a checkpoint, all workers' positions in their data and the run's step counts. Call it while
         holding the run's lock, between two steps of this worker."""
-        self.settling.settle_places()
-        told = data_position.data_state_dict(
-            self.context, self.passes.sizes, self.leases, self._parking.trained_on, self.data_shard
+        self.reconciler.commit_all_positions()
+        data_state = data_position.data_state_dict(
+            self.context,
+            self.epoch_tracker.batch_sizes,
+            self.leases,
+            self._epoch_barrier.training_loaders,
+            self.data_shard,
         )
-        leading = self.progress.lead.step_counts(self.progress.pushes_a_step)
-        return told | {"leading": leading, "hash_seed": os.environ.get("PYTHONHASHSEED")}
+        step_counts = self.progress.primary_optimizer.step_counts(self.progress.pushes_per_step)
+        return data_state | {"leading": step_counts, "hash_seed": os.environ.get("PYTHONHASHSEED")}
 
-    def state_after(self, index: int, number: int) -> dict[str, Any]:
-        """Returns the ``state.json`` of a checkpoint after synchronous step ``number`` of optimizer ``index``.
+    def state_after_step(self, index: int, step: int) -> dict[str, Any]:
+        """Returns the ``state.json`` of a checkpoint after synchronous step ``step`` of optimizer ``index``.
 
         Call it under the run's lock, after all workers have sent their gradients and before this one applies them.
         """
-        lead, memory = self.progress.lead, self.dist_optimizers[index].memory
-        for worker in range(self._run_state.width):
-            self.settling.commit_position(worker, memory.data_position(worker, number))
-        state, counts = self._position(), [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers]
-        counts[index]["number"] = number
-        if lead.leads(index):
-            state["leading"] = index, lead.to_global_step(number), number
+        primary, memory = self.progress.primary_optimizer, self.dist_optimizers[index].memory
+        for worker in range(self._run_state.rank_limit):
+            self.reconciler.commit_position(worker, memory.data_position(worker, step))
+        state, counts = (
+            self._position_state_dict(),
+            [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers],
+        )
+        counts[index]["number"] = step
+        if primary.is_primary(index):
+            state["leading"] = index, primary.to_global_step(step), step
         return state | {"step": state["leading"][1], "exchanges": counts, "pace": str(self._pace)}
 
-    def _tell_left_out(self, *, at_end: bool = False) -> None:
+    def _warn_of_unwrapped(self, *, at_end: bool = False) -> None:
         """Warns the user about models, optimizers and loaders that the script has not wrapped."""
-        if self.left_out is None or self.rank or not self.has_joined or self.num_workers == 1:
+        if self.unwrapped_check is None or self.rank or not self.has_joined or self.num_workers == 1:
             return
-        known, passes = (self.dist_optimizers, self.passes.count, self.progress), self.passes
-        is_stopped = self.finished or bool(self._run_state.interrupt)
-        for text in self.left_out.find_new(
-            *known, at_end=at_end, is_stopped=is_stopped, read_by=passes.read_by, reading=passes.in_progress
+        wrapped, epoch_tracker = (
+            (self.dist_optimizers, self.epoch_tracker.num_loaders, self.progress),
+            self.epoch_tracker,
+        )
+        is_stopped = self.finished or bool(self._run_state.is_interrupted)
+        for text in self.unwrapped_check.find_new_warnings(
+            *wrapped,
+            at_end=at_end,
+            is_stopped=is_stopped,
+            reader_thread_id=epoch_tracker.reader_thread_id,
+            active_loaders=epoch_tracker.active_loaders,
         ):
             self._channel.send(messages.UserNotice(text))

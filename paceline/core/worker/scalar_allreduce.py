@@ -10,177 +10,199 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from paceline.core.epochs.reduce_history import PastSums
+from paceline.core.epochs.reduce_history import ReduceHistory
 from paceline.core.memory import reduce_buffer
-from paceline.core.memory.reduce_buffer import MAX_BYTES, Numbers, SumsMemory
-from paceline.core.steps.termination import Leave
+from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceBuffer, ReduceValues
+from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker.runtime_steps import RuntimeSteps
-from paceline.errors import ConfigError, warning
+from paceline.errors import ConfigError, format_warning
 from paceline.protocol import messages
-from paceline.protocol.reduce_participants import OtherSum, SumCall, members
-from paceline.protocol.sync_steps import LEFT, Waiting
+from paceline.protocol.reduce_participants import ReduceCall, ReduceMismatch, find_participants
+from paceline.protocol.sync_steps import EXITED, Waiting
 
 
 @dataclass(frozen=True)
 class ReduceRequest:
     """A call of ``run.sum`` or ``run.mean``."""
 
-    place: int  # 62-bit hash of the calling line and the values' shapes, to match the call across workers
-    text: str  # the call and its line, for messages
-    own: Numbers
-    trains: bool  # True if the script trains, False if it evaluates
+    call_site_id: int  # 62-bit hash of the calling line and the values' shapes, to match the call across workers
+    call_description: str  # the call and its line, for messages
+    local_values: ReduceValues
+    is_training: bool  # True if the script trains, False if it evaluates
 
 
-def add_up(reduce_request: ReduceRequest, meet: Callable[[ReduceRequest], Numbers]) -> Numbers:
-    """Returns the sum over all workers, computed by ``meet``. Splits values too large for one call into halves."""
-    if reduce_request.own.size_bytes <= MAX_BYTES:
-        return meet(reduce_request)
+def reduce_in_chunks(
+    reduce_request: ReduceRequest, all_reduce: Callable[[ReduceRequest], ReduceValues]
+) -> ReduceValues:
+    """Returns the sum over all workers, computed by ``all_reduce``. Splits values too large for one call into
+    halves."""
+    if reduce_request.local_values.size_bytes <= MAX_REDUCE_BYTES:
+        return all_reduce(reduce_request)
     first, second = (
-        add_up(replace(reduce_request, place=2 * reduce_request.place + half & 2**62 - 1, own=own), meet)
-        for half, own in enumerate(reduce_request.own.halves)
+        reduce_in_chunks(
+            replace(
+                reduce_request,
+                call_site_id=2 * reduce_request.call_site_id + half & 2**62 - 1,
+                local_values=local_values,
+            ),
+            all_reduce,
+        )
+        for half, local_values in enumerate(reduce_request.local_values.halves)
     )
-    return first.joined(second)
+    return first.concatenate(second)
 
 
-class Sums:
+class ScalarReducer:
     """Adds up the numbers of ``run.sum`` and ``run.mean`` over all workers."""
 
     def __init__(self, runtime: RuntimeSteps) -> None:
         context = runtime.context
         self._runtime, self._run_state, self._lock, self._rank = runtime, context.run_state, context.lock, context.rank
-        places, deaths = self._run_state.workers, self._run_state.deaths[self._rank]
-        memory = runtime.collectives.ask_for_sums(reduce_buffer.size_bytes(places), reduce_buffer.by_place(places))
-        self._memory, self._past = SumsMemory(memory, places), PastSums(context.directory)
-        self._past.skip(runtime.passes.sums_before)
+        max_workers, deaths = self._run_state.max_workers, self._run_state.num_deaths[self._rank]
+        memory = runtime.collectives.request_reduce_memory(
+            reduce_buffer.size_bytes(max_workers), reduce_buffer.per_worker_regions(max_workers)
+        )
+        self._memory, self._history = ReduceBuffer(memory, max_workers), ReduceHistory(context.directory)
+        self._history.skip_to_offset(runtime.epoch_tracker.skipped_reduce_bytes)
         with self._lock:
-            self._memory.set_file_size(self._past.size_bytes)
-            self._memory.take_back(self._rank)
-        self._is_resumed = context.resume is not None and not deaths
+            self._memory.init_results_file_size(self._history.size_bytes)
+            self._memory.cancel_call(self._rank)
+        self._is_resumed = context.resume_checkpoint is not None and not deaths
         # True in a restarted or resumed worker, whose script may repeat ``run.sum`` calls that are already complete.
-        self._comes_later = self._is_resumed or deaths > 0
+        self._may_replay = self._is_resumed or deaths > 0
         # Hash of a calling line -> (epoch, step count) at its last ``run.sum`` call.
-        self._passes: dict[int, tuple[int, int]] = {}
-        self._goes_on = False  # True if the current ``run.sum`` line has already been called in this epoch
-        self._has_told_of_own = False
-        self._is_unwritten = False  # True once the user was warned that results cannot be saved
+        self._last_call_by_site: dict[int, tuple[int, int]] = {}
+        self._is_repeat_call = False  # True if the current ``run.sum`` line has already been called in this epoch
+        self._warned_of_local_result = False
+        self._warned_of_write_error = False  # True once the user was warned that results cannot be saved
 
-    def meet(self, reduce_request: ReduceRequest) -> Numbers:
+    def all_reduce(self, reduce_request: ReduceRequest) -> ReduceValues:
         """Returns the sum over all workers. Blocks until all have called it. Raises ConfigError if another worker waits
         in a different call, or its script has ended."""
         runtime, memory = self._runtime, self._memory
-        if runtime.ending.departed:
-            raise Leave
-        runtime.passes.finish_broken_loops()
-        call, own = self._call(reduce_request), reduce_request.own
-        self._goes_on = self._comes_again(reduce_request, call.epoch)
-        if self._comes_later:
-            if (told := self._told(reduce_request)) is not None:
-                return told
-            call = self._call(reduce_request)  # computed again, since this worker may have joined the run by now
-        if runtime.has_joined and (not runtime.is_participating() or self._has_only_dummies()):
-            own = own.zeros  # a dummy batch adds nothing
-        memory.come(self._rank, call, reduce_request.text, own)
-        self._close_if_complete(call)
+        if runtime.termination.has_left_run:
+            raise WorkerExit
+        runtime.epoch_tracker.finish_broken_loops()
+        call, local_values = self._make_call(reduce_request), reduce_request.local_values
+        self._is_repeat_call = self._record_call_site(reduce_request, call.epoch)
+        if self._may_replay:
+            if (replayed := self._replay_result(reduce_request)) is not None:
+                return replayed
+            call = self._make_call(reduce_request)  # computed again, since this worker may have joined the run by now
+        if runtime.has_joined and (not runtime.is_participating() or self._has_only_dummy_batches()):
+            local_values = local_values.zeros  # a dummy batch adds nothing
+        memory.submit_call(self._rank, call, reduce_request.call_description, local_values)
+        self._reduce_if_complete(call)
         self._run_state.notify(self._rank)
-        while memory.waits(self._rank):
-            self._run_state.wait(lambda: not memory.waits(self._rank) or self._members(call))
-            if memory.waits(self._rank) and self._close_if_complete(call):
+        while memory.is_waiting(self._rank):
+            self._run_state.wait_until(lambda: not memory.is_waiting(self._rank) or self._find_participants(call))
+            if memory.is_waiting(self._rank) and self._reduce_if_complete(call):
                 self._run_state.wake_all()
-        self._comes_later = self._comes_later and call.trains
-        return memory.answer(self._rank)
+        self._may_replay = self._may_replay and call.is_training
+        return memory.read_result(self._rank)
 
-    def _has_only_dummies(self) -> bool:
+    def _has_only_dummy_batches(self) -> bool:
         """True if this worker is new to the run, and all that its script has added up comes from dummy batches."""
         runtime = self._runtime
-        return runtime.catching_up.had_dummy_batch and not runtime.progress.batches and runtime.stored_variables.is_new
+        return (
+            runtime.fast_forward.had_dummy_batch
+            and not runtime.progress.num_batches
+            and runtime.stored_variables.is_new_worker
+        )
 
-    def _call(self, reduce_request: ReduceRequest) -> SumCall:
-        passes, run_state = self._runtime.passes, self._run_state
-        known = [loader for loader in range(passes.count) if run_state.trained[loader]]
-        epoch = sum(run_state.passes(loader)[self._rank] for loader in known)
-        inside = passes.in_progress
-        if inside:  # in a loop over a loader, perhaps an evaluation within an epoch
-            trains = reduce_request.trains or any(loader in known for loader in inside)
+    def _make_call(self, reduce_request: ReduceRequest) -> ReduceCall:
+        epoch_tracker, run_state = self._runtime.epoch_tracker, self._run_state
+        training_loaders = [loader for loader in range(epoch_tracker.num_loaders) if run_state.loader_trained[loader]]
+        epoch = sum(run_state.finished_epochs(loader)[self._rank] for loader in training_loaders)
+        open_loaders = epoch_tracker.active_loaders
+        if open_loaders:  # in a loop over a loader, perhaps an evaluation within an epoch
+            is_training = reduce_request.is_training or any(loader in training_loaders for loader in open_loaders)
         else:  # without loaders, a script trains from its first step on
-            trains = not passes.count and self._runtime.progress.own_steps > 0
-        return SumCall(reduce_request.place, epoch, trains)
+            is_training = not epoch_tracker.num_loaders and self._runtime.progress.num_worker_steps > 0
+        return ReduceCall(reduce_request.call_site_id, epoch, is_training)
 
-    def _comes_again(self, reduce_request: ReduceRequest, epoch: int) -> bool:
+    def _record_call_site(self, reduce_request: ReduceRequest, epoch: int) -> bool:
         """True if the script has already called ``run.sum`` at this line in the same epoch."""
-        before = self._passes.pop(reduce_request.place, None)
-        if not self._runtime.passes.in_progress:
+        previous = self._last_call_by_site.pop(reduce_request.call_site_id, None)
+        if not self._runtime.epoch_tracker.active_loaders:
             return False
-        steps = -1 if reduce_request.trains else self._runtime.progress.own_steps
-        self._passes[reduce_request.place] = pass_ = (epoch, steps)
-        return pass_ == before
+        steps = -1 if reduce_request.is_training else self._runtime.progress.num_worker_steps
+        self._last_call_by_site[reduce_request.call_site_id] = position = (epoch, steps)
+        return position == previous
 
-    def _members(self, call: SumCall) -> tuple[int, ...] | OtherSum | Waiting:
+    def _find_participants(self, call: ReduceCall) -> tuple[int, ...] | ReduceMismatch | Waiting:
         memory, run_state = self._memory, self._run_state
 
-        def since(worker: int) -> int:
-            known = memory.since(worker, run_state.deaths[worker])
-            return call.epoch + 1 if known is None else known
+        def first_epoch(worker: int) -> int:
+            epoch = memory.first_epoch(worker, run_state.num_deaths[worker])
+            return call.epoch + 1 if epoch is None else epoch
 
-        return members(call, [memory.call(worker) for worker in range(run_state.width)], since, run_state)
+        return find_participants(
+            call, [memory.pending_call(worker) for worker in range(run_state.rank_limit)], first_epoch, run_state
+        )
 
-    def _close_if_complete(self, call: SumCall) -> bool:
+    def _reduce_if_complete(self, call: ReduceCall) -> bool:
         """Adds up the numbers once all workers have made this call. Raises ConfigError if one makes another call."""
-        found = self._members(call)
-        if isinstance(found, tuple):
+        participants = self._find_participants(call)
+        if isinstance(participants, tuple):
             with self._lock:
-                if self._memory.waits(self._rank):
-                    if call.trains:
-                        self._see_joiners(call.epoch)
-                    found = self._members(call)
-                    if isinstance(found, tuple):
-                        self._close(call, found)
-        if isinstance(found, OtherSum) and self._memory.waits(self._rank):
-            raise self._error(found.worker)
-        return isinstance(found, tuple)
+                if self._memory.is_waiting(self._rank):
+                    if call.is_training:
+                        self._admit_joiners(call.epoch)
+                    participants = self._find_participants(call)
+                    if isinstance(participants, tuple):
+                        self._reduce_and_publish(call, participants)
+        if isinstance(participants, ReduceMismatch) and self._memory.is_waiting(self._rank):
+            raise self._mismatch_error(participants.worker)
+        return isinstance(participants, tuple)
 
-    def _see_joiners(self, epoch: int) -> None:
+    def _admit_joiners(self, epoch: int) -> None:
         """Makes newly joined workers take part in the training loop's ``run.sum`` calls from the next epoch on.
 
         Call it under the run's lock.
         """
-        for worker, deaths in enumerate(self._run_state.deaths):
-            if self._memory.since(worker, deaths) is None:
-                self._memory.set_since(worker, deaths, epoch + 1)
+        for worker, deaths in enumerate(self._run_state.num_deaths):
+            if self._memory.first_epoch(worker, deaths) is None:
+                self._memory.set_first_epoch(worker, deaths, epoch + 1)
 
-    def _close(self, call: SumCall, found: tuple[int, ...]) -> None:
-        """Adds up the numbers of all workers in ``found``, and publishes the result. Needs the run's lock."""
+    def _reduce_and_publish(self, call: ReduceCall, participants: tuple[int, ...]) -> None:
+        """Adds up the numbers of all workers in ``participants``, and publishes the result. Needs the run's lock."""
         memory = self._memory
-        total = memory.numbers(found[0])
-        for worker in found[1:]:
-            total += memory.numbers(worker)
-        end, step = memory.file_end, self._runtime.step_number
+        total = memory.read_input(participants[0])
+        for worker in participants[1:]:
+            total += memory.read_input(worker)
+        end, step = memory.results_file_size, self._runtime.step_number
         # After the end of training, save the sum with the next step's number, so that a resumed run computes it again.
-        if any(self._run_state.ended):
+        if any(self._run_state.end_status):
             step += 1
         try:
-            end = self._past.write_sum(end, call.place, step, total, goes_on=self._goes_on)
+            end = self._history.write_sum(end, call.call_site_id, step, total, is_repeat_call=self._is_repeat_call)
         except OSError as error:
-            self._tell_unwritten(error)
-        for worker in found if not call.trains else ():
-            memory.set_since(worker, self._run_state.deaths[worker], 0)
-        memory.publish(found, total, end)
+            self._warn_of_write_error(error)
+        for worker in participants if not call.is_training else ():
+            memory.set_first_epoch(worker, self._run_state.num_deaths[worker], 0)
+        memory.publish_result(participants, total, end)
 
-    def _tell_unwritten(self, error: OSError) -> None:
-        if not self._is_unwritten:
+    def _warn_of_write_error(self, error: OSError) -> None:
+        if not self._warned_of_write_error:
             context = self._runtime.context
-            text = warning(
+            text = format_warning(
                 f"the results of run.sum cannot be saved: {error.strerror}",
                 why="a restarted worker reads these results, to take the same decisions as the other workers",
                 fix=f"make room in {context.directory}",
             )
             context.channel.send(messages.UserNotice(text))
-        self._is_unwritten = True
+        self._warned_of_write_error = True
 
-    def _error(self, other: int) -> ConfigError:
+    def _mismatch_error(self, other: int) -> ConfigError:
         memory, rank = self._memory, self._rank
-        its = f"worker {other} is in {memory.text(other)}" if memory.waits(other) else f"worker {other} has finished"
+        peer_status = (
+            f"worker {other} is in {memory.call_description(other)}"
+            if memory.is_waiting(other)
+            else f"worker {other} has finished"
+        )
         return ConfigError(
-            f"worker {rank} waits for all workers in {memory.text(rank)}, but {its}",
+            f"worker {rank} waits for all workers in {memory.call_description(rank)}, but {peer_status}",
             why="every worker must make the same calls of run.sum, run.mean, run.gather and run.broadcast, and add "
             "values of the same shape. In a loop over batches that goes wrong, as some workers have one batch more "
             "than others",
@@ -189,54 +211,59 @@ class Sums:
 
     # --- in a restarted worker ---
 
-    def _told(self, reduce_request: ReduceRequest) -> Numbers | None:
+    def _replay_result(self, reduce_request: ReduceRequest) -> ReduceValues | None:
         """Returns the result of a ``run.sum`` that a restarted worker replays; None if it must really all-reduce.
 
         The result is the one that the other workers have saved, or else just this worker's own values.
         """
         runtime, memory, run_state, rank = self._runtime, self._memory, self._run_state, self._rank
         while not runtime.has_joined:
-            is_dummy_batch, end = runtime.catching_up.is_muted, memory.file_end
-            if (past := self._past.next(end, reduce_request.place, of_pass=is_dummy_batch)) is not None:
-                return past
+            is_dummy_batch, end = runtime.fast_forward.are_steps_ignored, memory.results_file_size
+            if (
+                saved := self._history.pop_result(end, reduce_request.call_site_id, whole_epoch=is_dummy_batch)
+            ) is not None:
+                return saved
             # While the script replays finished epochs, return only this worker's values. Exception: a worker added
             # mid-run waits below until the others have saved the last epoch's sums. If it joined the run earlier, they
             # would wait for it.
             if is_dummy_batch or (
-                runtime.catching_up.is_behind if runtime.catching_up.is_added else runtime.is_replaying
+                runtime.fast_forward.has_epochs_to_replay
+                if runtime.fast_forward.is_added_worker
+                else runtime.is_replaying
             ):
-                return reduce_request.own
+                return reduce_request.local_values
             if self._is_resumed:
                 return None  # wait for the others: in a resumed run, all workers repeat this call
-            if run_state.gone[rank] == LEFT and self._await_more(end):
+            if run_state.worker_state[rank] == EXITED and self._wait_for_next_result(end):
                 continue
-            if run_state.gone[rank] == LEFT or not runtime.is_participating():
-                return reduce_request.own
-        call = self._call(reduce_request)
-        if not call.trains:
-            return self._past.next(memory.file_end, reduce_request.place, of_pass=False)
+            if run_state.worker_state[rank] == EXITED or not runtime.is_participating():
+                return reduce_request.local_values
+        call = self._make_call(reduce_request)
+        if not call.is_training:
+            return self._history.pop_result(memory.results_file_size, reduce_request.call_site_id, whole_epoch=False)
         with self._lock:
-            self._see_joiners(call.epoch)
-        since = memory.since(rank, run_state.deaths[rank])
-        if since is not None and since <= call.epoch:
+            self._admit_joiners(call.epoch)
+        first_step = memory.first_epoch(rank, run_state.num_deaths[rank])
+        if first_step is not None and first_step <= call.epoch:
             return None
-        if not self._has_told_of_own and runtime.num_workers > 1:
-            self._has_told_of_own = True
+        if not self._warned_of_local_result and runtime.num_workers > 1:
+            self._warned_of_local_result = True
             runtime.show_notice(
-                f"note: until the next epoch, {reduce_request.text} gives the restarted worker {rank} only its own "
+                f"note: until the next epoch, {reduce_request.call_description} gives the restarted worker {rank} only "
+                f"its own "
                 f"values",
                 "note",
             )
-        return reduce_request.own
+        return reduce_request.local_values
 
-    def _await_more(self, end: int) -> bool:
+    def _wait_for_next_result(self, end: int) -> bool:
         """Waits until other workers append a sum to the results file, past byte ``end``. False if all have left."""
         memory, run_state = self._memory, self._run_state
 
-        def ask() -> bool | Waiting:
-            others = [worker for worker in range(run_state.width) if run_state.gone[worker] != LEFT]
-            if memory.file_end > end or not others:
-                return memory.file_end > end
-            return Waiting(others[0], "the other workers have not called this sum")
+        def poll() -> bool | Waiting:
+            peers = [worker for worker in range(run_state.rank_limit) if run_state.worker_state[worker] != EXITED]
+            if memory.results_file_size > end or not peers:
+                return memory.results_file_size > end
+            return Waiting(peers[0], "the other workers have not called this sum")
 
-        return run_state.wait(ask)
+        return run_state.wait_until(poll)

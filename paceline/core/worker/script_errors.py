@@ -7,20 +7,22 @@ import re
 from msgspec.structs import replace
 
 from paceline.core.worker.local_runtime import LocalRuntime
-from paceline.protocol.messages import Failed
+from paceline.protocol.messages import ProcessFailed
 
-_NO_GROUP = "Default process group has not been initialized"
-_NO_BATCH_SAMPLER = "batch_sampler should be torch.utils.data.sampler.BatchSampler"
+_NO_PROCESS_GROUP_TEXT = "Default process group has not been initialized"
+_BAD_BATCH_SAMPLER_TEXT = "batch_sampler should be torch.utils.data.sampler.BatchSampler"
 
 
-def explained(failure: Failed, runtime: LocalRuntime) -> Failed:
+def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFailed:
     """Returns the script's error ``failure``, with a cause and a fix added if it matches a known mistake."""
     job, what = runtime.job, failure.what
     if failure.why or (job.batches_per_step or job.workers) == 1 or job.data == "own":
         return failure
-    has_no_group = _NO_GROUP in what
-    progress, passes = runtime.progress, runtime.passes
-    is_unsummed = not passes.in_progress and progress.evaluated_from >= max(progress.summed_at, 0)
+    has_no_group = _NO_PROCESS_GROUP_TEXT in what
+    progress, epoch_tracker = runtime.progress, runtime.epoch_tracker
+    is_unsummed = not epoch_tracker.active_loaders and progress.last_eval_start_batch >= max(
+        progress.last_reduce_batch, 0
+    )
     if is_unsummed and (has_no_group or "raised AssertionError" in what):
         return replace(
             failure,
@@ -30,22 +32,25 @@ def explained(failure: Failed, runtime: LocalRuntime) -> Failed:
     if has_no_group:
         why = "workers of paceline do not use torch.distributed's process group"
         return replace(failure, why=why, fix="run.rank in place of torch.distributed.get_rank()")
-    if _NO_BATCH_SAMPLER in what:
+    if _BAD_BATCH_SAMPLER_TEXT in what:
         why = "a wrapped loader has paceline's own batch_sampler, and cannot be rebuilt around it"
         return replace(failure, why=why, fix="Ignite's Engine in place of DeterministicEngine (deterministic=False)")
-    size = next((size for size in passes.sizes if progress.batch_samples < size and _names(what, size)), None)
+    size = next(
+        (size for size in epoch_tracker.batch_sizes if progress.batch_samples < size and _mentions_number(what, size)),
+        None,
+    )
     if size is None:
         return failure
-    had = f"this batch had {progress.batch_samples} samples, not {size}: "
+    prefix = f"this batch had {progress.batch_samples} samples, not {size}: "
     if job.split_batches:
-        return replace(failure, why=f"{had}--split-batches divides each", fix="len(inputs) in place of a fixed size")
-    among = "a step's batches" if job.batches_per_step else "the workers"
+        return replace(failure, why=f"{prefix}--split-batches divides each", fix="len(inputs) in place of a fixed size")
+    recipients = "a step's batches" if job.batches_per_step else "the workers"
     return replace(
         failure,
-        why=f"{had}the last batches of an epoch are divided equally among {among}",
+        why=f"{prefix}the last batches of an epoch are divided equally among {recipients}",
         fix="DataLoader(..., drop_last=True); or len(inputs) in place of a fixed size",
     )
 
 
-def _names(text: str, size: int) -> bool:
+def _mentions_number(text: str, size: int) -> bool:
     return re.search(rf"\b{size}\b", text) is not None

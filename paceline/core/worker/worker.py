@@ -11,22 +11,22 @@ from typing import Any
 
 from torch import Tensor, nn, optim
 
-from paceline.core.advice.duplicate_gradient_check import FirstGradients
-from paceline.core.advice.grad_after_step_check import LateReads
-from paceline.core.advice.own_shuffles import OwnShuffles
-from paceline.core.checkpoint.script_setup import ScriptSetup
-from paceline.core.data.loader import Count, share
+from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
+from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
+from paceline.core.advice.shuffle_check import ManualShuffleCheck
+from paceline.core.checkpoint.script_setup import ResumeSetupChecker
+from paceline.core.data.loader_wrapper import CountSamplesFn, wrap_loader
 from paceline.core.epochs.batch_sizes import have_batch_norm
 from paceline.core.epochs.script_loops import ScriptLoops
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.memory.reduce_buffer import Numbers
+from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.step_claims import StepClaims
-from paceline.errors import ConfigError, warning
+from paceline.errors import ConfigError, format_warning
 
 
 class Worker:
@@ -39,194 +39,205 @@ class Worker:
             runtime.job,
             runtime.dist_optimizers,
         )
-        self._turns = StepClaims(runtime) if self.job.batches_per_step else None
-        self.loops = ScriptLoops(
-            runtime.loop_calls, runtime.decided, self.dist_optimizers, self._turns, self._before_batch
+        self._step_claims = StepClaims(runtime) if self.job.batches_per_step else None
+        self.script_loops = ScriptLoops(
+            runtime.loop_calls, runtime.loop_state, self.dist_optimizers, self._step_claims, self._before_batch
         )
-        self.zeroing = ZeroGradTracker(self.dist_optimizers, runtime.on_zero_grad, self._before_zeroing)
+        self.zero_grad_tracker = ZeroGradTracker(self.dist_optimizers, runtime.on_zero_grad, self._before_zero_grad)
         self.extensions: list[Extension] = []
-        is_one_of_many = self.job.workers > 1
-        self._late_reads = LateReads(runtime.show_notice, is_on=self.rank == 0 and is_one_of_many)
-        self._first_gradients = FirstGradients(runtime.report_gradient_fingerprint, is_on=is_one_of_many)
+        has_peers = self.job.workers > 1
+        self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
+        self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)
         # A restarted script gets its data's order back only after its loop has begun.
-        is_compared = is_one_of_many and self.job.data == "shared" and not runtime.variable_calls.restart
-        self._shuffles = OwnShuffles(runtime.orders_rows) if is_compared else None
+        is_compared = has_peers and self.job.data == "shared" and not runtime.variable_calls.restart_reason
+        self._user_shuffle_check = ManualShuffleCheck(runtime.report_row_order) if is_compared else None
         self.before_first_step: Callable[[], None] | None = None  # called once, before any parameter changes
         self.on_step_after_end: Callable[[], None] = lambda: None
-        self.setup = runtime.keeper.setup = ScriptSetup(
+        self.script_setup = runtime.script_state.setup_checker = ResumeSetupChecker(
             self.job,
             self.rank,
             runtime.saved_setup,
             run_name=runtime.directory.name,
-            tell=runtime.show_notice,
-            kept=runtime.keeper.objects,
-            has_evaluated=self.loops.has_evaluated,
+            notify_user=runtime.show_notice,
+            kept_objects=runtime.script_state.kept_objects,
+            has_evaluated=self.script_loops.has_evaluated,
         )
 
     # --- what the script wraps ---
 
     @property
-    def collectives(self) -> WorkerRuntime:
+    def runtime_for_collective(self) -> WorkerRuntime:
         """The connection to the run, for a collective call. First ends any epoch whose last batch has been read."""
-        self.loops.ahead.end_deferred()
+        self.script_loops.prefetch_tracker.end_deferred_epochs()
         return self.runtime
 
     def register_optimizer(
-        self, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], *, replaces: int | None = None
+        self,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        sparse_param_ids: set[int],
+        *,
+        replaces: int | None = None,
     ) -> DistOptimizerBase:
         """Shares an optimizer's parameters and state with all workers. Raises ConfigError, HostError."""
         if replaces is not None:
             for extension in self.extensions:
-                extension.sharing_again(replaces, optimizer)
+                extension.on_optimizer_rewrap(replaces, optimizer)
         else:
-            self.setup.add_optimizer(optimizer)
-        dist_optimizer = self.collectives.register_optimizer(optimizer, names, with_rows, replaces=replaces)
+            self.script_setup.add_optimizer(optimizer)
+        dist_optimizer = self.runtime_for_collective.register_optimizer(
+            optimizer, names, sparse_param_ids, replaces=replaces
+        )
         if self.job.pace.averages_gradients:
-            clipping.register(self)  # makes torch clip by the norm of the averaged gradient
+            clipping.patch_clipping(self)  # makes torch clip by the norm of the averaged gradient
         return dist_optimizer
 
-    def share_loader(self, loader: Any, count: Count | None) -> Any:
-        """Returns a loader that yields this worker's share of the batches. All workers must call this together with
+    def wrap_loader(self, loader: Any, count: CountSamplesFn | None) -> Any:
+        """Returns a loader that yields this worker's shard of the batches. All workers must call this together with
         ``--assign lease`` or ``--data served``."""
-        self.setup.add_loader(loader)
-        index = self.collectives.add_loader(loader)
+        self.script_setup.add_loader(loader)
+        index = self.runtime_for_collective.add_loader(loader)
         if self.job.data == "served" and self.job.workers > 1:
-            from paceline.core.worker.dispatched_loaders import share_served
+            from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
 
-            return share_served(self.runtime, loader, index, self.loops, count)
-        wrapped = share(loader, index, self.runtime.data_shard, self.loops, count)
-        if self.runtime.left_out is not None:
-            self.runtime.left_out.schedules.add_loader(loader, wrapped._paceline)
-        if self._shuffles is not None:
-            self._shuffles.add_loader(index, loader)
-            wrapped._paceline.before_epoch = partial(self._shuffles.before_epoch, index, loader)
+            return wrap_dispatched_loader(self.runtime, loader, index, self.script_loops, count)
+        wrapped = wrap_loader(loader, index, self.runtime.data_shard, self.script_loops, count)
+        if self.runtime.unwrapped_check is not None:
+            self.runtime.unwrapped_check.lr_schedule_check.add_loader(loader, wrapped._paceline)
+        if self._user_shuffle_check is not None:
+            self._user_shuffle_check.add_loader(index, loader)
+            wrapped._paceline.before_epoch = partial(self._user_shuffle_check.before_epoch, index, loader)
         return wrapped
 
     def register_models(self, models: Sequence[nn.Module]) -> None:
         """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""
-        self.loops.models = self.runtime.keeper.models = list(models)
+        self.script_loops.models = self.runtime.script_state.models = list(models)
         if self.job.balance and have_batch_norm(models):
             self.runtime.report_batch_norm()
 
-    def keep_if_possible(self, item: Any) -> None:
+    def try_add_to_checkpoint(self, item: Any) -> None:
         """Saves a wrapped object in checkpoints, or warns the user that its state is not saved."""
         try:
-            self.runtime.keeper.add(item)
+            self.runtime.script_state.keep_object(item)
         except ConfigError as error:
             if self.rank == 0:
                 what = f"the state of the {type(item).__name__} is not saved in checkpoints: {error.what}"
-                self.runtime.show_notice(warning(what, why=error.why, fix=error.fix))
+                self.runtime.show_notice(format_warning(what, why=error.why, fix=error.fix))
 
     # --- the training loop ---
 
     @property
     def stepped(self) -> bool:
         """False if the last ``optimizer.step()`` has only stored a gradient, as the step has more batches."""
-        return self._turns is None or self._turns.stepped
+        return self._step_claims is None or self._step_claims.stepped
 
     @property
-    def holds(self) -> bool:
+    def schedulers_frozen(self) -> bool:
         """True while learning-rate schedulers must not step: training is over, or the step needs more batches."""
         return self.runtime.schedulers_frozen or not self.stepped
 
     def _before_batch(self) -> None:
-        self._late_reads.check_reads()
-        self.zeroing.drawing()
-        self.runtime.check_left_out()
+        self._grad_after_step_check.warn_if_grads_were_read()
+        self.zero_grad_tracker.before_batch()
+        self.runtime.check_unwrapped()
 
-    def _before_zeroing(self) -> None:
-        self._late_reads.check_reads()
-        self.loops.ahead.use()
+    def _before_zero_grad(self) -> None:
+        self._grad_after_step_check.warn_if_grads_were_read()
+        self.script_loops.prefetch_tracker.detect_prefetch()
 
-    def dist_optimizer(self, index: int, *, void: bool = False) -> bool:
+    def step_optimizer(self, index: int, *, skip_gradient: bool = False) -> bool:
         """Takes one step of optimizer ``index``, together with other workers as ``--pace`` says. Returns True if this
-        worker's gradient was applied. ``void``: True to take part without a gradient."""
-        self.loops.stepping()
+        worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
+        self.script_loops.before_step()
         if self.runtime.finished:
             self.on_step_after_end()
-        self.zeroing.forget_zeroing(index)
+        self.zero_grad_tracker.forget_zero_grad(index)
         if (
-            self.loops.is_step_void(index, takes_it=True)
+            self.script_loops.should_skip_step(index, consume=True)
             or not self.runtime.may_step(index)
-            or (self._turns is not None and self.loops.has_dummy)
+            or (self._step_claims is not None and self.script_loops.is_on_dummy_batch)
         ):
             return False
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
-        self.loops.has_dummy_batch = False
+        self.script_loops.has_dummy_batch = False
         if self.before_first_step is not None:
             self.before_first_step()
             self.before_first_step = None
-        if not void:
-            self._take_gradients(index)
-        if self._turns is not None and not self._turns.finish_batch(void=void):
+        if not skip_gradient:
+            self._prepare_gradients(index)
+        if self._step_claims is not None and not self._step_claims.finish_batch(skip_gradient=skip_gradient):
             return False
         for extension in self.extensions:
-            extension.send_gradients(index, void=void)
-        is_applied = self.runtime.step_optimizer(index, void=void)
-        if self._turns is not None:
-            self._turns.after_step()
+            extension.send_gradients(index, skip_gradient=skip_gradient)
+        is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
+        if self._step_claims is not None:
+            self._step_claims.after_step()
         for extension in self.extensions:
-            extension.follow_step(index, self.runtime.gradient_weights)
-        if not void:
-            self._late_reads.watch_gradients(self.dist_optimizers[index].parameters)
+            extension.after_step(index, self.runtime.gradient_weights)
+        if not skip_gradient:
+            self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
         return is_applied
 
-    def _take_gradients(self, index: int) -> None:
+    def _prepare_gradients(self, index: int) -> None:
         """Called before each step that uses the gradients. Clips them as ``--clip`` says."""
         parameters = self.dist_optimizers[index].parameters
-        if index == 0 and not (self._turns and self._turns.is_spare):
-            self._first_gradients.look(parameters)
+        if index == 0 and not (self._step_claims and self._step_claims.is_spare_batch):
+            self._duplicate_gradient_check.before_step(parameters)
         if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
-            remote = (parameter for extension in self.extensions for parameter in extension.parameters(index))
+            remote = (parameter for extension in self.extensions for parameter in extension.remote_parameters(index))
             nn.utils.clip_grad_norm_([*parameters, *remote], self.job.clip)
 
-    def norm(self, dist_optimizer: Any, chosen: bytes, order: float) -> float:
-        """Returns the norm of the averaged gradient. ``chosen`` has a byte per parameter: 1 to include it."""
-        self.loops.ahead.use()
-        if self.loops.is_step_void(self.dist_optimizers.index(dist_optimizer)):
+    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
+        """Returns the norm of the averaged gradient. ``param_mask`` has a byte per parameter: 1 to include it."""
+        self.script_loops.prefetch_tracker.detect_prefetch()
+        if self.script_loops.should_skip_step(self.dist_optimizers.index(dist_optimizer)):
             return 1.0
-        if self._turns is not None:
-            return self._turns.norm(chosen, order)
+        if self._step_claims is not None:
+            return self._step_claims.grad_norm(param_mask, norm_type)
         index = self.dist_optimizers.index(dist_optimizer)
         for extension in self.extensions:
-            extension.measuring(index)
-        norm = self.runtime.norm(index, chosen, order)
+            extension.before_grad_norm(index)
+        norm = self.runtime.grad_norm(index, param_mask, norm_type)
         for extension in self.extensions:
-            extension.measured(index)
+            extension.after_grad_norm(index)
         return norm
 
-    def clipped(self, dist_optimizer: Any, factor: Tensor) -> None:
-        """Called when the script has multiplied gradients by ``factor``."""
-        if self._turns is not None:
-            self._turns.clipped(factor)
+    def on_clip(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
+        """Called when the script has multiplied gradients by ``clip_coef``."""
+        if self._step_claims is not None:
+            self._step_claims.on_clip(clip_coef)
         else:
-            dist_optimizer.clipped(factor)
+            dist_optimizer.on_clipped(clip_coef)
 
-    def meet(self, reduce_request: ReduceRequest) -> Numbers:
+    def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
         """All-reduces the values of a ``run.sum`` or ``run.mean``. Every worker must call it at the same line."""
-        self.loops.ahead.reach(reduce_request.place)
-        self._late_reads.forget()
-        if self.loops.variables is not None:
-            self.loops.variables.before_evaluation()
-        if self.loops.is_muted or (self._turns is not None and not self._turns.may_meet()):
-            return reduce_request.own
+        self.script_loops.prefetch_tracker.on_sum_call(reduce_request.call_site_id)
+        self._grad_after_step_check.clear_reads()
+        if self.script_loops.script_variables is not None:
+            self.script_loops.script_variables.before_evaluation()
+        if self.script_loops.is_replaying_batches or (
+            self._step_claims is not None and not self._step_claims.can_all_reduce()
+        ):
+            return reduce_request.local_values
         return self.runtime.all_reduce_sum(reduce_request)
 
     # --- what the script loads ---
 
-    def loading(self, parameters: Iterable[nn.Parameter]) -> None:
-        for index in self._with_any_of(parameters):
+    def before_load(self, parameters: Iterable[nn.Parameter]) -> None:
+        for index in self._owning_optimizer_indices(parameters):
             self.runtime.before_load(index)
 
-    def loaded(self, parameters: Iterable[nn.Parameter]) -> None:
-        for index in self._with_any_of(parameters):
+    def after_load(self, parameters: Iterable[nn.Parameter]) -> None:
+        for index in self._owning_optimizer_indices(parameters):
             self.runtime.after_load(index)
 
-    def _with_any_of(self, parameters: Iterable[nn.Parameter]) -> list[int]:
+    def _owning_optimizer_indices(self, parameters: Iterable[nn.Parameter]) -> list[int]:
         """Returns the indices of the wrapped optimizers that have one of these parameters."""
-        given = set(map(id, parameters))
-        known = enumerate(self.dist_optimizers)
-        return [index for index, one in known if not given.isdisjoint(map(id, one.parameters))]
+        param_ids = set(map(id, parameters))
+        indexed = enumerate(self.dist_optimizers)
+        return [
+            index for index, dist_optimizer in indexed if not param_ids.isdisjoint(map(id, dist_optimizer.parameters))
+        ]
 
     # --- the end ---
 
@@ -236,9 +247,9 @@ class Worker:
 
     def finish(self) -> None:
         """Leaves the run when the script has ended."""
-        if not self.runtime.has_ended:
-            self._late_reads.check_reads()
-            self.loops.script_ended()
-            if self._turns is not None and not self.runtime.finished:
-                self._turns.check_left()
+        if not self.runtime.is_closed:
+            self._grad_after_step_check.warn_if_grads_were_read()
+            self.script_loops.on_script_end()
+            if self._step_claims is not None and not self.runtime.finished:
+                self._step_claims.warn_if_exited_mid_step()
         self.runtime.finish()

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from paceline.core.process.table_scalings import SavedScaling
 from paceline.errors import ConfigError
-from paceline.extensions.columns.key_join import FoundRows, KeyIndex, Keys
+from paceline.extensions.columns.key_join import KeyIndex, KeyLookupResult, Keys
 
-OPEN, PSI = "open", "psi"
+MATCH_OPEN, MATCH_PSI = "open", "psi"
 
 
 class Columns(nn.Module):
@@ -24,58 +24,60 @@ class Columns(nn.Module):
     output is a learned vector, ``unknown``.
     """
 
-    def __init__(self, *, keys: Any, features: Any, net: nn.Module, match: str = OPEN) -> None:
+    def __init__(self, *, keys: Any, features: Any, net: nn.Module, match: str = MATCH_OPEN) -> None:
         """Raises ConfigError if two rows have the same key, if ``keys`` and ``features`` differ in length, or if
         ``net`` cannot take the features as input."""
         super().__init__()
-        if match not in (OPEN, PSI):
-            raise ConfigError(f"match is {match!r}; it must be {OPEN!r} or {PSI!r}", fix=f"match={OPEN!r}")
+        if match not in (MATCH_OPEN, MATCH_PSI):
+            raise ConfigError(
+                f"match is {match!r}; it must be {MATCH_OPEN!r} or {MATCH_PSI!r}", fix=f"match={MATCH_OPEN!r}"
+            )
         weights = [p for p in net.parameters() if p.is_floating_point()]
-        values = torch.as_tensor(_numbers(features) if hasattr(features, "columns") else features)
+        values = torch.as_tensor(_frame_to_float32(features) if hasattr(features, "columns") else features)
         if values.is_floating_point() and weights:
             values = values.to(weights[0].dtype)
-        its = Keys.of(keys)
-        if values.dim() == 0 or len(values) != len(its):
-            there = "one number" if values.dim() == 0 else f"{len(values)} rows"
-            raise ConfigError(f"the table has {len(its)} keys, and its features have {there}")
-        if not len(its):
+        table_keys = Keys.from_columns(keys)
+        if values.dim() == 0 or len(values) != len(table_keys):
+            description = "one number" if values.dim() == 0 else f"{len(values)} rows"
+            raise ConfigError(f"the table has {len(table_keys)} keys, and its features have {description}")
+        if not len(table_keys):
             raise ConfigError("the table has no rows")
         self.match = match
-        self.tell = say
+        self.tell = print_message
         self.scalings: list[SavedScaling] = []  # how the columns of ``features`` were scaled
-        self._table = _Table(its, KeyIndex(its, "the table"), values)
+        self._table = _Table(table_keys, KeyIndex(table_keys, "the table"), values)
         self.net = net
-        self.unknown = nn.Parameter(torch.zeros_like(_example(net, values)))
+        self.unknown = nn.Parameter(torch.zeros_like(_example_output(net, values)))
 
     def rows(self, *keys: Any) -> Tensor:
         """Returns the row number of each key, -1 if the table does not have the key. Prints missing keys."""
-        found = self.find(Keys.of(list(keys)))
-        if found.told:
-            self.tell(found.told)
-        return torch.from_numpy(found.rows)
+        result = self.find(Keys.from_columns(list(keys)))
+        if result.notice:
+            self.tell(result.notice)
+        return torch.from_numpy(result.row_indices)
 
     def named(self, name: str) -> Columns:
         self._table.index.name = name
         return self
 
-    def find(self, keys: Keys) -> FoundRows:
-        return self._table.index.find(keys)
+    def find(self, keys: Keys) -> KeyLookupResult:
+        return self._table.index.find_rows(keys)
 
     @property
     def keys(self) -> Keys:
         return self._table.keys
 
     def forward(self, rows: Tensor) -> Tensor:
-        used, places = torch.unique(rows, return_inverse=True)
-        if len(used) and int(used[-1]) >= len(self._table.features):
-            raise IndexError(f"row {int(used[-1])} was asked for; the table has {len(self._table.features)}")
-        values = self._table.features[used.clamp(min=0).cpu()].to(self.unknown.device)
-        is_there = (used >= 0).view(-1, *[1] * self.unknown.dim())
-        activations: Tensor = torch.where(is_there, self.net(values), self.unknown)
-        return activations.index_select(0, places)  # up to 3 times faster in backward than ``activations[places]``
+        unique_rows, inverse = torch.unique(rows, return_inverse=True)
+        if len(unique_rows) and int(unique_rows[-1]) >= len(self._table.features):
+            raise IndexError(f"row {int(unique_rows[-1])} was asked for; the table has {len(self._table.features)}")
+        values = self._table.features[unique_rows.clamp(min=0).cpu()].to(self.unknown.device)
+        is_known_row = (unique_rows >= 0).view(-1, *[1] * self.unknown.dim())
+        activations: Tensor = torch.where(is_known_row, self.net(values), self.unknown)
+        return activations.index_select(0, inverse)  # up to 3 times faster in backward than ``activations[inverse]``
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
@@ -90,7 +92,7 @@ class _Table:
         return self
 
 
-def _numbers(frame: Any) -> Any:
+def _frame_to_float32(frame: Any) -> Any:
     """Converts a data frame to a float32 array. Raises ConfigError if a value is missing or not a number."""
     try:
         values = frame.to_numpy().astype("float32")
@@ -108,18 +110,18 @@ def _numbers(frame: Any) -> Any:
     return values
 
 
-def _example(net: nn.Module, features: Tensor) -> Tensor:
+def _example_output(net: nn.Module, features: Tensor) -> Tensor:
     modes = {module: module.training for module in net.modules()}
     net.eval()
     try:
         with torch.no_grad():
-            found = net(features[:1])
+            output = net(features[:1])
     except (RuntimeError, TypeError, IndexError) as error:
         what = f"the net cannot take the table's rows: {str(error).splitlines()[0]}"
         raise ConfigError(what, why=f"a row has shape {list(features.shape[1:])} and type {features.dtype}") from None
     finally:
         for module, mode in modes.items():
             module.training = mode
-    if not isinstance(found, Tensor) or len(found) != 1:
+    if not isinstance(output, Tensor) or len(output) != 1:
         raise ConfigError("the net must return a tensor whose first dimension is the rows")
-    return found[0]
+    return output[0]

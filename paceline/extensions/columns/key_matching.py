@@ -13,9 +13,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.extensions.columns.tables.dictionary_encoding import Distinct, format_number, in_utc, microseconds
+from paceline.extensions.columns.tables.dictionary_encoding import (
+    Distinct,
+    format_number,
+    to_epoch_microseconds,
+    to_naive_utc,
+)
 
-_DATE = re.compile(
+_DATE_PATTERN = re.compile(
     r"(?:(?P<a>\d{1,4})(?P<mark>[/.-])(?P<b>\d{1,2})(?P=mark)(?P<c>\d{1,4})"
     r"|(?P<day>\d{1,2})[ -]?(?P<month>[A-Za-z]{3,9})\.?,?[ -](?P<year>\d{4})"
     r"|(?P<month2>[A-Za-z]{3,9})\.? (?P<day2>\d{1,2}),? (?P<year2>\d{4}))"
@@ -26,108 +31,120 @@ _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct",
 
 
 @dataclass(frozen=True)
-class Match:
-    places: NDArray[np.int64]  # for each distinct value, the index of the equal value in the other table; -1 if none
-    told: str  # a message to the user if types or spellings differ, or if no value matched; else ""
+class ValueMatch:
+    # For each distinct value, the index of the equal value in the other table; -1 if none.
+    matched_indices: NDArray[np.int64]
+    notice: str  # a message to the user if types or spellings differ, or if no value matched; else ""
 
 
-def match_values(mine: Distinct, theirs: Distinct, column: str, name: str) -> Match:
-    """Looks up each value of the column ``mine`` in another table's column ``theirs``. Compares first exactly, then as
+def match_values(query: Distinct, target: Distinct, column: str, name: str) -> ValueMatch:
+    """Looks up each value of the column ``query`` in another table's column ``target``. Compares first exactly, then as
     texts, numbers or times.
 
-    Skips a comparison that makes two values of ``theirs`` equal: if "007" and "7" both occur, neither is read as a
+    Skips a comparison that makes two values of ``target`` equal: if "007" and "7" both occur, neither is read as a
     number. ``column`` and ``name`` name the column and the other table in messages.
     """
-    places = np.full(len(mine.values), -1, np.int64)
-    if not mine.values or not theirs.values:
-        return Match(places, "")
-    told = []
-    for reading, read in _readings(mine, theirs):
-        left, here = np.flatnonzero(places < 0), read(mine)
-        if read in (_as_numbers, _as_times) and all(isinstance(here[at], str) for at in left.tolist()):
+    matched_indices = np.full(len(query.values), -1, np.int64)
+    if not query.values or not target.values:
+        return ValueMatch(matched_indices, "")
+    notices = []
+    for description, convert in _candidate_conversions(query, target):
+        unmatched, query_values = np.flatnonzero(matched_indices < 0), convert(query)
+        if convert in (_values_as_numbers, _values_as_timestamps) and all(
+            isinstance(query_values[index], str) for index in unmatched.tolist()
+        ):
             continue  # no unmatched value is a number or a time, so skips the slow conversion of the other table
-        position = {value: at for at, value in enumerate(read(theirs))}
-        if len(position) < len(theirs.values):
+        index_by_value = {value: index for index, value in enumerate(convert(target))}
+        if len(index_by_value) < len(target.values):
             continue
-        places[left] = [position.get(here[at], -1) for at in left.tolist()]
-        new = left[places[left] >= 0]
-        if len(new) and (reading or mine.kind != theirs.kind):
-            example = f"{shown(mine, int(new[0]))} here is {shown(theirs, int(places[new[0]]))} there"
-            told.append(f"{_difference(mine, theirs, column, name)} and was compared {reading}: {example}.")
-        if (places >= 0).all():
+        matched_indices[unmatched] = [index_by_value.get(query_values[index], -1) for index in unmatched.tolist()]
+        newly_matched = unmatched[matched_indices[unmatched] >= 0]
+        if len(newly_matched) and (description or query.kind != target.kind):
+            example = (
+                f"{format_value(query, int(newly_matched[0]))} here is "
+                f"{format_value(target, int(matched_indices[newly_matched[0]]))} there"
+            )
+            notices.append(
+                f"{_describe_difference(query, target, column, name)} and was compared {description}: {example}."
+            )
+        if (matched_indices >= 0).all():
             break
-    if (places < 0).all():
-        some, other = (", ".join(shown(side, at) for at in _smallest(side)) for side in (mine, theirs))
-        told.append(f"{column} has no value in common with {name}: {some} here, {other} there.")
-    return Match(places, " ".join(told))
+    if (matched_indices < 0).all():
+        query_examples, target_examples = (
+            ", ".join(format_value(side, index) for index in _smallest_value_indices(side)) for side in (query, target)
+        )
+        notices.append(f"{column} has no value in common with {name}: {query_examples} here, {target_examples} there.")
+    return ValueMatch(matched_indices, " ".join(notices))
 
 
-def shown(column: Distinct, place: int) -> str:
-    if place < 0:
+def format_value(column: Distinct, index: int) -> str:
+    if index < 0:
         return "(missing)"
-    value = column.values[place]
+    value = column.values[index]
     if column.kind == "times":
-        return time_text(value)
+        return format_timestamp(value)
     return f'"{value[:40]}{"..." * (len(value) > 40)}"' if column.kind == "text" else str(value)
 
 
-def _smallest(column: Distinct) -> list[int]:
+def _smallest_value_indices(column: Distinct) -> list[int]:
     """Returns the indices of the column's two smallest values, as examples for a message. Showing the first two values
     instead would reveal the row order of another data owner's table."""
     return heapq.nsmallest(2, range(len(column.values)), key=column.values.__getitem__)
 
 
-def time_text(moment: int) -> str:
+def format_timestamp(timestamp: int) -> str:
     """Returns the shortest text for microseconds since 1970: 2024-01-31 05:00, or 2024-01-31 at midnight."""
-    return str(np.datetime_as_string(np.datetime64(moment, "us"), unit="auto")).replace("T", " ")
+    return str(np.datetime_as_string(np.datetime64(timestamp, "us"), unit="auto")).replace("T", " ")
 
 
-def folded(text: str) -> str:
+def normalize_text(text: str) -> str:
     return "".join(text.split()).casefold()
 
 
-def _readings(mine: Distinct, theirs: Distinct) -> list[tuple[str, Callable[[Distinct], list[Any]]]]:
+def _candidate_conversions(query: Distinct, target: Distinct) -> list[tuple[str, Callable[[Distinct], list[Any]]]]:
     """Returns the conversions under which the two columns are compared, the strictest first. Each is a pair:
     (description for the user, function that converts a column's values)."""
-    kinds = {mine.kind, theirs.kind}
+    kinds = {query.kind, target.kind}
     if kinds == {"text"}:
-        loose = ("without letter case and spaces", lambda column: [folded(value) for value in column.values])
-        return [("", _as_they_are), loose, ("as numbers", _as_numbers), ("as times", _as_times)]
+        loose = ("without letter case and spaces", lambda column: [normalize_text(value) for value in column.values])
+        return [("", _raw_values), loose, ("as numbers", _values_as_numbers), ("as times", _values_as_timestamps)]
     if "times" in kinds and len(kinds) > 1:  # a number is never equal to a time
-        return [("as times", _as_times)] if "text" in kinds else []
+        return [("as times", _values_as_timestamps)] if "text" in kinds else []
     if "text" in kinds:
         as_text = ("as text", lambda column: [format_number(value) for value in column.values])
-        return [("as numbers", _as_numbers), as_text]
-    return [("as numbers" if len(kinds) > 1 else "", _as_they_are)]
+        return [("as numbers", _values_as_numbers), as_text]
+    return [("as numbers" if len(kinds) > 1 else "", _raw_values)]
 
 
-def _difference(mine: Distinct, theirs: Distinct, column: str, name: str) -> str:
-    if mine.kind == theirs.kind:
+def _describe_difference(query: Distinct, target: Distinct, column: str, name: str) -> str:
+    if query.kind == target.kind:
         return f"{column} is spelled differently in {name}"
-    return f"{column} holds {mine.kind} here and {theirs.kind} in {name}"
+    return f"{column} holds {query.kind} here and {target.kind} in {name}"
 
 
-def _as_they_are(column: Distinct) -> list[Any]:
+def _raw_values(column: Distinct) -> list[Any]:
     return column.values
 
 
-def _as_numbers(column: Distinct) -> list[Any]:
+def _values_as_numbers(column: Distinct) -> list[Any]:
     if column.kind != "text":
         return column.values
-    return [value if (read := number(value)) is None else read for value in column.values]
+    return [value if (parsed := parse_number(value)) is None else parsed for value in column.values]
 
 
-def _as_times(column: Distinct) -> list[Any]:
+def _values_as_timestamps(column: Distinct) -> list[Any]:
     if column.kind != "text":
         return column.values
-    moments = times([value.strip() for value in column.values])
-    return [value if moment is None else moment for moment, value in zip(moments, column.values, strict=True)]
+    timestamps = parse_timestamps([value.strip() for value in column.values])
+    return [
+        value if timestamp is None else timestamp for timestamp, value in zip(timestamps, column.values, strict=True)
+    ]
 
 
 # --- numbers and dates in texts ---
 
 
-def number(text: str) -> int | float | None:
+def parse_number(text: str) -> int | float | None:
     """Returns the number that the text spells, or None. "007" is 7; "nan" and "1_000" are not numbers."""
     if "_" in text:
         return None
@@ -142,50 +159,50 @@ def number(text: str) -> int | float | None:
     return value if math.isfinite(value) else None
 
 
-def times(texts: Sequence[str]) -> list[int | None]:
+def parse_timestamps(texts: Sequence[str]) -> list[int | None]:
     """Returns microseconds since 1970 in UTC for each text; None if it is not a date. Times without a zone are UTC.
 
     An ambiguous date such as 01/02/2024 gives None, unless another text shows whether the day or the month comes first.
     """
     try:
-        found: list[datetime | None] = [_iso(text) for text in texts]
+        datetimes: list[datetime | None] = [_parse_iso_datetime(text) for text in texts]
     except ValueError:
-        matches = [_DATE.fullmatch(text) for text in texts]
-        first = _first_part(matches)
-        found = [_moment(match, first) if match else None for match in matches]
-    known = iter(microseconds([moment for moment in found if moment]))
-    return [next(known) if moment else None for moment in found]
+        matches = [_DATE_PATTERN.fullmatch(text) for text in texts]
+        first_field = _infer_day_month_order(matches)
+        datetimes = [_match_to_datetime(match, first_field) if match else None for match in matches]
+    timestamps = iter(to_epoch_microseconds([parsed for parsed in datetimes if parsed]))
+    return [next(timestamps) if parsed else None for parsed in datetimes]
 
 
-def _iso(text: str) -> datetime:
+def _parse_iso_datetime(text: str) -> datetime:
     if len(text) < 10 or text[4] != "-":  # ``fromisoformat`` would read 20240131 as a date; treat it as a number
         raise ValueError(text)
-    return in_utc(datetime.fromisoformat(text))
+    return to_naive_utc(datetime.fromisoformat(text))
 
 
-def _is_short(match: re.Match[str]) -> bool:
+def _is_year_last(match: re.Match[str]) -> bool:
     """True if the date begins with the day or month (31/01/2024); False if with the year (2024/01/31)."""
     return match["a"] is not None and len(match["a"]) < 3
 
 
-def _first_part(found: Sequence[re.Match[str] | None]) -> str:
+def _infer_day_month_order(matches: Sequence[re.Match[str] | None]) -> str:
     """Returns which part comes first in dates like 31/01/2024: "day" or "month". Returns "" if no text shows this."""
-    short = [match for match in found if match and _is_short(match)]
-    if any(match["mark"] == "." or int(match["a"]) > 12 for match in short):
+    year_last = [match for match in matches if match and _is_year_last(match)]
+    if any(match["mark"] == "." or int(match["a"]) > 12 for match in year_last):
         return "day"  # in dates with dots, such as 31.01.2024, the day comes first
-    return "month" if any(int(match["b"]) > 12 for match in short) else ""
+    return "month" if any(int(match["b"]) > 12 for match in year_last) else ""
 
 
-def _moment(match: re.Match[str], first: str) -> datetime | None:
+def _match_to_datetime(match: re.Match[str], first_field: str) -> datetime | None:
     if match["a"] is None:
         name = (match["month"] or match["month2"])[:3].lower()
         month = _MONTHS.index(name) + 1 if name in _MONTHS else 0
         year, day = int(match["year"] or match["year2"]), int(match["day"] or match["day2"])
-    elif not _is_short(match):
+    elif not _is_year_last(match):
         year, month, day = (int(match[part]) for part in "abc")
-    elif first or match["a"] == match["b"]:
+    elif first_field or match["a"] == match["b"]:
         year, month, day = int(match["c"]), int(match["b"]), int(match["a"])
-        month, day = (day, month) if first == "month" else (month, day)
+        month, day = (day, month) if first_field == "month" else (month, day)
     else:
         return None
     hour, _, rest = (match["time"] or "00:00").partition(":")
@@ -193,6 +210,6 @@ def _moment(match: re.Match[str], first: str) -> datetime | None:
         hour = str(int(hour) % 12 + 12 * (match["half"].lower() == "pm"))
     zone = match["zone"] or ""
     try:
-        return in_utc(datetime.fromisoformat(f"{year:04}-{month:02}-{day:02}T{hour:0>2}:{rest}{zone}"))
+        return to_naive_utc(datetime.fromisoformat(f"{year:04}-{month:02}-{day:02}T{hour:0>2}:{rest}{zone}"))
     except ValueError:
         return None  # not a date, such as 31 February

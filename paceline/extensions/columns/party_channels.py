@@ -21,59 +21,64 @@ import msgspec
 import torch
 from torch import Tensor
 
-from paceline.core.memory.channel import Closed
-from paceline.core.params.flat_layout import DTYPES
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.errors import HostError
 from paceline.extensions.columns.party_endpoints import PartyEndpoint
 from paceline.network.job_key import JobKey, read_job_key
-from paceline.network.listener import listening
-from paceline.network.remote_tensor_channel import Address, Connector, RemoteLine
+from paceline.network.listener import open_listening_socket
+from paceline.network.remote_tensor_channel import Address, ChannelConnector, RemoteTensorChannel
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_channel import TensorHeader
 from paceline.protocol.hosts.link_session import Peer
 
-_JOB = "columns"  # job name in the handshake of an encrypted connection; must be equal at both ends
-_HEAD = struct.Struct("=I")  # message header: size in bytes of the encoded message, which follows with its tensors
-_LEAVES = "leaves"
-_HANDSHAKE_S = 5.0
-_AGAIN_S = 0.05
+_HANDSHAKE_JOB_NAME = "columns"  # job name in the handshake of an encrypted connection; must be equal at both ends
+# Message header: size in bytes of the encoded message, which follows with its tensors.
+_LENGTH_PREFIX = struct.Struct("=I")
+_GOODBYE_COMMAND = "leaves"
+_HANDSHAKE_TIMEOUT_S = 5.0
+_RETRY_INTERVAL_S = 0.05
 
 
-def way_of(endpoint: PartyEndpoint, rank: int) -> PartyNetwork:
-    """Returns the transport between the workers and one table's process: encrypted connections if the table belongs to
+def create_transport(endpoint: PartyEndpoint, rank: int) -> PartyTransport:
+    """Returns the transport between the workers and one party: encrypted connections if the table belongs to
     another data owner, else plain sockets. Raises ConfigError if the key file is unusable."""
-    return EncryptedLinks(read_job_key(endpoint.key), rank) if endpoint.key else LocalSockets(endpoint.launch)
+    return (
+        EncryptedTransport(read_job_key(endpoint.key_path), rank)
+        if endpoint.key_path
+        else LocalSocketTransport(endpoint.launch_token)
+    )
 
 
-class EncryptedLinks:
+class EncryptedTransport:
     """Connects the processes of two data owners by connections that are encrypted with the shared ``key``. A connection
     survives short network failures."""
 
     def __init__(self, key: JobKey, rank: int = 0) -> None:
-        self._connector = Connector(rank, _JOB, key)
+        self._connector = ChannelConnector(rank, _HANDSHAKE_JOB_NAME, key)
 
-    def listen(self, address: Address, joined: Callable[[PartyLine], None]) -> Callable[[], None]:
-        """Calls ``joined`` with each new connection. Returns a function that stops listening. Raises HostError."""
+    def listen(self, address: Address, on_connect: Callable[[PartyChannel], None]) -> Callable[[], None]:
+        """Calls ``on_connect`` with each new connection. Returns a function that stops listening. Raises HostError."""
 
-        def accept(_: Peer) -> RemoteLine:
-            line = RemoteLine()
-            joined(line)
-            return line
+        def accept(_: Peer) -> RemoteTensorChannel:
+            channel = RemoteTensorChannel()
+            on_connect(channel)
+            return channel
 
-        return self._connector.listen(address, "worker", accept, shared=True).close
+        return self._connector.listen(address, "worker", accept, reuse_port=True).close
 
-    def reach(self, address: Address, timeout_s: float) -> PartyLine:
-        return self._connector.reach(address, "party", timeout_s)
+    def connect(self, address: Address, timeout_s: float) -> PartyChannel:
+        return self._connector.connect(address, "party", timeout_s)
 
 
-class LocalSockets:
+class LocalSocketTransport:
     """Connects processes on one host by plain sockets. Both processes must know the ``secret`` of the run."""
 
     def __init__(self, secret: str) -> None:
         self._secret = secret.encode()
 
-    def listen(self, address: Address, joined: Callable[[PartyLine], None]) -> Callable[[], None]:
-        listener = listening(*address, shared=True)
+    def listen(self, address: Address, on_connect: Callable[[PartyChannel], None]) -> Callable[[], None]:
+        listener = open_listening_socket(*address, reuse_port=True)
 
         def accept() -> None:
             while True:
@@ -82,9 +87,9 @@ class LocalSockets:
                 except OSError:
                     return
                 with suppress(OSError):
-                    sock.settimeout(_HANDSHAKE_S)
+                    sock.settimeout(_HANDSHAKE_TIMEOUT_S)
                     if hmac.compare_digest(sock.recv(len(self._secret), socket.MSG_WAITALL), self._secret):
-                        joined(NearLine(sock))
+                        on_connect(LocalSocketChannel(sock))
                         continue
                 sock.close()
 
@@ -96,112 +101,115 @@ class LocalSockets:
         threading.Thread(target=accept, name="paceline listen", daemon=True).start()
         return close
 
-    def reach(self, address: Address, timeout_s: float) -> PartyLine:
-        until_s = time.monotonic() + timeout_s
+    def connect(self, address: Address, timeout_s: float) -> PartyChannel:
+        deadline_s = time.monotonic() + timeout_s
         while True:
             try:
-                with ExitStack() as opened:
-                    sock = opened.enter_context(socket.create_connection(address, _HANDSHAKE_S))
+                with ExitStack() as stack:
+                    sock = stack.enter_context(socket.create_connection(address, _HANDSHAKE_TIMEOUT_S))
                     sock.sendall(self._secret)
-                    line = NearLine(sock)
-                    opened.pop_all()
-                    return line
+                    channel = LocalSocketChannel(sock)
+                    stack.pop_all()
+                    return channel
             except OSError as error:
-                if time.monotonic() > until_s:
+                if time.monotonic() > deadline_s:
                     raise HostError(f"no worker listens at port {address[1]}: {error.strerror}") from None
-                time.sleep(_AGAIN_S)
+                time.sleep(_RETRY_INTERVAL_S)
 
 
-class NearLine:
+class LocalSocketChannel:
     """One end of an unencrypted socket. Only one thread may use it at a time."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setblocking(False)
         self._sock = sock
-        self._received: deque[tuple[TensorHeader, list[Tensor]]] = deque()
-        self._reading = self._read()
-        self._view = next(self._reading)  # the buffer for the next received bytes
-        self._has_ended = False
-        self.peer_left = False
+        self._received_messages: deque[tuple[TensorHeader, list[Tensor]]] = deque()
+        self._stream_parser = self._parse_stream()
+        self._recv_buffer = next(self._stream_parser)  # the buffer for the next received bytes
+        self._is_eof = False
+        self.closed_by_peer = False
 
-    def send(self, note: TensorHeader, tensors: Sequence[Tensor] = ()) -> None:
+    def send(self, header: TensorHeader, tensors: Sequence[Tensor] = ()) -> None:
         """Blocks until the kernel has accepted all bytes. Also receives in the meantime, since two processes that only
         send would block each other. Raises Closed."""
-        told = tuple((str(t.dtype).removeprefix("torch."), tuple(t.shape), 0) for t in tensors)
-        text = msgspec.msgpack.encode(msgspec.structs.replace(note, tensors=told))
-        parts = [memoryview(_HEAD.pack(len(text)) + text), *(as_bytes(tensor) for tensor in tensors if tensor.numel())]
-        while parts:
+        tensor_specs = tuple((str(t.dtype).removeprefix("torch."), tuple(t.shape), 0) for t in tensors)
+        encoded_header = msgspec.msgpack.encode(msgspec.structs.replace(header, tensor_specs=tensor_specs))
+        buffers = [
+            memoryview(_LENGTH_PREFIX.pack(len(encoded_header)) + encoded_header),
+            *(as_bytes(tensor) for tensor in tensors if tensor.numel()),
+        ]
+        while buffers:
             try:
-                sent = self._sock.sendmsg(parts)
+                sent_bytes = self._sock.sendmsg(buffers)
             except BlockingIOError:
-                self._wait(select.POLLIN | select.POLLOUT)
+                self._poll_and_receive(select.POLLIN | select.POLLOUT)
                 continue
             except OSError:
-                raise Closed from None
-            while parts and sent >= len(parts[0]):
-                sent -= len(parts.pop(0))
-            if parts:
-                parts[0] = parts[0][sent:]
+                raise ChannelClosedError from None
+            while buffers and sent_bytes >= len(buffers[0]):
+                sent_bytes -= len(buffers.pop(0))
+            if buffers:
+                buffers[0] = buffers[0][sent_bytes:]
 
     def receive(self) -> tuple[TensorHeader, list[Tensor]]:
         """Blocks until a message has arrived. Raises Closed if the other process has ended."""
-        self._fill()
-        while not self._received:
-            if self._has_ended:
-                raise Closed
-            self._wait(select.POLLIN)
-        note, tensors = self._received.popleft()
-        if note.order == _LEAVES:
-            self.peer_left = self._has_ended = True
-            raise Closed
-        return note, tensors
+        self._receive_available()
+        while not self._received_messages:
+            if self._is_eof:
+                raise ChannelClosedError
+            self._poll_and_receive(select.POLLIN)
+        header, tensors = self._received_messages.popleft()
+        if header.command == _GOODBYE_COMMAND:
+            self.closed_by_peer = self._is_eof = True
+            raise ChannelClosedError
+        return header, tensors
 
     @property
-    def has_more(self) -> bool:
+    def has_buffered_message(self) -> bool:
         """True if ``receive`` would not block: a complete message is in memory, or the connection has ended."""
-        return bool(self._received) or self._has_ended
+        return bool(self._received_messages) or self._is_eof
 
     def fileno(self) -> int:
         return self._sock.fileno()
 
     def close(self) -> None:
-        with suppress(Closed, OSError):
-            self.send(TensorHeader(0, 0, 1, order=_LEAVES))
+        with suppress(ChannelClosedError, OSError):
+            self.send(TensorHeader(0, 0, 1, command=_GOODBYE_COMMAND))
         self._sock.close()
 
-    def _wait(self, events: int) -> None:
+    def _poll_and_receive(self, events: int) -> None:
         poll = select.poll()
         poll.register(self._sock, events)
         poll.poll()
-        self._fill()
+        self._receive_available()
 
-    def _fill(self) -> None:
-        while not self._has_ended:
+    def _receive_available(self) -> None:
+        while not self._is_eof:
             try:
-                count = self._sock.recv_into(self._view)
+                num_bytes = self._sock.recv_into(self._recv_buffer)
             except BlockingIOError:
                 return
             except OSError:
-                count = 0
-            self._has_ended = not count
-            self._view = self._view[count:] or next(self._reading)
+                num_bytes = 0
+            self._is_eof = not num_bytes
+            self._recv_buffer = self._recv_buffer[num_bytes:] or next(self._stream_parser)
 
-    def _read(self) -> Iterator[memoryview]:
+    def _parse_stream(self) -> Iterator[memoryview]:
         """Parses the incoming byte stream. Yields the next buffer to receive into, and must be resumed when that buffer
-        is full. Appends each complete message to ``_received``."""
+        is full. Appends each complete message to ``_received_messages``."""
         while True:
-            head = memoryview(bytearray(_HEAD.size))
-            yield head
-            text = memoryview(bytearray(_HEAD.unpack(head)[0]))
-            yield text
-            note = msgspec.msgpack.decode(text, type=TensorHeader)
-            tensors = [torch.empty(shape, dtype=DTYPES[dtype]) for dtype, shape, _ in note.tensors]
+            length_prefix = memoryview(bytearray(_LENGTH_PREFIX.size))
+            yield length_prefix
+            encoded_header = memoryview(bytearray(_LENGTH_PREFIX.unpack(length_prefix)[0]))
+            yield encoded_header
+            header = msgspec.msgpack.decode(encoded_header, type=TensorHeader)
+            tensors = [torch.empty(shape, dtype=DTYPES_BY_NAME[dtype]) for dtype, shape, _ in header.tensor_specs]
             for tensor in tensors:
                 if tensor.numel():
                     yield as_bytes(tensor)
-            self._received.append((note, tensors))
+            self._received_messages.append((header, tensors))
 
 
-PartyLine = NearLine | RemoteLine
-PartyNetwork = LocalSockets | EncryptedLinks
+PartyChannel = LocalSocketChannel | RemoteTensorChannel
+PartyTransport = LocalSocketTransport | EncryptedTransport

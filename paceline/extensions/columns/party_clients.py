@@ -12,65 +12,74 @@ from torch import Tensor, nn, optim
 from torch.utils import _pytree as pytree
 
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.memory.run_state import AWAITS_A_PARTY
+from paceline.core.memory.run_state import AWAITS_PARTY
 from paceline.core.params import optimizers
 from paceline.core.process import table_scalings
-from paceline.core.process.context import Context
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps import clipping
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
-from paceline.errors import UsageError, warning
+from paceline.errors import UsageError, format_warning
 from paceline.extensions.columns import party_messages
-from paceline.extensions.columns.party_channels import way_of
+from paceline.extensions.columns.party_channels import create_transport
 from paceline.extensions.columns.party_connection import PartyConnection
-from paceline.extensions.columns.party_endpoints import endpoints_in
+from paceline.extensions.columns.party_endpoints import decode_party_endpoints
 from paceline.extensions.columns.remote_columns import RemoteColumns
 
 T = TypeVar("T")
 
 
 class WorkerParties(Extension):
-    def __init__(self, context: Context, runtime: LocalRuntime, tell: Callable[[str], None]) -> None:
-        self._context, self._runtime, self._tell = context, runtime, tell
-        self._endpoints = {endpoint.name: endpoint for endpoint in endpoints_in(context.roles)}
-        self._columns: dict[str, RemoteColumns] = {}
-        self._trained: list[_Trained] = []
+    def __init__(self, context: ProcessContext, runtime: LocalRuntime, notify_user: Callable[[str], None]) -> None:
+        self._context, self._runtime, self._notify_user = context, runtime, notify_user
+        self._endpoints = {endpoint.name: endpoint for endpoint in decode_party_endpoints(context.role_overrides)}
+        self._proxy_modules: dict[str, RemoteColumns] = {}
+        self._party_optimizers: list[_PartyOptimizerProxy] = []
         self._is_wrapped = False  # True once the script has passed an optimizer to ``run.wrap``
-        runtime.closing.callback(self.close)
+        runtime.exit_stack.callback(self.close)
 
-    def has(self, name: str) -> bool:
+    def has_party(self, name: str) -> bool:
         return name in self._endpoints
 
-    def columns(self, name: str) -> RemoteColumns:
-        """Returns the proxy module for the sub-model of table ``name``. Blocks until the table's process has
+    def get_proxy_module(self, name: str) -> RemoteColumns:
+        """Returns the proxy module for the sub-model of table ``name``. Blocks until the party has
         connected."""
-        if name not in self._columns:
+        if name not in self._proxy_modules:
             endpoint, context = self._endpoints[name], self._context
-            return_s = context.job.return_timeout
+            return_timeout_s = context.job.return_timeout
             welcome = party_messages.PartyWelcome(
-                name, context.directory.name, endpoint.launch, endpoint.ports, return_s=return_s
+                name,
+                context.directory.name,
+                endpoint.launch_token,
+                endpoint.worker_ports,
+                return_timeout_s=return_timeout_s,
             )
-            if endpoint.key:
-                command = f"paceline join {endpoint.host}:{endpoint.ports[0]} --key {shlex.quote(endpoint.key)} SCRIPT"
-                self._tell(f"waiting for party {name}, which joins by: {command}")
+            if endpoint.key_path:
+                command = (
+                    f"paceline join {endpoint.host}:{endpoint.worker_ports[0]} --key {shlex.quote(endpoint.key_path)} "
+                    f"SCRIPT"
+                )
+                self._notify_user(f"waiting for party {name}, which joins by: {command}")
             address, waiting = (
-                (endpoint.host, endpoint.ports[context.rank]),
-                partial(context.run_state.waiting, AWAITS_A_PARTY),
+                (endpoint.host, endpoint.worker_ports[context.rank]),
+                partial(context.run_state.report_waiting, AWAITS_PARTY),
             )
-            party = PartyConnection(welcome, way_of(endpoint, context.rank), address, self._tell, waiting)
-            self._columns[name] = RemoteColumns(party)
-            table_scalings.made[name] = party.wait().scalings
-        return self._columns[name]
+            connection = PartyConnection(
+                welcome, create_transport(endpoint, context.rank), address, self._notify_user, waiting
+            )
+            self._proxy_modules[name] = RemoteColumns(connection)
+            table_scalings.fitted_scalings[name] = connection.wait_until_connected().scalings
+        return self._proxy_modules[name]
 
     def prepare_optimizer(
         self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
     ) -> Callable[[], None]:
-        """Makes each table's process create an optimizer like ``optimizer`` for its own parameters. Raises ConfigError.
+        """Makes each party create an optimizer like ``optimizer`` for its own parameters. Raises ConfigError.
 
         Returns a function that starts reporting this optimizer's steps to these processes. Call the function once the
         worker has wrapped the optimizer, that is, once ``worker.dist_optimizers[index]`` exists.
         """
-        missing = next((name for name in self._endpoints if name not in self._columns), None)
+        missing = next((name for name in self._endpoints if name not in self._proxy_modules), None)
         if missing is not None:
             raise UsageError(
                 f"the script called run.wrap, and never run.columns({missing!r}, ...)",
@@ -78,93 +87,110 @@ class WorkerParties(Extension):
                 fix=f"{missing} = run.columns({missing!r}, ...) before run.wrap",
             )
         self._is_wrapped = True
-        given = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-        found = []
-        for columns in self._columns.values():
-            if not given.isdisjoint(map(id, columns.parameters())):
-                found.append(_Trained(columns, optimizer, index, self._runtime))
+        parameter_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        new_optimizers = []
+        for columns in self._proxy_modules.values():
+            if not parameter_ids.isdisjoint(map(id, columns.parameters())):
+                new_optimizers.append(_PartyOptimizerProxy(columns, optimizer, index, self._runtime))
             for model in models:
-                columns.label(model)
-        self._trained += found
+                columns.record_parameter_names(model)
+        self._party_optimizers += new_optimizers
 
-        def begin() -> None:
-            for trained in found:
-                trained.begin_table_step()
+        def start_training() -> None:
+            for party_optimizer in new_optimizers:
+                party_optimizer.start_training()
 
-        return begin
+        return start_training
 
     def after_wrap_loader(self, loader: BatchSharder) -> None:
-        loader.seen = self.see
+        loader.batch_hook = self.on_batch
 
-    def see(self, batch: T) -> T:
+    def on_batch(self, batch: T) -> T:
         values = pytree.tree_leaves(batch)
-        for columns in self._columns.values():
-            columns.see(values)
+        for columns in self._proxy_modules.values():
+            columns.prefetch_forward(values)
         return batch
 
     def close(self) -> None:
-        if not self._is_wrapped and any(columns.has_trained for columns in self._columns.values()):
-            self._tell(
-                warning(
+        if not self._is_wrapped and any(columns.has_run_backward for columns in self._proxy_modules.values()):
+            self._notify_user(
+                format_warning(
                     "the script trained without run.wrap, so the nets in other tables' processes were not trained",
                     fix="model, optimizer, loader = run.wrap(model, optimizer, loader)",
                 )
             )
-        for columns in self._columns.values():
-            columns.party.close()
+        for columns in self._proxy_modules.values():
+            columns.party_connection.close()
 
-    def parameters(self, index: int) -> list[nn.Parameter]:
-        return [one for trained in self._trained if trained.index == index for one in trained.parameters]
+    def remote_parameters(self, index: int) -> list[nn.Parameter]:
+        return [
+            parameter
+            for party_optimizer in self._party_optimizers
+            if party_optimizer.index == index
+            for parameter in party_optimizer.parameters
+        ]
 
-    def follow_step(self, index: int, averaged: dict[int, float]) -> None:
-        for trained in self._trained:
-            if trained.index == index:
-                trained.step_table(averaged)
+    def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
+        for party_optimizer in self._party_optimizers:
+            if party_optimizer.index == index:
+                party_optimizer.report_step(gradient_weights)
 
 
-class _Trained:
+class _PartyOptimizerProxy:
     """The parameters of one table's sub-model, which one of the script's optimizers trains. Forwards that optimizer's
-    steps and gradient clipping to the table's process."""
+    steps and gradient clipping to the party."""
 
     def __init__(self, columns: RemoteColumns, optimizer: optim.Optimizer, index: int, runtime: LocalRuntime) -> None:
-        self.index, self._columns, self._party, self._runtime = index, columns, columns.party, runtime
+        self.index, self._proxy_module, self._connection, self._runtime = (
+            index,
+            columns,
+            columns.party_connection,
+            runtime,
+        )
         self.parameters = list(columns.parameters())
         self.dist_optimizers = [self]  # ``clip_grad_norm_`` reads this list to find the gradients to clip
-        columns.settings = optimizers.Settings(optimizer)
-        places = {id(p): number for number, group in enumerate(optimizer.param_groups) for p in group["params"]}
-        groups = [places.get(id(parameter), -1) for parameter in self.parameters]
-        settings = optimizers.encode(optimizers.settings(optimizer))
-        told = party_messages.PartyOptimizer(optimizers.class_path(type(optimizer)), settings, groups)
-        self._party.ask(party_messages.OPTIMIZER, told)
+        columns.hyperparameter_tracker = optimizers.HyperparameterWatcher(optimizer)
+        group_indices = {
+            id(p): group_index for group_index, group in enumerate(optimizer.param_groups) for p in group["params"]
+        }
+        groups = [group_indices.get(id(parameter), -1) for parameter in self.parameters]
+        hyperparameters = optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer))
+        config = party_messages.PartyOptimizerConfig(optimizers.class_path(type(optimizer)), hyperparameters, groups)
+        self._connection.request(party_messages.CREATE_OPTIMIZER, config)
 
-    def begin_table_step(self) -> None:
-        rounds = self._runtime.dist_optimizers[self.index].step_synchronizer
-        assert rounds is not None
-        number = rounds.number
-        self._party.send_async(party_messages.BEGIN, number)
+    def start_training(self) -> None:
+        synchronizer = self._runtime.dist_optimizers[self.index].step_synchronizer
+        assert synchronizer is not None
+        step = synchronizer.step
+        self._connection.send_async(party_messages.START_TRAINING, step)
         # Also reports the last finished optimizer step: the workers that did it may have died before reporting it.
-        self._tell_step(party_messages.PartyStep(number, rounds.last_weights()))
-        self._party.rounds = rounds
-        clipping.register(self)
+        self._send_step(party_messages.PartyStepReport(step, synchronizer.last_gradient_weights()))
+        self._connection.step_synchronizer = synchronizer
+        clipping.patch_clipping(self)
 
-    def step_table(self, averaged: dict[int, float]) -> None:
-        chosen = bytes(parameter.grad is not None for parameter in self.parameters)
-        self._tell_step(party_messages.PartyStep(self._party.steps, averaged, chosen, self._columns.new_settings()))
+    def report_step(self, worker_weights: dict[int, float]) -> None:
+        has_gradient = bytes(parameter.grad is not None for parameter in self.parameters)
+        self._send_step(
+            party_messages.PartyStepReport(
+                self._connection.last_step, worker_weights, has_gradient, self._proxy_module.changed_hyperparameters()
+            )
+        )
 
-    def _tell_step(self, step: party_messages.PartyStep) -> None:
-        self._party.send_async(party_messages.STEP, step, after=step.number - 1)
+    def _send_step(self, step: party_messages.PartyStepReport) -> None:
+        self._connection.send_async(party_messages.STEP_DONE, step, prerequisite_step=step.step - 1)
 
     # --- for clip_grad_norm_ ---
 
-    def norm(self, dist_optimizer: Any, chosen: bytes, order: float) -> float:
+    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the sub-model's gradient, averaged over the workers. The caller must first compute the
         gradient norm of the worker's local parameters, because that call decides which workers' gradients are
         averaged."""
-        told, _ = self._party.ask(
-            party_messages.NORM, party_messages.Norm(order, chosen, self._runtime.gradient_weights)
+        payload, _ = self._connection.request(
+            party_messages.GRADIENT_NORM,
+            party_messages.GradientNormRequest(norm_type, param_mask, self._runtime.gradient_weights),
         )
-        return float(msgpack.decode(told))
+        return float(msgpack.decode(payload))
 
-    def clipped(self, dist_optimizer: Any, factor: Tensor) -> None:
-        if factor != 1:
-            self._party.send_async(party_messages.SCALE, float(factor))
+    def on_clip(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
+        if clip_coef != 1:
+            self._connection.send_async(party_messages.SCALE_GRADIENTS, float(clip_coef))

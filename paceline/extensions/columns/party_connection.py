@@ -16,207 +16,228 @@ import msgspec
 from torch import Tensor
 
 from paceline.core.exchange.step_synchronizer import StepSynchronizer
-from paceline.core.memory.channel import Closed
+from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import ReportWaiting
 from paceline.errors import ConfigError, WorkersLost
 from paceline.extensions.columns import party_messages
-from paceline.extensions.columns.party_channels import PartyLine, PartyNetwork
+from paceline.extensions.columns.party_channels import PartyChannel, PartyTransport
 from paceline.network.remote_tensor_channel import Address
 from paceline.network.tensor_channel import TensorHeader
 
-_MAX_KEPT = 10  # maximum number of checkpoints that a table's process keeps of its sub-model
+_MAX_CHECKPOINTS = 10  # maximum number of checkpoints that a party keeps of its sub-model
 
 
 class PartyConnection:
     def __init__(
         self,
         welcome: party_messages.PartyWelcome,
-        way: PartyNetwork,
-        address: Address,  # where this worker listens for the table's process
-        say: Callable[[str], None],
-        waiting: ReportWaiting,
+        transport: PartyTransport,
+        address: Address,  # where this worker listens for the party
+        notify_user: Callable[[str], None],
+        report_waiting: ReportWaiting,
     ) -> None:
-        self.name, self._welcome = welcome.party, welcome
-        self.say, self._waiting = say, waiting
+        self.name, self._welcome_message = welcome.party_name, welcome
+        self.notify_user, self._report_waiting = notify_user, report_waiting
         # The step counter of the sub-model's optimizer; None before ``run.wrap``.
-        self.rounds: StepSynchronizer | None = None
-        self.here: party_messages.PartyDescription | None = None
-        self._line: PartyLine | None = None
-        self._replaced: list[PartyLine] = []  # connections to crashed processes, for the main thread to close
+        self.step_synchronizer: StepSynchronizer | None = None
+        self.description: party_messages.PartyDescription | None = None
+        self._channel: PartyChannel | None = None
+        self._stale_channels: list[PartyChannel] = []  # connections to crashed processes, for the main thread to close
         self._is_closed = False
-        # Messages to resend if the table's process is lost: (message, tensors, is read-only). A message is dropped once
+        # Messages to resend if the party is lost: (message, tensors, is read-only). A message is dropped once
         # its optimizer step is saved, or, if it is read-only, once it is answered.
-        self._log: list[tuple[TensorHeader, Sequence[Tensor], bool]] = []
-        self._saved_steps = -1  # number of the last optimizer step that the table's process has saved
-        self._call = 0
+        self._replay_log: list[tuple[TensorHeader, Sequence[Tensor], bool]] = []
+        self._last_saved_step = -1  # number of the last optimizer step that the party has saved
+        self._last_request_id = 0
         # ID of a prefetch request -> its answer, or None until the answer arrives
-        self._later: dict[int, tuple[TensorHeader, list[Tensor]] | None] = {}
-        self._kept = self._restored = -1
-        self._changed = threading.Condition()
-        self._stop_listening = way.listen(address, self._meet)
+        self._prefetched_responses: dict[int, tuple[TensorHeader, list[Tensor]] | None] = {}
+        self._last_checkpoint_step = self._last_restored_step = -1
+        self._condition = threading.Condition()
+        self._stop_listening = transport.listen(address, self._on_connect)
 
     @property
-    def steps(self) -> int:
+    def last_step(self) -> int:
         """The number of the last finished optimizer step; -1 before ``run.wrap``."""
-        return -1 if self.rounds is None else self.rounds.number
+        return -1 if self.step_synchronizer is None else self.step_synchronizer.step
 
-    def wait(self) -> party_messages.PartyDescription:
-        """Blocks until the table's process has connected for the first time. Returns its description of the
+    def wait_until_connected(self) -> party_messages.PartyDescription:
+        """Blocks until the party has connected for the first time. Returns its description of the
         sub-model."""
-        with self._waiting(), self._changed:
-            while self.here is None:
-                self._changed.wait(1.0)
-            return self.here
+        with self._report_waiting(), self._condition:
+            while self.description is None:
+                self._condition.wait(1.0)
+            return self.description
 
-    def send_async(self, order: str, told: Any = None, tensors: Sequence[Tensor] = (), **more: Any) -> int:
-        """Sends a message to the table's process without waiting for the answer. Returns the message's ID.
+    def send_async(
+        self, command: str, payload: Any = None, tensors: Sequence[Tensor] = (), **header_fields: Any
+    ) -> int:
+        """Sends a message to the party without waiting for the answer. Returns the message's ID.
 
-        ``order``: the message type. ``told``: its payload. ``more``: further ``TensorHeader`` fields. The message is
-        handled only after the optimizer step ``more["after"]``, by default the last finished step.
+        ``command``: the message type. ``payload``: its payload. ``header_fields``: further ``TensorHeader`` fields. The
+        message is handled only after the optimizer step that the header names, by default the last finished step.
         """
-        with self._changed:
-            self._call += 1
-            more.setdefault("after", self.steps)
-            note = TensorHeader(self._call, 0, 1, order=order, told=party_messages.encode(told), **more)
-            self._log.append((note, tensors, party_messages.is_question(order, told, trains=note.trains)))
-            if self._line is not None:
-                self._send(self._line, note, tensors)
-            return self._call
+        with self._condition:
+            self._last_request_id += 1
+            header_fields.setdefault("prerequisite_step", self.last_step)
+            header = TensorHeader(
+                self._last_request_id,
+                0,
+                1,
+                command=command,
+                argument=party_messages.encode_argument(payload),
+                **header_fields,
+            )
+            self._replay_log.append(
+                (
+                    header,
+                    tensors,
+                    party_messages.is_read_only_request(command, payload, needs_grad=header.needs_backward),
+                )
+            )
+            if self._channel is not None:
+                self._try_send(self._channel, header, tensors)
+            return self._last_request_id
 
-    def ask(
-        self, order: str, told: Any = None, tensors: Sequence[Tensor] = (), **more: Any
+    def request(
+        self, command: str, argument: Any = None, tensors: Sequence[Tensor] = (), **header_fields: Any
     ) -> tuple[bytes, list[Tensor]]:
-        """Sends a message and returns the answer. Raises ConfigError if the table's process reports an error,
+        """Sends a message and returns the answer. Raises ConfigError if the party reports an error,
         WorkersLost if a lost process is not replaced in time."""
-        return self.answer(self.send_async(order, told, tensors, **more))
+        return self.wait_for_response(self.send_async(command, argument, tensors, **header_fields))
 
-    def answer(self, call: int) -> tuple[bytes, list[Tensor]]:
-        note, tensors = self._later.pop(call, None) or self._receive(call)
-        with self._changed:
-            self._saved_steps = max(self._saved_steps, note.after)
-            self._log = [
-                (one, its, is_question)
-                for one, its, is_question in self._log
-                if one.after >= note.after and not (is_question and one.call == call)
+    def wait_for_response(self, request_id: int) -> tuple[bytes, list[Tensor]]:
+        header, tensors = self._prefetched_responses.pop(request_id, None) or self._receive_response(request_id)
+        with self._condition:
+            self._last_saved_step = max(self._last_saved_step, header.prerequisite_step)
+            self._replay_log = [
+                (logged_header, logged_tensors, is_read_only)
+                for logged_header, logged_tensors, is_read_only in self._replay_log
+                if logged_header.prerequisite_step >= header.prerequisite_step
+                and not (is_read_only and logged_header.forward_id == request_id)
             ]
-        if note.failure:
-            raise ConfigError(f"{self.name}: {note.failure}")
-        return note.told, tensors
+        if header.failure:
+            raise ConfigError(f"{self.name}: {header.failure}")
+        return header.argument, tensors
 
-    def later(self, call: int) -> None:
-        """Keeps the answer to the message with ID ``call`` for later reading. Otherwise that answer would be discarded
-        if it arrived while the worker waits for another answer."""
-        self._later[call] = None
+    def retain_response(self, request_id: int) -> None:
+        """Keeps the answer to the message with ID ``request_id`` for later reading. Otherwise that answer would be
+        discarded if it arrived while the worker waits for another answer."""
+        self._prefetched_responses[request_id] = None
 
-    def forget(self, call: int) -> None:
-        """Discards the answer to the prefetch request with ID ``call``, because it is no longer needed."""
-        self._later.pop(call, None)
+    def discard_response(self, request_id: int) -> None:
+        """Discards the answer to the prefetch request with ID ``request_id``, because it is no longer needed."""
+        self._prefetched_responses.pop(request_id, None)
 
-    def _receive(self, call: int) -> tuple[TensorHeader, list[Tensor]]:
+    def _receive_response(self, request_id: int) -> tuple[TensorHeader, list[Tensor]]:
         while True:
-            line = self._present()
+            channel = self._wait_for_channel()
             try:
-                with self._waiting():
-                    note, tensors = line.receive()
-            except Closed:
-                self._lost(line)
+                with self._report_waiting():
+                    header, tensors = channel.receive()
+            except ChannelClosedError:
+                self._on_channel_lost(channel)
                 continue
-            if note.call == call:
-                return note, tensors
-            if note.call in self._later:
-                self._later[note.call] = note, tensors
+            if header.forward_id == request_id:
+                return header, tensors
+            if header.forward_id in self._prefetched_responses:
+                self._prefetched_responses[header.forward_id] = header, tensors
 
-    def keep(self) -> int:
-        """Makes the table's process save its current state for a checkpoint. Returns the saved state's number."""
-        number = self.steps
-        if number != self._kept:
-            self.ask(party_messages.SAVE, party_messages.Save(number, _MAX_KEPT))
-            self._kept = number
-        return number
+    def save_checkpoint(self) -> int:
+        """Makes the party save its current state for a checkpoint. Returns the saved state's number."""
+        step = self.last_step
+        if step != self._last_checkpoint_step:
+            self.request(party_messages.SAVE_CHECKPOINT, party_messages.SavePartyCheckpoint(step, _MAX_CHECKPOINTS))
+            self._last_checkpoint_step = step
+        return step
 
-    def restore(self, number: int) -> None:
-        if number != self._restored:
-            self.ask(party_messages.LOAD, number)
-            self._restored = number
+    def load_checkpoint(self, step: int) -> None:
+        if step != self._last_restored_step:
+            self.request(party_messages.LOAD_CHECKPOINT, step)
+            self._last_restored_step = step
 
     def close(self) -> None:
-        """Closes the connection. The table's process still handles all messages that were sent."""
+        """Closes the connection. The party still handles all messages that were sent."""
         self._stop_listening()
-        with self._changed:
-            line, self._line, self._is_closed = self._line, None, True
-        self._close_replaced()
-        if line is not None:
-            line.close()
+        with self._condition:
+            channel, self._channel, self._is_closed = self._channel, None, True
+        self._close_stale_channels()
+        if channel is not None:
+            channel.close()
 
-    # --- connecting and reconnecting to the table's process ---
+    # --- connecting and reconnecting to the party ---
 
-    def _present(self) -> PartyLine:
-        """Returns the connection to the table's process. If that process is lost, blocks until its replacement has
+    def _wait_for_channel(self) -> PartyChannel:
+        """Returns the connection to the party. If that process is lost, blocks until its replacement has
         connected; raises WorkersLost on timeout."""
-        self._close_replaced()
-        with self._changed:
-            if self._line is not None:
-                return self._line
-        until_s = time.monotonic() + self._return_s
-        with self._waiting(), self._changed:
-            while self._line is None:
-                if time.monotonic() > until_s:
+        self._close_stale_channels()
+        with self._condition:
+            if self._channel is not None:
+                return self._channel
+        deadline_s = time.monotonic() + self._reconnect_timeout_s
+        with self._report_waiting(), self._condition:
+            while self._channel is None:
+                if time.monotonic() > deadline_s:
                     raise WorkersLost(
-                        f"party {self.name} was lost and did not come back within {self._return_s:.0f} s",
+                        f"party {self.name} was lost and did not come back within {self._reconnect_timeout_s:.0f} s",
                         why=f"the process of {self.name} has ended, or its network has failed",
                     )
-                self._changed.wait(1.0)
-            return self._line
+                self._condition.wait(1.0)
+            return self._channel
 
     @property
-    def _return_s(self) -> float:
-        assert self.here is not None
-        return party_messages.return_s(self._welcome.return_s, self.here.start_s)
+    def _reconnect_timeout_s(self) -> float:
+        assert self.description is not None
+        return party_messages.reconnect_timeout_s(
+            self._welcome_message.return_timeout_s, self.description.startup_time_s
+        )
 
-    def _close_replaced(self) -> None:
-        """Closes the connections to lost processes that have been replaced."""
-        while self._replaced:
-            self._replaced.pop().close()
+    def _close_stale_channels(self) -> None:
+        while self._stale_channels:
+            self._stale_channels.pop().close()
 
-    def _lost(self, line: PartyLine) -> None:
-        with self._changed:
-            if self._line is not line:
+    def _on_channel_lost(self, channel: PartyChannel) -> None:
+        with self._condition:
+            if self._channel is not channel:
                 return
-            self._line = None
-        line.close()
-        self.say(f"party {self.name} is lost; the run waits {self._return_s:.0f} s for it")
+            self._channel = None
+        channel.close()
+        self.notify_user(f"party {self.name} is lost; the run waits {self._reconnect_timeout_s:.0f} s for it")
 
-    def _send(self, line: PartyLine, note: TensorHeader, tensors: Sequence[Tensor]) -> None:
-        with suppress(Closed):  # if the table's process is lost, the message is resent to its replacement
-            line.send(note, tensors)
+    def _try_send(self, channel: PartyChannel, header: TensorHeader, tensors: Sequence[Tensor]) -> None:
+        with suppress(ChannelClosedError):  # if the party is lost, the message is resent to its replacement
+            channel.send(header, tensors)
 
-    def _meet(self, line: PartyLine) -> None:
-        threading.Thread(target=self._take_in, args=(line,), name=f"paceline {self.name}", daemon=True).start()
+    def _on_connect(self, channel: PartyChannel) -> None:
+        threading.Thread(
+            target=self._handshake_and_replay, args=(channel,), name=f"paceline {self.name}", daemon=True
+        ).start()
 
-    def _take_in(self, line: PartyLine) -> None:
-        """Does the handshake with a newly connected table's process. Then resends all messages that this process has
+    def _handshake_and_replay(self, channel: PartyChannel) -> None:
+        """Does the handshake with a newly connected party. Then resends all messages that this process has
         not yet handled, such as those that its crashed predecessor left unfinished."""
         try:
-            welcome = msgspec.structs.replace(self._welcome, steps=self._saved_steps)
-            line.send(TensorHeader(0, 0, 1, order=party_messages.WELCOME, told=party_messages.encode(welcome)))
-            note, _ = line.receive()
-            here = msgspec.msgpack.decode(note.told, type=party_messages.PartyDescription)
-        except (Closed, msgspec.MsgspecError) as error:
-            if not isinstance(error, Closed):
-                self.say(f"{self.name} did not say what it has: {error}")
-            line.close()
+            welcome = msgspec.structs.replace(self._welcome_message, last_saved_step=self._last_saved_step)
+            channel.send(
+                TensorHeader(0, 0, 1, command=party_messages.WELCOME, argument=party_messages.encode_argument(welcome))
+            )
+            header, _ = channel.receive()
+            description = msgspec.msgpack.decode(header.argument, type=party_messages.PartyDescription)
+        except (ChannelClosedError, msgspec.MsgspecError) as error:
+            if not isinstance(error, ChannelClosedError):
+                self.notify_user(f"{self.name} did not say what it has: {error}")
+            channel.close()
             return
-        with self._changed:
+        with self._condition:
             if self._is_closed:
-                line.close()
+                channel.close()
                 return
-            if self._line is not None:
-                self._replaced.append(self._line)
-            is_back, self.here = self.here is not None, here
-            for one, tensors, _ in self._log:
-                if one.after >= here.steps or here.steps < 0:
-                    self._send(line, one, tensors)
-            self._line = line
-            self._changed.notify_all()
-        if is_back:
-            self.say(f"party {self.name} is back; the run goes on")
+            if self._channel is not None:
+                self._stale_channels.append(self._channel)
+            has_reconnected, self.description = self.description is not None, description
+            for logged_header, tensors, _ in self._replay_log:
+                if logged_header.prerequisite_step >= description.last_step or description.last_step < 0:
+                    self._try_send(channel, logged_header, tensors)
+            self._channel = channel
+            self._condition.notify_all()
+        if has_reconnected:
+            self.notify_user(f"party {self.name} is back; the run goes on")

@@ -9,13 +9,13 @@ from contextlib import ExitStack
 import msgspec
 
 from paceline.config import Job
-from paceline.core.process.process_config import Role
-from paceline.network.advertised_address import own_address
+from paceline.core.process.process_config import RoleOverride
+from paceline.network.advertised_address import detect_local_address
 from paceline.network.job_key import read_job_key
-from paceline.network.listener import hold
+from paceline.network.listener import reserve_port
 
-_HERE = "127.0.0.1"
-PORT = 29800  # the first port at which workers listen for other data owners, if the user names none
+_LOOPBACK_ADDRESS = "127.0.0.1"
+DEFAULT_PARTY_PORT = 29800  # the first port at which workers listen for other data owners, if the user names none
 
 
 class PartyEndpoint(msgspec.Struct, frozen=True):
@@ -23,36 +23,40 @@ class PartyEndpoint(msgspec.Struct, frozen=True):
 
     name: str
     host: str
-    ports: list[int]
-    launch: str  # random token, new at each start of the run; a table's process on this host authenticates with it
-    key: str = ""  # the path of the key file, if the table belongs to another owner
+    worker_ports: list[int]
+    launch_token: str  # random token, new at each start of the run; a party on this host authenticates with it
+    key_path: str = ""  # the path of the key file, if the table belongs to another owner
 
 
-def with_parties(job: Job, opened: ExitStack) -> dict[str, Role]:
-    """Reserves the ports at which workers listen for the processes that hold tables. Returns the description (``Role``)
-    from which the launcher starts these processes. Closing ``opened`` frees the ports. Raises ConfigError if a key file
-    is unusable, HostError if a port cannot be reserved."""
+def create_party_roles(job: Job, stack: ExitStack) -> dict[str, RoleOverride]:
+    """Reserves the ports at which workers listen for the processes that hold tables. Returns the description
+    (``RoleOverride``) from which the launcher starts these processes. Closing ``stack`` frees the ports. Raises
+    ConfigError if a key file is unusable, HostError if a port cannot be reserved."""
     if not job.parties:
         return {}
-    launch = secrets.token_hex(32)
+    launch_token = secrets.token_hex(32)
 
-    def port(host: str, wanted: int = 0) -> int:
-        number: int = opened.enter_context(hold(host, wanted)).getsockname()[1]
-        return number
+    def port(host: str, requested_port: int = 0) -> int:
+        bound_port: int = stack.enter_context(reserve_port(host, requested_port)).getsockname()[1]
+        return bound_port
 
-    endpoints, first = [], job.port or PORT
-    for name, key in job.parties.items():
-        if key:
-            read_job_key(key)
-            host = own_address(job.interface).address
-            ports = [port(host, first + worker) for worker in range(job.workers)]
-            first += job.workers
+    endpoints, next_port = [], job.port or DEFAULT_PARTY_PORT
+    for name, key_path in job.parties.items():
+        if key_path:
+            read_job_key(key_path)
+            host = detect_local_address(job.interface).address
+            ports = [port(host, next_port + worker) for worker in range(job.workers)]
+            next_port += job.workers
         else:
-            host, ports = _HERE, [port(_HERE) for _ in range(job.workers)]
-        endpoints.append(PartyEndpoint(name, host, ports, launch, key))
-    return {"party": Role("paceline.extensions.columns.run_columns:take_part", msgspec.msgpack.encode(endpoints))}
+            host, ports = _LOOPBACK_ADDRESS, [port(_LOOPBACK_ADDRESS) for _ in range(job.workers)]
+        endpoints.append(PartyEndpoint(name, host, ports, launch_token, key_path))
+    return {
+        "party": RoleOverride(
+            "paceline.extensions.columns.run_columns:run_party_process", msgspec.msgpack.encode(endpoints)
+        )
+    }
 
 
-def endpoints_in(roles: Mapping[str, Role]) -> list[PartyEndpoint]:
+def decode_party_endpoints(roles: Mapping[str, RoleOverride]) -> list[PartyEndpoint]:
     role = roles.get("party")
-    return [] if role is None else msgspec.msgpack.decode(role.told, type=list[PartyEndpoint])
+    return [] if role is None else msgspec.msgpack.decode(role.encoded_args, type=list[PartyEndpoint])

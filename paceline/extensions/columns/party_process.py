@@ -14,170 +14,193 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from paceline.core.memory.channel import Closed
+from paceline.core.memory.channel import ChannelClosedError
 from paceline.errors import HostError, PacelineError
 from paceline.extensions.columns import party_messages
-from paceline.extensions.columns.party import Party
-from paceline.extensions.columns.party_channels import PartyLine, PartyNetwork
+from paceline.extensions.columns.party import PartyTrainer
+from paceline.extensions.columns.party_channels import PartyChannel, PartyTransport
 from paceline.network.remote_tensor_channel import Address
 from paceline.network.tensor_channel import TensorHeader
 
 
 class PartyProcess:
-    """The main loop of a table's process. ``address``: where worker 0 listens. ``tell``: shows the user a message.
-    ``patience_s``: how long to try to connect to a worker."""
+    """The main loop of a party. ``address``: where worker 0 listens. ``notify_user``: shows the user a message.
+    ``connect_timeout_s``: how long to try to connect to a worker."""
 
     def __init__(
-        self, party: Party, way: PartyNetwork, address: Address, tell: Callable[[str], None], patience_s: float
+        self,
+        trainer: PartyTrainer,
+        transport: PartyTransport,
+        address: Address,
+        notify_user: Callable[[str], None],
+        connect_timeout_s: float,
     ) -> None:
-        self._party, self._way = party, way
-        self._workers = {0: address}
-        self._welcome: party_messages.PartyWelcome | None = None
-        self._tell, self._patience_s = tell, patience_s
-        self._lines: dict[int, PartyLine] = {}
+        self._trainer, self._transport = trainer, transport
+        self._worker_addresses = {0: address}
+        self._welcome_message: party_messages.PartyWelcome | None = None
+        self._notify_user, self._connect_timeout_s = notify_user, connect_timeout_s
+        self._channels: dict[int, PartyChannel] = {}
         # worker -> received messages, not yet handled
-        self._notes: dict[int, deque[tuple[TensorHeader, list[Tensor]]]] = {}
+        self._pending_messages: dict[int, deque[tuple[TensorHeader, list[Tensor]]]] = {}
         # Worker's rank -> error caused by a message that gets no answer; is sent with the next answer.
-        self._failed: dict[int, str] = {}
-        self._reached: deque[tuple[int, PartyLine | HostError]] = deque()  # connection attempts: (worker, result)
-        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)  # wakes the main loop after a connection attempt
-        self._dialing = 0
-        self._is_over = False
+        self._deferred_errors: dict[int, str] = {}
+        # Connection attempts: (worker, result).
+        self._connect_results: deque[tuple[int, PartyChannel | HostError]] = deque()
+        # Wakes the main loop after a connection attempt.
+        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)
+        self._num_connecting = 0
+        self._is_finished = False
 
     def run(self) -> None:
         """Handles messages until all workers have left. Raises ConfigError if the run expects another table, HostError
         if worker 0 of another owner's run cannot be reached."""
-        self._dial(0)
+        self._connect_async(0)
         try:
-            while self._lines or self._dialing:
-                lines: dict[Any, int] = {line: worker for worker, line in self._lines.items()}
-                for ready in [line for line in lines if line.has_more] or wait([self._wake, *lines]):
-                    if ready in lines:
-                        self._receive(lines[ready])
+            while self._channels or self._num_connecting:
+                worker_by_channel: dict[Any, int] = {channel: worker for worker, channel in self._channels.items()}
+                for ready in [channel for channel in worker_by_channel if channel.has_buffered_message] or wait(
+                    [self._wakeup_fd, *worker_by_channel]
+                ):
+                    if ready in worker_by_channel:
+                        self._receive_message(worker_by_channel[ready])
                     else:
-                        os.eventfd_read(self._wake)
-                        self._join(*self._reached.popleft())
-                self._work()
-            if self._party.is_private:
-                self._tell("the run is over")
+                        os.eventfd_read(self._wakeup_fd)
+                        self._on_connect_result(*self._connect_results.popleft())
+                self._handle_ready_messages()
+            if self._trainer.is_private:
+                self._notify_user("the run is over")
         finally:
-            self._is_over = True
-            self._close_unused()
-            for line in self._lines.values():
-                line.close()
+            self._is_finished = True
+            self._close_unused_channels()
+            for channel in self._channels.values():
+                channel.close()
 
     # --- connections ---
 
-    def _dial(self, worker: int) -> None:
-        """Connects to a worker in a new thread. The main loop then calls ``_join``."""
+    def _connect_async(self, worker: int) -> None:
+        """Connects to a worker in a new thread. The main loop then calls ``_on_connect_result``."""
 
-        def dial() -> None:
+        def connect() -> None:
             try:
-                self._reached.append((worker, self._way.reach(self._workers[worker], self._patience_s)))
+                self._connect_results.append(
+                    (worker, self._transport.connect(self._worker_addresses[worker], self._connect_timeout_s))
+                )
             except HostError as error:
-                self._reached.append((worker, error))
-            if self._is_over:  # ``run`` has ended, so this thread must close the connection
-                self._close_unused()
-            os.eventfd_write(self._wake, 1)
+                self._connect_results.append((worker, error))
+            if self._is_finished:  # ``run`` has ended, so this thread must close the connection
+                self._close_unused_channels()
+            os.eventfd_write(self._wakeup_fd, 1)
 
-        self._dialing += 1
-        threading.Thread(target=dial, name=f"paceline dial {worker}", daemon=True).start()
+        self._num_connecting += 1
+        threading.Thread(target=connect, name=f"paceline dial {worker}", daemon=True).start()
 
-    def _close_unused(self) -> None:
+    def _close_unused_channels(self) -> None:
         with suppress(IndexError):  # ``popleft`` raises IndexError when the queue is empty
             while True:
-                _, line = self._reached.popleft()
-                if not isinstance(line, HostError):
-                    line.close()
+                _, channel = self._connect_results.popleft()
+                if not isinstance(channel, HostError):
+                    channel.close()
 
-    def _join(self, worker: int, line: PartyLine | HostError) -> None:
-        self._dialing -= 1
-        if isinstance(line, HostError):
-            if self._welcome is None and self._party.is_private:
-                raise line
-            self._tell(str(line))
+    def _on_connect_result(self, worker: int, channel: PartyChannel | HostError) -> None:
+        self._num_connecting -= 1
+        if isinstance(channel, HostError):
+            if self._welcome_message is None and self._trainer.is_private:
+                raise channel
+            self._notify_user(str(channel))
             return
         try:
-            note, _ = line.receive()
-        except Closed:
-            line.close()
-            self._dial(worker)
+            header, _ = channel.receive()
+        except ChannelClosedError:
+            channel.close()
+            self._connect_async(worker)
             return
-        self._lines[worker], self._notes[worker] = line, deque()
-        if self._welcome is None:
-            self._welcome = msgspec.msgpack.decode(note.told, type=party_messages.PartyWelcome)
-            self._party.enter(self._welcome)
-            if self._party.is_private:
-                within_s = party_messages.return_s(self._welcome.return_s, self._party.start_s)
-                self._tell(
-                    f"{self._party.name} takes part in the run {self._welcome.run}, until that is over. "
-                    f"If this process is killed, start it again within {within_s:.0f} s"
+        self._channels[worker], self._pending_messages[worker] = channel, deque()
+        if self._welcome_message is None:
+            self._welcome_message = msgspec.msgpack.decode(header.argument, type=party_messages.PartyWelcome)
+            self._trainer.join_run(self._welcome_message)
+            if self._trainer.is_private:
+                timeout_s = party_messages.reconnect_timeout_s(
+                    self._welcome_message.return_timeout_s, self._trainer.startup_time_s
                 )
-            for other, port in enumerate(self._welcome.ports[1:], 1):
-                self._workers[other] = self._workers[0][0], port
-                self._dial(other)
-        with suppress(Closed):  # if the worker is lost, the next ``receive`` handles that
-            line.send(
-                TensorHeader(0, 0, 1, order=party_messages.HERE, told=party_messages.encode(self._party.describe()))
+                self._notify_user(
+                    f"{self._trainer.name} takes part in the run {self._welcome_message.run_name}, until that is over. "
+                    f"If this process is killed, start it again within {timeout_s:.0f} s"
+                )
+            for rank, port in enumerate(self._welcome_message.worker_ports[1:], 1):
+                self._worker_addresses[rank] = self._worker_addresses[0][0], port
+                self._connect_async(rank)
+        with suppress(ChannelClosedError):  # if the worker is lost, the next ``receive`` handles that
+            channel.send(
+                TensorHeader(
+                    0,
+                    0,
+                    1,
+                    command=party_messages.PARTY_DESCRIPTION,
+                    argument=party_messages.encode_argument(self._trainer.describe_submodel()),
+                )
             )
 
-    def _receive(self, worker: int) -> None:
-        line = self._lines[worker]
+    def _receive_message(self, worker: int) -> None:
+        channel = self._channels[worker]
         try:
-            self._notes[worker].append(line.receive())
-        except Closed:
-            self._work()  # handles the messages that the lost worker had sent
-            del self._lines[worker], self._notes[worker]
-            self._failed.pop(worker, None)
-            self._party.lost(worker)
-            line.close()
-            if not line.peer_left:
-                self._dial(worker)
+            self._pending_messages[worker].append(channel.receive())
+        except ChannelClosedError:
+            self._handle_ready_messages()  # handles the messages that the lost worker had sent
+            del self._channels[worker], self._pending_messages[worker]
+            self._deferred_errors.pop(worker, None)
+            self._trainer.on_worker_lost(worker)
+            channel.close()
+            if not channel.closed_by_peer:
+                self._connect_async(worker)
 
     # --- handling messages ---
 
-    def _work(self) -> None:
+    def _handle_ready_messages(self) -> None:
         while True:
-            first = {worker: notes[0][0] for worker, notes in self._notes.items() if notes}
-            possible = [worker for worker, note in first.items() if self._can(note, first)]
-            if not possible:
+            oldest_messages = {
+                worker: messages[0][0] for worker, messages in self._pending_messages.items() if messages
+            }
+            ready_workers = [
+                worker for worker, header in oldest_messages.items() if self._is_message_ready(header, oldest_messages)
+            ]
+            if not ready_workers:
                 return
             # Handles the ready messages of all workers before any worker's next message. That message may clip a
             # gradient, and so change the norm that other workers have requested.
-            for worker in possible:
-                self._obey(worker, *self._notes[worker].popleft())
+            for worker in ready_workers:
+                self._handle_message(worker, *self._pending_messages[worker].popleft())
 
-    def _can(self, note: TensorHeader, first: dict[int, TensorHeader]) -> bool:
+    def _is_message_ready(self, header: TensorHeader, oldest_messages: dict[int, TensorHeader]) -> bool:
         try:
-            return self._party.can(note, first)
+            return self._trainer.is_message_ready(header, oldest_messages)
         except msgspec.MsgspecError:
             return True  # the message is malformed; handling it sends the error to the worker
 
-    def _obey(self, worker: int, note: TensorHeader, tensors: list[Tensor]) -> None:
-        told, found, failure = None, list[Tensor](), ""
+    def _handle_message(self, worker: int, header: TensorHeader, tensors: list[Tensor]) -> None:
+        payload, result_tensors, failure = None, list[Tensor](), ""
         try:
-            told, found = self._party.obey(worker, note, tensors)
+            payload, result_tensors = self._trainer.handle_message(worker, header, tensors)
         except PacelineError as error:
             failure = str(error)
-            if self._party.is_private:
-                self._tell(f"refused a request of the run: {failure}")
+            if self._trainer.is_private:
+                self._notify_user(f"refused a request of the run: {failure}")
         except Exception as error:  # noqa: BLE001  the error is sent to the worker, which raises it
             failure = traceback.format_exc()[-10_000:]
-            if self._party.is_private:  # the workers' owner gets no traceback: it would reveal the table owner's code
-                self._tell(failure)
+            if self._trainer.is_private:  # the workers' owner gets no traceback: it would reveal the table owner's code
+                self._notify_user(failure)
                 failure = f"{type(error).__name__} in the data owner's net; the output there has the traceback"
-        if note.order in party_messages.UNANSWERED:
+        if header.command in party_messages.ONE_WAY_COMMANDS:
             if failure:
-                self._failed.setdefault(worker, failure)
+                self._deferred_errors.setdefault(worker, failure)
             return
-        answer = TensorHeader(
-            note.call,
+        response = TensorHeader(
+            header.forward_id,
             0,
             1,
-            order=party_messages.ANSWERED,
-            told=party_messages.encode(told),
-            failure=self._failed.pop(worker, "") or failure,
-            after=self._party.steps,
+            command=party_messages.RESPONSE,
+            argument=party_messages.encode_argument(payload),
+            failure=self._deferred_errors.pop(worker, "") or failure,
+            prerequisite_step=self._trainer.last_step,
         )
-        with suppress(Closed):  # if the worker is lost, the next ``receive`` handles that
-            self._lines[worker].send(answer, [] if answer.failure else found)
+        with suppress(ChannelClosedError):  # if the worker is lost, the next ``receive`` handles that
+            self._channels[worker].send(response, [] if response.failure else result_tensors)

@@ -14,18 +14,18 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 from torch.autograd.function import once_differentiable
 
 from paceline.core.params import optimizers
-from paceline.core.params.flat_layout import DTYPES
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.errors import ConfigError
 from paceline.extensions.columns import party_messages
-from paceline.extensions.columns.columns_module import PSI
+from paceline.extensions.columns.columns_module import MATCH_PSI
 from paceline.extensions.columns.key_join import Keys
 from paceline.extensions.columns.party_connection import PartyConnection
-from paceline.extensions.columns.private_set_intersection import find_rows
-from paceline.extensions.columns.submodel_files import MARK_BYTES
-from paceline.network.remote_tensors import RemoteTensor, TensorOwner, gradient_of, make_remote
+from paceline.extensions.columns.private_set_intersection import find_rows_privately
+from paceline.extensions.columns.submodel_files import FILE_ID_BYTES
+from paceline.network.remote_tensors import RemoteTensor, TensorOwner, make_remote, make_remote_gradient
 from paceline.network.tensor_commands import TensorRef
 
-_MARK = "part"
+_FILE_ID_KEY = "part"
 
 
 class _RemoteModule(nn.Module):
@@ -36,8 +36,8 @@ class _RemoteModule(nn.Module):
         super().__init__()
         self.is_private = is_private
 
-    def __getitem__(self, place: int) -> nn.Module:
-        return list(self.children())[place]
+    def __getitem__(self, index: int) -> nn.Module:
+        return list(self.children())[index]
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         if not self.is_private:
@@ -52,148 +52,180 @@ class RemoteColumns(_RemoteModule):
     """Proxy for a ``Columns`` module that lives in another process. Has the same methods, submodules and parameter
     names."""
 
-    def __init__(self, party: PartyConnection) -> None:
-        """Blocks until the table's process has connected."""
-        here = party.wait()
-        super().__init__(is_private=here.is_private)
-        self._party: _NotCopied = _NotCopied(party)
-        kind = _PrivateHome if here.is_private else TensorOwner
-        for name in here.modules:
-            self._module(name)
-        for told in here.tensors:
-            path, _, last = told.name.rpartition(".")
-            tensor = torch.zeros((), dtype=DTYPES[told.dtype]).expand(told.shape)
-            if told.wants is None:
-                self._module(path).register_buffer(last, tensor)
+    def __init__(self, connection: PartyConnection) -> None:
+        """Blocks until the party has connected."""
+        description = connection.wait_until_connected()
+        super().__init__(is_private=description.is_private)
+        self._connection_state: _ConnectionState = _ConnectionState(connection)
+        owner_class = _PrivateTensorOwner if description.is_private else TensorOwner
+        for name in description.module_names:
+            self._get_or_create_submodule(name)
+        for spec in description.tensor_specs:
+            path, _, leaf_name = spec.name.rpartition(".")
+            tensor = torch.zeros((), dtype=DTYPES_BY_NAME[spec.dtype]).expand(spec.shape)
+            if spec.requires_grad is None:
+                self._get_or_create_submodule(path).register_buffer(leaf_name, tensor)
             else:
-                self._module(path).register_parameter(last, nn.Parameter(tensor, requires_grad=told.wants))
-            make_remote(getattr(self._module(path), last), kind(party, TensorRef(told.name)))
-        self._order = [self._module(name) for name in here.modules]
-        self._names = [told.name for told in here.tensors if told.wants is not None]
-        self._trained = list(self.parameters())
-        self._party.gradients = [
-            gradient_of(parameter, TensorOwner(party, TensorRef(name, gradient=True)))
-            for name, parameter in zip(self._names, self._trained, strict=True)
+                self._get_or_create_submodule(path).register_parameter(
+                    leaf_name, nn.Parameter(tensor, requires_grad=spec.requires_grad)
+                )
+            make_remote(
+                getattr(self._get_or_create_submodule(path), leaf_name), owner_class(connection, TensorRef(spec.name))
+            )
+        self._ordered_modules = [self._get_or_create_submodule(name) for name in description.module_names]
+        self._parameter_names = [spec.name for spec in description.tensor_specs if spec.requires_grad is not None]
+        self._proxy_parameters = list(self.parameters())
+        self._connection_state.gradient_proxies = [
+            make_remote_gradient(parameter, TensorOwner(connection, TensorRef(name, is_gradient=True)))
+            for name, parameter in zip(self._parameter_names, self._proxy_parameters, strict=True)
         ]
-        self._match = here.match
-        self._dropped: list[int] = []  # IDs of forward requests whose activations the table's process may free
-        self.has_trained = False  # True once a backward pass has gone through this module
-        self.settings: optimizers.Settings | None = None  # tracks the hyperparameters of this module's optimizer
-        self._batch: list[Any] = []
-        self._place: int | None = None  # index of this module's input among the tensors of a batch
+        self._key_match_mode = description.key_match_mode
+        self._released_request_ids: list[int] = []  # IDs of forward requests whose activations the party may free
+        self.has_run_backward = False  # True once a backward pass has gone through this module
+        # Tracks the hyperparameters of this module's optimizer.
+        self.hyperparameter_tracker: optimizers.HyperparameterWatcher | None = None
+        self._batch_tensors: list[Any] = []
+        self._input_index_in_batch: int | None = None  # index of this module's input among the tensors of a batch
         # The last forward pass's train/autocast flags, and whether it needed gradients.
-        self._last: tuple[party_messages.Compute, bool] | None = None
-        self._early: _Early | None = None
+        self._last_forward_flags: tuple[party_messages.PartyForwardRequest, bool] | None = None
+        self._prefetched_forward: _PrefetchedForward | None = None
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if self.is_private and self._party.party is not None:
-            mark = torch.zeros(MARK_BYTES, dtype=torch.uint8)
-            make_remote(mark, PartHome(self._party.party, TensorRef(_MARK)))
-            destination[prefix + _MARK] = mark if keep_vars else mark.detach()
+        if self.is_private and self._connection_state.connection is not None:
+            file_id = torch.zeros(FILE_ID_BYTES, dtype=torch.uint8)
+            make_remote(file_id, SubmodelFileHandle(self._connection_state.connection, TensorRef(_FILE_ID_KEY)))
+            destination[prefix + _FILE_ID_KEY] = file_id if keep_vars else file_id.detach()
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         super()._load_from_state_dict(state_dict, prefix, *args)
-        if self.is_private and self._party.party is not None:
-            PartHome(self._party.party, TensorRef(_MARK)).load_file(state_dict.get(prefix + _MARK))
+        if self.is_private and self._connection_state.connection is not None:
+            SubmodelFileHandle(self._connection_state.connection, TensorRef(_FILE_ID_KEY)).load_file(
+                state_dict.get(prefix + _FILE_ID_KEY)
+            )
 
     @property
-    def party(self) -> PartyConnection:
-        """The connection to the table's process. Raises ConfigError in a copy of this module."""
-        if self._party.party is None:
+    def party_connection(self) -> PartyConnection:
+        """The connection to the party. Raises ConfigError in a copy of this module."""
+        if self._connection_state.connection is None:
             raise ConfigError(
                 "a copy of the model was called, but another process has some of its parameters",
                 why="that process has only the parameters of the original model",
                 fix="run without --local-parties to use averaged or copied models",
             )
-        return self._party.party
+        return self._connection_state.connection
 
     def rows(self, *keys: Any) -> Tensor:
-        its, party = Keys.of(list(keys)), self.party
-        if self._match == PSI:
-            found = find_rows(its, party.ask)
-            if missing := int((found < 0).sum()):
-                party.say(f"{missing:,} of {len(found):,} rows have no match in {party.name}")
-            return found
-        told, (found,) = party.ask(party_messages.ROWS, party_messages.AskedRows(its.described), its.tensors())
-        if text := msgspec.msgpack.decode(told, type=party_messages.PartyNotice).text:
-            party.say(text)
-        return found
+        query, connection = Keys.from_columns(list(keys)), self.party_connection
+        if self._key_match_mode == MATCH_PSI:
+            row_indices = find_rows_privately(query, connection.request)
+            if missing := int((row_indices < 0).sum()):
+                connection.notify_user(f"{missing:,} of {len(row_indices):,} rows have no match in {connection.name}")
+            return row_indices
+        payload, (row_indices,) = connection.request(
+            party_messages.LOOKUP_ROWS, party_messages.RowLookupRequest(query.column_kinds), query.to_tensors()
+        )
+        if text := msgspec.msgpack.decode(payload, type=party_messages.PartyNotice).text:
+            connection.notify_user(text)
+        return row_indices
 
     @_disable_dynamo  # torch.compile calls this method without compiling it
     def forward(self, rows: Tensor) -> Tensor:
-        trains = torch.is_grad_enabled() and any(self._wants())
-        if not trains:
-            return self._compute(rows, trains=False)[1].to(rows.device)
+        needs_grad = torch.is_grad_enabled() and any(self._requires_grad_flags())
+        if not needs_grad:
+            return self._remote_forward(rows, needs_grad=False)[1].to(rows.device)
         anchor = torch.zeros((), requires_grad=True)  # autograd calls ``backward`` only if an input needs a gradient
-        activations: Tensor = _Compute.apply(anchor, self, rows)  # type: ignore[no-untyped-call]
+        activations: Tensor = _RemoteForwardFunction.apply(anchor, self, rows)  # type: ignore[no-untyped-call]
         return activations
 
-    def _compute(self, rows: Tensor, *, trains: bool) -> tuple[int, Tensor]:
-        cast = str(torch.get_autocast_dtype("cpu")) if torch.is_autocast_enabled("cpu") else ""
-        told = party_messages.Compute(
-            training=bytes(module.training for module in self._order),
-            wants=bytes(self._wants()),
-            autocast=cast.removeprefix("torch."),
+    def _remote_forward(self, rows: Tensor, *, needs_grad: bool) -> tuple[int, Tensor]:
+        autocast_dtype = str(torch.get_autocast_dtype("cpu")) if torch.is_autocast_enabled("cpu") else ""
+        payload = party_messages.PartyForwardRequest(
+            training_flags=bytes(module.training for module in self._ordered_modules),
+            requires_grad_flags=bytes(self._requires_grad_flags()),
+            autocast_dtype=autocast_dtype.removeprefix("torch."),
         )
-        early, self._early, self._last = self._early, None, (told, trains)
-        if early is not None and early.rows is rows and (early.version, early.how) == (rows._version, self._last):
-            call = early.call
+        prefetched, self._prefetched_forward, self._last_forward_flags = (
+            self._prefetched_forward,
+            None,
+            (payload, needs_grad),
+        )
+        if (
+            prefetched is not None
+            and prefetched.row_indices is rows
+            and (prefetched.rows_version, prefetched.forward_flags) == (rows._version, self._last_forward_flags)
+        ):
+            request_id = prefetched.request_id
         else:
-            if early is not None:
-                self.party.forget(early.call)
-                self._dropped.append(early.call)
-            call = self._ask(rows, told, trains=trains)
-            self._place = next((place for place, value in enumerate(self._batch) if value is rows), None)
-        _, (activations,) = self.party.answer(call)
-        return call, activations
+            if prefetched is not None:
+                self.party_connection.discard_response(prefetched.request_id)
+                self._released_request_ids.append(prefetched.request_id)
+            request_id = self._send_forward_request(rows, payload, needs_grad=needs_grad)
+            self._input_index_in_batch = next(
+                (index for index, value in enumerate(self._batch_tensors) if value is rows), None
+            )
+        _, (activations,) = self.party_connection.wait_for_response(request_id)
+        return request_id, activations
 
-    def _ask(self, rows: Tensor, told: party_messages.Compute, *, trains: bool) -> int:
-        dropped = tuple(self._dropped)
-        del self._dropped[: len(dropped)]
-        numbers = rows.detach().to("cpu", torch.int64, copy=True)
-        return self.party.send_async(party_messages.COMPUTE, told, [numbers], trains=trains, dropped=dropped)
+    def _send_forward_request(
+        self, rows: Tensor, payload: party_messages.PartyForwardRequest, *, needs_grad: bool
+    ) -> int:
+        dropped = tuple(self._released_request_ids)
+        del self._released_request_ids[: len(dropped)]
+        row_ids = rows.detach().to("cpu", torch.int64, copy=True)
+        return self.party_connection.send_async(
+            party_messages.FORWARD, payload, [row_ids], needs_backward=needs_grad, dropped_forward_ids=dropped
+        )
 
-    def see(self, batch: list[Any]) -> None:
+    def prefetch_forward(self, batch: list[Any]) -> None:
         """Prefetches: requests the forward pass for ``batch`` before the user's script gets that batch. Assumes that
         this module's input, the row numbers, is at the same index in every batch."""
-        self._batch = batch
-        if self._place is None or self._last is None or self._place >= len(batch) or self._early is not None:
+        self._batch_tensors = batch
+        if (
+            self._input_index_in_batch is None
+            or self._last_forward_flags is None
+            or self._input_index_in_batch >= len(batch)
+            or self._prefetched_forward is not None
+        ):
             return
-        rows, (told, trains) = batch[self._place], self._last
+        rows, (payload, needs_grad) = batch[self._input_index_in_batch], self._last_forward_flags
         if isinstance(rows, Tensor) and not rows.is_floating_point():
-            call = self._ask(rows, told, trains=trains)
-            self.party.later(call)
-            self._early = _Early(rows, rows._version, (told, trains), call)
+            request_id = self._send_forward_request(rows, payload, needs_grad=needs_grad)
+            self.party_connection.retain_response(request_id)
+            self._prefetched_forward = _PrefetchedForward(rows, rows._version, (payload, needs_grad), request_id)
 
-    def _wants(self) -> list[bool]:
+    def _requires_grad_flags(self) -> list[bool]:
         with torch._C.DisableTorchFunctionSubclass():  # keeps torch from fetching the remote parameters' values
-            return [parameter.requires_grad for parameter in self._trained]
+            return [parameter.requires_grad for parameter in self._proxy_parameters]
 
-    def _backward(self, call: int, gradient: Tensor) -> None:
-        self.has_trained = True
+    def _remote_backward(self, request_id: int, gradient: Tensor) -> None:
+        self.has_run_backward = True
         with torch._C.DisableTorchFunctionSubclass():
-            fresh = bytes(not isinstance(parameter.grad, RemoteTensor) for parameter in self._trained)
-            told = party_messages.PartyGradient(call, self.new_settings())
-            self.party.send_async(party_messages.GRADIENT, told, [gradient.detach().cpu().contiguous()], fresh=fresh)
-            for parameter, stand_in, is_fresh in zip(self._trained, self._party.gradients, fresh, strict=True):
+            fresh = bytes(not isinstance(parameter.grad, RemoteTensor) for parameter in self._proxy_parameters)
+            payload = party_messages.PartyBackwardRequest(request_id, self.changed_hyperparameters())
+            self.party_connection.send_async(
+                party_messages.BACKWARD, payload, [gradient.detach().cpu().contiguous()], grad_reset_mask=fresh
+            )
+            for parameter, gradient_proxy, is_fresh in zip(
+                self._proxy_parameters, self._connection_state.gradient_proxies, fresh, strict=True
+            ):
                 if is_fresh and parameter.requires_grad:
-                    parameter.grad = stand_in
+                    parameter.grad = gradient_proxy
 
-    def new_settings(self) -> bytes:
+    def changed_hyperparameters(self) -> bytes:
         """Returns the optimizer's encoded hyperparameters if they have changed since the last call, else b""."""
-        changed = None if self.settings is None else self.settings.changed()
-        return b"" if changed is None else optimizers.encode(changed)
+        changed = None if self.hyperparameter_tracker is None else self.hyperparameter_tracker.poll_changes()
+        return b"" if changed is None else optimizers.encode_hyperparameters(changed)
 
-    def label(self, model: nn.Module) -> None:
+    def record_parameter_names(self, model: nn.Module) -> None:
         """Records the names that this module's parameters have in ``model``. Checkpoints use these names."""
-        own = {id(tensor) for tensor in (*self.parameters(), *self.buffers())}
+        tensor_ids = {id(tensor) for tensor in (*self.parameters(), *self.buffers())}
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
-            if id(tensor) in own:
+            if id(tensor) in tensor_ids:
                 assert isinstance(tensor, RemoteTensor)
                 tensor.home = replace(tensor.home, label=name)
 
-    def _module(self, name: str) -> nn.Module:
+    def _get_or_create_submodule(self, name: str) -> nn.Module:
         module: nn.Module = self
         for part in name.split(".") if name else ():
             if part not in module._modules:
@@ -202,21 +234,21 @@ class RemoteColumns(_RemoteModule):
         return module
 
 
-class _PrivateHome(TensorOwner):
+class _PrivateTensorOwner(TensorOwner):
     """Handle to a tensor that lives in another data owner's process and cannot be read. That process saves the tensor
     itself; the run's checkpoints record only the step at which it was saved."""
 
-    stages: PartyConnection
+    client: PartyConnection
 
     @property
     def is_private(self) -> bool:
         return True
 
     def saved(self) -> Tensor:
-        return torch.tensor(self.stages.keep())
+        return torch.tensor(self.client.save_checkpoint())
 
     def restore(self, saved: Tensor) -> None:
-        self.stages.restore(int(saved))
+        self.client.load_checkpoint(int(saved))
 
     def state(self) -> dict[str, Any]:
         return {}
@@ -225,59 +257,63 @@ class _PrivateHome(TensorOwner):
         """Does nothing: the other owner's process loads its optimizer state itself."""
 
 
-class PartHome(_PrivateHome):
+class SubmodelFileHandle(_PrivateTensorOwner):
     """Stands in for another data owner's parameters in a ``state_dict``: a single tensor holds the ID of the file with
     these parameters. Reading the tensor makes the owner's process save that file; writing the tensor makes it load the
     file."""
 
     def fetch(self) -> Tensor:
-        return self.stages.ask(party_messages.KEEP)[1][0]
+        return self.client.request(party_messages.SAVE_SUBMODEL_FILE)[1][0]
 
     def put(self, values: Tensor) -> None:
         self.load_file(values)
 
-    def load_file(self, mark: Tensor | None) -> None:
-        """Makes the other data owner's process load its parameters from the file whose ID is ``mark``. If ``mark`` is
-        None, only prints a notice. Raises ConfigError if the owner does not have the file."""
-        if mark is not None:
-            self.stages.ask(party_messages.TAKE, None, [mark.detach().to("cpu", torch.uint8)])
+    def load_file(self, file_id: Tensor | None) -> None:
+        """Makes the other data owner's process load its parameters from the file whose ID is ``file_id``. If
+        ``file_id`` is None, only prints a notice. Raises ConfigError if the owner does not have the file."""
+        if file_id is not None:
+            self.client.request(party_messages.LOAD_SUBMODEL_FILE, None, [file_id.detach().to("cpu", torch.uint8)])
             return
-        name = self.stages.name
-        self.stages.say(f"the weights do not tell which part of {name} belongs to them, so {name} stays as it is")
+        name = self.client.name
+        self.client.notify_user(
+            f"the weights do not tell which part of {name} belongs to them, so {name} stays as it is"
+        )
 
 
-class _NotCopied:
-    """Holds the attributes of ``RemoteColumns`` that ``deepcopy`` must not copy: the connection to the table's process,
+class _ConnectionState:
+    """Holds the attributes of ``RemoteColumns`` that ``deepcopy`` must not copy: the connection to the party,
     and the proxy tensors for gradients."""
 
-    def __init__(self, party: PartyConnection | None) -> None:
-        self.party = party
-        self.gradients: list[Tensor] = []
+    def __init__(self, connection: PartyConnection | None) -> None:
+        self.connection = connection
+        self.gradient_proxies: list[Tensor] = []
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> _NotCopied:
-        return _NotCopied(None)
+    def __deepcopy__(self, memo: dict[int, Any]) -> _ConnectionState:
+        return _ConnectionState(None)
 
 
 @dataclass(frozen=True)
-class _Early:
-    """A prefetched forward pass: it was requested from the table's process before the script called the module."""
+class _PrefetchedForward:
+    """A prefetched forward pass: it was requested from the party before the script called the module."""
 
-    rows: Tensor
-    version: int  # ``rows._version`` at the request; a new version shows that the script has changed ``rows``
-    how: tuple[party_messages.Compute, bool]  # the request's train/autocast flags, and whether it needs gradients
-    call: int  # ID of the request message, used to find its answer
+    row_indices: Tensor
+    # ``row_indices._version`` at the request; a new version shows that the script has changed ``row_indices``.
+    rows_version: int
+    # The request's train/autocast flags, and whether it needs gradients.
+    forward_flags: tuple[party_messages.PartyForwardRequest, bool]
+    request_id: int  # ID of the request message, used to find its answer
 
 
-class _Compute(torch.autograd.Function):
+class _RemoteForwardFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, anchor: Tensor, columns: RemoteColumns, rows: Tensor) -> Tensor:
-        number, activations = columns._compute(rows, trains=True)
-        ctx.columns, ctx.number = columns, number
-        weakref.finalize(ctx, columns._dropped.append, number)  # called when autograd frees the graph
+        request_id, activations = columns._remote_forward(rows, needs_grad=True)
+        ctx.columns, ctx.number = columns, request_id
+        weakref.finalize(ctx, columns._released_request_ids.append, request_id)  # called when autograd frees the graph
         return activations.to(rows.device)
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[None, None, None]:
-        ctx.columns._backward(ctx.number, gradient)
+        ctx.columns._remote_backward(ctx.number, gradient)
         return None, None, None

@@ -16,21 +16,21 @@ import torch
 from torch import Tensor, nn
 
 from paceline.core.data.seeds import seed_all
-from paceline.core.launcher.forked_process import ForkArguments, run_program
-from paceline.core.process.context import Context
-from paceline.core.process.entrypoint import PARTIES
-from paceline.core.process.table_scalings import SavedScaling, of_columns
+from paceline.core.launcher.forked_process import ForkArguments, run_user_program
+from paceline.core.process.entrypoint import PARTIES_DIRECTORY
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.table_scalings import SavedScaling, record_table_scalings
 from paceline.errors import ConfigError, UsageError
-from paceline.extensions.columns.party_endpoints import endpoints_in
+from paceline.extensions.columns.party_endpoints import decode_party_endpoints
 
 if TYPE_CHECKING:
     from paceline.extensions.columns.columns_module import Columns
-    from paceline.extensions.columns.party_channels import PartyNetwork
+    from paceline.extensions.columns.party_channels import PartyTransport
 
-Build = Callable[[], "Columns"]
+ColumnsBuilder = Callable[[], "Columns"]
 
 
-def check_is_function(name: str, build: object) -> None:
+def check_builder_is_function(name: str, build: object) -> None:
     """Raises UsageError if the script passed a module to ``run.columns`` instead of the function that builds it.
     Building the module in the script would read the table in every process."""
     if isinstance(build, nn.Module):
@@ -41,13 +41,13 @@ def check_is_function(name: str, build: object) -> None:
         )
 
 
-def build_columns(name: str, build: Build, scalings: Sequence[SavedScaling] | None = None) -> Columns:
+def build_columns(name: str, build: ColumnsBuilder, scalings: Sequence[SavedScaling] | None = None) -> Columns:
     """Calls ``build`` with a random seed derived from the run's seed and ``name``, so that the sub-model has the same
     initial weights in every process. ``scalings``: how an earlier training scaled the table's columns, if that is
     known."""
     from paceline.extensions.columns.columns_module import Columns
 
-    with torch.random.fork_rng(devices=()), of_columns(name, scalings) as made:
+    with torch.random.fork_rng(devices=()), record_table_scalings(name, scalings) as fitted_scalings:
         torch.manual_seed((torch.initial_seed() ^ crc32(name.encode())) & (2**63 - 1))
         try:
             columns = build()
@@ -58,22 +58,22 @@ def build_columns(name: str, build: Build, scalings: Sequence[SavedScaling] | No
             f"run.columns({name!r}, ...) got a {type(columns).__name__} from its function",
             fix="return paceline.Columns(keys=..., features=..., net=...)",
         )
-    columns.scalings = made
+    columns.scalings = fitted_scalings
     return columns.named(name)
 
 
-def take_part(forked: ForkArguments) -> None:
+def run_party_process(forked: ForkArguments) -> None:
     """Entry point of the process that holds one table. Runs the user's script up to its ``run.columns`` call for that
     table; that call then serves the workers. Raises UsageError if the script has no such call."""
     seed_all(forked.context.job.seed)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     try:
-        run_program(forked)
-    except SystemExit as end:
-        if end.code in (None, 0):
+        run_user_program(forked)
+    except SystemExit as exit_request:
+        if exit_request.code in (None, 0):
             return
         raise
-    name = endpoints_in(forked.context.roles)[forked.context.rank].name
+    name = decode_party_endpoints(forked.context.role_overrides)[forked.context.rank].name
     raise UsageError(
         f"the script has no run.columns({name!r}, ...)", why=f"{name} is a party of this run (--local-parties)"
     )
@@ -82,46 +82,63 @@ def take_part(forked: ForkArguments) -> None:
 @dataclass(frozen=True)
 class PartyRuntime:
     name: str  # the table's name; "" to take the name from the script's first ``run.columns``
-    way: PartyNetwork
-    address: tuple[str, int]  # where worker 0 listens
-    directory: Path  # where this process saves its state
+    transport: PartyTransport
+    first_worker_address: tuple[str, int]  # where worker 0 listens
+    state_directory: Path
     seed: int
-    patience_s: float  # seconds to keep trying to connect to a worker
-    secret: bytes  # secret key that row IDs and file IDs are derived from; empty if table and workers have one owner
-    tell: Callable[[str], None]
-    passed: list[str] = field(default_factory=list)  # the names that the script has passed to ``run.columns`` so far
-    began_s: float = field(default_factory=time.monotonic)  # when this process started, by ``time.monotonic``
+    connect_timeout_s: float  # seconds to keep trying to connect to a worker
+    # Secret key that row IDs and file IDs are derived from; empty if table and workers have one owner.
+    owner_secret: bytes
+    notify_user: Callable[[str], None]
+    # The names that the script has passed to ``run.columns`` so far.
+    seen_table_names: list[str] = field(default_factory=list)
+    start_time_s: float = field(default_factory=time.monotonic)  # when this process started, by ``time.monotonic``
 
     @staticmethod
-    def of(context: Context) -> PartyRuntime:
-        from paceline.extensions.columns.columns_module import say
-        from paceline.extensions.columns.party_channels import way_of
+    def from_context(context: ProcessContext) -> PartyRuntime:
+        from paceline.extensions.columns.columns_module import print_message
+        from paceline.extensions.columns.party_channels import create_transport
 
-        endpoint, job = endpoints_in(context.roles)[context.rank], context.job
-        address, directory = (endpoint.host, endpoint.ports[0]), context.directory / PARTIES
-        way = way_of(endpoint, context.rank)
-        return PartyRuntime(endpoint.name, way, address, directory, job.seed, job.return_timeout, secret=b"", tell=say)
+        endpoint, job = decode_party_endpoints(context.role_overrides)[context.rank], context.job
+        address, directory = (endpoint.host, endpoint.worker_ports[0]), context.directory / PARTIES_DIRECTORY
+        transport = create_transport(endpoint, context.rank)
+        return PartyRuntime(
+            endpoint.name,
+            transport,
+            address,
+            directory,
+            job.seed,
+            job.return_timeout,
+            owner_secret=b"",
+            notify_user=print_message,
+        )
 
-    def columns(self, name: str, build: Build) -> nn.Module:
-        """Implements ``run.columns`` in a table's process. If ``name`` is this process's table, builds its module,
+    def serve_columns(self, name: str, build: ColumnsBuilder) -> nn.Module:
+        """Implements ``run.columns`` in a party. If ``name`` is this process's table, builds its module,
         serves the workers until all have left, and exits the process. For any other table, returns a placeholder."""
-        from paceline.extensions.columns.party import Party
+        from paceline.extensions.columns.party import PartyTrainer
         from paceline.extensions.columns.party_process import PartyProcess
 
-        self.passed.append(name)
+        self.seen_table_names.append(name)
         if self.name not in ("", name):
-            return _Absent()
+            return _PlaceholderColumns()
         columns = build_columns(name, build)
-        start_s = time.monotonic() - self.began_s
+        startup_time_s = time.monotonic() - self.start_time_s
         rebuild = partial(build_columns, name, build)
-        party = Party(
-            name, columns, self.directory / name, seed=self.seed, secret=self.secret, start_s=start_s, rebuild=rebuild
+        trainer = PartyTrainer(
+            name,
+            columns,
+            self.state_directory / name,
+            seed=self.seed,
+            secret=self.owner_secret,
+            startup_time_s=startup_time_s,
+            rebuild=rebuild,
         )
-        PartyProcess(party, self.way, self.address, self.tell, self.patience_s).run()
+        PartyProcess(trainer, self.transport, self.first_worker_address, self.notify_user, self.connect_timeout_s).run()
         sys.exit(0)
 
 
-class _Absent(nn.Module):
+class _PlaceholderColumns(nn.Module):
     """A placeholder for the module of a table that another process has."""
 
     def rows(self, *keys: Any) -> Tensor:

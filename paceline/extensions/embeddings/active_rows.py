@@ -1,7 +1,7 @@
 """Lets torch's optimizers step the rows of an ``Embedding``, whose parameter has only the rows of one step.
 
 A global pre-step hook hides the rows' gradient from the optimizer's ``step()``. A post-step hook then updates the
-stored rows with that optimizer's class and hyper-parameters. So a row changes only in steps that used it.
+stored rows with that optimizer's class and hyperparameters. So a row changes only in steps that used it.
 """
 
 from __future__ import annotations
@@ -15,78 +15,90 @@ from torch import Tensor, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
-from paceline.core.params import kernels
-from paceline.core.params.flat_layout import WINDOW
+from paceline.core.params import sparse_kernels
+from paceline.core.params.flat_layout import ACTIVE_ROWS_ATTRIBUTE
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.local_rows import LocalRows
 from paceline.extensions.embeddings.row_source import RowSource
-from paceline.extensions.embeddings.row_state_dicts import optimizer_state
-from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizer, check_optimizer
+from paceline.extensions.embeddings.row_state_dicts import optimizer_state_dict
+from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizerSpec, check_optimizer_supported
 
-_seen: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()  # optimizers whose state_dict hooks are registered
+# Optimizers whose state_dict hooks are registered.
+_hooked_optimizers: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
 # The rows' gradients, while they are hidden from ``optimizer.step()``.
-_hidden: weakref.WeakKeyDictionary[ActiveRows, Tensor] = weakref.WeakKeyDictionary()
-_hooks: list[Any] = []
+_hidden_gradients: weakref.WeakKeyDictionary[ActiveRows, Tensor] = weakref.WeakKeyDictionary()
+_step_hook_handles: list[Any] = []
 
 
 class ActiveRows:
     """The rows of an embedding that were looked up since the last step.
 
-    The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``rows`` is the whole table.
+    The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``row_source`` is the whole table.
     ``on_lookup`` is called with the ids of each lookup, as the script passed them. ``on_save`` is called when the
     script exports the rows, or asks for the module's ``state_dict()``.
     """
 
-    def __init__(self, weight: Tensor, rows: RowSource) -> None:
-        self.weight, self.rows = weight, rows
+    def __init__(self, weight: Tensor, row_source: RowSource) -> None:
+        self.weight, self.row_source = weight, row_source
         self.on_lookup: Callable[[Tensor], None] | None = None
         self.on_save: Callable[[], None] = lambda: None
-        self.ids = self._used = self._counts = torch.empty(0, dtype=torch.int64)
-        self._version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
-        setattr(weight, WINDOW, weakref.ref(self))
-        weight.register_hook(_refuse_gradient)
-        if not _hooks:
-            kernels.own_hooks.update([_before, _after])
-            _hooks.extend([register_optimizer_step_pre_hook(_before), register_optimizer_step_post_hook(_after)])
+        self.ids = self._lookup_ids = self._lookup_counts = torch.empty(0, dtype=torch.int64)
+        self._grad_version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
+        setattr(weight, ACTIVE_ROWS_ATTRIBUTE, weakref.ref(self))
+        weight.register_hook(_reject_direct_gradient)
+        if not _step_hook_handles:
+            sparse_kernels.internal_hooks.update([_before_optimizer_step, _after_optimizer_step])
+            _step_hook_handles.extend(
+                [
+                    register_optimizer_step_pre_hook(_before_optimizer_step),
+                    register_optimizer_step_post_hook(_after_optimizer_step),
+                ]
+            )
 
-    def add(self, ids: Tensor, values: Tensor, used: Tensor, counts: Tensor) -> None:
+    def accumulate_gradient(self, ids: Tensor, values: Tensor, lookup_ids: Tensor, counts: Tensor) -> None:
         """Adds the rows of one lookup and their gradient, ``values.grad``. Several lookups may have the same ids."""
-        gradient, values.grad, before = values.grad, None, self.weight.grad
+        gradient, values.grad, old_gradient = values.grad, None, self.weight.grad
         assert gradient is not None
         values = values.detach()
         # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
         # from one that happens to be zero.
-        if before is not None and (before._version == self._version or before.any()):
-            has_same_ids = used is ids and self._used is self.ids
-            ids, places = torch.unique(torch.cat([self.ids, ids]), return_inverse=True)
-            used, at = (ids, places) if has_same_ids else torch.cat([self._used, used]).unique(return_inverse=True)
-            counts = torch.zeros_like(used).index_add_(0, at, torch.cat([self._counts, counts]))
-            places, shape = places.to(values.device), (len(ids), values.shape[1])
-            gradient = values.new_zeros(shape).index_add_(0, places, torch.cat([before, gradient]))
-            values = values.new_empty(shape).index_copy_(0, places, torch.cat([self.weight.data, values]))
-        self.set(ids, values, gradient)
-        self._used, self._counts = used, counts
+        if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
+            has_same_ids = lookup_ids is ids and self._lookup_ids is self.ids
+            ids, inverse = torch.unique(torch.cat([self.ids, ids]), return_inverse=True)
+            lookup_ids, lookup_inverse = (
+                (ids, inverse)
+                if has_same_ids
+                else torch.cat([self._lookup_ids, lookup_ids]).unique(return_inverse=True)
+            )
+            counts = torch.zeros_like(lookup_ids).index_add_(
+                0, lookup_inverse, torch.cat([self._lookup_counts, counts])
+            )
+            inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
+            gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
+            values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([self.weight.data, values]))
+        self.set_rows(ids, values, gradient)
+        self._lookup_ids, self._lookup_counts = lookup_ids, counts
 
-    def set(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
+    def set_rows(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
         self.ids, self.weight.grad = ids, None
         self.weight.data = values
-        self.weight.grad, self._version = gradient, gradient._version
-        self._used, self._counts = ids, torch.zeros_like(ids)
+        self.weight.grad, self._grad_version = gradient, gradient._version
+        self._lookup_ids, self._lookup_counts = ids, torch.zeros_like(ids)
 
-    def gradient(self) -> RowGradient | None:
+    def row_gradient(self) -> RowGradient | None:
         """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
         if self.weight.grad is None:
             return None
-        return RowGradient(self.ids, self.weight.grad.detach().cpu(), self._used, self._counts)
+        return RowGradient(self.ids, self.weight.grad.detach().cpu(), self._lookup_ids, self._lookup_counts)
 
-    def stepped(self) -> None:
+    def after_step(self) -> None:
         """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
-        self._version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
-        self._used, self._counts = self.ids, torch.zeros_like(self.ids)
+        self._grad_version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
+        self._lookup_ids, self._lookup_counts = self.ids, torch.zeros_like(self.ids)
 
 
 @unserializable_hook  # type: ignore[untyped-decorator]
-def _refuse_gradient(gradient: Tensor) -> None:
+def _reject_direct_gradient(gradient: Tensor) -> None:
     """Raises ConfigError if the loss depends on ``weight`` itself. The gradient of a lookup does not pass this hook."""
     if gradient.any() or not gradient.numel():
         raise ConfigError(
@@ -96,87 +108,98 @@ def _refuse_gradient(gradient: Tensor) -> None:
         )
 
 
-def windows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor, ActiveRows]]:
+def iter_active_rows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor, ActiveRows]]:
     for group in optimizer.param_groups:
         for weight in group["params"]:
-            if (window := getattr(weight, WINDOW, None)) is not None and (found := window()) is not None:
-                yield group, weight, found
+            if (reference := getattr(weight, ACTIVE_ROWS_ATTRIBUTE, None)) is not None and (
+                active_rows := reference()
+            ) is not None:
+                yield group, weight, active_rows
 
 
-def trainable_windows(optimizer: optim.Optimizer) -> list[ActiveRows]:
-    """Returns the ``ActiveRows`` (the looked-up rows) of each embedding of the optimizer, except read-only exported
-    ones.
-    """
-    return [window for _, _, window in windows(optimizer) if not getattr(window.rows, "is_read_only", False)]
+def trainable_active_rows(optimizer: optim.Optimizer) -> list[ActiveRows]:
+    """Leaves out exported embeddings, which are read-only."""
+    return [
+        active_rows
+        for _, _, active_rows in iter_active_rows(optimizer)
+        if not getattr(active_rows.row_source, "is_read_only", False)
+    ]
 
 
-def save_rows_with(optimizer: optim.Optimizer) -> None:
+def register_state_dict_hooks(optimizer: optim.Optimizer) -> None:
     """Makes ``optimizer.state_dict()`` include the state of all rows. The optimizer's first step also does that."""
-    if optimizer not in _seen:
-        _seen.add(optimizer)
-        optimizer.register_state_dict_post_hook(_add_state)
+    if optimizer not in _hooked_optimizers:
+        _hooked_optimizers.add(optimizer)
+        optimizer.register_state_dict_post_hook(_add_rows_to_state_dict)
         optimizer.register_load_state_dict_post_hook(_drop_replaced_state)
 
 
-def _before(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
-    found = [window for _, _, window in windows(optimizer)]
-    if found:
-        save_rows_with(optimizer)
-    if not any(isinstance(window.rows, LocalRows) for window in found):
+def _before_optimizer_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
+    all_active_rows = [active_rows for _, _, active_rows in iter_active_rows(optimizer)]
+    if all_active_rows:
+        register_state_dict_hooks(optimizer)
+    if not any(isinstance(active_rows.row_source, LocalRows) for active_rows in all_active_rows):
         return None
-    check_optimizer(type(optimizer))
+    check_optimizer_supported(type(optimizer))
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if closure is None:
         _hide_gradients(optimizer)
         return None
 
-    def compute() -> Any:  # the gradients exist only after the script's closure has run
+    def wrapped_closure() -> Any:  # the gradients exist only after the script's closure has run
         loss = closure()
         _hide_gradients(optimizer)
         return loss
 
-    return (optimizer, compute), {}
+    return (optimizer, wrapped_closure), {}
 
 
 def _hide_gradients(optimizer: optim.Optimizer) -> None:
     stepped = []
-    for _, weight, window in windows(optimizer):
-        _hidden.pop(window, None)  # a failed step may have left an entry
-        if isinstance(window.rows, LocalRows) and weight.grad is not None:
-            window.rows.adopt_state(optimizer, weight)
-            stepped.append((window, weight.grad))
-    for window, gradient in stepped:
-        _hidden[window], window.weight.grad = gradient, None
+    for _, weight, active_rows in iter_active_rows(optimizer):
+        _hidden_gradients.pop(active_rows, None)  # a failed step may have left an entry
+        if isinstance(active_rows.row_source, LocalRows) and weight.grad is not None:
+            active_rows.row_source.adopt_optimizer_state(optimizer, weight)
+            stepped.append((active_rows, weight.grad))
+    for active_rows, gradient in stepped:
+        _hidden_gradients[active_rows], active_rows.weight.grad = gradient, None
 
 
-def _after(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
-    stepped = [(group, window) for group, _, window in windows(optimizer) if window in _hidden]
-    for _, window in stepped:
-        window.weight.grad = _hidden.pop(window)
-    for group, window in stepped:
-        gradient, options = window.gradient(), {name: value for name, value in group.items() if name != "params"}
+def _after_optimizer_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
+    stepped = [
+        (group, active_rows)
+        for group, _, active_rows in iter_active_rows(optimizer)
+        if active_rows in _hidden_gradients
+    ]
+    for _, active_rows in stepped:
+        active_rows.weight.grad = _hidden_gradients.pop(active_rows)
+    for group, active_rows in stepped:
+        gradient, options = (
+            active_rows.row_gradient(),
+            {name: value for name, value in group.items() if name != "params"},
+        )
         assert gradient is not None
-        assert isinstance(window.rows, LocalRows)
-        window.rows.step(gradient, RowOptimizer(type(optimizer), options))
-        window.stepped()
+        assert isinstance(active_rows.row_source, LocalRows)
+        active_rows.row_source.step(gradient, RowOptimizerSpec(type(optimizer), options))
+        active_rows.after_step()
 
 
 def _drop_replaced_state(optimizer: optim.Optimizer) -> None:
     """Drops the optimizer state stored with the rows after ``load_state_dict`` has loaded no state for them."""
-    for _, weight, window in windows(optimizer):
-        rows = window.rows
-        if isinstance(rows, LocalRows) and rows.has_state_of(optimizer) and not optimizer.state.get(weight):
-            rows.drop_state()
+    for _, weight, active_rows in iter_active_rows(optimizer):
+        rows = active_rows.row_source
+        if isinstance(rows, LocalRows) and rows.has_optimizer_state(optimizer) and not optimizer.state.get(weight):
+            rows.drop_optimizer_state()
 
 
-def _add_state(optimizer: optim.Optimizer, saved: dict[str, Any]) -> None:
+def _add_rows_to_state_dict(optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
     """Adds the state of all rows to what ``optimizer.state_dict()`` returns."""
-    numbers = [number for group in saved["param_groups"] for number in group["params"]]
+    param_ids = [param_id for group in state_dict["param_groups"] for param_id in group["params"]]
     weights = [weight for group in optimizer.param_groups for weight in group["params"]]
-    places = dict(zip(weights, numbers, strict=True))
-    for _, weight, window in windows(optimizer):
-        rows = window.rows
-        if isinstance(rows, LocalRows) and (optimizer.state.get(weight) or not rows.has_state_of(optimizer)):
-            continue  # the rows hold no current state of this optimizer; loaded state is already in ``saved``
-        if state := optimizer_state(rows, type(optimizer)):
-            saved["state"][places[weight]] = state
+    id_by_weight = dict(zip(weights, param_ids, strict=True))
+    for _, weight, active_rows in iter_active_rows(optimizer):
+        rows = active_rows.row_source
+        if isinstance(rows, LocalRows) and (optimizer.state.get(weight) or not rows.has_optimizer_state(optimizer)):
+            continue  # the rows hold no current state of this optimizer; loaded state is already in ``state_dict``
+        if state := optimizer_state_dict(rows, type(optimizer)):
+            state_dict["state"][id_by_weight[weight]] = state

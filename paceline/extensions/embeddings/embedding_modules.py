@@ -18,12 +18,12 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import active_rows
-from paceline.extensions.embeddings.local_rows import BY_ROW, LocalRows
-from paceline.extensions.embeddings.row_state_dicts import module_state
+from paceline.extensions.embeddings.guarded_weight import GuardedEmbeddingWeight
+from paceline.extensions.embeddings.local_rows import PER_ROW_KEYS, LocalRows
+from paceline.extensions.embeddings.row_state_dicts import module_state_dict
 from paceline.extensions.embeddings.serving import TableModule, export_model, open_table
-from paceline.extensions.embeddings.table_spec import DISTINCT_IDS, TableSpec, parse_expiry
-from paceline.extensions.embeddings.unique_ids import with_places
-from paceline.extensions.embeddings.window_weight import WindowWeight
+from paceline.extensions.embeddings.table_spec import DEFAULT_DISTINCT_IDS, TableSpec, parse_expiry
+from paceline.extensions.embeddings.unique_ids import unique_with_inverse
 
 
 class Embedding(TableModule):
@@ -47,7 +47,7 @@ class Embedding(TableModule):
         *_as_in_torch: int,
         padding_idx: int | None = None,
         admit: int = 0,
-        distinct_ids: int = DISTINCT_IDS,
+        distinct_ids: int = DEFAULT_DISTINCT_IDS,
         expire: int | str | None = None,
         scale: float = 0.05,
         dtype: torch.dtype | None = None,
@@ -62,18 +62,20 @@ class Embedding(TableModule):
         if isinstance(padding_idx, str):
             fix = f"padding_idx=int(paceline.ids({padding_idx!r}))"
             raise ConfigError(f"padding_idx is {padding_idx!r}; it must be an id, not a text", fix=fix)
-        name = str(dtype or torch.get_default_dtype()).removeprefix("torch.")
+        dtype_name = str(dtype or torch.get_default_dtype()).removeprefix("torch.")
         seed = int(torch.randint(2**62, (), device="cpu"))
-        rows = LocalRows(TableSpec(embedding_dim, name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids))
+        rows = LocalRows(
+            TableSpec(embedding_dim, dtype_name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids)
+        )
         self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
-        self.weight = WindowWeight(torch.empty(0, embedding_dim, dtype=dtype))
+        self.weight = GuardedEmbeddingWeight(torch.empty(0, embedding_dim, dtype=dtype))
         if admit > 1:
             self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
         self.window = active_rows.ActiveRows(self.weight, rows)
 
     def forward(self, ids: Tensor) -> Tensor:
-        places, rows, padding = self._look_up(ids)
-        return F.embedding(places, rows, padding_idx=padding)
+        indices, rows, padding_row = self._fetch_rows(ids)
+        return F.embedding(indices, rows, padding_idx=padding_row)
 
     @classmethod
     def from_pretrained(
@@ -89,7 +91,7 @@ class Embedding(TableModule):
     def load_rows(self, ids: Tensor, vectors: Tensor) -> None:
         """Sets the rows of ``ids`` [n] to ``vectors`` [n, width]. Other rows and the optimizer's state stay. Every
         worker calls it, before ``run.wrap``. Raises ConfigError."""
-        if not isinstance(rows := self.window.rows, LocalRows):
+        if not isinstance(rows := self.window.row_source, LocalRows):
             raise ConfigError(
                 "load_rows cannot change this Embedding",
                 why="its rows are on row servers, where only steps change them, or in an exported file",
@@ -124,11 +126,11 @@ class Embedding(TableModule):
         return open_table(cls, path, table, options)
 
     def extra_repr(self) -> str:
-        return f"{self.embedding_dim}, rows={len(self.window.rows):,}"
+        return f"{self.embedding_dim}, rows={len(self.window.row_source):,}"
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "weight" and value is not self._parameters.get(name, value):
-            is_tied = isinstance(value, WindowWeight)
+            is_tied = isinstance(value, GuardedEmbeddingWeight)
             raise ConfigError(
                 "the weight of a paceline.Embedding cannot be assigned",
                 why="that parameter has only the rows of the last backward pass, not the whole table",
@@ -140,10 +142,10 @@ class Embedding(TableModule):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""
-        return self.window.rows.__reduce_ex__(protocol)
+        return self.window.row_source.__reduce_ex__(protocol)
 
     @_disable_dynamo  # torch.compile calls this method without compiling it
-    def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
+    def _fetch_rows(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
         """Fetches the rows of ``ids`` into a small matrix. Returns each id's row index in it, the matrix, and the row
         index of ``padding_idx`` (None if that id does not occur).
         """
@@ -152,68 +154,76 @@ class Embedding(TableModule):
             raise ConfigError(f"ids have type {type(ids).__name__}; they must be a tensor of integers", fix=fix)
         if self.window.on_lookup is not None:
             self.window.on_lookup(ids)
-        used, places, counts = _unique(_as_int64(ids))
+        unique_ids, indices, counts = _unique_with_counts(_as_int64(ids))
         has_padding = False
-        if self.padding_idx is not None and (has_padding := bool((is_padding := used == self.padding_idx).any())):
-            places, used, counts = _moved_to_end(places, is_padding), used[~is_padding], counts[~is_padding]
-        rows, is_rare = self.window.rows.read(used)
+        if self.padding_idx is not None and (has_padding := bool((is_padding := unique_ids == self.padding_idx).any())):
+            indices, unique_ids, counts = (
+                _reindex_without_rows(indices, is_padding),
+                unique_ids[~is_padding],
+                counts[~is_padding],
+            )
+        rows, is_rare = self.window.row_source.read(unique_ids)
         # The matrix holds the fetched rows, then one vector for all ids too rare to have a row, then zeros for padding.
-        admitted, shared = used, []
+        admitted, extra_rows = unique_ids, []
         if is_rare is not None:
-            admitted, rows, shared = used[~is_rare], rows[~is_rare], [self.rare[None]]
-            moved = _moved_to_end(torch.arange(len(used)), is_rare)
-            places = torch.cat([moved, torch.tensor([len(admitted) + 1])])[places]
+            admitted, rows, extra_rows = unique_ids[~is_rare], rows[~is_rare], [self.rare[None]]
+            new_indices = _reindex_without_rows(torch.arange(len(unique_ids)), is_rare)
+            indices = torch.cat([new_indices, torch.tensor([len(admitted) + 1])])[indices]
         rows = rows.detach().to(self.weight)
         if torch.is_grad_enabled() and self.weight.requires_grad:
             uncounted = [counts]  # the first backward pass pops these id counts, so a second one adds none
 
-            def add(rows: Tensor) -> None:
-                self.window.add(admitted, rows, used, uncounted.pop() if uncounted else torch.zeros_like(used))
+            def on_gradient(rows: Tensor) -> None:
+                self.window.accumulate_gradient(
+                    admitted, rows, unique_ids, uncounted.pop() if uncounted else torch.zeros_like(unique_ids)
+                )
 
-            rows.requires_grad_().register_post_accumulate_grad_hook(add)
+            rows.requires_grad_().register_post_accumulate_grad_hook(on_gradient)
         if has_padding:
-            shared.append(rows.new_zeros(1, self.embedding_dim))
-        rows = torch.cat([rows, *shared]) if shared else rows
-        return places.to(rows.device), rows, len(rows) - 1 if has_padding else None
+            extra_rows.append(rows.new_zeros(1, self.embedding_dim))
+        rows = torch.cat([rows, *extra_rows]) if extra_rows else rows
+        return indices.to(rows.device), rows, len(rows) - 1 if has_padding else None
 
     def _apply(self, *args: Any, **kwargs: Any) -> Any:
         super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
-        if isinstance(self.window.rows, LocalRows):
-            self.window.rows.convert(self.weight.dtype)
+        if isinstance(self.window.row_source, LocalRows):
+            self.window.row_source.convert_dtype(self.weight.dtype)
         return self
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        destination.update({prefix + name: value for name, value in module_state(self.window.rows).items()})
+        destination.update({prefix + name: value for name, value in module_state_dict(self.window.row_source).items()})
         self.window.on_save()
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         _, _, missing, _, errors = args
-        before = self.window.rows
-        names = [*BY_ROW, "seed", "steps", "time"]
+        old_rows = self.window.row_source
+        names = [*PER_ROW_KEYS, "seed", "steps", "time"]
         # torch loads ``rare`` and a subclass's tensors, and reports unexpected keys.
-        of_rows = {prefix + name for name in [*names, "sketch"]}
+        row_keys = {prefix + name for name in [*names, "sketch"]}
         super()._load_from_state_dict(
-            {key: one for key, one in state_dict.items() if key not in of_rows}, prefix, *args
+            {key: value for key, value in state_dict.items() if key not in row_keys}, prefix, *args
         )
-        missing[:] = [key for key in missing if key not in of_rows]
+        missing[:] = [key for key in missing if key not in row_keys]
         if absent := [prefix + name for name in names if prefix + name not in state_dict]:
             missing += absent
             return
         saved = {name: state_dict[prefix + name] for name in [*names, "sketch"] if prefix + name in state_dict}
-        count, width = saved["ids"].numel(), self.embedding_dim
-        shapes = dict.fromkeys(BY_ROW, (count,)) | {"weight": (count, width)}
-        if wrong := [name for name in names if saved[name].shape != shapes.get(name, ())]:
+        num_rows, embedding_dim = saved["ids"].numel(), self.embedding_dim
+        shapes = dict.fromkeys(PER_ROW_KEYS, (num_rows,)) | {"weight": (num_rows, embedding_dim)}
+        if mismatched := [name for name in names if saved[name].shape != shapes.get(name, ())]:
             errors += [
-                f"{prefix}{name} has shape {list(saved[name].shape)}; {count} ids need {list(shapes.get(name, ()))}"
-                for name in wrong
+                f"{prefix}{name} has shape {list(saved[name].shape)}; {num_rows} ids need {list(shapes.get(name, ()))}"
+                for name in mismatched
             ]
             return
         if saved["ids"].dtype != torch.int64:
             errors.append(f"{prefix}ids has dtype {saved['ids'].dtype}; it must be torch.int64")
             return
         try:
-            self.window.rows = LocalRows.loaded(before.spec, saved, before if isinstance(before, LocalRows) else None)
+            self.window.row_source = LocalRows.from_state_dict(
+                old_rows.spec, saved, old_rows if isinstance(old_rows, LocalRows) else None
+            )
         except ValueError as error:
             errors.append(f"{prefix}ids {error}")
 
@@ -234,7 +244,7 @@ class EmbeddingBag(Embedding):
         padding_idx: int | None = None,
         include_last_offset: bool = False,
         admit: int = 0,
-        distinct_ids: int = DISTINCT_IDS,
+        distinct_ids: int = DEFAULT_DISTINCT_IDS,
         expire: int | str | None = None,
         scale: float = 0.05,
         dtype: torch.dtype | None = None,
@@ -255,28 +265,32 @@ class EmbeddingBag(Embedding):
 
     def forward(self, ids: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
         """``ids``: [bags, n], or [n] with ``offsets``, the position where each bag begins."""
-        places, rows, padding = self._look_up(ids)
+        indices, rows, padding_row = self._fetch_rows(ids)
         return F.embedding_bag(
-            places,
+            indices,
             rows,
             offsets,
             mode=self.mode,
             per_sample_weights=per_sample_weights,
             include_last_offset=self.include_last_offset,
-            padding_idx=padding,
+            padding_idx=padding_row,
         )
 
 
-def _unique(ids: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def _unique_with_counts(ids: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Returns the same as ``torch.unique`` with inverse and counts."""
-    used, places = with_places(ids.numpy().reshape(-1))
-    return torch.from_numpy(used), torch.from_numpy(places.reshape(ids.shape)), torch.from_numpy(np.bincount(places))
+    unique_ids, indices = unique_with_inverse(ids.numpy().reshape(-1))
+    return (
+        torch.from_numpy(unique_ids),
+        torch.from_numpy(indices.reshape(ids.shape)),
+        torch.from_numpy(np.bincount(indices)),
+    )
 
 
-def _moved_to_end(places: Tensor, is_removed: Tensor) -> Tensor:
+def _reindex_without_rows(indices: Tensor, is_removed: Tensor) -> Tensor:
     """Renumbers row indices for a matrix without the removed rows. Removed rows all map to one index past its end."""
-    kept = (~is_removed).cumsum(0)
-    return torch.where(is_removed, kept[-1:], kept - 1)[places]
+    num_remaining = (~is_removed).cumsum(0)
+    return torch.where(is_removed, num_remaining[-1:], num_remaining - 1)[indices]
 
 
 def _as_int64(ids: Tensor) -> Tensor:

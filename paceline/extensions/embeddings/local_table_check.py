@@ -12,7 +12,7 @@ from typing import NoReturn
 import torch
 from torch import nn
 
-from paceline.core.params.flat_layout import WINDOW, is_window
+from paceline.core.params.flat_layout import ACTIVE_ROWS_ATTRIBUTE, is_active_rows_weight
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError
@@ -27,12 +27,14 @@ class LocalTableCheck(Extension):
     def after_wrap_model(self, model: nn.Module) -> None:
         """Blocks until all workers have called it. If a table differs, later lookups in it raise ConfigError."""
         tables: dict[str, ActiveRows] = {
-            name: getattr(weight, WINDOW)() for name, weight in model.named_parameters() if is_window(weight)
+            name: getattr(weight, ACTIVE_ROWS_ATTRIBUTE)()
+            for name, weight in model.named_parameters()
+            if is_active_rows_weight(weight)
         }
         for name, active_rows in tables.items():
-            if isinstance(rows := active_rows.rows, LocalRows):
-                summary = torch.tensor([rows.spec.seed, len(rows), rows.store.table.head.steps])
-                self._worker.collectives.broadcast([(name, main_summary := summary.clone())])
+            if isinstance(rows := active_rows.row_source, LocalRows):
+                summary = torch.tensor([rows.spec.seed, len(rows), rows.store.table.metadata.num_steps])
+                self._worker.runtime_for_collective.broadcast([(name, main_summary := summary.clone())])
                 # Defers the error to the first lookup: a later ``run.wrap(optimizer)`` may still move worker 0's table
                 # to the embedding servers, where all workers share it.
                 if not torch.equal(summary, main_summary):

@@ -29,10 +29,10 @@ class RowAdagrad(optim.Optimizer):
         for group in self.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
-                    self._step(parameter, group)
+                    self._step_parameter(parameter, group)
         return loss
 
-    def _step(self, parameter: Tensor, group: dict[str, Any]) -> None:
+    def _step_parameter(self, parameter: Tensor, group: dict[str, Any]) -> None:
         shape, state = (*parameter.shape[:1], *[1] * (parameter.dim() - 1)), self.state[parameter]
         if "sum" not in state:
             state["sum"] = parameter.new_full(shape, group["initial_accumulator_value"])
@@ -41,13 +41,13 @@ class RowAdagrad(optim.Optimizer):
         if gradient.is_sparse:
             gradient = gradient.coalesce()
             rows, gradient = gradient.indices()[0], gradient.values()
-            sums.index_add_(0, rows, _mean_squares(gradient))
+            sums.index_add_(0, rows, _row_mean_squares(gradient))
             parameter.index_add_(0, rows, gradient / (sums[rows].sqrt() + group["eps"]), alpha=-group["lr"])
         else:
-            sums += _mean_squares(gradient)
+            sums += _row_mean_squares(gradient)
             parameter.addcdiv_(gradient, sums.sqrt() + group["eps"], value=-group["lr"])
 
 
-def _mean_squares(gradient: Tensor) -> Tensor:
+def _row_mean_squares(gradient: Tensor) -> Tensor:
     squares = gradient.square()
     return squares if gradient.dim() < 2 else squares.mean([*range(1, gradient.dim())], keepdim=True)

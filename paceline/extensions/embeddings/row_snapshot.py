@@ -8,63 +8,67 @@ from pathlib import Path
 import numpy as np
 
 from paceline.extensions.embeddings import lookup_kernels
-from paceline.extensions.embeddings.row_files import GrowingFile, RecordFile
+from paceline.extensions.embeddings.row_files import GrowableMappedFile, RecordFile
 from paceline.extensions.embeddings.table_spec import Array
 
 
 class RowSnapshot:
-    """A copy-on-write snapshot of a table. ``head``: its encoded metadata. ``rows``: the number of records, including
-    expired ones.
+    """A copy-on-write snapshot of a table. ``encoded_metadata``: its encoded metadata. ``num_rows``: the number of
+    records, including expired ones.
 
     Before a step overwrites a record that was not read yet, the snapshot copies it to a temporary file. Do not call its
     methods while another thread uses the table.
     """
 
-    def __init__(self, head: bytes, file: RecordFile, rows: int, directory: Path | None) -> None:
-        self.head, self.rows, self.record_bytes = head, rows, file.record_bytes
-        self._file: RecordFile | None = file
-        self._directory, self._taken, self._kept = directory, 0, 0
+    def __init__(self, encoded_metadata: bytes, file: RecordFile, num_rows: int, directory: Path | None) -> None:
+        self.encoded_metadata, self.num_rows, self.record_bytes = encoded_metadata, num_rows, file.record_bytes
+        self._record_file: RecordFile | None = file
+        self._directory, self._num_read_rows, self._num_preserved_rows = directory, 0, 0
         # The old contents of overwritten rows, and a map: row number -> 1 + index of its old contents (0: none).
-        self._old: tuple[RecordFile, Array] | None = None
+        self._preserved_records: tuple[RecordFile, Array] | None = None
 
-    def take(self, count: int) -> Array:
+    def read_next_records(self, max_rows: int) -> Array:
         """Returns a copy of the next records: uint8 [at most count, record_bytes]. It is empty at the end."""
-        if self._file is None:
+        if self._record_file is None:
             return np.empty((0, self.record_bytes), np.uint8)
-        start, stop = self._taken, min(self._taken + count, self.rows)
-        records = self._file.between(start, stop).copy()
-        if self._old is not None:
-            copies, numbers = self._old
-            lookup_kernels.gather(copies.records, numbers[start:stop] - 1, 0, records)
-        self._taken = stop
-        if stop == self.rows:
+        start, stop = self._num_read_rows, min(self._num_read_rows + max_rows, self.num_rows)
+        records = self._record_file.record_range(start, stop).copy()
+        if self._preserved_records is not None:
+            copies, copy_indices = self._preserved_records
+            lookup_kernels.gather_records(copies.records, copy_indices[start:stop] - 1, 0, records)
+        self._num_read_rows = stop
+        if stop == self.num_rows:
             self.close()
         return records
 
-    def fetch(self, count: int) -> None:
-        """Waits until the next ``count`` records are in memory. Safe to call while another thread uses the table."""
-        if (file := self._file) is not None:
-            records = file.between(self._taken, min(self._taken + count, self.rows)).reshape(-1)
+    def page_in_next_records(self, max_rows: int) -> None:
+        """Waits until the next ``max_rows`` records are in memory. Safe to call while another thread uses the table."""
+        if (file := self._record_file) is not None:
+            records = file.record_range(
+                self._num_read_rows, min(self._num_read_rows + max_rows, self.num_rows)
+            ).reshape(-1)
             records[:: mmap.PAGESIZE].copy()  # touches each page, without the GIL
 
     def close(self) -> None:
         """Frees the snapshot's files."""
-        self._file = self._old = None
+        self._record_file = self._preserved_records = None
 
-    def keep(self, file: RecordFile, places: Array) -> None:
+    def preserve_before_write(self, file: RecordFile, row_indices: Array) -> None:
         """Copies the records that the table is about to overwrite in ``file``. Raises HostError if the disk is full."""
-        if file is not self._file:  # the snapshot is closed, or the table has moved to a new file
+        if file is not self._record_file:  # the snapshot is closed, or the table has moved to a new file
             return
-        places = places[(places >= self._taken) & (places < self.rows)]
-        if not len(places):
+        row_indices = row_indices[(row_indices >= self._num_read_rows) & (row_indices < self.num_rows)]
+        if not len(row_indices):
             return
-        if self._old is None:
-            numbers = GrowingFile(self._directory, None, 8 * self.rows).data[: 8 * self.rows].view(np.int64)
-            self._old = RecordFile(self._directory, None, self.record_bytes), numbers
-        copies, numbers = self._old
-        places = places[numbers[places] == 0]
-        start, stop = self._kept, self._kept + len(places)
+        if self._preserved_records is None:
+            copy_indices = (
+                GrowableMappedFile(self._directory, None, 8 * self.num_rows).data[: 8 * self.num_rows].view(np.int64)
+            )
+            self._preserved_records = RecordFile(self._directory, None, self.record_bytes), copy_indices
+        copies, copy_indices = self._preserved_records
+        row_indices = row_indices[copy_indices[row_indices] == 0]
+        start, stop = self._num_preserved_rows, self._num_preserved_rows + len(row_indices)
         copies.reserve_records(stop)
-        lookup_kernels.gather(file.records, places, 0, copies.between(start, stop))
-        self._kept = stop
-        numbers[places] = np.arange(start + 1, stop + 1)
+        lookup_kernels.gather_records(file.records, row_indices, 0, copies.record_range(start, stop))
+        self._num_preserved_rows = stop
+        copy_indices[row_indices] = np.arange(start + 1, stop + 1)

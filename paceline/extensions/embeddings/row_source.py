@@ -21,7 +21,7 @@ class RowSource(Protocol):
         are still too rare to have a row. ``ids``: int64 [n], unique and sorted.
         """
 
-    def parts(self) -> Iterator[tuple[bytes, Iterator[Array]]]:
+    def iter_partitions(self) -> Iterator[tuple[bytes, Iterator[Array]]]:
         """Yields, for each partition of the table, its encoded metadata and its rows in chunks. The order is the same
         until the next step. The caller must read all chunks of a partition before it asks for the next one.
         """

@@ -10,60 +10,75 @@ import torch
 from torch import Tensor, optim
 
 from paceline.core.memory import disk_tensors
-from paceline.extensions.embeddings import admission
-from paceline.extensions.embeddings.row_records import STATE, TableHead, counters_of, decode_records, describe_head
+from paceline.extensions.embeddings import admission_sketch
+from paceline.extensions.embeddings.row_records import (
+    STATE_COLUMN_PREFIX,
+    TableMetadata,
+    decode_metadata,
+    decode_records,
+    extract_admission_counters,
+)
 from paceline.extensions.embeddings.row_source import RowSource
 
 
-def module_state(rows: RowSource) -> dict[str, Tensor]:
+def module_state_dict(rows: RowSource) -> dict[str, Tensor]:
     """Returns "ids", "weight", "count", "last_step" and "last_time" of all unexpired rows, and the table's "seed",
     "steps" and "time". If ``admit`` > 1, "sketch" has the occurrence counters of ids without a row.
     """
-    sketch = np.zeros(admission.size_of(rows.spec), np.uint8)
-    found, heads = _collect(rows, lambda name: not name.startswith(STATE), sketch)
-    found["seed"] = torch.tensor(heads[0].spec.seed)
-    found["steps"] = torch.tensor(max(head.steps for head in heads))
-    found["time"] = torch.tensor(max(head.time_s for head in heads), dtype=torch.float64)
+    sketch = np.zeros(admission_sketch.num_counters(rows.spec), np.uint8)
+    state_dict, partition_metadata = _collect_columns(
+        rows, lambda name: not name.startswith(STATE_COLUMN_PREFIX), sketch
+    )
+    state_dict["seed"] = torch.tensor(partition_metadata[0].spec.seed)
+    state_dict["steps"] = torch.tensor(max(metadata.num_steps for metadata in partition_metadata))
+    state_dict["time"] = torch.tensor(
+        max(metadata.last_step_time_s for metadata in partition_metadata), dtype=torch.float64
+    )
     if len(sketch):
-        found["sketch"] = torch.from_numpy(np.frombuffer(admission.encode(sketch), np.uint8).copy())
-    return found
+        state_dict["sketch"] = torch.from_numpy(np.frombuffer(admission_sketch.encode_sketch(sketch), np.uint8).copy())
+    return state_dict
 
 
-def optimizer_state(rows: RowSource, kind: type[optim.Optimizer]) -> dict[str, Any]:
-    """Returns the optimizer's state of all live rows, in the order of ``module_state``, and its scalar state."""
-    columns, heads = _collect(rows, lambda name: name.startswith(STATE), np.zeros(0, np.uint8))
-    scalars = max(heads, key=lambda head: head.steps).scalars
-    found: dict[str, Any] = {name.removeprefix(STATE): values for name, values in columns.items()}
-    return found | {name: int(one) if kind is optim.SparseAdam else torch.tensor(one) for name, one in scalars.items()}
+def optimizer_state_dict(rows: RowSource, optimizer_class: type[optim.Optimizer]) -> dict[str, Any]:
+    """Returns the optimizer's state of all live rows, in the order of ``module_state_dict``, and its scalar state."""
+    columns, partition_metadata = _collect_columns(
+        rows, lambda name: name.startswith(STATE_COLUMN_PREFIX), np.zeros(0, np.uint8)
+    )
+    scalars = max(partition_metadata, key=lambda metadata: metadata.num_steps).optimizer_scalars
+    state_dict: dict[str, Any] = {name.removeprefix(STATE_COLUMN_PREFIX): values for name, values in columns.items()}
+    return state_dict | {
+        name: int(value) if optimizer_class is optim.SparseAdam else torch.tensor(value)
+        for name, value in scalars.items()
+    }
 
 
-def _collect(
-    rows: RowSource, is_wanted: Callable[[str], bool], sketch: np.ndarray[Any, Any]
-) -> tuple[dict[str, Tensor], list[TableHead]]:
+def _collect_columns(
+    rows: RowSource, should_include: Callable[[str], bool], sketch: np.ndarray[Any, Any]
+) -> tuple[dict[str, Tensor], list[TableMetadata]]:
     """Returns the wanted columns of all rows, and each partition's metadata. Also merges the partitions' occurrence
     counters into ``sketch``, unless that array has length 0.
     """
-    found: dict[str, Tensor] = {}
-    heads, count, room = [], 0, len(rows)
-    for head, pieces in rows.parts():
-        heads.append(describe_head(head))
+    collected: dict[str, Tensor] = {}
+    partition_metadata, num_rows, capacity = [], 0, len(rows)
+    for encoded_metadata, chunks in rows.iter_partitions():
+        partition_metadata.append(decode_metadata(encoded_metadata))
         if len(sketch):
-            admission.merge(sketch, counters_of(head))
-        room = max(room, count + heads[-1].rows)
-        for name, empty in decode_records(head, np.zeros(0, np.uint8)).items():
-            if is_wanted(name):
-                found[name] = _resized(found.get(name, empty), room)
-        for records in pieces:
-            columns = decode_records(head, records)
-            for name in columns.keys() & found.keys():
-                found[name][count : count + len(columns[name])] = columns[name]
-            count += len(columns["ids"])
-    return {name: _resized(values, count) for name, values in found.items()}, heads
+            admission_sketch.merge_sketch(sketch, extract_admission_counters(encoded_metadata))
+        capacity = max(capacity, num_rows + partition_metadata[-1].num_rows)
+        for name, empty in decode_records(encoded_metadata, np.zeros(0, np.uint8)).items():
+            if should_include(name):
+                collected[name] = _resize_rows(collected.get(name, empty), capacity)
+        for records in chunks:
+            columns = decode_records(encoded_metadata, records)
+            for name in columns.keys() & collected.keys():
+                collected[name][num_rows : num_rows + len(columns[name])] = columns[name]
+            num_rows += len(columns["ids"])
+    return {name: _resize_rows(values, num_rows) for name, values in collected.items()}, partition_metadata
 
 
-def _resized(values: Tensor, rows: int) -> Tensor:
-    if len(values) == rows:
+def _resize_rows(values: Tensor, num_rows: int) -> Tensor:
+    if len(values) == num_rows:
         return values
-    new = disk_tensors.empty(torch.Size([rows, *values.shape[1:]]), values.dtype)
-    new[: len(values)] = values[:rows]
-    return new
+    resized = disk_tensors.file_backed_zeros(torch.Size([num_rows, *values.shape[1:]]), values.dtype)
+    resized[: len(values)] = values[:num_rows]
+    return resized

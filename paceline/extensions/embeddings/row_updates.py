@@ -16,11 +16,16 @@ from torch import Tensor, optim
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import optimizer_kernels
 from paceline.extensions.embeddings.row_adagrad import RowAdagrad
-from paceline.extensions.embeddings.row_records import HEADER_BYTES, VALUES, StateColumn, TableHead
+from paceline.extensions.embeddings.row_records import (
+    RECORD_HEADER_BYTES,
+    WEIGHT_COLUMN,
+    OptimizerStateColumn,
+    TableMetadata,
+)
 from paceline.extensions.embeddings.table_spec import Array
 
 # The supported optimizers. Each updates every value or row independently, and initializes its state with a constant.
-OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
+SUPPORTED_OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
     optim.SGD,
     optim.Adagrad,
     optim.SparseAdam,
@@ -34,148 +39,187 @@ OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
     RowAdagrad,
 )
 # torch's SIMD loops may round differently from the scalar loops that handle a remainder. So torch gets chunks small
-# enough for one thread (_PIECE values), padded to a multiple of _VECTOR values.
-_PIECE, _VECTOR = 32_768, 128
-_PLAIN = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
+# enough for one thread (_CHUNK_NUMEL values), padded to a multiple of _SIMD_ALIGNMENT values.
+_CHUNK_NUMEL, _SIMD_ALIGNMENT = 32_768, 128
+_SINGLE_TENSOR_OPTIONS = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
 
 
-class RowOptimizer(NamedTuple):
-    """``kind``: one of ``OPTIMIZERS``. ``group``: the hyper-parameters of a parameter group, without "params"."""
+class RowOptimizerSpec(NamedTuple):
+    """``optimizer_class``: one of ``SUPPORTED_OPTIMIZERS``. ``hyperparameters``: the hyperparameters of a parameter
+    group, without "params"."""
 
-    kind: type[optim.Optimizer]
-    group: dict[str, Any]
+    optimizer_class: type[optim.Optimizer]
+    hyperparameters: dict[str, Any]
 
 
-def check_optimizer(kind: type) -> None:
+def check_optimizer_supported(optimizer_class: type) -> None:
     """Raises ConfigError if this optimizer class cannot step the rows of an Embedding."""
-    if kind not in OPTIMIZERS:
-        names = ", ".join(one.__name__ for one in OPTIMIZERS)
+    if optimizer_class not in SUPPORTED_OPTIMIZERS:
+        names = ", ".join(supported.__name__ for supported in SUPPORTED_OPTIMIZERS)
         raise ConfigError(
-            f"{kind.__name__} cannot step a paceline.Embedding, which works with {names}",
+            f"{optimizer_class.__name__} cannot step a paceline.Embedding, which works with {names}",
             fix="give the Embedding's parameters to an optimizer of their own",
         )
 
 
-class RowUpdate:
-    """Updates embedding rows like one optimizer class, with the hyper-parameters last passed to ``prepare``."""
+class RowUpdater:
+    """Updates embedding rows like one optimizer class, with the hyperparameters last passed to ``prepare_step``."""
 
-    def __init__(self, kind: type[optim.Optimizer]) -> None:
-        check_optimizer(kind)
-        self.kind = kind
-        parameters = inspect.signature(kind.__init__).parameters.values()
-        self._defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
-        self._group: dict[str, Any] = {}
+    def __init__(self, optimizer_class: type[optim.Optimizer]) -> None:
+        check_optimizer_supported(optimizer_class)
+        self.optimizer_class = optimizer_class
+        parameters = inspect.signature(optimizer_class.__init__).parameters.values()
+        self._default_hyperparameters = {
+            parameter.name: parameter.default for parameter in parameters if parameter.default is not parameter.empty
+        }
+        self._hyperparameters: dict[str, Any] = {}
         # torch's optimizer; created on first use, since that imports torch's compiler, which is slow.
-        self._torch: Any = None
-        self._probed: dict[Any, dict[str, Tensor]] = {}
+        self._torch_optimizer: Any = None
+        self._probed_states: dict[Any, dict[str, Tensor]] = {}
 
-    def prepare(self, group: dict[str, Any], head: TableHead) -> TableHead:
-        """Sets the hyper-parameters. Returns the table's metadata with the optimizer state columns that the step
+    def prepare_step(self, group: dict[str, Any], metadata: TableMetadata) -> TableMetadata:
+        """Sets the hyperparameters. Returns the table's metadata with the optimizer state columns that the step
         needs.
         """
-        self._group = self._defaults | {name: _plain(value) for name, value in group.items()} | _PLAIN
-        layout, start = head.layout, float(self._group.get("initial_accumulator_value", 0.0))
-        wanted = {name: StateColumn(name, width, start) for name, width in self._state_widths(layout.width).items()}
-        present, name = {column.name: column for column in layout.state}, self.kind.__name__
-        fits = {key: one.width for key, one in wanted.items()} == {key: one.width for key, one in present.items()}
-        if fits or layout.optimizer == name:  # unused state is kept, e.g. while momentum is 0 for some steps
-            return replace(head, layout=replace(layout, state=tuple((present | wanted).values()), optimizer=name))
-        return replace(head, layout=replace(layout, state=tuple(wanted.values()), optimizer=name), scalars={})
+        self._hyperparameters = (
+            self._default_hyperparameters
+            | {name: _to_python_scalars(value) for name, value in group.items()}
+            | _SINGLE_TENSOR_OPTIONS
+        )
+        layout, initial_value = (
+            metadata.record_layout,
+            float(self._hyperparameters.get("initial_accumulator_value", 0.0)),
+        )
+        required = {
+            name: OptimizerStateColumn(name, width, initial_value)
+            for name, width in self._state_column_widths(layout.embedding_dim).items()
+        }
+        present, name = {column.name: column for column in layout.state_columns}, self.optimizer_class.__name__
+        has_same_columns = {key: column.width for key, column in required.items()} == {
+            key: column.width for key, column in present.items()
+        }
+        # Unused state is kept, e.g. while momentum is 0 for some steps.
+        if has_same_columns or layout.optimizer_name == name:
+            return replace(
+                metadata,
+                record_layout=replace(layout, state_columns=tuple((present | required).values()), optimizer_name=name),
+            )
+        return replace(
+            metadata,
+            record_layout=replace(layout, state_columns=tuple(required.values()), optimizer_name=name),
+            optimizer_scalars={},
+        )
 
-    def apply(self, head: TableHead, records: Array, gradient: Tensor) -> dict[str, float]:
+    def apply_step(self, metadata: TableMetadata, records: Array, gradient: Tensor) -> dict[str, float]:
         """Updates the stored rows ``records`` in place. Returns the optimizer's new scalar state, such as its step."""
-        layout, group, formula = head.layout, self._group, self._formula()
-        if formula is None:
-            return self._apply_torch(head, records, gradient)
-        step = head.scalars.get("step", 0.0) + 1
-        rate, (beta1, beta2) = group["lr"] * (-1 if group.get("maximize") else 1), group.get("betas", (0.0, 0.0))
-        if formula == optimizer_kernels.ADAGRAD:
-            rate /= 1 + (step - 1) * group["lr_decay"]
-        elif formula == optimizer_kernels.SPARSE_ADAM:
-            rate = group["lr"] * math.sqrt(1 - beta2**step) / (1 - beta1**step)
+        layout, group, kernel = metadata.record_layout, self._hyperparameters, self._select_kernel()
+        if kernel is None:
+            return self._apply_with_torch(metadata, records, gradient)
+        step = metadata.optimizer_scalars.get("step", 0.0) + 1
+        lr, (beta1, beta2) = group["lr"] * (-1 if group.get("maximize") else 1), group.get("betas", (0.0, 0.0))
+        if kernel == optimizer_kernels.ADAGRAD:
+            lr /= 1 + (step - 1) * group["lr_decay"]
+        elif kernel == optimizer_kernels.SPARSE_ADAM:
+            lr = group["lr"] * math.sqrt(1 - beta2**step) / (1 - beta1**step)
             gradient = -gradient if group["maximize"] else gradient
-        numbers = rate, group.get("eps", 0.0), 1 - beta1, 1 - beta2
-        names = [VALUES, *self._state_widths(layout.width)]
-        if gradient.itemsize >= 4 and names == [*layout.widths][: len(names)]:
-            optimizer_kernels.apply(formula, records[:, HEADER_BYTES:].view(layout.dtype), gradient.numpy(), numbers)
+        hyperparameters = lr, group.get("eps", 0.0), 1 - beta1, 1 - beta2
+        names = [WEIGHT_COLUMN, *self._state_column_widths(layout.embedding_dim)]
+        if gradient.itemsize >= 4 and names == [*layout.column_widths][: len(names)]:
+            optimizer_kernels.apply_step(
+                kernel, records[:, RECORD_HEADER_BYTES:].view(layout.dtype), gradient.numpy(), hyperparameters
+            )
         else:  # 16-bit rows are stepped in float32
-            columns, wide = layout.columns(records), torch.promote_types(gradient.dtype, torch.float32)
-            rows = torch.cat([columns[name] for name in names], 1).to(wide)
-            optimizer_kernels.apply(formula, rows.numpy(), gradient.to(wide).numpy(), numbers)
-            for name, part in zip(names, rows.split([layout.widths[name] for name in names], 1), strict=True):
-                columns[name].copy_(part)
-        return head.scalars if self.kind in (optim.SGD, RowAdagrad) else {"step": step}
+            columns, compute_dtype = layout.column_views(records), torch.promote_types(gradient.dtype, torch.float32)
+            rows = torch.cat([columns[name] for name in names], 1).to(compute_dtype)
+            optimizer_kernels.apply_step(kernel, rows.numpy(), gradient.to(compute_dtype).numpy(), hyperparameters)
+            for name, updated in zip(names, rows.split([layout.column_widths[name] for name in names], 1), strict=True):
+                columns[name].copy_(updated)
+        return metadata.optimizer_scalars if self.optimizer_class in (optim.SGD, RowAdagrad) else {"step": step}
 
-    def _formula(self) -> int | None:
-        if self.kind in (optim.SGD, optim.Adagrad) and (self._group["weight_decay"] or self._group.get("momentum")):
+    def _select_kernel(self) -> int | None:
+        if self.optimizer_class in (optim.SGD, optim.Adagrad) and (
+            self._hyperparameters["weight_decay"] or self._hyperparameters.get("momentum")
+        ):
             return None
-        formulas: dict[type, int] = {
+        kernels: dict[type, int] = {
             optim.SGD: optimizer_kernels.SGD,
             optim.Adagrad: optimizer_kernels.ADAGRAD,
             optim.SparseAdam: optimizer_kernels.SPARSE_ADAM,
             RowAdagrad: optimizer_kernels.ROW_ADAGRAD,
         }
-        return formulas.get(self.kind)
+        return kernels.get(self.optimizer_class)
 
-    def _state_widths(self, width: int) -> dict[str, int]:
-        formula = self._formula()
-        if formula is None:
-            return {name: width for name, value in self._probe().items() if value.dim()}
-        if formula == optimizer_kernels.SPARSE_ADAM:
+    def _state_column_widths(self, width: int) -> dict[str, int]:
+        kernel = self._select_kernel()
+        if kernel is None:
+            return {name: width for name, value in self._probe_optimizer_state().items() if value.dim()}
+        if kernel == optimizer_kernels.SPARSE_ADAM:
             return {"exp_avg": width, "exp_avg_sq": width}
         return (
-            {}
-            if formula == optimizer_kernels.SGD
-            else {"sum": 1 if formula == optimizer_kernels.ROW_ADAGRAD else width}
+            {} if kernel == optimizer_kernels.SGD else {"sum": 1 if kernel == optimizer_kernels.ROW_ADAGRAD else width}
         )
 
-    def _probe(self) -> dict[str, Tensor]:
+    def _probe_optimizer_state(self) -> dict[str, Tensor]:
         """Returns the state that torch's optimizer has after a step with these options."""
-        key = tuple(bool(self._group.get(name)) for name in ("momentum", "amsgrad", "centered"))
-        if key not in self._probed:
+        key = tuple(bool(self._hyperparameters.get(name)) for name in ("momentum", "amsgrad", "centered"))
+        if key not in self._probed_states:
             weight = torch.zeros(1)
-            self._torch = self.kind([weight], lr=1.0)  # type: ignore[call-arg]
-            self._probed[key] = self._step_torch(weight, torch.zeros(1), self._torch.state[weight], self._group)
-        return self._probed[key]
+            self._torch_optimizer = self.optimizer_class([weight], lr=1.0)  # type: ignore[call-arg]
+            self._probed_states[key] = self._step_torch_optimizer(
+                weight, torch.zeros(1), self._torch_optimizer.state[weight], self._hyperparameters
+            )
+        return self._probed_states[key]
 
-    def _apply_torch(self, head: TableHead, records: Array, gradient: Tensor) -> dict[str, float]:
-        probed, columns, size, group = self._probe(), head.layout.columns(records), gradient.numel(), self._group
-        if self.kind is optim.SGD and "step" not in head.scalars:  # torch's first momentum is the gradient itself
+    def _apply_with_torch(self, metadata: TableMetadata, records: Array, gradient: Tensor) -> dict[str, float]:
+        probed, columns, numel, group = (
+            self._probe_optimizer_state(),
+            metadata.record_layout.column_views(records),
+            gradient.numel(),
+            self._hyperparameters,
+        )
+        # torch's first momentum is the gradient itself.
+        if self.optimizer_class is optim.SGD and "step" not in metadata.optimizer_scalars:
             group = group | {"dampening": 0.0}
-        flat = {name: _padded(columns[name]) for name in columns if name == VALUES or name in probed}
-        gradient, scalars = _padded(gradient), [name for name, value in probed.items() if not value.dim()]
-        before = {name: head.scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in scalars}
-        for start in range(0, len(gradient), _PIECE):
-            state = {name: values[start : start + _PIECE] for name, values in flat.items()}
-            state |= {name: torch.tensor(value, dtype=probed[name].dtype) for name, value in before.items()}
-            self._step_torch(state.pop(VALUES), gradient[start : start + _PIECE], state, group)
+        flat = {name: _flatten_and_pad(columns[name]) for name in columns if name == WEIGHT_COLUMN or name in probed}
+        gradient, scalars = _flatten_and_pad(gradient), [name for name, value in probed.items() if not value.dim()]
+        old_scalars = {
+            name: metadata.optimizer_scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in scalars
+        }
+        for start in range(0, len(gradient), _CHUNK_NUMEL):
+            state = {name: values[start : start + _CHUNK_NUMEL] for name, values in flat.items()}
+            state |= {name: torch.tensor(value, dtype=probed[name].dtype) for name, value in old_scalars.items()}
+            self._step_torch_optimizer(state.pop(WEIGHT_COLUMN), gradient[start : start + _CHUNK_NUMEL], state, group)
         for name, values in flat.items():
-            columns[name].copy_(values[:size].view(columns[name].shape))
-        if self.kind is optim.SGD:
-            return {"step": head.scalars.get("step", 0.0) + 1} if group["momentum"] else head.scalars
+            columns[name].copy_(values[:numel].view(columns[name].shape))
+        if self.optimizer_class is optim.SGD:
+            return (
+                {"step": metadata.optimizer_scalars.get("step", 0.0) + 1}
+                if group["momentum"]
+                else metadata.optimizer_scalars
+            )
         return {name: float(state[name]) for name in scalars}
 
-    def _step_torch(
+    def _step_torch_optimizer(
         self, weight: Tensor, gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]
     ) -> dict[str, Tensor]:
         weight.grad = gradient
-        self._torch.param_groups = [self._torch.defaults | group | {"params": [weight]}]
-        self._torch.state[weight] = state
+        self._torch_optimizer.param_groups = [self._torch_optimizer.defaults | group | {"params": [weight]}]
+        self._torch_optimizer.state[weight] = state
         with torch.no_grad():
             # Bypasses global step hooks, which are for the script's optimizers.
-            inspect.unwrap(self.kind.step)(self._torch)
-        del self._torch.state[weight]
+            inspect.unwrap(self.optimizer_class.step)(self._torch_optimizer)
+        del self._torch_optimizer.state[weight]
         return state
 
 
-def _plain(value: Any) -> Any:
+def _to_python_scalars(value: Any) -> Any:
     if isinstance(value, tuple | list):
-        return tuple(map(_plain, value))
+        return tuple(map(_to_python_scalars, value))
     return value.item() if isinstance(value, Tensor) else value
 
 
-def _padded(values: Tensor) -> Tensor:
-    flat = values.new_empty((values.numel() // _VECTOR + 1) * _VECTOR)
+def _flatten_and_pad(values: Tensor) -> Tensor:
+    flat = values.new_empty((values.numel() // _SIMD_ALIGNMENT + 1) * _SIMD_ALIGNMENT)
     flat[: values.numel()].view(values.shape).copy_(values)
     flat[values.numel() :] = 1
     return flat

@@ -1,4 +1,5 @@
-"""Decides what a store warns its user of. The warnings travel from a row server to a worker, which prints each once."""
+"""Decides what a store warns its user of. The warnings travel from an embedding server to a worker, which prints each
+once."""
 
 from __future__ import annotations
 
@@ -6,13 +7,13 @@ from collections.abc import Iterable
 
 import msgspec
 
-from paceline.errors import warning
+from paceline.errors import format_warning
 from paceline.extensions.embeddings.table_spec import MAX_DISTINCT_IDS, TableSpec
 
-_EARLY_SHARE = 0.05
-_LEAST_IDS = 160_000  # number of distinct ids that the smallest sketch can count
+_MAX_EARLY_ADMISSION_RATE = 0.05
+_MIN_DISTINCT_IDS = 160_000  # number of distinct ids that the smallest sketch can count
 # Measured: building an index of 128 MB with 160 MB for all files did not finish within 100 s.
-_INDEX_SHARE = 0.5
+_MAX_INDEX_MEMORY_FRACTION = 0.5
 
 
 class RowWarning(msgspec.Struct, frozen=True, array_like=True):
@@ -23,35 +24,41 @@ class RowWarning(msgspec.Struct, frozen=True, array_like=True):
     fix: str
 
 
-class WarnedOnce:
+class WarningDeduplicator:
     """Formats each kind of warning about one table only the first time that it occurs."""
 
     def __init__(self) -> None:
-        self._shown = set[str]()
+        self._seen_warnings = set[str]()
 
-    def new(self, name: str, warnings: Iterable[RowWarning]) -> list[str]:
-        found = {one.what: one for one in warnings if one.what not in self._shown}
-        self._shown.update(found)
-        return [warning(f"{name} {one.what}", why=one.why, fix=one.fix) for one in found.values()]
+    def format_new_warnings(self, name: str, warnings: Iterable[RowWarning]) -> list[str]:
+        new_warnings = {
+            row_warning.what: row_warning for row_warning in warnings if row_warning.what not in self._seen_warnings
+        }
+        self._seen_warnings.update(new_warnings)
+        return [
+            format_warning(f"{name} {row_warning.what}", why=row_warning.why, fix=row_warning.fix)
+            for row_warning in new_warnings.values()
+        ]
 
 
-def of_admission(spec: TableSpec, early_share: float) -> RowWarning | None:
+def early_admission_warning(spec: TableSpec, early_rate: float) -> RowWarning | None:
     """Returns a warning if hash collisions give too large a share of new ids a row too early."""
-    if early_share <= _EARLY_SHARE:
+    if early_rate <= _MAX_EARLY_ADMISSION_RATE:
         return None
-    more = min(10 * max(spec.distinct_ids, _LEAST_IDS), MAX_DISTINCT_IDS)
+    suggested_ids = min(10 * max(spec.distinct_ids, _MIN_DISTINCT_IDS), MAX_DISTINCT_IDS)
     return RowWarning(
-        f"admits more than {_EARLY_SHARE:.0%} of new ids before they have occurred {spec.admit} times",
+        f"admits more than {_MAX_EARLY_ADMISSION_RATE:.0%} of new ids before they have occurred "
+        f"{spec.admission_threshold} times",
         f"it has counted more distinct ids than its counters are made for (distinct_ids={spec.distinct_ids:_})",
-        f"create it with distinct_ids={more:_}, or the number that you expect, and train from the start"
-        if more > spec.distinct_ids
+        f"create it with distinct_ids={suggested_ids:_}, or the number that you expect, and train from the start"
+        if suggested_ids > spec.distinct_ids
         else "divide the ids among several Embeddings",
     )
 
 
-def of_indexes(index_bytes: int, cache_bytes: int) -> RowWarning | None:
+def index_memory_warning(index_bytes: int, cache_bytes: int) -> RowWarning | None:
     """Returns a warning if the hash indexes of a process need too much of the memory in which it can cache files."""
-    if index_bytes <= _INDEX_SHARE * cache_bytes:
+    if index_bytes <= _MAX_INDEX_MEMORY_FRACTION * cache_bytes:
         return None
     return RowWarning(
         "is outgrowing the memory for its index, and training may soon nearly stand still",

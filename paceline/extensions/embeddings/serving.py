@@ -14,8 +14,8 @@ from paceline.core.checkpoint import safetensors
 from paceline.core.params.flat_layout import dtype_name, is_remote
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.active_rows import ActiveRows
-from paceline.extensions.embeddings.export_file import LookupOptions, bytes_of, write_export
-from paceline.extensions.embeddings.mapped_rows import MappedExport, MappedRows, copy_of
+from paceline.extensions.embeddings.export_file import LookupOptions, contiguous_bytes, write_export
+from paceline.extensions.embeddings.mapped_rows import MappedExport, MappedRows, copy_to_torch
 
 _Model = TypeVar("_Model", bound=nn.Module)
 _Table = TypeVar("_Table", bound="TableModule")
@@ -37,10 +37,13 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     The file has no optimizer state. In a run, one worker calls this. Raises ConfigError, or HostError if the file
     cannot be written; an existing file is then left unchanged.
     """
-    tables = {name: (table.window.rows.parts(), _options(table)) for name, table in _tables(model).items()}
-    dense = {name: _stored(name, tensor) for name, tensor in _dense(model).items()}
+    tables = {
+        name: (table.window.row_source.iter_partitions(), _lookup_options(table))
+        for name, table in _find_embeddings(model).items()
+    }
+    dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in _dense_tensors(model).items()}
     write_export(Path(path), tables, dense)
-    for table in _tables(model).values():
+    for table in _find_embeddings(model).values():
         table.window.on_save()
 
 
@@ -50,27 +53,31 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     Its tables are frozen, and read their rows from the file. The file may be renamed or deleted then, but not
     overwritten in place. Raises ConfigError if the file does not fit, and then changes nothing.
     """
-    export, tables = MappedExport(Path(path)), _tables(model)
+    export, tables = MappedExport(Path(path)), _find_embeddings(model)
     rare = {id(table.rare) for table in tables.values() if hasattr(table, "rare")}
-    dense = {name: tensor for name, tensor in _dense(model).items() if id(tensor) not in rare}
-    wanted = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
-    found = {name: f"a table of width {rows.spec.width}" for name, rows in export.tables.items()}
-    wanted |= {name: str(list(tensor.shape)) for name, tensor in dense.items()}
+    dense = {name: tensor for name, tensor in _dense_tensors(model).items() if id(tensor) not in rare}
+    expected = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
+    actual = {name: f"a table of width {rows.spec.embedding_dim}" for name, rows in export.tables.items()}
+    expected |= {name: str(list(tensor.shape)) for name, tensor in dense.items()}
     # Non-persistent buffers are ignored; an export made from a checkpoint contains them.
     unsaved = dict(model.named_buffers()).keys() - dense.keys()
-    found |= {
-        name: str(list(one.shape)) for name, one in export.dense.items() if name[:1] != "." and name not in unsaved
+    actual |= {
+        name: str(list(tensor.shape))
+        for name, tensor in export.dense_tensors.items()
+        if name[:1] != "." and name not in unsaved
     }
-    _check_fit(path, wanted, found)
+    _check_export_matches_model(path, expected, actual)
     with torch.no_grad():
         for name, tensor in dense.items():
-            tensor.copy_(copy_of(export.dense[name]))
+            tensor.copy_(copy_to_torch(export.dense_tensors[name]))
     for name, table in tables.items():
-        _serve(table, export.tables[name])
+        _attach_mapped_rows(table, export.tables[name])
     return model.eval()
 
 
-def open_table(kind: type[_Table], path: str | os.PathLike[str], name: str | None, given: Mapping[str, Any]) -> _Table:
+def open_table(
+    module_class: type[_Table], path: str | os.PathLike[str], name: str | None, overrides: Mapping[str, Any]
+) -> _Table:
     """Implements ``Embedding.open``."""
     tables = MappedExport(Path(path)).tables
     if name is None and len(tables) == 1:
@@ -79,61 +86,63 @@ def open_table(kind: type[_Table], path: str | os.PathLike[str], name: str | Non
         raise ConfigError(
             f"{path} has {len(tables)} tables" if name is None else f"{path} has no table {name!r}",
             why=f"it has {', '.join(map(repr, tables))}" if tables else "",
-            fix=f"{kind.__name__}.open(path, {next(iter(tables))!r})" if tables else "",
+            fix=f"{module_class.__name__}.open(path, {next(iter(tables))!r})" if tables else "",
         )
     rows = tables[name]
-    options: dict[str, Any] = {"padding_idx": rows.options.padding_idx, "dtype": getattr(torch, rows.spec.dtype)}
-    if kind._is_bag:
-        options |= {"mode": rows.options.mode, "include_last_offset": rows.options.include_last_offset}
-        if given.get("mode", rows.options.mode) is None:
+    options: dict[str, Any] = {"padding_idx": rows.lookup_options.padding_idx, "dtype": getattr(torch, rows.spec.dtype)}
+    if module_class._is_bag:
+        options |= {"mode": rows.lookup_options.mode, "include_last_offset": rows.lookup_options.include_last_offset}
+        if overrides.get("mode", rows.lookup_options.mode) is None:
             raise ConfigError(f"{path} does not say how to pool the rows", fix='EmbeddingBag.open(path, mode="mean")')
     with torch.random.fork_rng(devices=[]):  # creating a table draws a seed, which must not advance the script's RNG
-        table = kind(rows.spec.width, **{**options, **given})
-    _serve(table, rows)
+        table = module_class(rows.spec.embedding_dim, **{**options, **overrides})
+    _attach_mapped_rows(table, rows)
     return table.eval()
 
 
-def _serve(table: TableModule, rows: MappedRows) -> None:
-    window = table.window
+def _attach_mapped_rows(table: TableModule, rows: MappedRows) -> None:
+    active_rows = table.window
 
     def refuse_training(ids: Tensor) -> None:
-        if window.weight.requires_grad and torch.is_grad_enabled() and window.rows is rows:
+        if active_rows.weight.requires_grad and torch.is_grad_enabled() and active_rows.row_source is rows:
             raise ConfigError(
                 f"an Embedding that reads its rows from {rows.path} cannot be trained",
                 fix="table.requires_grad_(False); or load its state_dict() into a new module, and train that",
             )
 
-    window.rows, window.on_lookup = rows, refuse_training
-    if rows.rare is not None:
-        table.rare = nn.Parameter(rows.rare.to(table.weight))
+    active_rows.row_source, active_rows.on_lookup = rows, refuse_training
+    if rows.rare_id_vector is not None:
+        table.rare = nn.Parameter(rows.rare_id_vector.to(table.weight))
     elif hasattr(table, "rare"):
         del table.rare
     table.requires_grad_(False).zero_grad()
 
 
-def _check_fit(path: str | os.PathLike[str], wanted: Mapping[str, str], found: Mapping[str, str]) -> None:
-    if wrong := [name for name in {**wanted, **found} if wanted.get(name) != found.get(name)]:
-        told = [
-            f"{name or 'the module itself'} is {wanted.get(name, 'missing')} in the model and "
-            f"{found.get(name, 'missing')} in the file"
-            for name in wrong[:3]
+def _check_export_matches_model(
+    path: str | os.PathLike[str], expected: Mapping[str, str], actual: Mapping[str, str]
+) -> None:
+    if mismatched := [name for name in {**expected, **actual} if expected.get(name) != actual.get(name)]:
+        differences = [
+            f"{name or 'the module itself'} is {expected.get(name, 'missing')} in the model and "
+            f"{actual.get(name, 'missing')} in the file"
+            for name in mismatched[:3]
         ]
         raise ConfigError(
             f"{path} does not fit the model",
-            why="; ".join(told) + (f"; and {len(wrong) - 3} more" if len(wrong) > 3 else ""),
+            why="; ".join(differences) + (f"; and {len(mismatched) - 3} more" if len(mismatched) > 3 else ""),
             fix="build the model as in training",
         )
 
 
-def _tables(model: nn.Module) -> dict[str, TableModule]:
+def _find_embeddings(model: nn.Module) -> dict[str, TableModule]:
     return {name: module for name, module in model.named_modules() if isinstance(module, TableModule)}
 
 
-def _dense(model: nn.Module) -> dict[str, Tensor]:
+def _dense_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Returns the parameters and persistent buffers, except the tables' ``weight``. Avoids ``state_dict()``, which
     would copy all rows.
     """
-    skipped = {id(table.weight) for table in _tables(model).values()}
+    skipped = {id(table.weight) for table in _find_embeddings(model).values()}
     for name, module in model.named_modules():
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             raise ConfigError(
@@ -141,15 +150,19 @@ def _dense(model: nn.Module) -> dict[str, Tensor]:
                 fix="keep that state in a buffer, or export each table: table.export(path)",
             )
         skipped |= {id(module._buffers.get(key)) for key in module._non_persistent_buffers_set}
-    return {name: one for name, one in (*model.named_parameters(), *model.named_buffers()) if id(one) not in skipped}
+    return {
+        name: tensor
+        for name, tensor in (*model.named_parameters(), *model.named_buffers())
+        if id(tensor) not in skipped
+    }
 
 
-def _stored(name: str, tensor: Any) -> safetensors.Tensor:
+def _to_safetensors_entry(name: str, tensor: Any) -> safetensors.RawTensor:
     values = tensor.home.saved() if is_remote(tensor) else tensor
-    return safetensors.Tensor(dtype_name(values.dtype, name), tuple(values.shape), bytes_of(values))
+    return safetensors.RawTensor(dtype_name(values.dtype, name), tuple(values.shape), contiguous_bytes(values))
 
 
-def _options(table: TableModule) -> LookupOptions:
+def _lookup_options(table: TableModule) -> LookupOptions:
     padding = None if table.padding_idx is None else (int(table.padding_idx) + 2**63) % 2**64 - 2**63
     if table._is_bag:
         return LookupOptions(padding, table.mode, bool(table.include_last_offset))  # type: ignore[arg-type]

@@ -20,19 +20,19 @@ def ids(texts: Any) -> Tensor:
     probability of 1 in 4,000. Raises ConfigError for values that are not texts.
     """
     array = np.asarray(texts, dtype=object)
-    found = np.empty(array.size, np.int64)
-    for place, text in enumerate(array.flat):
+    hashes = np.empty(array.size, np.int64)
+    for index, text in enumerate(array.flat):
         if not isinstance(text, str):
             raise ConfigError(
                 f"paceline.ids got {text!r} of type {type(text).__name__}; it takes texts",
-                fix=_fix_for(text),
+                fix=_suggest_fix(text),
             )
         digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest()
-        found[place] = int.from_bytes(digest, "little", signed=True)
-    return torch.from_numpy(found.reshape(array.shape))
+        hashes[index] = int.from_bytes(digest, "little", signed=True)
+    return torch.from_numpy(hashes.reshape(array.shape))
 
 
-def _fix_for(value: object) -> str:
+def _suggest_fix(value: object) -> str:
     if isinstance(value, list | tuple | np.ndarray):
         return "pad the lists to one length; or pass one flat list, and give EmbeddingBag the offsets"
     if isinstance(value, Integral):

@@ -7,25 +7,24 @@ import numpy as np
 from paceline.extensions.embeddings.table_spec import Array
 
 
-def distinct(ids: Array) -> Array:
-    """Returns the sorted distinct values of a vector."""
-    ordered = np.sort(ids)
-    found: Array = ordered[_is_first(ordered)]
-    return found
+def sorted_unique(ids: Array) -> Array:
+    sorted_ids = np.sort(ids)
+    unique: Array = sorted_ids[_first_occurrence_mask(sorted_ids)]
+    return unique
 
 
-def with_places(ids: Array, *, has_runs: bool = False) -> tuple[Array, Array]:
-    """Returns the sorted distinct values of a vector, and each id's index among them. ``has_runs``: the vector probably
-    consists of a few sorted runs, for which a stable sort is faster.
+def unique_with_inverse(ids: Array, *, has_sorted_runs: bool = False) -> tuple[Array, Array]:
+    """Returns the sorted distinct values of a vector, and each id's index among them. ``has_sorted_runs``: the vector
+    probably consists of a few sorted runs, for which a stable sort is faster.
     """
-    order = np.argsort(ids, kind="stable" if has_runs else None)
-    ordered, places = ids[order], np.empty(len(ids), np.int64)
-    is_first = _is_first(ordered)
-    places[order] = is_first.cumsum() - 1
-    return ordered[is_first], places
+    order = np.argsort(ids, kind="stable" if has_sorted_runs else None)
+    sorted_ids, inverse = ids[order], np.empty(len(ids), np.int64)
+    is_first = _first_occurrence_mask(sorted_ids)
+    inverse[order] = is_first.cumsum() - 1
+    return sorted_ids[is_first], inverse
 
 
-def _is_first(ordered: Array) -> Array:
-    is_first = np.ones(len(ordered), bool)
-    np.not_equal(ordered[1:], ordered[:-1], out=is_first[1:])
+def _first_occurrence_mask(sorted_ids: Array) -> Array:
+    is_first = np.ones(len(sorted_ids), bool)
+    np.not_equal(sorted_ids[1:], sorted_ids[:-1], out=is_first[1:])
     return is_first

@@ -23,13 +23,13 @@ class OpacusSeeds(Extension):
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
         """Raises ConfigError if Opacus is used with several workers."""
-        workers = self._runtime.num_workers
+        num_workers = self._runtime.num_workers
         for item in objects:
             if not type(item).__module__.startswith("opacus."):
                 continue
-            if workers > 1:
+            if num_workers > 1:
                 raise ConfigError(
-                    f"the script uses Opacus, and the run has {workers} workers",
+                    f"the script uses Opacus, and the run has {num_workers} workers",
                     why="each worker would clip and add noise alone, so Opacus would report a wrong epsilon",
                     options={"workers": 1},
                 )

@@ -17,180 +17,199 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.data.loader import twin_of
-from paceline.core.data.sample_count import count_samples, samples_kept, values_in
-from paceline.core.data.split_batches import take
+from paceline.core.data.loader_wrapper import copy_loader
+from paceline.core.data.sample_count import count_collated_samples, count_samples, iter_leaves
+from paceline.core.data.split_batches import select_samples
 
-WHOLE, SWAPPED, FIRST, SECOND, OTHERS = "whole", "swapped", "first half", "second half", "others"
-_ARRAY = (Tensor, np.ndarray)
-_POOL = 64  # least number of samples to read, from which two dissimilar halves are chosen
-_EPOCHS = 40  # most passes over the data, for a script that needs many batches per step
-_IN_THIS_PROCESS = {"num_workers": 0, "persistent_workers": False, "pin_memory": False, "timeout": 0}
+WHOLE_BATCH, SWAPPED_HALVES, FIRST_HALF, SECOND_HALF, UNSEEN_SAMPLES = (
+    "whole",
+    "swapped",
+    "first half",
+    "second half",
+    "others",
+)
+_ARRAY_TYPES = (Tensor, np.ndarray)
+_MIN_POOL_SIZE = 64  # least number of samples to read, from which two dissimilar halves are chosen
+_MAX_EPOCHS = 40  # most epochs, for a script that needs many batches per step
+_SINGLE_PROCESS_LOADER_OPTIONS = {"num_workers": 0, "persistent_workers": False, "pin_memory": False, "timeout": 0}
 
 
 @dataclass(frozen=True)
-class BatchPart:
+class SampleSelection:
     """Selects which samples of a batch a forked copy of the script gets.
 
-    ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order. ``is_double``:
-    True to repeat each sample of a half, for scripts that need a fixed batch size. ``is_reseeded``: True to give the
-    script other random numbers than the other copies get. ``is_uniform``: True to fill each half with one sample.
-    ``is_by_length``: True to put short samples into one half and long ones into the other.
+    ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order.
+    ``repeat_samples``: True to repeat each sample of a half, for scripts that need a fixed batch size. ``is_reseeded``:
+    True to give the script other random numbers than the other copies get. ``use_one_sample_per_half``: True to fill
+    each half with one sample. ``sort_by_length``: True to put short samples into one half and long ones into the other.
     """
 
-    samples: str = WHOLE
+    subset: str = WHOLE_BATCH
     is_sorted: bool = True
-    is_double: bool = False
+    repeat_samples: bool = False
     is_reseeded: bool = False
-    is_uniform: bool = False
-    is_by_length: bool = False
+    use_one_sample_per_half: bool = False
+    sort_by_length: bool = False
 
-    def rows(self, ranks: Sequence[list[float]], size: int) -> list[int]:
-        """Returns the indices of the selected samples, for batch size ``size``. ``ranks``: each sample's sort key."""
-        ranked = sorted(range(len(ranks)), key=ranks.__getitem__) if self.is_sorted else list(range(size))
-        if self.is_by_length:
-            ranked = sorted(range(len(ranks)), key=lambda row: ranks[row][-1])
-        half, times = max(1, size // 2), 1 + self.is_double
-        first, second, others = ranked[:half], ranked[-half:], ranked[half:-half][:half]
-        if self.is_uniform:
+    def select_indices(self, sort_keys: Sequence[list[float]], size: int) -> list[int]:
+        """Returns the indices of the selected samples, for batch size ``size``. ``sort_keys``: each sample's sort
+        key."""
+        sorted_rows = sorted(range(len(sort_keys)), key=sort_keys.__getitem__) if self.is_sorted else list(range(size))
+        if self.sort_by_length:
+            sorted_rows = sorted(range(len(sort_keys)), key=lambda row: sort_keys[row][-1])
+        half, repeats = max(1, size // 2), 1 + self.repeat_samples
+        first, second, unseen = sorted_rows[:half], sorted_rows[-half:], sorted_rows[half:-half][:half]
+        if self.use_one_sample_per_half:
             first, second = first[:1] * half, second[-1:] * half
         return {
-            WHOLE: first + second,
-            SWAPPED: second + first,
-            FIRST: first * times,
-            SECOND: second * times,
-            OTHERS: others * times,
-        }[self.samples]
+            WHOLE_BATCH: first + second,
+            SWAPPED_HALVES: second + first,
+            FIRST_HALF: first * repeats,
+            SECOND_HALF: second * repeats,
+            UNSEEN_SAMPLES: unseen * repeats,
+        }[self.subset]
 
 
-MakeBatch: TypeAlias = "Callable[[BatchPart], Any]"  # collates the selected samples into a batch
+MakeBatchFn: TypeAlias = "Callable[[SampleSelection], Any]"  # collates the selected samples into a batch
 
 
-def batches(sharder: BatchSharder, choose: Callable[[MakeBatch], BatchPart]) -> Iterator[tuple[Any, float]]:
-    """Yields batches of the script's loader, or parts of them, each with its number of samples. ``choose`` is called
+def iter_selected_batches(
+    sharder: BatchSharder, select: Callable[[MakeBatchFn], SampleSelection]
+) -> Iterator[tuple[Any, float]]:
+    """Yields batches of the script's loader, or parts of them, each with its number of samples. ``select`` is called
     after each batch's samples are read, and selects the part.
     """
-    loader, count = sharder.whole, sharder.count
+    loader, count = sharder.original_loader, sharder.sample_counter
     if isinstance(loader, DataLoader):
-        source, loader = loader, _in_this_process(loader)
-        is_read_here = not any(isinstance(value, DataLoader) for value in vars(loader).values())
-        if is_read_here and loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset):
+        source, loader = loader, _single_process_loader(loader)
+        has_no_nested_loader = not any(isinstance(value, DataLoader) for value in vars(loader).values())
+        if (
+            has_no_nested_loader
+            and loader.batch_sampler is not None
+            and not isinstance(loader.dataset, IterableDataset)
+        ):
             sizes: list[int] = []
 
             def collate(samples: Any) -> Any:
                 samples, size = list(samples), sizes.pop()
-                ranks = list(map(_rank, samples))
+                sort_keys = list(map(_sample_sort_key, samples))
 
-                def make(part: BatchPart) -> Any:
-                    rows = part.rows(ranks, size)
+                def make_batch(selection: SampleSelection) -> Any:
+                    rows = selection.select_indices(sort_keys, size)
                     sizes[:] = [len(rows)]
                     return source.collate_fn([samples[row] for row in rows])
 
-                return make(choose(make))
+                return make_batch(select(make_batch))
 
-            vars(loader).update(batch_sampler=_Pools(loader.batch_sampler, sizes), collate_fn=collate)
+            vars(loader).update(batch_sampler=_PoolingBatchSampler(loader.batch_sampler, sizes), collate_fn=collate)
             for batch in loader:
-                yield batch, float(count(batch) if count else samples_kept(batch, sizes[-1]))
+                yield batch, float(count(batch) if count else count_collated_samples(batch, sizes[-1]))
             return
     for batch in loader:
-        part = _made(batch, choose)
-        yield part, float((count or count_samples)(part))
+        selected = _select_from_collated(batch, select)
+        yield selected, float((count or count_samples)(selected))
 
 
-def _in_this_process(loader: DataLoader[Any]) -> Any:
+def _single_process_loader(loader: DataLoader[Any]) -> Any:
     """Returns a copy of the loader with ``num_workers=0``. Also copies nested loaders, such as Accelerate's."""
-    twin = twin_of(loader)
-    inner = {name: _in_this_process(one) for name, one in vars(twin).items() if isinstance(one, DataLoader)}
-    vars(twin).update(_IN_THIS_PROCESS | inner)
+    twin = copy_loader(loader)
+    inner = {
+        name: _single_process_loader(attribute)
+        for name, attribute in vars(twin).items()
+        if isinstance(attribute, DataLoader)
+    }
+    vars(twin).update(_SINGLE_PROCESS_LOADER_OPTIONS | inner)
     return twin
 
 
-def _made(batch: Any, choose: Callable[[MakeBatch], BatchPart]) -> Any:
+def _select_from_collated(batch: Any, select: Callable[[MakeBatchFn], SampleSelection]) -> Any:
     size = count_samples(batch)
-    ranks = [_rank(take(batch, size, [row])) for row in range(size)]
+    sort_keys = [_sample_sort_key(select_samples(batch, size, [row])) for row in range(size)]
 
-    def make(part: BatchPart) -> Any:
-        return take(batch, size, part.rows(ranks, size))
+    def make_batch(selection: SampleSelection) -> Any:
+        return select_samples(batch, size, selection.select_indices(sort_keys, size))
 
-    return make(choose(make))
+    return make_batch(select(make_batch))
 
 
-class _Pools:
+class _PoolingBatchSampler:
     """A batch sampler that merges consecutive batches into a pool of samples, and restarts after each epoch. It stores
     the size of each pool's first batch in the list ``sizes``.
     """
 
     def __init__(self, sampler: Any, sizes: list[int]) -> None:
-        self._sampler, self._sizes = sampler, sizes
+        self._sampler, self._batch_size_out = sampler, sizes
 
     def __len__(self) -> int:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[list[Any]]:
-        for _ in range(_EPOCHS):
-            given = iter(self._sampler)
-            for batch in given:
+        for _ in range(_MAX_EPOCHS):
+            batch_iterator = iter(self._sampler)
+            for batch in batch_iterator:
                 pool = list(batch)
-                self._sizes[:] = [len(pool)]
-                while len(pool) < _POOL and (more := next(given, None)) is not None:
+                self._batch_size_out[:] = [len(pool)]
+                while len(pool) < _MIN_POOL_SIZE and (more := next(batch_iterator, None)) is not None:
                     pool += more
                 yield pool
 
 
-def _rank(sample: Any) -> list[float]:
+def _sample_sort_key(sample: Any) -> list[float]:
     """Returns a sample's sort key, made of its labels, masks and lengths. The sample's last field matters most.
     The key ends with the sample's total length.
     """
-    rank: list[float] = []
-    for value in reversed(list(values_in(sample))):
+    sort_key: list[float] = []
+    for value in reversed(list(iter_leaves(sample))):
         if isinstance(value, Tensor | np.ndarray):
             values = torch.as_tensor(value)
             if not values.is_floating_point() or bool(((values == 0) | (values == 1)).all()):
-                rank += [float((values > 0).sum()), float(values.sum())]
-            rank += [float(values.numel()), float((values == 0).sum())]
-            rank += [float(values)] if values.numel() == 1 else []  # a scalar, such as a target or a reward
+                sort_key += [float((values > 0).sum()), float(values.sum())]
+            sort_key += [float(values.numel()), float((values == 0).sum())]
+            sort_key += [float(values)] if values.numel() == 1 else []  # a scalar, such as a target or a reward
         elif isinstance(value, int | float | str | bytes):
-            rank.append(float(value if isinstance(value, int | float) else len(value)))
-    return [*rank, _length(sample)]
+            sort_key.append(float(value if isinstance(value, int | float) else len(value)))
+    return [*sort_key, _count_values(sample)]
 
 
-def _length(data: Any) -> int:
+def _count_values(data: Any) -> int:
     """Returns the number of values and characters in a sample or a batch."""
     return sum(
-        len(value) if isinstance(value, str | bytes) else prod(value.shape) if isinstance(value, _ARRAY) else 1
-        for value in values_in(data)
+        len(value) if isinstance(value, str | bytes) else prod(value.shape) if isinstance(value, _ARRAY_TYPES) else 1
+        for value in iter_leaves(data)
     )
 
 
-def has_unequal_lengths(make: MakeBatch, part: BatchPart) -> bool:
+def has_unequal_lengths(make_batch: MakeBatchFn, selection: SampleSelection) -> bool:
     """True if a batch of short samples is smaller than one of long samples, as when each batch is padded on its own."""
-    short, long = (make(replace(part, samples=samples, is_by_length=True)) for samples in (FIRST, SECOND))
-    return _length(short) != _length(long)
+    short, long = (
+        make_batch(replace(selection, subset=samples, sort_by_length=True)) for samples in (FIRST_HALF, SECOND_HALF)
+    )
+    return _count_values(short) != _count_values(long)
 
 
-def counts_in(batch: Any) -> dict[str, float]:
+def candidate_loss_divisors(batch: Any) -> dict[str, float]:
     """Returns the counts that a loss may be divided by, such as the number of tokens that are not padding: Python
     expression -> its value for this batch.
     """
-    found: dict[str, float] = {}
+    divisors: dict[str, float] = {}
     items = batch.items() if isinstance(batch, Mapping) else enumerate(batch) if isinstance(batch, tuple | list) else ()
     for key, value in [("", batch)] if isinstance(batch, Tensor) else items:
         name = "batch" if isinstance(batch, Tensor) else f"batch[{key!r}]"
         if isinstance(value, Tensor) and value.numel():
-            found[f"{name}.numel()"] = value.numel()
+            divisors[f"{name}.numel()"] = value.numel()
             if value.is_floating_point() and not bool(((value == 0) | (value == 1)).all()):
                 continue
-            parts = {name: value}
+            views = {name: value}
             if value.dim() == 2 and value.shape[1] > 1:  # language models predict all tokens but the first
-                parts[f"{name}[:, 1:]"] = value[:, 1:]
-            for part, values in parts.items():
-                found[f"int(({part} != 0).sum())"] = float((values != 0).sum())
-                found[f"int(({part} != -100).sum())"] = float((values != -100).sum())
+                views[f"{name}[:, 1:]"] = value[:, 1:]
+            for expression, values in views.items():
+                divisors[f"int(({expression} != 0).sum())"] = float((values != 0).sum())
+                divisors[f"int(({expression} != -100).sum())"] = float((values != -100).sum())
             if value.dim() == 1:  # may hold sequence lengths
-                found[f"int({name}.sum())"] = float(value.sum())
-        elif isinstance(value, list | tuple) and all(isinstance(one, Tensor) and one.dim() for one in value):
-            found[f"sum(map(len, {name}))"] = float(sum(map(len, value)))
+                divisors[f"int({name}.sum())"] = float(value.sum())
+        elif isinstance(value, list | tuple) and all(isinstance(item, Tensor) and item.dim() for item in value):
+            divisors[f"sum(map(len, {name}))"] = float(sum(map(len, value)))
     for name in ("num_nodes", "num_graphs"):  # attributes of PyTorch Geometric's batches
-        if isinstance(number := getattr(batch, name, None), int):
-            found[f"batch.{name}"] = number
-    return found
+        if isinstance(count := getattr(batch, name, None), int):
+            divisors[f"batch.{name}"] = count
+    return divisors

@@ -22,106 +22,130 @@ from torch import nn
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.seeds import seed_all
-from paceline.core.process.run_in_fork import CRASHED, ScriptFork, forked
-from paceline.core.variables.attributes import attributes_of
-from paceline.core.variables.frames import running_scopes
+from paceline.core.process.run_in_fork import CRASH_REASON, ScriptFork, script_fork
+from paceline.core.variables.object_attributes import state_attributes
+from paceline.core.variables.stack_frames import running_scopes
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
-from paceline.extensions.first_step.detach_files import cut_off, give_up_for
-from paceline.extensions.first_step.first_step import EPOCHS, FirstStep
+from paceline.extensions.first_step.first_step_check import RECHECK_EPOCHS, FirstStepCheck
+from paceline.extensions.first_step.fork_isolation import exit_fork_with_error, isolate_fork
 from paceline.extensions.first_step.forked_script import (
-    CopyRecorder,
-    is_training,
-    own_tables,
-    read_seen,
-    reads_rows,
-    why_no_copy,
+    ForkGradientRecorder,
+    cannot_fork_reason,
+    clone_sparse_tables,
+    decode_last_sketch,
+    is_any_model_training,
+    uses_embedding_servers,
 )
-from paceline.extensions.first_step.half_batches import BatchPart, MakeBatch, batches
-from paceline.protocol.messages import SameSamples
+from paceline.extensions.first_step.half_batches import MakeBatchFn, SampleSelection, iter_selected_batches
+from paceline.protocol.messages import SharedSampleGradient
 
-_LIMIT_S = 5.0
-_TRIES = 3  # failed attempts in a row before the check gives up; a loop may not be for training
-_SAMPLES = BatchPart(is_sorted=False)
+_TIMEOUT_S = 5.0
+_MAX_ATTEMPTS = 3  # failed attempts in a row before the check gives up; a loop may not be for training
+_UNSORTED_SELECTION = SampleSelection(is_sorted=False)
 
 
-class SameSampleGradient:
+class ReplicaConsistencyCheck:
     """Computes this worker's gradient on samples common to all workers, and sends it to the launcher for comparison.
     Call it whenever the script begins to read a loader for training.
     """
 
     def __init__(
-        self, worker: Worker, runtime: LocalRuntime, models: Sequence[nn.Module], first: FirstStep | None
+        self,
+        worker: Worker,
+        runtime: LocalRuntime,
+        models: Sequence[nn.Module],
+        first_step_check: FirstStepCheck | None,
     ) -> None:
-        """``first``: the check of the first step. If that has already warned the user, this check is skipped."""
-        self._worker, self._runtime, self._models, self._first = worker, runtime, models, first
-        self._left, self._tries = set(EPOCHS), _TRIES
-        self._record: CopyRecorder | None = None  # set only in the forked copy of the worker
+        """``first_step_check``: the check of the first step. If that has already warned the user, this check is
+        skipped."""
+        self._worker, self._runtime, self._models, self._first_step_check = worker, runtime, models, first_step_check
+        self._remaining_check_epochs, self._attempts_remaining = set(RECHECK_EPOCHS), _MAX_ATTEMPTS
+        self._gradient_recorder: ForkGradientRecorder | None = None  # set only in the forked copy of the worker
 
     def __call__(self, sharder: BatchSharder) -> Iterator[Any] | None:
         """Runs the check if it is due. Returns None in the worker, and the script's batches in its forked copy."""
-        if self._record is not None:
-            return self._record.give(iter(()))
-        epochs, left_out, first = self._runtime.progress.passes, self._runtime.left_out, self._first
-        if epochs not in self._left or (first and (first.has_told or first.is_copy)):
+        if self._gradient_recorder is not None:
+            return self._gradient_recorder.feed_batches(iter(()))
+        epochs, unwrapped_check, first_step_check = (
+            self._runtime.progress.num_finished_epochs,
+            self._runtime.unwrapped_check,
+            self._first_step_check,
+        )
+        if epochs not in self._remaining_check_epochs or (
+            first_step_check and (first_step_check.has_warned or first_step_check.is_in_fork)
+        ):
             return None
-        if left_out is not None and (left_out.asked_rank or left_out.has_partial_pass):
+        if unwrapped_check is not None and (
+            unwrapped_check.script_read_rank or unwrapped_check.has_warned_of_partial_epoch
+        ):
             return None
-        if why_no_copy(self._worker, sharder) or not is_training(self._models):
+        if cannot_fork_reason(self._worker, sharder) or not is_any_model_training(self._models):
             return None
         try:
-            with forked() as copy:
-                if not copy.pid:
-                    return self._in_copy(sharder, copy)
-                answer, why = copy.answer(time.monotonic() + _LIMIT_S), copy.reason()
+            with script_fork() as fork:
+                if not fork.pid:
+                    return self._batches_in_fork(sharder, fork)
+                response, why = fork.wait_for_result(time.monotonic() + _TIMEOUT_S), fork.read_failure_reason()
         except OSError as error:
-            answer, why = b"", f"no copy could be started: {error.strerror}"
-        self._runtime.progress.end_check()
-        seen = read_seen(answer) if isinstance(answer, bytes) else None
-        if seen is None:
-            self._tries -= 1
-            if isinstance(answer, str) or not self._tries:
-                self._left.clear()  # give up: later checks would fail or time out as well
-                if first is not None:
-                    first.tell_unchecked(epochs, answer if isinstance(answer, str) else why or CRASHED)
+            response, why = b"", f"no copy could be started: {error.strerror}"
+        self._runtime.progress.after_grad_check()
+        sketch = decode_last_sketch(response) if isinstance(response, bytes) else None
+        if sketch is None:
+            self._attempts_remaining -= 1
+            if isinstance(response, str) or not self._attempts_remaining:
+                self._remaining_check_epochs.clear()  # give up: later checks would fail or time out as well
+                if first_step_check is not None:
+                    first_step_check.report_skipped_recheck(
+                        epochs, response if isinstance(response, str) else why or CRASH_REASON
+                    )
             return None
-        self._left.remove(epochs)
-        self._tries = _TRIES
-        if seen.later:
-            total, again = (np.sum([*sums.values()], 0) for sums in (seen.stepped, seen.later))
-            noise = float(np.linalg.norm(total - again))
-            self._runtime.context.channel.send(SameSamples(epochs, seen.mark, total.tolist(), noise))
+        self._remaining_check_epochs.remove(epochs)
+        self._attempts_remaining = _MAX_ATTEMPTS
+        if sketch.grads_at_second_step:
+            total, repeated = (
+                np.sum([*sums.values()], 0) for sums in (sketch.grads_at_step, sketch.grads_at_second_step)
+            )
+            noise = float(np.linalg.norm(total - repeated))
+            self._runtime.context.channel.send(
+                SharedSampleGradient(epochs, sketch.batch_fingerprint, total.tolist(), noise)
+            )
         return None
 
-    def _in_copy(self, sharder: BatchSharder, copy: ScriptFork) -> Iterator[Any]:
+    def _batches_in_fork(self, sharder: BatchSharder, fork: ScriptFork) -> Iterator[Any]:
         try:
-            cut_off(copy, writes=False, reads_rows=reads_rows(self._worker))
-            own_tables(self._worker, self._models)
-            _seed_alike()
-            made: list[MakeBatch] = []
+            isolate_fork(fork, allow_writes=False, uses_embedding_servers=uses_embedding_servers(self._worker))
+            clone_sparse_tables(self._worker, self._models)
+            _seed_all_generators()
+            batch_makers: list[MakeBatchFn] = []
 
-            def choose(make: MakeBatch) -> BatchPart:
-                made.append(make)
-                return _SAMPLES
+            def choose(make_batch: MakeBatchFn) -> SampleSelection:
+                batch_makers.append(make_batch)
+                return _UNSORTED_SELECTION
 
-            given = batches(sharder, choose)
-            first = next(given)
-            mark = fingerprint_of_batch(first[0])
-            self._record = CopyRecorder(
-                self._worker, self._models, copy.pipe, mark=mark, later=partial(made[0], _SAMPLES)
+            batch_iterator = iter_selected_batches(sharder, choose)
+            first_batch = next(batch_iterator)
+            fingerprint = fingerprint_of_batch(first_batch[0])
+            self._gradient_recorder = ForkGradientRecorder(
+                self._worker,
+                self._models,
+                fork.pipe_fd,
+                fingerprint=fingerprint,
+                make_second_batch=partial(batch_makers[0], _UNSORTED_SELECTION),
             )
         except BaseException as error:  # noqa: BLE001  of the data set or the collate_fn
-            give_up_for(error)
-        yield from self._record.give(chain([first], given))
+            exit_fork_with_error(error)
+        yield from self._gradient_recorder.feed_batches(chain([first_batch], batch_iterator))
 
 
-def _seed_alike() -> None:
+def _seed_all_generators() -> None:
     """Seeds all random generators, also the script's own: it may choose at random what to do with each batch."""
     seed_all(0)
-    holders = [value for scope in running_scopes().values() for value in scope.read().values()]
-    holders += [part for one in holders for part in (attributes_of(one) or {}).values()]  # such as those of ``self``
+    holders = [value for scope in running_scopes().values() for value in scope.read_variables().values()]
+    # Such as those of ``self``.
+    holders += [attribute for outer in holders for attribute in (state_attributes(outer) or {}).values()]
     for holder in holders:
-        for item in (holder, *(attributes_of(holder) or {}).values()):
+        for item in (holder, *(state_attributes(holder) or {}).values()):
             match item:
                 case torch.Generator():
                     item.manual_seed(0)

@@ -9,64 +9,74 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.extensions.layouts.layers import Layer, has_hooks, modules_of, parameters_of, shared_buffers
-from paceline.extensions.layouts.reachable_state import PLAIN, parts_of, reached
+from paceline.extensions.layouts.layer_calls import (
+    PipelineLayer,
+    has_hooks,
+    layer_modules,
+    layer_parameters,
+    shareable_buffers,
+)
+from paceline.extensions.layouts.reachable_state import PRIMITIVE_TYPES, iter_children, iter_reachable_values
 
-_MOST = 10_000  # maximum number of tracked objects; comparing more before each batch would be too slow
+_MAX_TRACKED_OBJECTS = 10_000  # maximum number of tracked objects; comparing more before each batch would be too slow
 
 
-class OutsideValues:
+class CapturedValuesSnapshot:
     """A snapshot of the outside values that ``layers`` can read, such as globals and config objects. Leaves out inputs,
     parameters, buffers and the modules' scalar attributes, which the pipeline stages share or receive with each
     batch."""
 
-    def __init__(self, layers: Sequence[Layer]) -> None:
-        self._modules = {id(module) for module in modules_of(layers)}
-        self._hooked = [module for module in modules_of(layers) if has_hooks(module)]
-        shared = {id(tensor) for tensor in (*parameters_of(layers), *shared_buffers(layers).values())}
-        self._seen = list[tuple[str, Any, list[tuple[str, Any]]]]()
+    def __init__(self, layers: Sequence[PipelineLayer]) -> None:
+        self._module_ids = {id(module) for module in layer_modules(layers)}
+        self._hooked_modules = [module for module in layer_modules(layers) if has_hooks(module)]
+        shared = {id(tensor) for tensor in (*layer_parameters(layers), *shareable_buffers(layers).values())}
+        self._tracked_objects = list[tuple[str, Any, list[tuple[str, Any]]]]()
         # Name of a non-leaf tensor that the layers read; in another process, its gradient would be lost.
-        self.learning = ""
-        for name, value in reached({layer.call.name: layer.module for layer in layers}):
-            if not isinstance(value, PLAIN) and id(value) not in shared and len(self._seen) < _MOST:
-                self._seen.append((name, value, self._parts(value)))
+        self.non_leaf_tensor_name = ""
+        for name, value in iter_reachable_values({layer.recorded_call.module_name: layer.module for layer in layers}):
+            if (
+                not isinstance(value, PRIMITIVE_TYPES)
+                and id(value) not in shared
+                and len(self._tracked_objects) < _MAX_TRACKED_OBJECTS
+            ):
+                self._tracked_objects.append((name, value, self._snapshot_contents(value)))
                 if isinstance(value, Tensor) and value.grad_fn is not None:
-                    self.learning = name
+                    self.non_leaf_tensor_name = name
 
-    def changed(self) -> str:
+    def find_changed_name(self) -> str:
         """Returns the name of a value that has changed since this object was made; "" if there is none."""
-        if not all(map(has_hooks, self._hooked)):
+        if not all(map(has_hooks, self._hooked_modules)):
             return "hooks"
-        for name, value, before in self._seen:
-            now = self._parts(value)
-            if other := dict(now).keys() ^ dict(before).keys():
-                return f"{name}.{min(other)}"
-            for (key, new), (_, old) in zip(now, before, strict=False):
-                if not _is_same(new, old):
+        for name, value, previous in self._tracked_objects:
+            current = self._snapshot_contents(value)
+            if changed_keys := dict(current).keys() ^ dict(previous).keys():
+                return f"{name}.{min(changed_keys)}"
+            for (key, new), (_, old) in zip(current, previous, strict=False):
+                if not _is_equivalent(new, old):
                     return f"{name}.{key}"
         return ""
 
-    def _parts(self, value: Any) -> list[tuple[str, Any]]:
+    def _snapshot_contents(self, value: Any) -> list[tuple[str, Any]]:
         if isinstance(value, Tensor):
-            place = value.data_ptr() if value.layout is torch.strided else 0
-            return [("values", 0 if value.is_inference() else value._version), ("place", place)]
-        if id(value) in self._modules:
-            return [pair for pair in parts_of(value) if type(pair[1]) not in PLAIN]
-        return [*parts_of(value)]
+            address = value.data_ptr() if value.layout is torch.strided else 0
+            return [("values", 0 if value.is_inference() else value._version), ("place", address)]
+        if id(value) in self._module_ids:
+            return [pair for pair in iter_children(value) if type(pair[1]) not in PRIMITIVE_TYPES]
+        return [*iter_children(value)]
 
 
-def _is_same(new: Any, old: Any) -> bool:
+def _is_equivalent(new: Any, old: Any) -> bool:
     """True if layers that have read the value ``old`` would compute the same with ``new``."""
     if new is old:
         return True
     if type(new) is not type(old):
         return False
-    if isinstance(new, PLAIN):
+    if isinstance(new, PRIMITIVE_TYPES):
         return bool(new == old)
     if isinstance(new, Tensor):
-        is_alike = (new.dtype, new.device, new.layout) == (old.dtype, old.device, torch.strided)
-        return is_alike and new.grad_fn is None and torch.equal(new, old)
+        has_same_format = (new.dtype, new.device, new.layout) == (old.dtype, old.device, torch.strided)
+        return has_same_format and new.grad_fn is None and torch.equal(new, old)
     if isinstance(new, list | tuple | dict):
-        pairs = zip(parts_of(new), parts_of(old), strict=False)
-        return all(key == other and _is_same(item, before) for (key, item), (other, before) in pairs)
+        pairs = zip(iter_children(new), iter_children(old), strict=False)
+        return all(key == old_key and _is_equivalent(item, previous) for (key, item), (old_key, previous) in pairs)
     return False

@@ -15,20 +15,25 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from paceline.core.params.packing import pack
-from paceline.extensions.layouts.layers import Layer, LayerCall, around_checkpoint, is_learning
+from paceline.extensions.layouts.layer_calls import (
+    LayerCall,
+    PipelineLayer,
+    active_checkpoint_reentrancy,
+    is_grad_enabled_outside_checkpoint,
+)
 
 # A function that computes deferred layers. Its arguments: layer index -> recorded call; and the first layer's input,
 # followed by all other tensors that the model passed to these layers.
-ComputeLayers = Callable[[dict[int, LayerCall], list[Tensor]], Tensor]
+ComputeLayersFn = Callable[[dict[int, LayerCall], list[Tensor]], Tensor]
 
 
-class LayerCannotMove(Exception):
-    """Raised if layer ``number`` cannot be computed in another process. ``why`` is the reason; "" means that the
+class LayerNotDeferrableError(Exception):
+    """Raised if layer ``layer_index`` cannot be computed in another process. ``why`` is the reason; "" means that the
     layer's output is used by more than just the next layer."""
 
-    def __init__(self, number: int, why: str = "") -> None:
-        super().__init__(number, why)
-        self.number, self.why = number, why
+    def __init__(self, layer_index: int, why: str = "") -> None:
+        super().__init__(layer_index, why)
+        self.layer_index, self.why = layer_index, why
 
 
 class DeferredTensor(Tensor):
@@ -38,29 +43,29 @@ class DeferredTensor(Tensor):
     Reports the ``device`` of the layer's input, because models move masks to that device between two layers.
     """
 
-    row: _Row
-    number: int  # index of the layer whose output this placeholder stands for
-    read: Callable[[], Tensor]
+    call_sequence: _CallSequence
+    layer_index: int
+    materialize: Callable[[], Tensor]
 
     @staticmethod
-    def of(row: _Row, number: int, read: Callable[[], Tensor]) -> DeferredTensor:
-        stands: DeferredTensor = torch.empty(0).as_subclass(DeferredTensor)
-        stands.row, stands.number, stands.read = row, number, read
-        return stands
+    def create(sequence: _CallSequence, layer_index: int, materialize: Callable[[], Tensor]) -> DeferredTensor:
+        placeholder: DeferredTensor = torch.empty(0).as_subclass(DeferredTensor)
+        placeholder.call_sequence, placeholder.layer_index, placeholder.materialize = sequence, layer_index, materialize
+        return placeholder
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func in _ANSWERS:
-            return _ANSWERS[func](args[0])
-        args, kwargs = outputs_of((args, kwargs or {}))
+        if func in _METADATA_GETTERS:
+            return _METADATA_GETTERS[func](args[0])
+        args, kwargs = materialize_placeholders((args, kwargs or {}))
         return func(*args, **kwargs)
 
 
 # Tensor properties that a placeholder answers without computing the real output. Models query them between layers, and
 # ``checkpoint()`` queries them on its arguments.
-_ANSWERS: dict[Any, Callable[[DeferredTensor], Any]] = {
-    Tensor.device.__get__: lambda its: its.row.given[0].device,
-    Tensor.get_device: lambda its: its.row.given[0].get_device(),
+_METADATA_GETTERS: dict[Any, Callable[[DeferredTensor], Any]] = {
+    Tensor.device.__get__: lambda placeholder: placeholder.call_sequence.inputs[0].device,
+    Tensor.get_device: lambda placeholder: placeholder.call_sequence.inputs[0].get_device(),
     Tensor.requires_grad.__get__: lambda _: True,  # type: ignore[attr-defined]
 }
 
@@ -69,182 +74,222 @@ def patch_autograd_function() -> None:
     """Patches ``torch.autograd.Function.apply`` for the whole process, so that it replaces placeholder arguments by the
     real layer outputs. Custom functions bypass ``__torch_function__``, and would otherwise see empty tensors."""
     if torch.autograd.Function.apply.__module__ != __name__:
-        torch.autograd.Function.apply = _apply_of(vars(torch.autograd.Function)["apply"])  # type: ignore[method-assign]
+        torch.autograd.Function.apply = _wrap_function_apply(vars(torch.autograd.Function)["apply"])  # type: ignore[method-assign]
 
 
-def _apply_of(usual: Any) -> Any:
+def _wrap_function_apply(original: Any) -> Any:
     """Returns a wrapper of ``torch.autograd.Function.apply`` that first replaces placeholder arguments by real tensors.
-    ``usual``: the original classmethod, which is written in C from torch 2.14 on."""
+    ``original``: the original classmethod, which is written in C from torch 2.14 on."""
 
     def apply(cls: type, *args: Any, **kwargs: Any) -> Any:
         # ``_NoopSaveInputs`` (activation checkpointing in torch 2.6 and 2.10) saves its inputs without reading them.
         if cls.__name__ != "_NoopSaveInputs" and any(isinstance(arg, DeferredTensor) for arg in args):
-            args = outputs_of(args)
-        return usual.__get__(None, cls)(*args, **kwargs)
+            args = materialize_placeholders(args)
+        return original.__get__(None, cls)(*args, **kwargs)
 
     return classmethod(apply)
 
 
-def outputs_of(values: Any) -> Any:
+def materialize_placeholders(values: Any) -> Any:
     """Replaces each placeholder in ``values`` by the layer's output, which is computed now."""
-    return pytree.tree_map_only(DeferredTensor, lambda leaf: leaf.read(), values)
+    return pytree.tree_map_only(DeferredTensor, lambda leaf: leaf.materialize(), values)
 
 
-def input_of(args: Sequence[Any]) -> Tensor | None:
+def first_tensor_argument(args: Sequence[Any]) -> Tensor | None:
     return next((value for value in args if isinstance(value, Tensor)), None)
 
 
-def run_without(
-    layers: Sequence[Layer], run: Callable[[], Any], compute: ComputeLayers, again: ComputeLayers | None = None
+def run_with_deferred_layers(
+    layers: Sequence[PipelineLayer],
+    run: Callable[[], Any],
+    compute: ComputeLayersFn,
+    recompute: ComputeLayersFn | None = None,
 ) -> Any:
     """Calls ``run``, a model's forward pass, while ``layers`` only record their calls and return placeholders.
     ``compute`` computes the recorded layers when the model calls the last layer, or uses a placeholder's value earlier.
     A layer call that does not fit the expected sequence runs immediately.
 
-    ``again`` recomputes intermediate outputs that ``compute`` did not keep, if the model turns out to need them. If
-    ``again`` is None, raises LayerCannotMove unless the model calls the layers in order and passes each output only to
-    the next layer.
+    ``recompute`` recomputes intermediate outputs that ``compute`` did not keep, if the model turns out to need them. If
+    ``recompute`` is None, raises LayerCannotMove unless the model calls the layers in order and passes each output only
+    to the next layer.
     """
-    with _Deferring(layers, compute, again) as deferring:
-        output = outputs_of(run())
-        for placeholder in deferring.placeholders:
+    with _LayerCallRecorder(layers, compute, recompute) as recorder:
+        output = materialize_placeholders(run())
+        for placeholder in recorder.placeholders:
             # Computes the outputs of placeholders that are still referenced, before the parameters change.
-            if (kept := placeholder()) is not None:
-                kept.read()
+            if (live := placeholder()) is not None:
+                live.materialize()
     return output
 
 
-class _Row:
+class _CallSequence:
     """A sequence of deferred layer calls, in which each layer takes the output of the previous one."""
 
     def __init__(self, x: Tensor) -> None:
         self.calls: dict[int, LayerCall] = {}  # layer index -> its recorded call
-        self.given: list[Tensor] = [x]  # the first layer's input, then all other tensors that these layers got
+        self.inputs: list[Tensor] = [x]  # the first layer's input, then all other tensors that these layers got
         # Layer index -> number of input tensors recorded up to and including that layer's call.
-        self.counts: dict[int, int] = {}
+        self.num_inputs_by_layer: dict[int, int] = {}
         self.outputs: dict[int, Tensor] = {}
-        self.modes = _modes(x)  # the autograd and autocast state, which is the same for all calls of the sequence
+        # The autograd and autocast state, which is the same for all calls of the sequence.
+        self.grad_and_autocast_state = _grad_and_autocast_state(x)
 
 
-class _Deferring:
+class _LayerCallRecorder:
     """Context manager that replaces each layer's ``forward`` by a function that records the call for later."""
 
-    def __init__(self, layers: Sequence[Layer], compute: ComputeLayers, again: ComputeLayers | None) -> None:
-        self._layers, self._compute, self._again = layers, compute, again
+    def __init__(
+        self, layers: Sequence[PipelineLayer], compute: ComputeLayersFn, recompute: ComputeLayersFn | None
+    ) -> None:
+        self._layers, self._compute_layers, self._recompute_layers = layers, compute, recompute
         self._modules = list(dict.fromkeys(layer.module for layer in layers))
-        self._row: _Row | None = None  # the recorded calls that are not computed yet; the next layer may extend them
-        self._is_done = False
+        # The recorded calls that are not computed yet; the next layer may extend them.
+        self._pending_sequence: _CallSequence | None = None
+        self._is_recording_closed = False
         self.placeholders: list[weakref.ref[DeferredTensor]] = []
 
-    def __enter__(self) -> _Deferring:
-        self._own = [module.__dict__.get("forward") for module in self._modules]
+    def __enter__(self) -> _LayerCallRecorder:
+        self._original_forwards = [module.__dict__.get("forward") for module in self._modules]
         for module in self._modules:
-            module.forward = partial(self._call, module, module.forward)
+            module.forward = partial(self._intercept_forward, module, module.forward)
         return self
 
     def __exit__(self, *_: object) -> None:
-        for module, own in zip(self._modules, self._own, strict=True):
+        for module, original_forward in zip(self._modules, self._original_forwards, strict=True):
             del module.forward
-            if own is not None:
-                module.forward = own
+            if original_forward is not None:
+                module.forward = original_forward
 
-    def _call(self, module: nn.Module, usual: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        unread = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, DeferredTensor)]
-        x = input_of(args)
-        if x is not None and all(leaf is x for leaf in unread) and (number := self._number(module, x)) is not None:
-            row = self._row or _Row(x)
-            if (call := self._noted(number, row, x, (args, kwargs))) is not None:
-                row.calls[number], row.counts[number], self._row = call, len(row.given), row
-                if number == len(self._layers) - 1:
-                    output = self._output(row, number)
+    def _intercept_forward(self, module: nn.Module, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        placeholders = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, DeferredTensor)]
+        x = first_tensor_argument(args)
+        if (
+            x is not None
+            and all(leaf is x for leaf in placeholders)
+            and (layer_index := self._match_layer_index(module, x)) is not None
+        ):
+            sequence = self._pending_sequence or _CallSequence(x)
+            if (call := self._record_call(layer_index, sequence, x, (args, kwargs))) is not None:
+                sequence.calls[layer_index], sequence.num_inputs_by_layer[layer_index], self._pending_sequence = (
+                    call,
+                    len(sequence.inputs),
+                    sequence,
+                )
+                if layer_index == len(self._layers) - 1:
+                    output = self._compute_output(sequence, layer_index)
                 else:
-                    output = DeferredTensor.of(row, number, partial(self._read, row, number))
+                    output = DeferredTensor.create(
+                        sequence, layer_index, partial(self._materialize_placeholder, sequence, layer_index)
+                    )
                     self.placeholders.append(weakref.ref(output))
-                return output if call.nones < 0 else (output, *[None] * call.nones)
-        if not unread or self._again is None:
-            return usual(*args, **kwargs)
-        home = next((parameter.device for parameter in module.parameters()), x.device if x is not None else None)
-        args, kwargs = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(home), outputs_of((args, kwargs)))
+                return output if call.num_trailing_nones < 0 else (output, *[None] * call.num_trailing_nones)
+        if not placeholders or self._recompute_layers is None:
+            return original(*args, **kwargs)
+        layer_device = next(
+            (parameter.device for parameter in module.parameters()), x.device if x is not None else None
+        )
+        args, kwargs = pytree.tree_map_only(
+            Tensor, lambda tensor: tensor.to(layer_device), materialize_placeholders((args, kwargs))
+        )
         # Repeats the call with real tensors instead of placeholders; that call may be deferred again.
-        return self._call(module, usual, *args, **kwargs)
+        return self._intercept_forward(module, original, *args, **kwargs)
 
-    def _number(self, module: nn.Module, x: Tensor) -> int | None:
+    def _match_layer_index(self, module: nn.Module, x: Tensor) -> int | None:
         """Returns the index of the pipelined layer that this call of ``module`` corresponds to, or None if the call
         cannot be deferred."""
         first = 0
-        if self._row is not None:
-            first = max(self._row.calls) + 1
-            follows = isinstance(x, DeferredTensor) and x.row is self._row and x.number == first - 1
-            if not follows or _modes(self._row.given[0]) != self._row.modes:
+        if self._pending_sequence is not None:
+            first = max(self._pending_sequence.calls) + 1
+            follows = (
+                isinstance(x, DeferredTensor)
+                and x.call_sequence is self._pending_sequence
+                and x.layer_index == first - 1
+            )
+            if (
+                not follows
+                or _grad_and_autocast_state(self._pending_sequence.inputs[0])
+                != self._pending_sequence.grad_and_autocast_state
+            ):
                 return None
-        elif self._is_done or isinstance(x, DeferredTensor):
+        elif self._is_recording_closed or isinstance(x, DeferredTensor):
             return None
-        last = len(self._layers) if self._again is not None else first + 1
+        last = len(self._layers) if self._recompute_layers is not None else first + 1
         return next((n for n in range(first, last) if self._layers[n].module is module), None)
 
-    def _noted(self, number: int, row: _Row, x: Tensor, arguments: Any) -> LayerCall | None:
+    def _record_call(self, layer_index: int, sequence: _CallSequence, x: Tensor, arguments: Any) -> LayerCall | None:
         """Records a layer call in a serializable form. Returns None if the layer's arguments, hooks or parameters have
         changed since the layers were chosen. Raises LayerCannotMove if the call cannot be deferred and there is no
         fallback."""
-        usual, count = self._layers[number].call, len(row.given)
-        if not self._layers[number].is_as_before():
-            if self._again is None:
-                raise LayerCannotMove(number, "a layer has hooks, or gets its parameters from elsewhere")
+        traced_call, num_inputs = self._layers[layer_index].recorded_call, len(sequence.inputs)
+        if not self._layers[layer_index].is_unmodified():
+            if self._recompute_layers is None:
+                raise LayerNotDeferrableError(layer_index, "a layer has hooks, or gets its parameters from elsewhere")
             return None
         try:
-            marked = pack(pytree.tree_map(partial(_mark, row.given, x), arguments), {}, "")
+            encoded = pack(pytree.tree_map(partial(_encode_argument, sequence.inputs, x), arguments), {}, "")
         except TypeError as error:
-            if self._again is None:
-                raise LayerCannotMove(number, str(error)) from None
-            marked = None
-        if self._again is not None and marked != usual.arguments:
-            del row.given[count:]
+            if self._recompute_layers is None:
+                raise LayerNotDeferrableError(layer_index, str(error)) from None
+            encoded = None
+        if self._recompute_layers is not None and encoded != traced_call.encoded_arguments:
+            del sequence.inputs[num_inputs:]
             return None
-        return replace(usual, arguments=marked, reentrant=around_checkpoint())
+        return replace(traced_call, encoded_arguments=encoded, checkpoint_use_reentrant=active_checkpoint_reentrancy())
 
-    def _read(self, row: _Row, number: int) -> Tensor:
-        if self._again is None:
-            raise LayerCannotMove(number)
-        return self._output(row, number)
+    def _materialize_placeholder(self, sequence: _CallSequence, layer_index: int) -> Tensor:
+        if self._recompute_layers is None:
+            raise LayerNotDeferrableError(layer_index)
+        return self._compute_output(sequence, layer_index)
 
-    def _output(self, row: _Row, number: int) -> Tensor:
-        """Returns the real output of layer ``number``. Computes the deferred layers up to it, unless the output is
+    def _compute_output(self, sequence: _CallSequence, layer_index: int) -> Tensor:
+        """Returns the real output of layer ``layer_index``. Computes the deferred layers up to it, unless the output is
         cached."""
-        if number not in row.outputs:
-            if row is self._row:
-                self._row, self._is_done = None, self._again is None
-            start = max((one for one in row.outputs if one < number), default=-1)
-            is_first = number > max(row.outputs, default=-1)
-            calls = {one: call for one, call in row.calls.items() if start < one <= number}
-            given = [row.outputs.get(start, row.given[0]), *row.given[1 : row.counts[number]]]
-            compute = self._compute if is_first or self._again is None else self._again
+        if layer_index not in sequence.outputs:
+            if sequence is self._pending_sequence:
+                self._pending_sequence, self._is_recording_closed = None, self._recompute_layers is None
+            start = max((index for index in sequence.outputs if index < layer_index), default=-1)
+            is_first = layer_index > max(sequence.outputs, default=-1)
+            calls = {index: call for index, call in sequence.calls.items() if start < index <= layer_index}
+            inputs = [
+                sequence.outputs.get(start, sequence.inputs[0]),
+                *sequence.inputs[1 : sequence.num_inputs_by_layer[layer_index]],
+            ]
+            compute = self._compute_layers if is_first or self._recompute_layers is None else self._recompute_layers
             self.__exit__()
             try:
-                with _restored(row):
-                    row.outputs[number] = compute(calls, given)
+                with _restore_grad_and_autocast(sequence):
+                    sequence.outputs[layer_index] = compute(calls, inputs)
             finally:
                 self.__enter__()
-        return row.outputs[number]
+        return sequence.outputs[layer_index]
 
 
-def _modes(x: Tensor) -> tuple[bool, bool, torch.dtype]:
-    kind = x.device.type
-    return is_learning(), torch.is_autocast_enabled(kind), torch.get_autocast_dtype(kind)
+def _grad_and_autocast_state(x: Tensor) -> tuple[bool, bool, torch.dtype]:
+    device_type = x.device.type
+    return (
+        is_grad_enabled_outside_checkpoint(),
+        torch.is_autocast_enabled(device_type),
+        torch.get_autocast_dtype(device_type),
+    )
 
 
 @contextmanager
-def _restored(row: _Row) -> Iterator[None]:
-    """Restores the autograd and autocast state under which the model called the deferred layers in ``row``."""
-    x = row.given[0]
-    learns, is_cast, dtype = row.modes
-    cast = nullcontext() if row.modes[1:] == _modes(x)[1:] else torch.autocast(x.device.type, dtype, is_cast)
-    with torch.set_grad_enabled(learns), cast:
+def _restore_grad_and_autocast(sequence: _CallSequence) -> Iterator[None]:
+    """Restores the autograd and autocast state under which the model called the deferred layers in ``sequence``."""
+    x = sequence.inputs[0]
+    needs_grad, uses_autocast, dtype = sequence.grad_and_autocast_state
+    cast = (
+        nullcontext()
+        if sequence.grad_and_autocast_state[1:] == _grad_and_autocast_state(x)[1:]
+        else torch.autocast(x.device.type, dtype, uses_autocast)
+    )
+    with torch.set_grad_enabled(needs_grad), cast:
         yield
 
 
-def _mark(given: list[Tensor], x: Tensor, leaf: Any) -> Any:
+def _encode_argument(inputs: list[Tensor], x: Tensor, leaf: Any) -> Any:
     """Encodes one argument of a layer call so that it can be sent to another process. Dtypes, devices and complex
-    numbers become bytes. A tensor is added to ``given`` and encoded as its index there. Raises TypeError for
+    numbers become bytes. A tensor is added to ``inputs`` and encoded as its index there. Raises TypeError for
     unsupported types."""
     match leaf:
         case None | bool() | int() | float() | str():
@@ -252,9 +297,9 @@ def _mark(given: list[Tensor], x: Tensor, leaf: Any) -> Any:
         case Tensor():
             if leaf is x:
                 return b"tensor 0"
-            if all(leaf is not one for one in given[1:]):
-                given.append(leaf)
-            return b"tensor %d" % next(place for place, one in enumerate(given) if place and one is leaf)
+            if all(leaf is not tensor for tensor in inputs[1:]):
+                inputs.append(leaf)
+            return b"tensor %d" % next(index for index, tensor in enumerate(inputs) if index and tensor is leaf)
         case torch.dtype() | torch.device() | complex():
             return f"{type(leaf).__name__} {str(leaf).removeprefix('torch.')}".encode()
     raise TypeError(

@@ -14,118 +14,144 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.core.memory.channel import Closed
-from paceline.core.process.run_in_fork import fork
-from paceline.extensions.layouts.captured_values import OutsideValues
-from paceline.extensions.layouts.forked_stage import Share, Stage
-from paceline.extensions.layouts.layers import Layer, out_of_checkpoint, parameters_of, shared_buffers
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.process.run_in_fork import fork_and_run
+from paceline.extensions.layouts.captured_values import CapturedValuesSnapshot
+from paceline.extensions.layouts.layer_calls import (
+    PipelineLayer,
+    layer_parameters,
+    shareable_buffers,
+    suspend_activation_checkpoint,
+)
+from paceline.extensions.layouts.pipeline_stage import PipelineStage, StageAssignment
 from paceline.network.tensor_channel import TensorChannel
 from paceline.system import segment
-from paceline.system.prctl import name_process
-from paceline.system.process_memory import give_back
+from paceline.system.prctl import set_process_name
+from paceline.system.process_memory import release_freed_memory
 
-_ALIGNED = 64
-_data: Any = torch.Tensor.data  # descriptor that sets ``tensor.data`` even if the tensor's class overrides ``data``
+_ALIGNMENT_BYTES = 64
+# Descriptor that sets ``tensor.data`` even if the tensor's class overrides ``data``.
+_tensor_data_descriptor: Any = torch.Tensor.data
 
 
 class ForkedStages:
     """The pipeline stages on the worker's host: forked processes that compute ``layers[bounds[1]:]``. The worker itself
-    computes the earlier layers. The parameters and buffers are in shared memory, so each process sees the newest
+    computes the earlier layers. The parameters and buffers are in shared memory, so each process sees the latest
     values."""
 
-    def __init__(self, layers: Sequence[Layer], bounds: Sequence[int]) -> None:
-        self._layers, self._shares = layers, list[Share]()
-        self._away = layers[bounds[1] :]
+    def __init__(self, layers: Sequence[PipelineLayer], bounds: Sequence[int]) -> None:
+        self._layers, self._assignments = layers, list[StageAssignment]()
+        self._offloaded_layers = layers[bounds[1] :]
         for start, stop in pairwise(bounds[1:]):
-            own = parameters_of(layers[start:stop])
-            self._shares.append(Share(layers[start:stop], own, _room("gradients", own, reserved=False)))
-        self._parameters = parameters_of(self._away)
-        self._parameter_homes = _room("layers", self._parameters)
+            stage_parameters = layer_parameters(layers[start:stop])
+            self._assignments.append(
+                StageAssignment(
+                    layers[start:stop],
+                    stage_parameters,
+                    _shared_zeros_like("gradients", stage_parameters, reserved=False),
+                )
+            )
+        self._parameters = layer_parameters(self._offloaded_layers)
+        self._shared_parameter_storage = _shared_zeros_like("layers", self._parameters)
         self.buffers: list[Tensor] = []
-        self._buffer_homes: list[Tensor] = []
-        self._buffer_keys: dict[str, object] = {}  # a buffer's name -> its ``id``, shape and dtype
+        self._shared_buffer_storage: list[Tensor] = []
+        self._buffer_signatures: dict[str, object] = {}  # a buffer's name -> its ``id``, shape and dtype
         self._share_new_buffers()
-        self._outside: OutsideValues | None = None
-        self.running: RunningStages | None = None
+        self._captured_values: CapturedValuesSnapshot | None = None
+        self.running_stages: RunningStages | None = None
 
     @property
     def pids(self) -> Sequence[int]:
-        return self.running.pids if self.running is not None else ()
+        return self.running_stages.pids if self.running_stages is not None else ()
 
-    def stages_for_batch(self, *, anew: bool = False) -> tuple[RunningStages | None, str]:
+    def stages_for_batch(self, *, restart: bool = False) -> tuple[RunningStages | None, str]:
         """Returns the stage processes for the next batch, and a name: that of a variable which the layers use, if the
         script has changed one; else "".
 
-        Forks new processes if none are running, if ``anew``, or if such a value (a global variable, for example) has
+        Forks new processes if none are running, if ``restart``, or if such a value (a global variable, for example) has
         changed. The old processes end once no batch needs them for its backward pass. If the layers read an outside
         tensor whose gradient would be lost in another process, returns (None, that tensor's name).
 
         Also moves parameters and buffers whose storage the script has replaced back into shared memory.
         """
         replaced = self._share_new_buffers()
-        tensors, homes = self._parameters + self.buffers, self._parameter_homes + self._buffer_homes
+        tensors, storages = (
+            self._parameters + self.buffers,
+            self._shared_parameter_storage + self._shared_buffer_storage,
+        )
         with torch.no_grad():
-            for tensor, home in zip(tensors, homes, strict=True):
-                if tensor.data_ptr() != home.data_ptr():
-                    _data.__set__(tensor, home.copy_(tensor))
-        changed = replaced or (self._outside.changed() if self._outside is not None else "")
-        if anew or changed or not self.pids:
-            self._outside = OutsideValues(self._away)
-            if self._outside.learning:
-                return None, self._outside.learning
-            self.running = self._start()
-        return self.running, changed
+            for tensor, storage in zip(tensors, storages, strict=True):
+                if tensor.data_ptr() != storage.data_ptr():
+                    _tensor_data_descriptor.__set__(tensor, storage.copy_(tensor))
+        changed = replaced or (self._captured_values.find_changed_name() if self._captured_values is not None else "")
+        if restart or changed or not self.pids:
+            self._captured_values = CapturedValuesSnapshot(self._offloaded_layers)
+            if self._captured_values.non_leaf_tensor_name:
+                return None, self._captured_values.non_leaf_tensor_name
+            self.running_stages = self._fork_stages()
+        return self.running_stages, changed
 
     def _share_new_buffers(self) -> str:
         """Allocates new shared memory for the buffers if the script has added, removed, replaced or resized one, and
         returns its name; else "". Running stages keep the old memory, for their pending backward passes."""
-        buffers, old = shared_buffers(self._away), self._buffer_keys
+        buffers, old = shareable_buffers(self._offloaded_layers), self._buffer_signatures
         new: dict[str, object] = {name: (id(buffer), buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
         if new == old:
             return ""
-        self.buffers, self._buffer_keys = list(dict.fromkeys(buffers.values())), new
-        self._buffer_homes = _room("buffers", self.buffers) if self.buffers else []
+        self.buffers, self._buffer_signatures = list(dict.fromkeys(buffers.values())), new
+        self._shared_buffer_storage = _shared_zeros_like("buffers", self.buffers) if self.buffers else []
         return next(name for name in (*new, *old) if new.get(name) != old.get(name))
 
     def close(self) -> None:
-        if self.running is not None:
-            self.running.close()
+        if self.running_stages is not None:
+            self.running_stages.close()
 
-    def fresh(self) -> bytes:
+    def grad_overwrite_flags(self) -> bytes:
         """Returns one flag byte for each parameter of the stages. All are 1, which tells the stages to overwrite their
         gradient buffers instead of accumulating."""
-        return bytes([1]) * sum(len(share.parameters) for share in self._shares)
+        return bytes([1]) * sum(len(assignment.parameters) for assignment in self._assignments)
 
-    def gradients(self, got: bytes) -> dict[Tensor, Tensor]:
-        """Returns the gradients of the stages' parameters after a backward pass. ``got``: one byte for each parameter,
-        0 if it has no gradient."""
-        found: dict[Tensor, Tensor] = {}
-        pairs = (pair for share in self._shares for pair in zip(share.parameters, share.gradients, strict=True))
-        for parameter, room in compress(pairs, got):  # copies the gradient: the next batch overwrites the shared memory
-            found[parameter] = found[parameter] + room if parameter in found else room.clone()
-        return found
+    def collect_gradients(self, has_gradient: bytes) -> dict[Tensor, Tensor]:
+        """Returns the gradients of the stages' parameters after a backward pass. ``has_gradient``: one byte for each
+        parameter, 0 if it has no gradient."""
+        gradients: dict[Tensor, Tensor] = {}
+        pairs = (
+            pair
+            for assignment in self._assignments
+            for pair in zip(assignment.parameters, assignment.gradients, strict=True)
+        )
+        # Copies the gradient: the next batch overwrites the shared memory.
+        for parameter, buffer in compress(pairs, has_gradient):
+            gradients[parameter] = gradients[parameter] + buffer if parameter in gradients else buffer.clone()
+        return gradients
 
-    def _start(self) -> RunningStages:
-        lines = [TensorChannel.pair() for _ in range(len(self._shares) + 1)]  # a ring: worker -> stages -> worker
-        ends = lines[0][0], lines[-1][1]
+    def _fork_stages(self) -> RunningStages:
+        # A ring: worker -> stages -> worker.
+        channel_pairs = [TensorChannel.create_pair() for _ in range(len(self._assignments) + 1)]
+        worker_channels = channel_pairs[0][0], channel_pairs[-1][1]
         # Idle OpenMP threads keep spinning on their cores while a stage waits. GOMP_SPINCOUNT=0 would prevent this, but
         # is not set: with it, an MLP took 4 times as long on 2 threads as on 1.
-        give_back()  # returns freed memory to the kernel, so that the forked stages do not keep copies of it
-        pids = [fork(partial(self._serve, number, lines)) for number in range(1, len(lines))]
-        for line in (end for pair in lines for end in pair if end not in ends):
-            line.close()
-        return RunningStages(pids, ends)
+        release_freed_memory()  # returns freed memory to the kernel, so that the forked stages do not keep copies of it
+        pids = [
+            fork_and_run(partial(self._run_stage_process, stage_index, channel_pairs))
+            for stage_index in range(1, len(channel_pairs))
+        ]
+        for channel in (end for pair in channel_pairs for end in pair if end not in worker_channels):
+            channel.close()
+        return RunningStages(pids, worker_channels)
 
-    def _serve(self, number: int, lines: Sequence[tuple[TensorChannel, TensorChannel]]) -> None:
-        self.running = None  # closes this child's inherited connections to the previous set of stages
-        own = before, after = lines[number - 1][1], lines[number][0]
-        for line in (end for pair in lines for end in pair if end not in own):
-            line.close()
-        stage = Stage(number, self._shares[number - 1], self._layers, before, after)
-        name_process(f"{Path('/proc/self/comm').read_text().strip()}.{number}")
-        stage.forget_others()
+    def _run_stage_process(
+        self, stage_index: int, channel_pairs: Sequence[tuple[TensorChannel, TensorChannel]]
+    ) -> None:
+        self.running_stages = None  # closes this child's inherited connections to the previous set of stages
+        stage_channels = prev_channel, next_channel = channel_pairs[stage_index - 1][1], channel_pairs[stage_index][0]
+        for channel in (end for pair in channel_pairs for end in pair if end not in stage_channels):
+            channel.close()
+        stage = PipelineStage(stage_index, self._assignments[stage_index - 1], self._layers, prev_channel, next_channel)
+        set_process_name(f"{Path('/proc/self/comm').read_text().strip()}.{stage_index}")
+        stage.free_other_stages_parameters()
         torch.set_autocast_enabled("cpu", False)  # each batch enables autocast again if it needs it
-        with out_of_checkpoint():
+        with suspend_activation_checkpoint():
             stage.serve()
 
 
@@ -134,14 +160,14 @@ class RunningStages:
     connections to the first stage and from the last stage. If a stage dies, the worker kills itself, and is replaced
     like any other lost worker."""
 
-    def __init__(self, pids: list[int], ends: tuple[TensorChannel, TensorChannel]) -> None:
-        self.pids, self._ends, self._worker = pids, ends, os.getpid()
+    def __init__(self, pids: list[int], worker_channels: tuple[TensorChannel, TensorChannel]) -> None:
+        self.pids, self._channels, self._worker_pid = pids, worker_channels, os.getpid()
 
     def __enter__(self) -> tuple[TensorChannel, TensorChannel]:
-        return self._ends
+        return self._channels
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        if isinstance(error, Closed):
+    def __exit__(self, error_type: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        if isinstance(error, ChannelClosedError):
             sys.stderr.write("a process that computes layers of this worker has died, so the worker ends\n")
             sys.stderr.flush()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -152,19 +178,19 @@ class RunningStages:
         for pid in self.pids:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
-        for line in self._ends if self.pids else ():
-            line.close()
+        for channel in self._channels if self.pids else ():
+            channel.close()
         self.pids.clear()
 
     def __del__(self) -> None:
-        if os.getpid() == self._worker:  # only the worker may kill the stages, not a forked copy of it
+        if os.getpid() == self._worker_pid:  # only the worker may kill the stages, not a forked copy of it
             self.close()
 
 
-def _room(name: str, tensors: Sequence[Tensor], *, reserved: bool = True) -> list[Tensor]:
+def _shared_zeros_like(name: str, tensors: Sequence[Tensor], *, reserved: bool = True) -> list[Tensor]:
     """Returns zeros like ``tensors``, in memory that forked processes share. Raises HostError."""
-    starts = [0, *accumulate(-(-tensor.nbytes // _ALIGNED) * _ALIGNED for tensor in tensors)]
-    size = segment.page_up(starts[-1])
+    starts = [0, *accumulate(-(-tensor.nbytes // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES for tensor in tensors)]
+    size = segment.round_up_to_page(starts[-1])
     fd = segment.create(name, size, () if reserved else ((0, size, 0),))
     memory = segment.attach(fd)
     os.close(fd)

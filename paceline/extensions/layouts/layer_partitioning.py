@@ -10,104 +10,117 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from paceline.core.process.run_in_fork import CopyFailed, RunInCopy, aside
-from paceline.errors import ConfigError, warning
-from paceline.extensions.layouts.equivalence_check import LEFT, SeenBatch, differing
-from paceline.extensions.layouts.layer_tracing import Chain
-from paceline.system.machine_limits import available_bytes, process_room_bytes
+from paceline.core.process.run_in_fork import ForkFailedError, IsolatedRunner, call_in_fork
+from paceline.errors import ConfigError, format_warning
+from paceline.extensions.layouts.equivalence_check import GRAD_TENSOR_PREFIX, BatchObservation, find_differences
+from paceline.extensions.layouts.layer_tracing import LayerChain
+from paceline.system.host_limits import available_memory_bytes, ulimit_headroom_bytes
 
-_COPIES = 8  # the trial run needs 8 times the parameters' memory: float64 values and gradients, in two processes
+# The trial run needs 8 times the parameters' memory: float64 values and gradients, in two processes.
+_TRIAL_MEMORY_FACTOR = 8
 
 
-def choose(
+def choose_verified_layers(
     model: nn.Module,
-    propose: Callable[[Collection[type]], Chain],
-    observe: Callable[[Chain | None, bool], SeenBatch],
-    tell: Callable[[str], None],
-    aside: RunInCopy = aside,
-    before: Chain | None = None,
-) -> Chain:
+    propose: Callable[[Collection[type]], LayerChain],
+    observe: Callable[[LayerChain | None, bool], BatchObservation],
+    notify_user: Callable[[str], None],
+    run_isolated: IsolatedRunner = call_in_fork,
+    previous_chain: LayerChain | None = None,
+) -> LayerChain:
     """Returns the layers to spread over pipeline stages. Runs a trial batch in forked copies of this process, to check
     that the pipelined model computes the same as the original. Raises ConfigError, or CopyFailed if the model fails in
     a trial.
 
     ``propose``: returns candidate layers that contain no module of the given classes. ``observe``: runs the batch with
-    the given layers pipelined, or unpipelined if None; its second argument is True for float64. ``aside``: runs a
-    function and discards its changes to the model and the RNGs. ``before``: the layers chosen for an earlier batch,
-    which are kept if they still pass the check.
+    the given layers pipelined, or unpipelined if None; its second argument is True for float64. ``run_isolated``: runs
+    a function and discards its changes to the model and the RNGs. ``previous_chain``: the layers chosen for an earlier
+    batch, which are kept if they still pass the check.
     """
-    staying = set[type]()
+    excluded_classes = set[type]()
 
-    def differs(chain: Chain) -> list[str]:
+    def differs(chain: LayerChain) -> list[str]:
         try:
-            return differing(alone, aside(partial(observe, chain, exact)), tolerance)
-        except CopyFailed as error:
+            return find_differences(reference, run_isolated(partial(observe, chain, use_float64)), tolerance)
+        except ForkFailedError as error:
             return [str(error)]
 
-    here = [parameter.nbytes for parameter in model.parameters() if parameter.device.type == "cpu"]
+    cpu_param_bytes = [parameter.nbytes for parameter in model.parameters() if parameter.device.type == "cpu"]
     # Each of the trial's two processes has its own ulimit.
-    if _COPIES * sum(here) > min(available_bytes(), 2 * process_room_bytes()):
-        if before is not None:
-            return before
+    if _TRIAL_MEMORY_FACTOR * sum(cpu_param_bytes) > min(available_memory_bytes(), 2 * ulimit_headroom_bytes()):
+        if previous_chain is not None:
+            return previous_chain
         what = "there is too little memory to check that the layers compute the same in several processes"
-        tell(warning(what))
-        return aside(partial(propose, staying))
-    exact, tolerance = True, 1e-7
+        notify_user(format_warning(what))
+        return run_isolated(partial(propose, excluded_classes))
+    use_float64, tolerance = True, 1e-7
     try:
-        alone = aside(partial(observe, None, exact))
-    except CopyFailed:  # some layers may not support float64
-        is_low = torch.is_autocast_enabled("cpu") or any(parameter.itemsize < 4 for parameter in model.parameters())
-        exact, tolerance = False, 0.1 if is_low else 1e-3
-        alone = aside(partial(observe, None, exact))
-    staying |= _owners(model, [name.removeprefix(LEFT) for name in alone if name.startswith(LEFT)])
-    chain = before if before is not None else aside(partial(propose, staying))
-    while found := differs(chain):
-        if chain.by_sample is not None:
-            chain = replace(chain, by_sample=None)
-        elif more := _owners(model, found) - staying:
-            staying |= more
-            chain = aside(partial(propose, staying))
+        reference = run_isolated(partial(observe, None, use_float64))
+    except ForkFailedError:  # some layers may not support float64
+        is_low_precision = torch.is_autocast_enabled("cpu") or any(
+            parameter.itemsize < 4 for parameter in model.parameters()
+        )
+        use_float64, tolerance = False, 0.1 if is_low_precision else 1e-3
+        reference = run_isolated(partial(observe, None, use_float64))
+    excluded_classes |= _owning_module_classes(
+        model, [name.removeprefix(GRAD_TENSOR_PREFIX) for name in reference if name.startswith(GRAD_TENSOR_PREFIX)]
+    )
+    chain = previous_chain if previous_chain is not None else run_isolated(partial(propose, excluded_classes))
+    while differences := differs(chain):
+        if chain.is_input_batched is not None:
+            chain = replace(chain, is_input_batched=None)
+        elif new_classes := _owning_module_classes(model, differences) - excluded_classes:
+            excluded_classes |= new_classes
+            chain = run_isolated(partial(propose, excluded_classes))
         else:
-            raise refusal(model, f"with --layout this would differ: {found[0]}")
+            raise cannot_pipeline_error(model, f"with --layout this would differ: {differences[0]}")
     return chain
 
 
-def refusal(model: nn.Module, why: str) -> ConfigError:
+def cannot_pipeline_error(model: nn.Module, why: str) -> ConfigError:
     return ConfigError(f"{type(model).__name__} cannot be spread by --layout", why=why, fix="run without --layout")
 
 
-def _owners(model: nn.Module, found: Sequence[str]) -> set[type]:
-    """Returns the class of the innermost submodule that holds each value. ``found``: the values' paths, such as "the
-    model.encoder.cache"."""
+def _owning_module_classes(model: nn.Module, value_paths: Sequence[str]) -> set[type]:
+    """Returns the class of the innermost submodule that holds each value. ``value_paths``: the values' paths, such as
+    "the model.encoder.cache"."""
     names = [name for name, _ in model.named_modules() if name]
-    owners = [[name for name in names if f"{value}.".startswith(f"the model.{name}.")] for value in found]
-    return {type(model.get_submodule(max(its, key=len))) for its in owners if its}
+    owners = [[name for name in names if f"{value}.".startswith(f"the model.{name}.")] for value in value_paths]
+    return {type(model.get_submodule(max(candidates, key=len))) for candidates in owners if candidates}
 
 
-def cut(work: Sequence[int], stages: int, sizes: Sequence[int] = (), room: Sequence[float] = ()) -> list[int]:
-    """Divides consecutive layers among ``stages`` processes or devices. Returns the bounds: stage k has the layers
-    ``[bounds[k], bounds[k + 1])``, at least one.
+def partition_layers(
+    work: Sequence[int], num_stages: int, sizes: Sequence[int] = (), free_bytes: Sequence[float] = ()
+) -> list[int]:
+    """Divides consecutive layers among ``num_stages`` processes or devices. Returns the bounds: stage k has the layers
+    ``[layer_boundaries[k], layer_boundaries[k + 1])``, at least one.
 
     Minimizes the ``work`` of the busiest stage, since all stages wait for it. ``sizes``: bytes that each layer needs;
-    ``room``: free bytes of each stage. If the layers do not fit, minimizes the largest memory overflow of a stage.
+    ``free_bytes``: free bytes of each stage. If the layers do not fit, minimizes the largest memory overflow of a
+    stage.
     """
-    before, bytes_before = [0, *accumulate(work)], [0, *accumulate(sizes or [0] * len(work))]
-    room = room or [0] * stages
+    work_before, bytes_before = [0, *accumulate(work)], [0, *accumulate(sizes or [0] * len(work))]
+    free_bytes = free_bytes or [0] * num_stages
 
-    def one(first: int, stop: int, stage: int) -> tuple[float, int]:
+    def stage_cost(first: int, stop: int, stage: int) -> tuple[float, int]:
         """Returns (bytes by which ``stage`` would overflow, its work) if it had the layers ``[first, stop)``."""
-        return max(bytes_before[stop] - bytes_before[first] - room[stage], 0), before[stop] - before[first]
+        return max(bytes_before[stop] - bytes_before[first] - free_bytes[stage], 0), work_before[stop] - work_before[
+            first
+        ]
 
     @cache
-    def best(first: int, stage: int) -> tuple[float, int, tuple[int, ...]]:
+    def best_split(first: int, stage: int) -> tuple[float, int, tuple[int, ...]]:
         """Finds the best split of the layers from index ``first`` on, over ``stage`` and the later stages. Returns the
         largest memory overflow in bytes, the work of the busiest stage, and each stage's end index (exclusive)."""
-        if stage == stages - 1:
-            return *one(first, len(work), stage), (len(work),)
+        if stage == num_stages - 1:
+            return *stage_cost(first, len(work), stage), (len(work),)
         choices = []
-        for stop in range(first + 1, len(work) - stages + stage + 2):
-            (missing, most), (others_missing, others_most, stops) = one(first, stop, stage), best(stop, stage + 1)
-            choices.append((max(missing, others_missing), max(most, others_most), (stop, *stops)))
+        for stop in range(first + 1, len(work) - num_stages + stage + 2):
+            (overflow, stage_work), (later_overflow, later_work, stops) = (
+                stage_cost(first, stop, stage),
+                best_split(stop, stage + 1),
+            )
+            choices.append((max(overflow, later_overflow), max(stage_work, later_work), (stop, *stops)))
         return min(choices)
 
-    return [0, *best(0, 0)[2]]
+    return [0, *best_split(0, 0)[2]]

@@ -19,135 +19,160 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
-from paceline.core.checkpoint.script_state import load_random_states, random_states
+from paceline.core.checkpoint.script_state import get_random_states, load_random_states
 from paceline.errors import ConfigError
-from paceline.extensions.layouts.deferred_layers import LayerCannotMove, input_of, run_without
-from paceline.extensions.layouts.layers import Layer, LayerCall, has_hooks, is_compiled, uncompiled
+from paceline.extensions.layouts.deferred_layers import (
+    LayerNotDeferrableError,
+    first_tensor_argument,
+    run_with_deferred_layers,
+)
+from paceline.extensions.layouts.layer_calls import LayerCall, PipelineLayer, force_eager_mode, has_hooks, is_compiled
 
-_WHY = (
+_LAYER_REQUIREMENTS_TEXT = (
     "a layer must get the output of the one before it, which the model uses for nothing else; layers with hooks or "
     "sparse gradients, or that change more than their output, stay in one process"
 )
 
 
-_COMPILED = "compiled layers cannot be spread, but layers that call a compiled function can"
-_TRIES = 8
+_COMPILED_LAYERS_TEXT = "compiled layers cannot be spread, but layers that call a compiled function can"
+_MAX_TRACE_ATTEMPTS = 8
 
 
-class Chain(msgspec.Struct, frozen=True):
+class LayerChain(msgspec.Struct, frozen=True):
     """Layers that can be spread over processes. Each layer gets the output of the layer before."""
 
     layers: list[LayerCall]
-    work: list[int]  # floating-point operations of each layer
-    all_work: int  # floating-point operations of the whole model
+    layer_flops: list[int]
+    model_flops: int
     # For each extra tensor argument of the layers, True if its first dimension is the batch. None if batches must not
     # be split into micro-batches.
-    by_sample: list[bool] | None
-    is_random: bool  # True if a layer draws random numbers from torch's generator
-    activations: list[int] = []  # output bytes of each layer's operations; an upper bound of its saved activations
+    is_input_batched: list[bool] | None
+    uses_rng: bool  # True if a layer draws random numbers from torch's generator
+    activation_bytes: list[int] = []  # output bytes of each layer's operations; an upper bound of its saved activations
 
 
 @dataclass(eq=False)
-class _Ran:
+class _TracedCall:
     """A call of a module, recorded while the model runs."""
 
     module: nn.Module
-    before: Sequence[_Ran]  # the module calls whose output is this call's input
-    work: int
-    activations: int  # bytes of the tensors that the call's operations return
-    nones: int = -1  # number of Nones after the tensor in the returned tuple; -1 if the module returns no tuple
-    result: dict[str, Any] = field(default_factory=dict)  # size and dtype of the output tensor; empty for other outputs
-    is_random: bool = False
-    is_last: bool = False  # True if the output is used by more than just the next layer, so a pipeline must end here
+    input_producers: Sequence[_TracedCall]  # the module calls whose output is this call's input
+    flops: int
+    activation_bytes: int  # bytes of the tensors that the call's operations return
+    # Number of Nones after the tensor in the returned tuple; -1 if the module returns no tuple.
+    num_trailing_nones: int = -1
+    # Size and dtype of the output tensor; empty for other outputs.
+    output_size_and_dtype: dict[str, Any] = field(default_factory=dict)
+    uses_rng: bool = False
+    # True if the output is used by more than just the next layer, so a pipeline must end here.
+    must_end_chain: bool = False
 
 
-def propose(
+def propose_layer_chain(
     model: nn.Module,
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
-    staying: Collection[type] = (),
+    excluded_classes: Collection[type] = (),
     *,
-    stages: int,
-    apart: bool,
-) -> Chain:
-    """Returns at least ``stages`` layers to spread over processes. Raises ConfigError if there are fewer. ``staying``:
-    classes of modules that stay in the worker. ``apart``: True if stages do not share the worker's memory."""
+    num_stages: int,
+    has_separate_memory: bool,
+) -> LayerChain:
+    """Returns at least ``num_stages`` layers to spread over processes. Raises ConfigError if there are fewer.
+    ``excluded_classes``: classes of modules that stay in the worker. ``has_separate_memory``: True if stages do not
+    share the worker's memory."""
     model.train()  # layers are traced in training mode, even if the script's first batch is an evaluation batch
     names = {module: name for name, module in model.named_modules()}
     run = partial(model.forward, *args, **kwargs)
-    with torch.no_grad(), uncompiled():
-        calls, all_work, numbers = _watch_most(model, run)
-    left = {module for module in names if isinstance(module, tuple(staying)) or has_hooks(module)}
+    with torch.no_grad(), force_eager_mode():
+        calls, model_flops, rng_states = _trace_with_most_calls(model, run)
+    excluded = {module for module in names if isinstance(module, tuple(excluded_classes)) or has_hooks(module)}
     compiled = {module for module in names if is_compiled(module)}
-    left |= {inner for module in compiled for inner in module.modules()}
-    left |= {module for module in names if getattr(module, "sparse", False)} | (_bound(names) if apart else set())
-    calls = [call for call in calls if call.result and left.isdisjoint(call.module.modules())]
-    chain: Chain | None = None
-    why = _COMPILED if compiled else _WHY
+    excluded |= {inner for module in compiled for inner in module.modules()}
+    excluded |= {module for module in names if getattr(module, "sparse", False)} | (
+        _tied_or_hooked_modules(names) if has_separate_memory else set()
+    )
+    calls = [call for call in calls if call.output_size_and_dtype and excluded.isdisjoint(call.module.modules())]
+    chain: LayerChain | None = None
+    why = _COMPILED_LAYERS_TEXT if compiled else _LAYER_REQUIREMENTS_TEXT
 
-    def note(asked: dict[int, LayerCall], given: list[Tensor]) -> Tensor:
+    def record_chain(layer_calls: dict[int, LayerCall], inputs: list[Tensor]) -> Tensor:
         nonlocal chain
-        (x, *others), rows = given, given[0].shape[:1]
-        kept = [call.activations for call in found]
-        by_sample = [other.shape[:1] == rows for other in others] if rows and rows[0] > 1 else None
-        is_random = any(call.is_random for call in found)
-        chain = Chain([*asked.values()], [call.work for call in found], all_work, by_sample, is_random, kept)
-        return torch.zeros(**found[-1].result, device=x.device)
+        (x, *extra_inputs), rows = inputs, inputs[0].shape[:1]
+        activation_bytes = [call.activation_bytes for call in best_calls]
+        is_input_batched = (
+            [extra_input.shape[:1] == rows for extra_input in extra_inputs] if rows and rows[0] > 1 else None
+        )
+        is_random = any(call.uses_rng for call in best_calls)
+        chain = LayerChain(
+            [*layer_calls.values()],
+            [call.flops for call in best_calls],
+            model_flops,
+            is_input_batched,
+            is_random,
+            activation_bytes,
+        )
+        return torch.zeros(**best_calls[-1].output_size_and_dtype, device=x.device)
 
-    while len(found := _longest(calls, stages)) >= stages:
+    while len(best_calls := _best_call_chain(calls, num_stages)) >= num_stages:
         try:
-            layers = [Layer(call.module, LayerCall(names[call.module], call.nones)) for call in found]
-            load_random_states(numbers)  # with the same RNG states, a model with layer dropout skips the same layers
-            with uncompiled():
-                run_without(layers, run, note)
+            layers = [
+                PipelineLayer(call.module, LayerCall(names[call.module], call.num_trailing_nones))
+                for call in best_calls
+            ]
+            load_random_states(rng_states)  # with the same RNG states, a model with layer dropout skips the same layers
+            with force_eager_mode():
+                run_with_deferred_layers(layers, run, record_chain)
             if chain is not None:
                 return chain
-            calls.remove(found[0])  # the model did not call the first layer as recorded, so drop that candidate
-        except LayerCannotMove as astray:
-            found[astray.number].is_last = True
-            if astray.why:
-                why = astray.why
-                calls.remove(found[astray.number])
-    without = "do not compile them, or run without --layout" if compiled else "run without --layout"
-    there = f"only {', '.join(names[call.module] for call in found)}" if found else "none"
+            calls.remove(best_calls[0])  # the model did not call the first layer as recorded, so drop that candidate
+        except LayerNotDeferrableError as error:
+            best_calls[error.layer_index].must_end_chain = True
+            if error.why:
+                why = error.why
+                calls.remove(best_calls[error.layer_index])
+    fallback_fix = "do not compile them, or run without --layout" if compiled else "run without --layout"
+    found_layers = f"only {', '.join(names[call.module] for call in best_calls)}" if best_calls else "none"
     raise ConfigError(
-        f"{type(model).__name__} cannot be spread by pipeline:{stages}: {there} of its layers follow each other",
+        f"{type(model).__name__} cannot be spread by pipeline:{num_stages}: {found_layers} of its layers follow each "
+        f"other",
         why=why,
-        fix=f"--layout pipeline:{len(found)}" if len(found) > 1 else without,
+        fix=f"--layout pipeline:{len(best_calls)}" if len(best_calls) > 1 else fallback_fix,
     )
 
 
-def _bound(modules: Collection[nn.Module]) -> set[nn.Module]:
+def _tied_or_hooked_modules(modules: Collection[nn.Module]) -> set[nn.Module]:
     """Returns the modules that share a parameter with another module, or whose parameters have gradient hooks."""
     users = Counter(p for module in modules for p in module.parameters(recurse=False))
     bound = {p for p, count in users.items() if count > 1 or p._post_accumulate_grad_hooks}
     return {module for module in modules if not bound.isdisjoint(module.parameters(recurse=False))}
 
 
-def _longest(calls: Sequence[_Ran], least: int) -> list[_Ran]:
-    """Returns the chain of module calls that saves the most time when pipelined over ``least`` processes. In a chain,
-    each call takes the output of the previous call."""
-    best = dict[_Ran, list[_Ran]]()
+def _best_call_chain(calls: Sequence[_TracedCall], num_stages: int) -> list[_TracedCall]:
+    """Returns the chain of module calls that saves the most time when pipelined over ``num_stages`` processes. In a
+    chain, each call takes the output of the previous call."""
+    best = dict[_TracedCall, list[_TracedCall]]()
 
-    def worth(path: Sequence[_Ran]) -> tuple[bool, int, int]:
-        return len(path) >= least, sum(call.work for call in path), len(path)
+    def chain_score(path: Sequence[_TracedCall]) -> tuple[bool, int, int]:
+        return len(path) >= num_stages, sum(call.flops for call in path), len(path)
 
-    def saving(path: Sequence[_Ran]) -> tuple[bool, float, int, int]:
-        is_enough, total, length = worth(path)
-        busiest = max(max((call.work for call in path), default=0), total / least)  # FLOPs of the slowest stage
+    def time_saved(path: Sequence[_TracedCall]) -> tuple[bool, float, int, int]:
+        is_enough, total, length = chain_score(path)
+        busiest = max(max((call.flops for call in path), default=0), total / num_stages)  # FLOPs of the slowest stage
         return is_enough, total - busiest, total, length
 
     for call in calls:
-        before = [best[one] for one in call.before if one in best and not one.is_last]
-        best[call] = [*max(before, key=worth, default=[]), call]
-    return max(best.values(), key=saving, default=[])
+        prefixes = [
+            best[producer] for producer in call.input_producers if producer in best and not producer.must_end_chain
+        ]
+        best[call] = [*max(prefixes, key=chain_score, default=[]), call]
+    return max(best.values(), key=time_saved, default=[])
 
 
 class _FlopCounter(TorchDispatchMode):
     """Counts floating-point operations. Matrix products and convolutions count as in torch's FlopCounterMode. Any other
     operation counts one for each output value. Also adds up the bytes of new outputs."""
 
-    total, total_bytes = 0, 0
+    total_flops, total_output_bytes = 0, 0
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -157,58 +182,68 @@ class _FlopCounter(TorchDispatchMode):
         output = func(*args, **(kwargs or {}))
         count_of = flop_registry.get(func._overloadpacket)
         outputs = [leaf for leaf in pytree.tree_leaves(output) if isinstance(leaf, Tensor)]
-        self.total += sum(leaf.numel() for leaf in outputs)
+        self.total_flops += sum(leaf.numel() for leaf in outputs)
         if all(returned.alias_info is None for returned in func._schema.returns):
-            self.total_bytes += sum(leaf.nbytes for leaf in outputs)
-        self.total += int(count_of(*args, **(kwargs or {}), out_val=output)) if count_of is not None else 0
+            self.total_output_bytes += sum(leaf.nbytes for leaf in outputs)
+        self.total_flops += int(count_of(*args, **(kwargs or {}), out_val=output)) if count_of is not None else 0
         return output
 
 
-def _watch_most(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_Ran], int, dict[str, Any]]:
+def _trace_with_most_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_TracedCall], int, dict[str, Any]]:
     """Runs the model and returns its module calls, its FLOPs, and the RNG states from before that run. A model that
     uses Python's or NumPy's RNG may skip layers at random, so it is run several times, and the run with the most calls
     is returned."""
-    found = []
-    for _ in range(_TRIES):
-        numbers = random_states()
-        found.append((*_watch(model, run), numbers))
-        after = random_states()
-        if repr((numbers["python"], numbers["numpy"])) == repr((after["python"], after["numpy"])):
+    traces = []
+    for _ in range(_MAX_TRACE_ATTEMPTS):
+        rng_states = get_random_states()
+        traces.append((*_trace_module_calls(model, run), rng_states))
+        after = get_random_states()
+        if repr((rng_states["python"], rng_states["numpy"])) == repr((after["python"], after["numpy"])):
             break
-    return max(found, key=lambda one: len(one[0]))
+    return max(traces, key=lambda trace: len(trace[0]))
 
 
-def _watch(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_Ran], int]:
+def _trace_module_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_TracedCall], int]:
     """Runs the model. Returns its modules' calls in the order in which they began, and the model's FLOPs."""
-    calls, stack, counter = list[_Ran](), list[_Ran](), _FlopCounter()  # type: ignore[no-untyped-call]
+    calls, stack, counter = list[_TracedCall](), list[_TracedCall](), _FlopCounter()  # type: ignore[no-untyped-call]
     states = list[Tensor]()
 
-    def made(tensor: Any) -> list[_Ran]:
-        found: list[_Ran] = tensor.__dict__.setdefault("_paceline_made_by", []) if isinstance(tensor, Tensor) else []
-        return found
+    def producers(tensor: Any) -> list[_TracedCall]:
+        producer_calls: list[_TracedCall] = (
+            tensor.__dict__.setdefault("_paceline_made_by", []) if isinstance(tensor, Tensor) else []
+        )
+        return producer_calls
 
-    def enter(module: nn.Module, given: tuple[Any, ...]) -> None:
-        calls.append(_Ran(module, [*made(input_of(given))], -counter.total, -counter.total_bytes))
+    def before_forward(module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        calls.append(
+            _TracedCall(
+                module, [*producers(first_tensor_argument(inputs))], -counter.total_flops, -counter.total_output_bytes
+            )
+        )
         stack.append(calls[-1])
         states.append(torch.get_rng_state())
 
-    def leave(module: nn.Module, given: tuple[Any, ...], output: Any) -> None:
+    def after_forward(module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
         call = stack.pop()
-        call.is_random = not torch.equal(states.pop(), torch.get_rng_state())
-        call.work += counter.total
-        call.activations += counter.total_bytes
+        call.uses_rng = not torch.equal(states.pop(), torch.get_rng_state())
+        call.flops += counter.total_flops
+        call.activation_bytes += counter.total_output_bytes
         first, *rest = output if isinstance(output, tuple) and output else (output,)
-        if isinstance(first, Tensor) and input_of(given) is not None and all(one is None for one in rest):
-            call.result = {"size": first.shape, "dtype": first.dtype}
-            call.nones = len(rest) if first is not output else -1
-            made(first).append(call)
+        if (
+            isinstance(first, Tensor)
+            and first_tensor_argument(inputs) is not None
+            and all(item is None for item in rest)
+        ):
+            call.output_size_and_dtype = {"size": first.shape, "dtype": first.dtype}
+            call.num_trailing_nones = len(rest) if first is not output else -1
+            producers(first).append(call)
 
-    handles = [module.register_forward_pre_hook(enter) for module in model.modules()]
-    handles += [module.register_forward_hook(leave) for module in model.modules()]
+    handles = [module.register_forward_pre_hook(before_forward) for module in model.modules()]
+    handles += [module.register_forward_hook(after_forward) for module in model.modules()]
     try:
         with counter:
             run()
     finally:
         for handle in handles:
             handle.remove()
-    return calls, counter.total
+    return calls, counter.total_flops

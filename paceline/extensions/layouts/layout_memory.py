@@ -25,50 +25,60 @@ class MemoryEstimate(msgspec.Struct, frozen=True):
         return model + self.activations_bytes + self.program_bytes
 
 
-def total_bytes(needs: Sequence[MemoryEstimate], workers: int) -> int:
+def host_total_bytes(estimates: Sequence[MemoryEstimate], num_workers: int) -> int:
     """Returns the bytes that all processes on a host need. Counts each worker's processes separately, and shared memory
     once."""
-    return sum(need.total_bytes * (1 if need.process == "shared" else workers) for need in needs)
+    return sum(estimate.total_bytes * (1 if estimate.process == "shared" else num_workers) for estimate in estimates)
 
 
-def on_machines(needs: Sequence[MemoryEstimate], shared: MemoryEstimate, workers: int) -> list[MemoryEstimate]:
-    """Returns the memory needs of worker 0 and its pipeline stages if each process is on its own machine. Other workers
+def estimates_for_separate_hosts(
+    estimates: Sequence[MemoryEstimate], shared: MemoryEstimate, num_workers: int
+) -> list[MemoryEstimate]:
+    """Returns the memory needs of worker 0 and its pipeline stages if each process is on its own host. Other workers
     need less.
 
     Each process then has the optimizer's state for its layers. With several workers, a stage of worker 0 also has all
     workers' gradients and their mean. The worker process itself holds two copies of its parameters, and all workers'
     gradients.
     """
-    whole = sum(need.parameters_bytes for need in needs)
-    tables = max(shared.parameters_bytes - whole, 0)  # bytes of sparse embedding tables, which only the worker holds
-    found = []
-    for place, need in enumerate(needs):
-        parameters = need.parameters_bytes if place else 2 * need.parameters_bytes + tables
-        gradients = need.gradients_bytes * (workers + 1 if workers > 1 or not place else 1)
-        state = need.optimizer_bytes + shared.optimizer_bytes * need.parameters_bytes // max(whole, 1)
-        found.append(replace(need, parameters_bytes=parameters, gradients_bytes=gradients, optimizer_bytes=state))
-    return found
+    model_bytes = sum(estimate.parameters_bytes for estimate in estimates)
+    # Bytes of sparse embedding tables, which only the worker holds.
+    tables = max(shared.parameters_bytes - model_bytes, 0)
+    adjusted = []
+    for stage, estimate in enumerate(estimates):
+        parameters = estimate.parameters_bytes if stage else 2 * estimate.parameters_bytes + tables
+        gradients = estimate.gradients_bytes * (num_workers + 1 if num_workers > 1 or not stage else 1)
+        state = estimate.optimizer_bytes + shared.optimizer_bytes * estimate.parameters_bytes // max(model_bytes, 1)
+        adjusted.append(
+            replace(estimate, parameters_bytes=parameters, gradients_bytes=gradients, optimizer_bytes=state)
+        )
+    return adjusted
 
 
-def divide(sizes: Mapping[int, int], used: Sequence[AbstractSet[int]]) -> list[tuple[int, int]]:
+def param_and_grad_bytes_by_process(
+    sizes: Mapping[int, int], param_ids_by_stage: Sequence[AbstractSet[int]]
+) -> list[tuple[int, int]]:
     """Returns (bytes of parameters, bytes of gradients) for each process, the worker first.
 
-    ``sizes``: parameter ID -> its bytes. ``used``: for each stage, the IDs of its layers' parameters. The worker has
-    all other parameters. If several stages use a parameter, they share its memory, but each stage has its own gradient.
+    ``sizes``: parameter ID -> its bytes. ``param_ids_by_stage``: for each stage, the IDs of its layers' parameters. The
+    worker has all other parameters. If several stages use a parameter, they share its memory, but each stage has its
+    own gradient.
     """
     seen: set[int] = set()
     stages = []
-    for numbers in used:
-        stages.append((sum(sizes[number] for number in numbers - seen), sum(sizes[number] for number in numbers)))
-        seen |= numbers
-    rest = sum(size for number, size in sizes.items() if number not in seen)
+    for param_ids in param_ids_by_stage:
+        stages.append(
+            (sum(sizes[param_id] for param_id in param_ids - seen), sum(sizes[param_id] for param_id in param_ids))
+        )
+        seen |= param_ids
+    rest = sum(size for param_id, size in sizes.items() if param_id not in seen)
     return [(rest, rest), *stages]
 
 
-class Planned(msgspec.Struct, frozen=True):
+class MemoryDryRunResult(msgspec.Struct, frozen=True):
     """The memory that a script needs, found by running it up to its first backward pass."""
 
-    needs: tuple[MemoryEstimate, ...] = ()
-    note: str = ""  # why ``needs`` is empty or incomplete
+    estimates: tuple[MemoryEstimate, ...] = ()
+    incomplete_reason: str = ""  # why ``estimates`` is empty or incomplete
     traceback: str = ""  # the script's error, if it failed
     exit_code: int = 0  # not 0 if the script failed

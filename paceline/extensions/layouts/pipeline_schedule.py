@@ -18,108 +18,136 @@ from torch.autograd.graph import get_gradient_edge
 
 from paceline.core.memory.run_state import ReportWaiting
 from paceline.core.params.flat_layout import is_remote
-from paceline.errors import ConfigError, warning
-from paceline.extensions.layouts.deferred_layers import LayerCannotMove
+from paceline.errors import ConfigError, format_warning
+from paceline.extensions.layouts.deferred_layers import LayerNotDeferrableError
 from paceline.extensions.layouts.forked_stages import ForkedStages
-from paceline.extensions.layouts.layer_tracing import Chain
-from paceline.extensions.layouts.layers import Layer, LayerCall, compute, out_of_checkpoint, parameters_of, read_modes
+from paceline.extensions.layouts.layer_calls import (
+    LayerCall,
+    PipelineLayer,
+    layer_parameters,
+    read_layer_settings,
+    run_layers,
+    suspend_activation_checkpoint,
+)
+from paceline.extensions.layouts.layer_tracing import LayerChain
 from paceline.network.tensor_channel import TensorHeader
-from paceline.system.process_memory import peaks
+from paceline.system.process_memory import peak_bytes_per_process
 
 
-class StagePasses:
+class GPipeSchedule:
     """Runs the forward and backward passes of layers through the worker and its pipeline stages.
 
-    ``bounds``: process k computes the layers ``[bounds[k], bounds[k + 1])``; process 0 is the worker. ``parts``: the
-    maximum number of micro-batches. ``remote``: the stages on other hosts; if None, local stages are forked at the
-    first batch.
+    ``bounds``: process k computes the layers ``[bounds[k], bounds[k + 1])``; process 0 is the worker.
+    ``num_micro_batches``: the maximum number of micro-batches. ``remote``: the stages on other hosts; if None, local
+    stages are forked at the first batch.
     """
 
     def __init__(
         self,
-        chain: Chain,
-        layers: Sequence[Layer],
+        chain: LayerChain,
+        layers: Sequence[PipelineLayer],
         bounds: Sequence[int],
-        parts: int,
-        tell: Callable[[str], None],
-        waiting: ReportWaiting,
+        num_micro_batches: int,
+        notify_user: Callable[[str], None],
+        report_waiting: ReportWaiting,
         remote: Any = None,
     ) -> None:
-        self._chain, self._layers, self._bounds, self._parts = chain, layers, bounds, parts
-        self._tell, self._waiting, self._remote = tell, waiting, remote
+        self._layer_chain, self._layers, self._layer_boundaries, self._max_micro_batches = (
+            chain,
+            layers,
+            bounds,
+            num_micro_batches,
+        )
+        self._notify_user, self._report_waiting, self._remote_stages = notify_user, report_waiting, remote
         self._stages: Any = remote  # handle to the stages, remote or forked; None until local stages are first needed
-        self.count = 0
-        self.dropped: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
-        self._unread = 0  # micro-batches whose gradients the worker has not received yet
-        self._modes = read_modes(layers)
+        self.num_batches = 0
+        self.released_batch_ids: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
+        self._num_pending_gradients = 0  # micro-batches whose gradients the worker has not received yet
+        self._sent_layer_settings = read_layer_settings(layers)
         # A dummy input, so that backward reaches the remote stages even if no local parameter needs a gradient.
-        self._anchor = torch.zeros((), requires_grad=remote is not None)
+        self._dummy_grad_input = torch.zeros((), requires_grad=remote is not None)
         # Number of the last batch at which a value that the layers read, such as a global, had changed.
-        self._changed_at = 0
-        self._is_told = False
-        self._always_anew = False
+        self._last_changed_batch = 0
+        self._has_warned_of_change = False
+        self._should_refork_every_batch = False
 
-    def peaks(self) -> list[int]:
+    def peak_memory_bytes(self) -> list[int]:
         """Returns the peak memory of the worker and of each stage in bytes. Empty if there are no stages."""
-        return peaks(self._stages.pids) if isinstance(self._stages, ForkedStages) else []
+        return peak_bytes_per_process(self._stages.pids) if isinstance(self._stages, ForkedStages) else []
 
     def close(self) -> None:
         """Ends the stage processes. The next training batch starts new ones."""
         if self._stages is not None:
             self._stages.close()
 
-    def forward(self, calls: Mapping[int, LayerCall], given: Sequence[Tensor]) -> Tensor:
-        """Passes a batch through the layers in ``calls``. ``given``: the first layer's input, then all other tensors
+    def forward(self, calls: Mapping[int, LayerCall], inputs: Sequence[Tensor]) -> Tensor:
+        """Passes a batch through the layers in ``calls``. ``inputs``: the first layer's input, then all other tensors
         that the model passed to these layers."""
-        layers = [self._layers[number] for number in calls]
-        mine = layers[: sum(number < self._bounds[1] for number in calls)]
-        if self._remote is not None:
-            if [call.arguments for call in calls.values()] != [call.arguments for call in self._chain.layers]:
-                raise LayerCannotMove(0)
-        elif len({bisect(self._bounds, number) for number in calls}) == 1:  # all called layers belong to a single stage
-            return compute(layers, given[0], given[1:])
-        stages, before = self._begin()
+        layers = [self._layers[index] for index in calls]
+        local_layers = layers[: sum(index < self._layer_boundaries[1] for index in calls)]
+        if self._remote_stages is not None:
+            if [call.encoded_arguments for call in calls.values()] != [
+                call.encoded_arguments for call in self._layer_chain.layers
+            ]:
+                raise LayerNotDeferrableError(0)
+        # All called layers belong to a single stage.
+        elif len({bisect(self._layer_boundaries, index) for index in calls}) == 1:
+            return run_layers(layers, inputs[0], inputs[1:])
+        stages, previous_stages = self._start_batch()
         if stages is None:
-            return compute(layers, given[0], given[1:])
+            return run_layers(layers, inputs[0], inputs[1:])
         trains = torch.is_grad_enabled()
-        pieces = micro_batches(given, self._chain.by_sample, self._parts)
-        parts = len(pieces)
-        modes, known = read_modes(self._layers), self._modes
-        seed = torch.initial_seed() % 2**62 + self.count  # a default seed, in case a layer begins to use the RNG later
-        if self._chain.is_random:
+        slices = split_into_micro_batches(inputs, self._layer_chain.is_input_batched, self._max_micro_batches)
+        num_micro_batches = len(slices)
+        settings, sent_settings = read_layer_settings(self._layers), self._sent_layer_settings
+        # A default seed, in case a layer begins to use the RNG later.
+        seed = torch.initial_seed() % 2**62 + self.num_batches
+        if self._layer_chain.uses_rng:
             seed = int(torch.randint(1, 2**62, ()))
-        note = TensorHeader(
-            self.count,
+        header = TensorHeader(
+            self.num_batches,
             0,
-            parts,
+            num_micro_batches,
             trains,
             seed=seed,
-            modes={which: value for which, value in modes.items() if which not in known or known[which] != value},
-            dropped=tuple(self.dropped),
-            autocast=str(torch.get_autocast_dtype("cpu"))[6:] if torch.is_autocast_enabled("cpu") else "",
-            used=b"" if len(calls) == len(self._layers) else bytes(n in calls for n in range(len(self._layers))),
+            changed_attributes={
+                key: value for key, value in settings.items() if key not in sent_settings or sent_settings[key] != value
+            },
+            dropped_forward_ids=tuple(self.released_batch_ids),
+            autocast_dtype=str(torch.get_autocast_dtype("cpu"))[6:] if torch.is_autocast_enabled("cpu") else "",
+            used_layers_mask=b""
+            if len(calls) == len(self._layers)
+            else bytes(n in calls for n in range(len(self._layers))),
         )
-        self.dropped.clear()
-        batch, token = _StagedBatch(self, stages, self.count, parts), self._anchor
-        learning = [p for p in parameters_of(layers[len(mine) :]) if p.requires_grad and not is_remote(p)]
+        self.released_batch_ids.clear()
+        batch, token = _InFlightBatch(self, stages, self.num_batches, num_micro_batches), self._dummy_grad_input
+        trainable = [p for p in layer_parameters(layers[len(local_layers) :]) if p.requires_grad and not is_remote(p)]
         expected: Tensor | None = None
-        with self._waiting(), stages as (ahead, behind), out_of_checkpoint():
-            for part, (x, *others) in enumerate(pieces):
-                sent = [compute(mine, x, others), *others]
-                wanted, values = bytes(tensor.requires_grad for tensor in sent), [tensor.detach() for tensor in sent]
-                if before is not None and not part:
-                    expected = self._replayed(before, replace(note, wanted=wanted), values)
-                ahead.send(replace(note, part=part, wanted=wanted), values)
+        with self._report_waiting(), stages as (first_stage, last_stage), suspend_activation_checkpoint():
+            for micro_batch_index, (x, *extra_inputs) in enumerate(slices):
+                sent = [run_layers(local_layers, x, extra_inputs), *extra_inputs]
+                needs_grad, values = (
+                    bytes(tensor.requires_grad for tensor in sent),
+                    [tensor.detach() for tensor in sent],
+                )
+                if previous_stages is not None and not micro_batch_index:
+                    expected = self._run_reference_micro_batch(
+                        previous_stages, replace(header, requires_grad_mask=needs_grad), values
+                    )
+                first_stage.send(replace(header, microbatch=micro_batch_index, requires_grad_mask=needs_grad), values)
                 if trains:
-                    token = _MicroBatch.apply(batch, token, len(sent), *sent, *([] if part else learning))  # type: ignore[no-untyped-call]
-            outputs = [_checked(*behind.receive())[1][0] for _ in range(parts)]
-            self._modes = modes
-            output: Tensor = _Whole.apply(batch, token, outputs)  # type: ignore[no-untyped-call]
-        if before is not None and not _are_close(expected, outputs[0]):
-            self._always_anew = True
-            self._tell(
-                warning(
-                    f"in batch {self.count} or before, the script has changed something that layers in other processes "
+                    token = _SendMicroBatch.apply(
+                        batch, token, len(sent), *sent, *([] if micro_batch_index else trainable)
+                    )  # type: ignore[no-untyped-call]
+            outputs = [_raise_if_stage_failed(*last_stage.receive())[1][0] for _ in range(num_micro_batches)]
+            self._sent_layer_settings = settings
+            output: Tensor = _ConcatOutputs.apply(batch, token, outputs)  # type: ignore[no-untyped-call]
+        if previous_stages is not None and not _are_close(expected, outputs[0]):
+            self._should_refork_every_batch = True
+            self._notify_user(
+                format_warning(
+                    f"in batch {self.num_batches} or before, the script has changed something that layers in other "
+                    f"processes "
                     "read, and they computed with the old value",
                     why="these processes are copies of the worker. From now on they are started anew for each batch",
                     fix="pass what changes to the layers as an argument",
@@ -127,7 +155,7 @@ class StagePasses:
             )
         return output
 
-    def _begin(self) -> tuple[Any, Any]:
+    def _start_batch(self) -> tuple[Any, Any]:
         """Returns (the stages for this batch, the previous stages). The first is None if the worker must compute alone.
 
         Forked stages can miss a change that the script makes to its state. To detect this, new stages are forked at
@@ -135,83 +163,111 @@ class StagePasses:
         second value is None.
         """
         if self._stages is None:
-            self._stages = ForkedStages(self._layers, self._bounds)
-        if self._unread:  # the last backward pass failed, so the stages must be restarted
+            self._stages = ForkedStages(self._layers, self._layer_boundaries)
+        if self._num_pending_gradients:  # the last backward pass failed, so the stages must be restarted
             self._stages.close()
-            self._unread = 0
-        self.count += 1
-        is_due = self._remote is None and self.count & (self.count - 1) == 0
-        before = self._stages.running if is_due and self._stages.pids and not self._always_anew else None
-        stages, changed = self._stages.stages_for_batch(anew=is_due or self._always_anew)
+            self._num_pending_gradients = 0
+        self.num_batches += 1
+        is_due = self._remote_stages is None and self.num_batches & (self.num_batches - 1) == 0
+        previous_stages = (
+            self._stages.running_stages
+            if is_due and self._stages.pids and not self._should_refork_every_batch
+            else None
+        )
+        stages, changed = self._stages.stages_for_batch(restart=is_due or self._should_refork_every_batch)
         if changed:
             if stages is None:
-                self._tell_of(changed, "it needs a gradient, so these batches are not computed in parallel")
-            elif stages is self._remote:
-                self._tell_of(changed, "the processes on other hosts still compute with the old value")
-            elif self._changed_at == self.count - 1:
-                self._tell_of(changed, "the processes that compute layers are started anew for each batch")
-            self._changed_at = self.count
-        return stages, None if changed else before
+                self._warn_of_changed_value(
+                    changed, "it needs a gradient, so these batches are not computed in parallel"
+                )
+            elif stages is self._remote_stages:
+                self._warn_of_changed_value(changed, "the processes on other hosts still compute with the old value")
+            elif self._last_changed_batch == self.num_batches - 1:
+                self._warn_of_changed_value(
+                    changed, "the processes that compute layers are started anew for each batch"
+                )
+            self._last_changed_batch = self.num_batches
+        return stages, None if changed else previous_stages
 
-    def _tell_of(self, changed: str, why: str) -> None:
-        if not self._is_told:
-            self._is_told = True
+    def _warn_of_changed_value(self, changed: str, why: str) -> None:
+        if not self._has_warned_of_change:
+            self._has_warned_of_change = True
             what = f"the model's layers read {changed}, which changes between batches"
-            self._tell(warning(what, why=why, fix="pass it to the layers as an argument"))
+            self._notify_user(format_warning(what, why=why, fix="pass it to the layers as an argument"))
 
-    def _replayed(self, stages: Any, note: TensorHeader, tensors: list[Tensor]) -> Tensor | None:
+    def _run_reference_micro_batch(self, stages: Any, header: TensorHeader, tensors: list[Tensor]) -> Tensor | None:
         """Runs one micro-batch through ``stages`` for comparison. Returns the output, or None if a stage fails.
         Restores the layers' buffers afterwards."""
-        before = [buffer.clone() for buffer in self._stages.buffers]
-        with stages as (ahead, behind):
-            ahead.send(note, tensors)
-            answer, outputs = behind.receive()
+        saved_buffers = [buffer.clone() for buffer in self._stages.buffers]
+        with stages as (first_stage, last_stage):
+            first_stage.send(header, tensors)
+            response, outputs = last_stage.receive()
         with torch.no_grad():
-            for buffer, value in zip(self._stages.buffers, before, strict=True):
+            for buffer, value in zip(self._stages.buffers, saved_buffers, strict=True):
                 buffer.copy_(value)
-        return None if answer.failure else outputs[0]
+        return None if response.failure else outputs[0]
 
-    def send_back(self, batch: _StagedBatch, gradient: Tensor) -> None:
+    def send_output_gradient(self, batch: _InFlightBatch, gradient: Tensor) -> None:
         """Sends the gradient of a batch's output to the last stage, in micro-batches, from last to first."""
-        if torch.is_grad_enabled() or batch.is_done:
-            what = "two backward passes of a batch" if batch.is_done else "a gradient of gradients"
+        if torch.is_grad_enabled() or batch.has_run_backward:
+            what = "two backward passes of a batch" if batch.has_run_backward else "a gradient of gradients"
             raise ConfigError(
                 f"a layout does not allow {what}",
                 why="the processes free a batch's activations after its backward pass",
                 fix="add the losses and call backward() once, or run without --layout",
             )
-        if self._remote is not None and not torch._C._will_engine_execute_node(get_gradient_edge(self._anchor).node):
+        if self._remote_stages is not None and not torch._C._will_engine_execute_node(
+            get_gradient_edge(self._dummy_grad_input).node
+        ):
             raise ConfigError(
                 "a layout over several hosts cannot compute gradients of selected tensors only",
                 why="each host adds the gradients of its own parameters to parameter.grad",
                 fix="call loss.backward(), or run without --layout",
             )
-        batch.is_done, self._unread, fresh = True, batch.parts, self._stages.fresh()
-        pieces = gradient.tensor_split(batch.parts) if batch.parts > 1 else [gradient]
-        with batch.stages as (_, behind):
-            for number, piece in enumerate(reversed(pieces)):
-                behind.send(TensorHeader(batch.call, number, batch.parts, fresh=b"" if number else fresh), [piece])
+        batch.has_run_backward, self._num_pending_gradients, overwrite_flags = (
+            True,
+            batch.num_micro_batches,
+            self._stages.grad_overwrite_flags(),
+        )
+        slices = gradient.tensor_split(batch.num_micro_batches) if batch.num_micro_batches > 1 else [gradient]
+        with batch.stages as (_, last_stage):
+            for index, gradient_slice in enumerate(reversed(slices)):
+                last_stage.send(
+                    TensorHeader(
+                        batch.batch_id,
+                        index,
+                        batch.num_micro_batches,
+                        grad_reset_mask=b"" if index else overwrite_flags,
+                    ),
+                    [gradient_slice],
+                )
 
-    def receive_back(self, batch: _StagedBatch) -> tuple[list[Tensor], dict[Tensor, Tensor]]:
+    def receive_gradients(self, batch: _InFlightBatch) -> tuple[list[Tensor], dict[Tensor, Tensor]]:
         """Waits for one micro-batch's backward pass through the stages. Returns the gradients of the first stage's
         inputs, and the gradients of the stages' parameters. The latter are empty until the last micro-batch."""
-        with self._waiting(), batch.stages as (ahead, _):
-            note, tensors = _checked(*ahead.receive())
-        self._unread -= 1
-        return tensors, {} if self._unread else self._stages.gradients(note.got)
+        with self._report_waiting(), batch.stages as (first_stage, _):
+            header, tensors = _raise_if_stage_failed(*first_stage.receive())
+        self._num_pending_gradients -= 1
+        return tensors, {} if self._num_pending_gradients else self._stages.collect_gradients(header.has_grad_mask)
 
 
-class _StagedBatch:
+class _InFlightBatch:
     """A batch whose activations the stages keep until its backward pass, or until autograd frees its graph."""
 
-    def __init__(self, its: StagePasses, stages: Any, call: int, parts: int) -> None:
-        self.its, self.stages, self.call, self.parts, self.is_done = its, stages, call, parts, False
+    def __init__(self, schedule: GPipeSchedule, stages: Any, batch_id: int, num_micro_batches: int) -> None:
+        self.schedule, self.stages, self.batch_id, self.num_micro_batches, self.has_run_backward = (
+            schedule,
+            stages,
+            batch_id,
+            num_micro_batches,
+            False,
+        )
 
     def __del__(self) -> None:
-        self.its.dropped.append(self.call)
+        self.schedule.released_batch_ids.append(self.batch_id)
 
 
-class _MicroBatch(torch.autograd.Function):
+class _SendMicroBatch(torch.autograd.Function):
     """Autograd node for a micro-batch that was sent to the first stage. Its backward pass waits for that stage's
     gradients.
 
@@ -222,60 +278,69 @@ class _MicroBatch(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, batch: _StagedBatch, token: Tensor, sent: int, *tensors: Tensor) -> Tensor:
+    def forward(ctx: Any, batch: _InFlightBatch, token: Tensor, sent: int, *tensors: Tensor) -> Tensor:
         ctx.batch, ctx.sent, ctx.parameters = batch, sent, tensors[sent:]
         return torch.zeros(())
 
     @staticmethod
     def backward(ctx: Any, token: Tensor) -> Any:
-        gradients, of_stages = ctx.batch.its.receive_back(ctx.batch)
-        left, wanted = iter(gradients), ctx.needs_input_grad[3 : 3 + ctx.sent]
-        back = [next(left) if place == 0 or wants else None for place, wants in enumerate(wanted)]
-        return None, token, None, *back, *map(of_stages.get, ctx.parameters)
+        gradients, stage_gradients = ctx.batch.schedule.receive_gradients(ctx.batch)
+        remaining, needs_grad = iter(gradients), ctx.needs_input_grad[3 : 3 + ctx.sent]
+        input_gradients = [
+            next(remaining) if index == 0 or is_needed else None for index, is_needed in enumerate(needs_grad)
+        ]
+        return None, token, None, *input_gradients, *map(stage_gradients.get, ctx.parameters)
 
 
-class _Whole(torch.autograd.Function):
+class _ConcatOutputs(torch.autograd.Function):
     """Autograd node that concatenates the last stage's micro-batch outputs. Its backward pass sends the gradient to the
     last stage."""
 
     @staticmethod
-    def forward(ctx: Any, batch: _StagedBatch, token: Tensor, outputs: list[Tensor]) -> Tensor:
+    def forward(ctx: Any, batch: _InFlightBatch, token: Tensor, outputs: list[Tensor]) -> Tensor:
         ctx.batch = batch
         return torch.cat(outputs) if len(outputs) > 1 else outputs[0]
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Any:
-        ctx.batch.its.send_back(ctx.batch, gradient)
+        ctx.batch.schedule.send_output_gradient(ctx.batch, gradient)
         return None, torch.zeros(()), None
 
 
-def micro_batches(given: Sequence[Tensor], by_sample: Sequence[bool] | None, parts: int) -> list[tuple[Tensor, ...]]:
-    """Splits the layers' input tensors ``given`` into at most ``parts`` micro-batches. ``by_sample`` tells for each
-    tensor after the first whether its first dimension is the batch; other tensors go whole to every micro-batch. If
-    ``by_sample`` is None, the batch is not split."""
-    rows = 1 if by_sample is None else len(given[0])
-    parts = max(min(parts, rows), 1)
+def split_into_micro_batches(
+    inputs: Sequence[Tensor], is_input_batched: Sequence[bool] | None, num_micro_batches: int
+) -> list[tuple[Tensor, ...]]:
+    """Splits the layers' input tensors ``inputs`` into at most ``num_micro_batches`` micro-batches.
+    ``is_input_batched`` tells for each tensor after the first whether its first dimension is the batch; other tensors
+    go whole to every micro-batch. If ``is_input_batched`` is None, the batch is not split."""
+    rows = 1 if is_input_batched is None else len(inputs[0])
+    num_micro_batches = max(min(num_micro_batches, rows), 1)
     # For each tensor, whether to split it. Has surplus items if the model has skipped layers.
-    flags = [True, *(by_sample or [False] * len(given[1:]))]
-    pieces = [
-        tensor.tensor_split(parts) if parts > 1 and flag and len(tensor) == rows else [tensor] * parts
-        for tensor, flag in zip(given, flags, strict=False)
+    flags = [True, *(is_input_batched or [False] * len(inputs[1:]))]
+    slices = [
+        tensor.tensor_split(num_micro_batches)
+        if num_micro_batches > 1 and flag and len(tensor) == rows
+        else [tensor] * num_micro_batches
+        for tensor, flag in zip(inputs, flags, strict=False)
     ]
-    return list(zip(*pieces, strict=True))
+    return list(zip(*slices, strict=True))
 
 
-def _checked(note: TensorHeader, tensors: list[Tensor]) -> tuple[TensorHeader, list[Tensor]]:
-    if note.failure:
-        what = note.failure.strip().rpartition("\n")[2]
-        raise RuntimeError(f"{what}\n\nIn the process that computes this layer:\n{note.failure}")
-    return note, tensors
+def _raise_if_stage_failed(header: TensorHeader, tensors: list[Tensor]) -> tuple[TensorHeader, list[Tensor]]:
+    if header.failure:
+        what = header.failure.strip().rpartition("\n")[2]
+        raise RuntimeError(f"{what}\n\nIn the process that computes this layer:\n{header.failure}")
+    return header, tensors
 
 
-def _are_close(one: Tensor | None, other: Tensor) -> bool:
+def _are_close(expected: Tensor | None, actual: Tensor) -> bool:
     """True if these results of one computation differ by rounding at most, or if training has diverged."""
-    if one is None or one.shape != other.shape or one.dtype != other.dtype:
+    if expected is None or expected.shape != actual.shape or expected.dtype != actual.dtype:
         return False
-    if torch.equal(one, other):
+    if torch.equal(expected, actual):
         return True
-    scale = float(other.abs().max())
-    return not math.isfinite(scale) or float((one - other).abs().max()) <= 100 * torch.finfo(one.dtype).eps * scale
+    scale = float(actual.abs().max())
+    return (
+        not math.isfinite(scale)
+        or float((expected - actual).abs().max()) <= 100 * torch.finfo(expected.dtype).eps * scale
+    )

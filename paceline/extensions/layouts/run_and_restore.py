@@ -13,30 +13,30 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
-from paceline.core.checkpoint.script_state import load_random_states, random_states
-from paceline.core.process.run_in_fork import CopyFailed
+from paceline.core.checkpoint.script_state import get_random_states, load_random_states
+from paceline.core.process.run_in_fork import ForkFailedError
 from paceline.errors import ConfigError
-from paceline.extensions.layouts.layers import without_hooks
-from paceline.extensions.layouts.reachable_state import containers_of
+from paceline.extensions.layouts.layer_calls import remove_post_accumulate_hooks
+from paceline.extensions.layouts.reachable_state import reachable_containers
 
 T = TypeVar("T")
 
 
-def in_place(model: nn.Module, work: Callable[[], T]) -> T:
+def run_and_restore_state(model: nn.Module, work: Callable[[], T]) -> T:
     """Runs ``work``, undoes its changes to ``model`` and the RNGs, and returns its result. Raises CopyFailed, or the
     ConfigError that ``work`` raised.
 
     Restores the model's tensors and gradients, and all attributes, lists, dicts and sets that its code can reach.
     Assignments to global variables are not undone.
     """
-    numbers, dtype = random_states(), torch.get_default_dtype()
+    rng_states, dtype = get_random_states(), torch.get_default_dtype()
     tensors = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}.values()
-    before = [(t, t.data, t.grad, getattr(t, "_post_accumulate_grad_hooks", None)) for t in tensors]
-    contents = [(container, copy(container)) for container in containers_of(model)]
+    saved_tensors = [(t, t.data, t.grad, getattr(t, "_post_accumulate_grad_hooks", None)) for t in tensors]
+    contents = [(container, copy(container)) for container in reachable_containers(model)]
     failure = ""
     try:
         for parameter in model.parameters():
-            without_hooks(parameter)
+            remove_post_accumulate_hooks(parameter)
         for buffer in model.buffers():
             buffer.data = buffer.data.clone()
         return work()
@@ -46,19 +46,20 @@ def in_place(model: nn.Module, work: Callable[[], T]) -> T:
         failure = traceback.format_exception_only(error)[-1].strip()
     finally:
         for container, content in contents:
-            if [*map(id, _flat(container))] != [*map(id, _flat(content))]:
+            if [*map(id, _iter_keys_and_values(container))] != [*map(id, _iter_keys_and_values(content))]:
                 container.clear()
                 (container.extend if isinstance(container, list | deque) else container.update)(content)
-        for tensor, data, gradient, hooks in before:
+        for tensor, data, gradient, hooks in saved_tensors:
             tensor.grad = None  # cleared first, because a gradient must be on the same device as ``data``
             tensor.data, tensor.grad = data, gradient
             if hooks:
                 tensor._post_accumulate_grad_hooks = hooks
         torch.set_default_dtype(dtype)
         torch.clear_autocast_cache()  # the cache may hold casts of the parameters on other devices
-        load_random_states(numbers)
-    raise CopyFailed(failure)  # raised outside ``except``, where the original error would keep the activations alive
+        load_random_states(rng_states)
+    # Raised outside ``except``, where the original error would keep the activations alive.
+    raise ForkFailedError(failure)
 
 
-def _flat(container: Any) -> Iterable[Any]:
+def _iter_keys_and_values(container: Any) -> Iterable[Any]:
     return chain(container, container.values()) if isinstance(container, dict) else container

@@ -14,25 +14,25 @@ class AllReduce(Protocol):
         """The workers whose gradients are averaged."""
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         return True
 
     @property
     def has_ended(self) -> bool:
         return False
 
-    def begin_average(self, number: int, *, is_on: bool) -> None:
-        """Begins step ``number``. With ``is_on=False``, the gradients of this step are not averaged."""
+    def start_average(self, step: int, *, is_enabled: bool) -> None:
+        """Begins step ``step``. With ``is_enabled=False``, the gradients of this step are not averaged."""
 
-    def reduce(self, buckets: Iterable[int], *, is_all: bool = False) -> None:
-        """Starts to average these buckets of gradients. ``is_all``: all gradients are final."""
+    def reduce_buckets(self, buckets: Iterable[int], *, is_final: bool = False) -> None:
+        """Starts to average these buckets of gradients. ``is_final``: all gradients are final."""
 
-    def finish_average(self, number: int, weights: Mapping[int, float]) -> bool:
-        """Waits for the average of step ``number``. ``weights``: rank -> its averaging coefficient. Returns False if
+    def finish_average(self, step: int, weights: Mapping[int, float]) -> bool:
+        """Waits for the average of step ``step``. ``weights``: rank -> its averaging coefficient. Returns False if
         the average will not arrive, or if ``weights`` is empty. May be called again for the same step."""
         return False
 
-    def off(self) -> None:
+    def cancel_step(self) -> None:
         """Skips averaging in this step. The worker sends its own gradient to the coordinator."""
 
     def flush(self) -> None:

@@ -1,10 +1,10 @@
 """Publishes a worker's gradients during backward, so that another process can send them to another host.
 
     backward hooks -> gradient buffer in shared memory (gradient_buckets.py)
-                   -> Ready: the number of complete buckets -> send_buffer.py in another process -> network
+                   -> the number of complete buckets -> send_buffer.py in another process -> network
 
 If the script clips by the gradient norm, the gradients are sent before they are clipped. The step then sends only the
-clipping factor (``ClippingFactor``).
+clipping factor (``ClipCoefTracker``).
 """
 
 from __future__ import annotations
@@ -13,83 +13,92 @@ from collections.abc import Iterable
 
 import torch
 
-from paceline.core.exchange.clip_coef import ClippingFactor
-from paceline.core.exchange.replica import Replica
+from paceline.core.exchange.clip_coef import ClipCoefTracker
+from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
-from paceline.hosts.allreduce.gradient_buckets import ALL, ANEW, EarlyBuckets, buckets
+from paceline.hosts.allreduce.gradient_buckets import ALL_READY_CHANGED, ALL_READY_UNCHANGED, BucketHooks, make_buckets
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 
 
-class Ready:
-    """Publishes how many of a worker's ``count`` gradient buckets are complete."""
+class ReadyBucketPublisher:
+    """Publishes how many of a worker's ``num_buckets`` gradient buckets are complete."""
 
-    def __init__(self, memory: OptimizerMemory, rank: int, count: int) -> None:
-        self._memory, self._rank, self._count = memory, rank, count
-        self._announced: set[int] = set()
+    def __init__(self, memory: OptimizerMemory, rank: int, num_buckets: int) -> None:
+        self._memory, self._rank, self._num_buckets = memory, rank, num_buckets
+        self._published_buckets: set[int] = set()
         self._is_unchanged = True  # False once a bucket has changed after it was published in this step
-        self._last_round = 0  # the last step in which buckets were published
+        self._last_published_step = 0
         # A step number that may be in use for the second time, after a skipped step or a crash. Gradients that were
         # published earlier under this number are stale.
-        self._reused_round = self._next_round
+        self._reused_step = self._next_step
 
     @property
-    def _next_round(self) -> int:
-        return max(self._memory.stepped) + 1
+    def _next_step(self) -> int:
+        return max(self._memory.last_applied_step) + 1
 
-    def publish(self, buckets: Iterable[int], *, is_all: bool = False) -> None:
-        """Publishes that these buckets are complete. ``is_all``: all buckets and sparse gradients are complete."""
-        self._last_round = self._next_round
-        if is_all:
-            self._is_unchanged = self._is_unchanged and self._announced.isdisjoint(buckets)
-            self._announced.update(range(self._count))
-            count = self._count + (ALL if self._is_unchanged and self._last_round != self._reused_round else ANEW)
+    def publish(self, buckets: Iterable[int], *, is_final: bool = False) -> None:
+        """Publishes that these buckets are complete. ``is_final``: all buckets and sparse gradients are complete."""
+        self._last_published_step = self._next_step
+        if is_final:
+            self._is_unchanged = self._is_unchanged and self._published_buckets.isdisjoint(buckets)
+            self._published_buckets.update(range(self._num_buckets))
+            num_ready = self._num_buckets + (
+                ALL_READY_UNCHANGED
+                if self._is_unchanged and self._last_published_step != self._reused_step
+                else ALL_READY_CHANGED
+            )
         else:
-            self._announced.update(buckets)
-            count = next(n for n in range(self._count + 1) if n not in self._announced)
-        self._memory.tell_ready(self._rank, self._last_round, count)
+            self._published_buckets.update(buckets)
+            num_ready = next(n for n in range(self._num_buckets + 1) if n not in self._published_buckets)
+        self._memory.publish_ready_buckets(self._rank, self._last_published_step, num_ready)
 
-    def forget_announced(self) -> None:
-        self._announced.clear()
+    def reset_for_next_step(self) -> None:
+        self._published_buckets.clear()
         self._is_unchanged = True
-        self._reused_round = self._last_round
+        self._reused_step = self._last_published_step
 
 
-class GradientsAhead(MultiHostPusher):
+class OverlappedGradientPusher(MultiHostPusher):
     """Publishes a worker's gradients during backward. Used by workers on the coordinator's host."""
 
-    travels = True
+    is_sent_remotely = True
 
     def __init__(
-        self, replica: Replica, memory: OptimizerMemory, spec: OptimizerSpec, run_state: RunState, rank: int
+        self, replica: ParameterReplica, memory: OptimizerMemory, spec: OptimizerSpec, run_state: RunState, rank: int
     ) -> None:
         super().__init__(replica, memory, spec, run_state, rank)
-        self._buckets = buckets(spec.table)
-        self._ready, self._clipping = Ready(memory, rank, len(self._buckets)), ClippingFactor(replica.has_written)
+        self._buckets = make_buckets(spec.param_layout)
+        self._publisher, self._clipping = (
+            ReadyBucketPublisher(memory, rank, len(self._buckets)),
+            ClipCoefTracker(replica.matches_written_gradients),
+        )
         # the backward hooks that publish buckets; None before the first optimizer step
-        self._early: EarlyBuckets | None = None
+        self._bucket_hooks: BucketHooks | None = None
 
-    def gather(self) -> bool:
-        if self._early is None:
-            return super().gather()
-        self._ready.publish(self._early.gather(), is_all=True)
-        return self._early.was_finite
+    def copy_gradients_to_slot(self) -> bool:
+        if self._bucket_hooks is None:
+            return super().copy_gradients_to_slot()
+        self._publisher.publish(self._bucket_hooks.write_remaining_gradients(), is_final=True)
+        return self._bucket_hooks.was_finite
 
-    def measure(self) -> bool:
-        is_finite = self.gather()
-        self._clipping.measured(usable=self._early is not None and is_finite)
+    def write_for_norm(self) -> bool:
+        is_finite = self.copy_gradients_to_slot()
+        self._clipping.on_norm_computed(is_reusable=self._bucket_hooks is not None and is_finite)
         return is_finite
 
-    def clipped(self, factor: torch.Tensor) -> None:
-        self._clipping.clipped(factor)
+    def on_clipped(self, clip_coef: torch.Tensor) -> None:
+        self._clipping.on_clipped(clip_coef)
 
-    def factor(self) -> float | None:
-        return self._clipping.find()
+    def reusable_clip_coef(self) -> float | None:
+        return self._clipping.reusable_clip_coef()
 
-    def forget_sent(self) -> None:
-        self._clipping.forget()
-        self._ready.forget_announced()
-        if self._early is None:
-            self._early = EarlyBuckets(self._replica, self._buckets, lambda place: self._ready.publish([place]))
-        self._early.forget_announced()
+    def reset_after_step(self) -> None:
+        self._clipping.reset()
+        self._publisher.reset_for_next_step()
+        if self._bucket_hooks is None:
+            self._bucket_hooks = BucketHooks(
+                self._replica, self._buckets, lambda bucket_index: self._publisher.publish([bucket_index])
+            )
+        self._bucket_hooks.reset_for_next_step()

@@ -13,73 +13,85 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from paceline.core.params.average import Vectors
-from paceline.hosts.allreduce.dense_buffers import GradientParts
+from paceline.core.params.average import FlatVectors
+from paceline.hosts.allreduce.dense_buffers import DenseReduceBuffers
 from paceline.hosts.allreduce.gradient_buckets import Bucket
-from paceline.hosts.codecs.codec import Codec, Feedback
+from paceline.hosts.codecs.codec import Codec, ErrorFeedback
 from paceline.network.tensor_bytes import as_bytes
 
 
-class CodedParts(GradientParts):
+class CompressedReduceBuffers(DenseReduceBuffers):
     """Compresses float32 gradients and averages before sending. ``flush()`` waits until all sent data has arrived."""
 
     def __init__(
         self,
         rank: int,
-        members: Sequence[int],
+        reducer_ranks: Sequence[int],
         buckets: Sequence[Bucket],
-        averages: Vectors,
+        averages: FlatVectors,
         codec: Codec,
         flush: Callable[[], None],
     ) -> None:
-        super().__init__(rank, members, buckets, averages, is_for_all=False)
+        super().__init__(rank, reducer_ranks, buckets, averages, use_all_gather=False)
         self._codec, self._flush = codec, flush
-        self._coded = {cell for cell in range(len(self.cells)) if self.total(cell).dtype == torch.float32}
-        sizes = {(cell, member): len(self.share(averages, cell, member)) for cell in self._coded for member in members}
+        self._compressed_sub_buckets = {
+            sub_bucket
+            for sub_bucket in range(len(self.sub_buckets))
+            if self.local_average(sub_bucket).dtype == torch.float32
+        }
+        sizes = {
+            (sub_bucket, member): len(self.shard_view(averages, sub_bucket, member))
+            for sub_bucket in self._compressed_sub_buckets
+            for member in reducer_ranks
+        }
         # (gradient chunk, rank) -> encoder for the gradients sent to that rank. The entries with this worker's own rank
         # encode the averages that it computes.
-        self._sent = {key: Feedback(codec, size) for key, size in sizes.items() if size}
-        for (cell, other), size in sizes.items():
-            if other == rank:
+        self._encoders = {key: ErrorFeedback(codec, size) for key, size in sizes.items() if size}
+        for (sub_bucket, peer), size in sizes.items():
+            if peer == rank:
                 continue
-            self._come[other, cell] = torch.zeros(codec.size_bytes(size), dtype=torch.uint8)
-            if own := sizes[cell, rank]:
-                self._inbox[other, cell, 0] = torch.zeros(codec.size_bytes(own), dtype=torch.uint8)
-        most = max((sizes[cell, rank] for cell in self._coded), default=0)
-        self._decoded = {other: torch.zeros(most) for other in self._others}
-        self._unused = torch.zeros(max(sizes.values(), default=0))
+            self._received_averages[peer, sub_bucket] = torch.zeros(codec.encoded_size_bytes(size), dtype=torch.uint8)
+            if local_size := sizes[sub_bucket, rank]:
+                self._received_gradients[peer, sub_bucket, 0] = torch.zeros(
+                    codec.encoded_size_bytes(local_size), dtype=torch.uint8
+                )
+        max_size = max((sizes[sub_bucket, rank] for sub_bucket in self._compressed_sub_buckets), default=0)
+        self._decoded_gradients = {peer: torch.zeros(max_size) for peer in self._peer_ranks}
+        self._scratch = torch.zeros(max(sizes.values(), default=0))
 
-    def part(self, cell: int, reducer: int, number: int) -> memoryview:
-        feedback = self._sent.get((cell, reducer))
+    def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
+        feedback = self._encoders.get((sub_bucket, reducer))
         if feedback is None:
-            return super().part(cell, reducer, number)
-        if feedback.number == number:
+            return super().gradient_payload(sub_bucket, reducer, step)
+        if feedback.encoded_step == step:
             self._flush()  # blocks until the earlier gradient has arrived: its buffer is overwritten now
-        gradient = self.share(self._own, cell, reducer)
-        feedback.encode(gradient, number, self._unused[: len(gradient)])
-        return as_bytes(feedback.data)
+        gradient = self.shard_view(self._local_gradients, sub_bucket, reducer)
+        feedback.encode(gradient, step, self._scratch[: len(gradient)])
+        return as_bytes(feedback.encoded)
 
-    def average(self, cell: int, number: int) -> memoryview:
-        feedback = self._sent.get((cell, self._rank))
+    def average_payload(self, sub_bucket: int, step: int) -> memoryview:
+        feedback = self._encoders.get((sub_bucket, self._rank))
         if feedback is None:
-            return super().average(cell, number)
-        total = self.total(cell)
-        feedback.encode(total, number, total)
-        return as_bytes(feedback.data)
+            return super().average_payload(sub_bucket, step)
+        average = self.local_average(sub_bucket)
+        feedback.encode(average, step, average)
+        return as_bytes(feedback.encoded)
 
-    def came(self, sender: int, cell: int) -> None:
-        if cell in self._coded:
-            self._codec.decode(self._come[sender, cell], self.share(self.averages, cell, sender))
+    def on_average_received(self, sender: int, sub_bucket: int) -> None:
+        if sub_bucket in self._compressed_sub_buckets:
+            self._codec.decode(
+                self._received_averages[sender, sub_bucket], self.shard_view(self.averages, sub_bucket, sender)
+            )
 
-    def gradients(self, cell: int, number: int) -> list[torch.Tensor]:
-        gradients = super().gradients(cell, number)
-        for place, member in enumerate(self._members):
-            if cell in self._coded and member != self._rank:
-                decoded = self._decoded[member][: len(self.total(cell))]
-                self._codec.decode(gradients[place], decoded)
-                gradients[place] = decoded
+    def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
+        gradients = super().gradients_to_average(sub_bucket, step)
+        for index, member in enumerate(self._reducer_ranks):
+            if sub_bucket in self._compressed_sub_buckets and member != self._rank:
+                decoded = self._decoded_gradients[member][: len(self.local_average(sub_bucket))]
+                self._codec.decode(gradients[index], decoded)
+                gradients[index] = decoded
         return gradients
 
-    def applied(self, number: int) -> None:
-        for feedback in self._sent.values():
-            feedback.applied(number)
+    def on_step_applied(self, step: int) -> None:
+        for feedback in self._encoders.values():
+            feedback.on_step_applied(step)

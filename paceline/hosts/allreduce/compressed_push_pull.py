@@ -1,9 +1,9 @@
 """Compresses the gradients that a remote worker sends, and the new parameters that it gets back.
 
     gradients + last encoding error --encode--> coordinator or remote server
-    newest parameters - the worker's --encode--> the worker adds the difference
+    latest parameters - the worker's --encode--> the worker adds the difference
 
-Each difference corrects the encoding error of the last one, so the worker's parameters are nearly the newest. At the
+Each difference corrects the encoding error of the last one, so the worker's parameters are nearly the latest. At the
 end of an epoch and at barriers, exact parameters are sent. Only float32 is compressed.
 """
 
@@ -13,94 +13,103 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from paceline.core.params.average import Vectors
+from paceline.core.params.average import FlatVectors
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.gradient_buckets import Bucket
-from paceline.hosts.codecs.codec import Codec, Feedback
+from paceline.hosts.codecs.codec import Codec, ErrorFeedback
 from paceline.network.tensor_inbox import TensorInbox
 
-Sent = tuple[str, torch.Tensor]  # a compressed tensor to send: its name, and its bytes
+NamedPayload = tuple[str, torch.Tensor]  # a compressed tensor to send: its name, and its bytes
 
 
-class _End:
-    """One end of a link with compressed gradients and parameters. ``coming``: name prefix of received tensors."""
+class _BucketCompressor:
+    """One end of a link with compressed gradients and parameters. ``recv_prefix``: name prefix of received tensors."""
 
-    def __init__(self, codec: Codec, some: Sequence[Bucket], name: str, inbox: TensorInbox, coming: str) -> None:
+    def __init__(
+        self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, recv_prefix: str
+    ) -> None:
         self._codec, self._name = codec, name
-        self._buckets = [bucket for bucket in some if vector_dtype(bucket.vector) == torch.float32]
-        self.vectors = {bucket.vector for bucket in self._buckets}
-        self._decoded = torch.zeros(max((bucket.stop - bucket.start for bucket in self._buckets), default=0))
-        self._received = self._make_rooms()
-        for place, room in enumerate(self._received):
-            inbox.expect(f"{coming}/{name}/{place}", room)
+        self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector) == torch.float32]
+        self.compressed_vectors = {bucket.vector for bucket in self._buckets}
+        self._decode_buffer = torch.zeros(max((bucket.stop - bucket.start for bucket in self._buckets), default=0))
+        self._recv_buffers = self._allocate_buffers()
+        for index, buffer in enumerate(self._recv_buffers):
+            inbox.register_destination(f"{recv_prefix}/{name}/{index}", buffer)
 
-    def _make_rooms(self) -> list[torch.Tensor]:
-        sizes = [self._codec.size_bytes(bucket.stop - bucket.start) for bucket in self._buckets]
+    def _allocate_buffers(self) -> list[torch.Tensor]:
+        sizes = [self._codec.encoded_size_bytes(bucket.stop - bucket.start) for bucket in self._buckets]
         return [torch.zeros(size, dtype=torch.uint8) for size in sizes]
 
-    def _each(self, vectors: Vectors) -> Iterator[tuple[int, torch.Tensor]]:
-        for place, bucket in enumerate(self._buckets):
-            yield place, vectors[bucket.vector][bucket.start : bucket.stop]
+    def _iter_bucket_views(self, vectors: FlatVectors) -> Iterator[tuple[int, torch.Tensor]]:
+        for index, bucket in enumerate(self._buckets):
+            yield index, vectors[bucket.vector][bucket.start : bucket.stop]
 
 
-class WorkerCompressor(_End):
+class WorkerCompressor(_BucketCompressor):
     """Compresses a worker's gradients, and decodes its new parameters. ``flush()`` waits until data has arrived."""
 
     def __init__(
-        self, codec: Codec, some: Sequence[Bucket], name: str, inbox: TensorInbox, flush: Callable[[], None]
+        self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, flush: Callable[[], None]
     ) -> None:
-        super().__init__(codec, some, name, inbox, "difference")
+        super().__init__(codec, buckets, name, inbox, "difference")
         self._flush, self._step = flush, 1
-        self._sent = [Feedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
+        self._encoders = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
 
-    def gradients(self, some: Sequence[Bucket], vectors: Vectors) -> Iterator[Sent]:
-        for place, gradient in self._each(vectors):
-            bucket, feedback = self._buckets[place], self._sent[place]
-            if not any(one.vector == bucket.vector and one.start <= bucket.start < one.stop for one in some):
+    def encode_gradients(self, buckets: Sequence[Bucket], vectors: FlatVectors) -> Iterator[NamedPayload]:
+        for index, gradient in self._iter_bucket_views(vectors):
+            bucket, feedback = self._buckets[index], self._encoders[index]
+            if not any(
+                requested.vector == bucket.vector and requested.start <= bucket.start < requested.stop
+                for requested in buckets
+            ):
                 continue
-            if feedback.number == self._step:
+            if feedback.encoded_step == self._step:
                 self._flush()  # blocks until the earlier gradient has arrived: its buffer is overwritten now
-            feedback.encode(gradient, self._step, self._decoded[: len(gradient)])
-            yield f"coded/{self._name}/{place}", feedback.data
+            feedback.encode(gradient, self._step, self._decode_buffer[: len(gradient)])
+            yield f"coded/{self._name}/{index}", feedback.encoded
 
-    def end_coded_step(self, *, counted: bool) -> None:
-        """Ends an optimizer step. ``counted``: True if the step used this worker's gradient."""
-        for feedback in self._sent if counted else ():
-            feedback.applied(self._step)
+    def end_step(self, *, applied: bool) -> None:
+        """Ends an optimizer step. ``applied``: True if the step used this worker's gradient."""
+        for feedback in self._encoders if applied else ():
+            feedback.on_step_applied(self._step)
         self._step += 1
 
-    def add_differences(self, parameters: Vectors) -> None:
-        for place, values in self._each(parameters):
-            decoded = self._decoded[: len(values)]
-            self._codec.decode(self._received[place], decoded)
+    def apply_parameter_deltas(self, parameters: FlatVectors) -> None:
+        for index, values in self._iter_bucket_views(parameters):
+            decoded = self._decode_buffer[: len(values)]
+            self._codec.decode(self._recv_buffers[index], decoded)
             values.add_(decoded)
 
 
-class CoordinatorCompressor(_End):
-    """Decodes a worker's gradients. Compresses the difference between the newest parameters and the worker's."""
+class CoordinatorCompressor(_BucketCompressor):
+    """Decodes a worker's gradients. Compresses the difference between the latest parameters and the worker's."""
 
-    def __init__(self, codec: Codec, some: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
-        super().__init__(codec, some, name, inbox, "coded")
-        self._sent, self._left_out = self._make_rooms(), torch.zeros_like(self._decoded)
-        # The negated parameters of the worker: adding them to the newest parameters gives the difference to send.
-        self._had = [torch.zeros(bucket.stop - bucket.start) for bucket in self._buckets]
-        self.knows = False  # True once this process knows the worker's parameters
+    def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
+        super().__init__(codec, buckets, name, inbox, "coded")
+        self._send_buffers, self._residual = self._allocate_buffers(), torch.zeros_like(self._decode_buffer)
+        # The negated parameters of the worker: adding them to the latest parameters gives the difference to send.
+        self._negated_worker_params = [torch.zeros(bucket.stop - bucket.start) for bucket in self._buckets]
+        self.has_worker_params = False  # True once this process knows the worker's parameters
 
-    def take_gradients(self, vectors: Vectors) -> None:
-        for place, gradient in self._each(vectors):
-            self._codec.decode(self._received[place], gradient)
+    def decode_gradients(self, vectors: FlatVectors) -> None:
+        for index, gradient in self._iter_bucket_views(vectors):
+            self._codec.decode(self._recv_buffers[index], gradient)
 
-    def has(self, newest: Vectors) -> None:
+    def record_worker_params(self, latest: FlatVectors) -> None:
         """Records that the worker has exactly these parameters."""
-        self.knows = True
-        for place, values in self._each(newest):
-            torch.neg(values, out=self._had[place])
+        self.has_worker_params = True
+        for index, values in self._iter_bucket_views(latest):
+            torch.neg(values, out=self._negated_worker_params[index])
 
-    def differences(self, newest: Vectors) -> Iterator[Sent]:
-        """Yields the compressed difference of each bucket: newest parameters minus the worker's. The caller must send
+    def encode_parameter_deltas(self, latest: FlatVectors) -> Iterator[NamedPayload]:
+        """Yields the compressed difference of each bucket: latest parameters minus the worker's. The caller must send
         every one."""
-        for place, values in self._each(newest):
-            had, decoded, left_out = self._had[place], self._decoded[: len(values)], self._left_out[: len(values)]
-            self._codec.encode_rest(values, had, left_out, decoded, self._sent[place])
-            had.sub_(decoded)
-            yield f"difference/{self._name}/{place}", self._sent[place]
+        for index, values in self._iter_bucket_views(latest):
+            negated_params, decoded, residual = (
+                self._negated_worker_params[index],
+                self._decode_buffer[: len(values)],
+                self._residual[: len(values)],
+            )
+            self._codec.encode_with_residual(values, negated_params, residual, decoded, self._send_buffers[index])
+            negated_params.sub_(decoded)
+            yield f"difference/{self._name}/{index}", self._send_buffers[index]

@@ -13,17 +13,17 @@ from dataclasses import dataclass
 
 import torch
 
-from paceline.core.params.average import Vectors
+from paceline.core.params.average import FlatVectors
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.network.tensor_bytes import as_bytes
 from paceline.protocol.hosts import reduce_scatter
 
-SHARE_BYTES = 3 * 2**19  # the most bytes of gradients that one worker averages at once
+MAX_SHARD_BYTES = 3 * 2**19  # the most bytes of gradients that one worker averages at once
 
 
 @dataclass(frozen=True)
-class Cell:
+class SubBucket:
     """A chunk of gradients: values ``[start, stop)`` of a flat vector. Each host averages one shard of the chunk."""
 
     vector: str
@@ -31,87 +31,110 @@ class Cell:
     stop: int
 
 
-class GradientParts:
+class DenseReduceBuffers:
     """Buffers for the dense gradients and averages that worker ``rank`` sends and receives in the all-reduce.
 
-    ``members``: one rank of each host. ``is_for_all``: each host averages all values, not only a shard.
+    ``reducer_ranks``: one rank of each host. ``use_all_gather``: each host averages all values, not only a shard.
     """
 
     def __init__(
-        self, rank: int, members: Sequence[int], buckets: Sequence[Bucket], averages: Vectors, *, is_for_all: bool
+        self,
+        rank: int,
+        reducer_ranks: Sequence[int],
+        buckets: Sequence[Bucket],
+        averages: FlatVectors,
+        *,
+        use_all_gather: bool,
     ) -> None:
-        self._rank, self._members, self.averages, self._is_for_all = rank, list(members), averages, is_for_all
-        self._others = [member for member in members if member != rank]
-        self._own: Vectors = averages  # this host's gradients; a placeholder until ``use`` is called
-        self.cells, self.of = _cut(buckets, len(members))  # ``of[bucket]``: indices of its chunks in ``cells``
-        self.owned = [cell for cell in range(len(self.cells)) if len(self.total(cell))]
-        self._inbox = {  # received gradients, by sender, chunk and buffer (0 or 1)
-            (other, cell, half): torch.zeros_like(self.total(cell))
-            for other in self._others
-            for cell in self.owned
-            for half in range(1 + is_for_all)
+        self._rank, self._reducer_ranks, self.averages, self._use_all_gather = (
+            rank,
+            list(reducer_ranks),
+            averages,
+            use_all_gather,
+        )
+        self._peer_ranks = [member for member in reducer_ranks if member != rank]
+        # This host's gradients; a placeholder until ``bind_gradients`` is called.
+        self._local_gradients: FlatVectors = averages
+        self.sub_buckets, self.sub_buckets_by_bucket = _split_buckets(buckets, len(reducer_ranks))
+        self.owned_sub_buckets = [
+            sub_bucket for sub_bucket in range(len(self.sub_buckets)) if len(self.local_average(sub_bucket))
+        ]
+        self._received_gradients = {  # received gradients, by sender, chunk and buffer (0 or 1)
+            (peer, sub_bucket, parity): torch.zeros_like(self.local_average(sub_bucket))
+            for peer in self._peer_ranks
+            for sub_bucket in self.owned_sub_buckets
+            for parity in range(1 + use_all_gather)
         }
-        self._come = {  # memory for the averages of other hosts, by sender and gradient chunk
-            (other, cell): self.share(averages, cell, other)
-            for other in (() if is_for_all else self._others)
-            for cell in range(len(self.cells))
+        self._received_averages = {  # memory for the averages of other hosts, by sender and gradient chunk
+            (peer, sub_bucket): self.shard_view(averages, sub_bucket, peer)
+            for peer in (() if use_all_gather else self._peer_ranks)
+            for sub_bucket in range(len(self.sub_buckets))
         }
 
-    def use(self, own: Vectors) -> None:
-        self._own = own
+    def bind_gradients(self, local_gradients: FlatVectors) -> None:
+        self._local_gradients = local_gradients
 
-    def share(self, vectors: Vectors, cell: int, reducer: int) -> torch.Tensor:
-        """Returns the shard of gradient chunk ``cell`` that worker ``reducer`` averages. It may be empty."""
-        where = self.cells[cell]
-        start, stop = where.start, where.stop
-        if not self._is_for_all:
-            start, stop = reduce_scatter.share(start, stop, self._members.index(reducer), len(self._members))
-        return vectors[where.vector][start:stop]
+    def shard_view(self, vectors: FlatVectors, sub_bucket: int, reducer: int) -> torch.Tensor:
+        """Returns the shard of gradient chunk ``sub_bucket`` that worker ``reducer`` averages. It may be empty."""
+        span = self.sub_buckets[sub_bucket]
+        start, stop = span.start, span.stop
+        if not self._use_all_gather:
+            start, stop = reduce_scatter.shard_range(
+                start, stop, self._reducer_ranks.index(reducer), len(self._reducer_ranks)
+            )
+        return vectors[span.vector][start:stop]
 
-    def total(self, cell: int) -> torch.Tensor:
+    def local_average(self, sub_bucket: int) -> torch.Tensor:
         """Returns the memory for the average that this worker computes."""
-        return self.share(self.averages, cell, self._rank)
+        return self.shard_view(self.averages, sub_bucket, self._rank)
 
-    def _half(self, number: int) -> int:
+    def _buffer_parity(self, step: int) -> int:
         """Returns which receive buffer a step uses. Two buffers alternate if the next gradients may come early."""
-        return number % 2 if self._is_for_all else 0
+        return step % 2 if self._use_all_gather else 0
 
-    def part(self, cell: int, reducer: int, number: int) -> memoryview:
+    def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
         """Returns this host's gradient for the values that worker ``reducer`` averages."""
-        return as_bytes(self.share(self._own, cell, reducer))
+        return as_bytes(self.shard_view(self._local_gradients, sub_bucket, reducer))
 
-    def average(self, cell: int, number: int) -> memoryview:
-        """Returns the average that this worker has computed for gradient chunk ``cell``, as bytes to send."""
-        return as_bytes(self.total(cell))
+    def average_payload(self, sub_bucket: int, step: int) -> memoryview:
+        """Returns the average that this worker has computed for gradient chunk ``sub_bucket``, as bytes to send."""
+        return as_bytes(self.local_average(sub_bucket))
 
-    def place_part(self, sender: int, cell: int, number: int) -> memoryview | None:
+    def gradient_recv_buffer(self, sender: int, sub_bucket: int, step: int) -> memoryview | None:
         """Returns the memory for another host's gradients, or None if the message is invalid."""
-        room = self._inbox.get((sender, cell, self._half(number)))
-        return None if room is None else as_bytes(room)
+        buffer = self._received_gradients.get((sender, sub_bucket, self._buffer_parity(step)))
+        return None if buffer is None else as_bytes(buffer)
 
-    def place_average(self, sender: int, cell: int) -> memoryview | None:
-        room = self._come.get((sender, cell))
-        return None if room is None else as_bytes(room)
+    def average_recv_buffer(self, sender: int, sub_bucket: int) -> memoryview | None:
+        buffer = self._received_averages.get((sender, sub_bucket))
+        return None if buffer is None else as_bytes(buffer)
 
-    def came(self, sender: int, cell: int) -> None:
+    def on_average_received(self, sender: int, sub_bucket: int) -> None:
         """Called when another host's average of a gradient chunk has arrived. A compressing subclass decodes it."""
 
-    def gradients(self, cell: int, number: int) -> list[torch.Tensor]:
+    def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
         """Returns all hosts' gradients for the values that this worker averages."""
-        own, half = self.share(self._own, cell, self._rank), self._half(number)
-        return [own if member == self._rank else self._inbox[member, cell, half] for member in self._members]
+        local_gradients, parity = (
+            self.shard_view(self._local_gradients, sub_bucket, self._rank),
+            self._buffer_parity(step),
+        )
+        return [
+            local_gradients if member == self._rank else self._received_gradients[member, sub_bucket, parity]
+            for member in self._reducer_ranks
+        ]
 
-    def applied(self, number: int) -> None:
-        """Called after optimizer step ``number``, which has used the averages. Only codecs need this."""
+    def on_step_applied(self, step: int) -> None:
+        """Called after optimizer step ``step``, which has used the averages. Only codecs need this."""
 
 
-def _cut(buckets: Sequence[Bucket], count: int) -> tuple[list[Cell], list[list[int]]]:
-    """Splits buckets into chunks for ``count`` hosts. Returns the chunks, and the indices of each bucket's chunks."""
-    cells: list[Cell] = []
-    of: list[list[int]] = []
+def _split_buckets(buckets: Sequence[Bucket], num_hosts: int) -> tuple[list[SubBucket], list[list[int]]]:
+    """Splits buckets into chunks for ``num_hosts`` hosts. Returns the chunks, and the indices of each bucket's
+    chunks."""
+    sub_buckets: list[SubBucket] = []
+    by_bucket: list[list[int]] = []
     for bucket in buckets:
-        most = count * SHARE_BYTES // vector_dtype(bucket.vector).itemsize
-        cuts = reduce_scatter.cut(bucket.start, bucket.stop, most)
-        of.append(list(range(len(cells), len(cells) + len(cuts))))
-        cells += [Cell(bucket.vector, start, stop) for start, stop in cuts]
-    return cells, of
+        max_size = num_hosts * MAX_SHARD_BYTES // vector_dtype(bucket.vector).itemsize
+        ranges = reduce_scatter.split_range(bucket.start, bucket.stop, max_size)
+        by_bucket.append(list(range(len(sub_buckets), len(sub_buckets) + len(ranges))))
+        sub_buckets += [SubBucket(bucket.vector, start, stop) for start, stop in ranges]
+    return sub_buckets, by_bucket

@@ -9,105 +9,117 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 
-from paceline.core.exchange.replica import PrivateGradient
+from paceline.core.exchange.replica import PrivateGradientBuffer
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.params.average import SlotGradient, Vectors
+from paceline.core.params.average import FlatVectors, SlotGradient
 from paceline.core.params.flat_layout import FlatLayout
-from paceline.core.params.sparse_gradients import SharedSparseGradient
+from paceline.core.params.sparse_gradients import EncodedSparseGradient
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.bucket_publisher import Ready
+from paceline.hosts.allreduce.bucket_publisher import ReadyBucketPublisher
 from paceline.hosts.allreduce.gradient_buckets import Bucket
-from paceline.hosts.allreduce.send_buffer import SendBuffer
-from paceline.hosts.allreduce.sparse_allgather import averaged_of, rows_of
+from paceline.hosts.allreduce.send_buffer import AveragingSender
+from paceline.hosts.allreduce.sparse_allgather import average_sparse_gradients, read_sparse_gradient
 from paceline.network.link import Link
 
 
-class HostAverage(SendBuffer):
-    """Averages the gradients of ``workers``, all of one host. Then ``reducers`` averages the result with other hosts.
+class HierarchicalAllReduce(AveragingSender):
+    """Averages the gradients of ``workers``, all of one host. Then ``inter_host_allreduce`` averages the result with
+    other hosts.
 
-    ``link``: the link to the coordinator; averaging stops when the link ends. ``apart``: private memory with the first
-    worker's gradient; None if that gradient is in shared memory.
+    ``link``: the link to the coordinator; averaging stops when the link ends. ``private_gradient``: private memory with
+    the first worker's gradient; None if that gradient is in shared memory.
     """
 
     def __init__(
         self,
         memory: OptimizerMemory,
-        table: FlatLayout,
+        layout: FlatLayout,
         all_buckets: Sequence[Bucket],
         workers: Sequence[int],
         link: Link,
-        number: int,
-        ready: Ready,
-        reducers: AllReduce,
-        apart: PrivateGradient | None,
+        step: int,
+        publisher: ReadyBucketPublisher,
+        inter_host_allreduce: AllReduce,
+        private_gradient: PrivateGradientBuffer | None,
     ) -> None:
-        self._reducers, self._apart, self._lead, self._table = reducers, apart, workers[0], table
-        self._averaged_rows: dict[int, SharedSparseGradient] = {}
+        self._inter_host_allreduce, self._private_gradient, self._local_root, self._layout = (
+            inter_host_allreduce,
+            private_gradient,
+            workers[0],
+            layout,
+        )
+        self._averaged_rows: dict[int, EncodedSparseGradient] = {}
         # The last step in which buckets went to the all-reduce between hosts, and the indices of these buckets.
-        self._given: tuple[int, set[int]] = (0, set())
-        self._current = -1  # the number of the current step
-        super().__init__(memory, table, all_buckets, workers, "", link, number, ready)
-        self.workers = reducers.workers
+        self._submitted_buckets: tuple[int, set[int]] = (0, set())
+        self._current_step = -1
+        super().__init__(memory, layout, all_buckets, workers, "", link, step, publisher)
+        self.workers = inter_host_allreduce.workers
 
     @property
-    def is_on(self) -> bool:
-        return self._reducers.is_on
+    def is_enabled(self) -> bool:
+        return self._inter_host_allreduce.is_enabled
 
     @property
     def has_ended(self) -> bool:
-        return self._reducers.has_ended
+        return self._inter_host_allreduce.has_ended
 
     @property
-    def vectors(self) -> Vectors:
-        return self._sent
+    def dense_averages(self) -> FlatVectors:
+        return self._sent_averages
 
-    def rows(self, param: int) -> SharedSparseGradient:
+    def sparse_average(self, param: int) -> EncodedSparseGradient:
         return self._averaged_rows[param]
 
-    def begin_average(self, number: int, *, is_on: bool) -> None:
-        self._reducers.begin_average(number, is_on=is_on)
-        self._current = number
-        super().begin_average(number, is_on=is_on)
+    def start_average(self, step: int, *, is_enabled: bool) -> None:
+        self._inter_host_allreduce.start_average(step, is_enabled=is_enabled)
+        self._current_step = step
+        super().start_average(step, is_enabled=is_enabled)
 
-    def finish_average(self, number: int, weights: Mapping[int, float]) -> bool:
+    def finish_average(self, step: int, weights: Mapping[int, float]) -> bool:
         """Finishes this host's average, then waits for the average of all hosts. Returns False if this fails."""
         if not weights:
             return False
-        own = {worker: weights[worker] for worker in self._sources}
-        super().finish_average(number, own)
-        total = sum(own.values())
-        shares = [weight / total for weight in own.values()]
-        for param, entry in enumerate(self._table.entries):
-            if entry.row:
-                sources = [rows_of(self._pushed_by(worker), param, entry) for worker in own]
-                self._averaged_rows[param] = SharedSparseGradient.of(averaged_of(sources, shares, entry))
-        self._reducers.reduce((), is_all=True)
-        return self._reducers.finish_average(number, weights)
+        local_weights = {worker: weights[worker] for worker in self._source_ranks}
+        super().finish_average(step, local_weights)
+        total = sum(local_weights.values())
+        coefs = [weight / total for weight in local_weights.values()]
+        for param, entry in enumerate(self._layout.entries):
+            if entry.sparse_row_length:
+                sources = [read_sparse_gradient(self._gradient_slot(worker), param, entry) for worker in local_weights]
+                self._averaged_rows[param] = EncodedSparseGradient.from_gradient(
+                    average_sparse_gradients(sources, coefs, entry)
+                )
+        self._inter_host_allreduce.reduce_buckets((), is_final=True)
+        return self._inter_host_allreduce.finish_average(step, weights)
 
-    def off(self) -> None:
-        self._reducers.off()
+    def cancel_step(self) -> None:
+        self._inter_host_allreduce.cancel_step()
 
     def stop(self) -> None:
         super().stop()
-        self._reducers.stop()
+        self._inter_host_allreduce.stop()
 
-    def _pushed_by(self, worker: int) -> SlotGradient:
-        return self._memory.slots[worker] if self._apart is None or worker != self._lead else self._apart
+    def _gradient_slot(self, worker: int) -> SlotGradient:
+        return (
+            self._memory.worker_slots[worker]
+            if self._private_gradient is None or worker != self._local_root
+            else self._private_gradient
+        )
 
-    def _gradient(self, worker: int) -> Mapping[str, torch.Tensor]:
-        return self._pushed_by(worker).gradient
+    def _worker_gradients(self, worker: int) -> Mapping[str, torch.Tensor]:
+        return self._gradient_slot(worker).gradient
 
-    def _is_due(self, number: int, place: int) -> bool:
-        return self._given[0] != number or place not in self._given[1]
+    def _must_send_bucket(self, step: int, bucket_index: int) -> bool:
+        return self._submitted_buckets[0] != step or bucket_index not in self._submitted_buckets[1]
 
-    def _cut(self, place: int) -> Iterator[tuple[int, int]]:
-        bucket = self._buckets[place]
+    def _bucket_slices(self, bucket_index: int) -> Iterator[tuple[int, int]]:
+        bucket = self._buckets[bucket_index]
         yield bucket.start, bucket.stop
 
-    def _send(self, number: int, place: int, start: int, stop: int) -> None:
-        if self._current != number:
+    def _send_slice(self, step: int, bucket_index: int, start: int, stop: int) -> None:
+        if self._current_step != step:
             return  # the all-reduce of this step has not begun; ``finish_average`` sends this bucket later
-        if self._given[0] != number:
-            self._given = number, set()
-        self._given[1].add(place)
-        self._reducers.reduce([place])
+        if self._submitted_buckets[0] != step:
+            self._submitted_buckets = step, set()
+        self._submitted_buckets[1].add(bucket_index)
+        self._inter_host_allreduce.reduce_buckets([bucket_index])

@@ -16,214 +16,244 @@ import torch
 from torch import optim
 
 from paceline.core.exchange.shard_updater import ShardUpdater
-from paceline.core.exchange.shards import Shards, counting
+from paceline.core.exchange.shards import ShardCache, effective_weights
 from paceline.core.memory.optimizer_layout import OptimizerSpec
-from paceline.core.memory.optimizer_memory import OptimizerMemory, by_place, size_bytes
-from paceline.core.memory.worker_slot import Slot
+from paceline.core.memory.optimizer_memory import OptimizerMemory, per_worker_regions, size_bytes
+from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.core.params import compiled
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.multi_host_push import by_host
+from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol.hosts import host_aggregation_rules, mirror_messages
 from paceline.system import segment
 
-_LOOK_S = 2.0  # how often a waiting worker asks the coordinator whether the other workers of its host are alive
-AVERAGES = 0  # rank of the worker whose gradient buffer receives the average of all hosts
+# How often a waiting worker asks the coordinator whether the other workers of its host are alive.
+_POLL_INTERVAL_S = 2.0
+AVERAGE_SLOT = 0  # rank of the worker whose gradient buffer receives the average of all hosts
 
 
-class Broken(Exception):
+class MirrorBrokenError(Exception):
     """This host's copy of the parameters cannot apply the step: a worker has ended, or averaging has failed."""
 
 
-class Undecided(Exception):
+class CallPendingError(Exception):
     """Raised if a worker cannot ask the coordinator which workers are alive, because another call is pending."""
 
 
-def arithmetic() -> str:
+def arithmetic_fingerprint() -> str:
     """Describes this host's CPU and torch. Processes with equal descriptions compute the same bits."""
-    rows = "torch's" if compiled.native is None else "compiled"
-    return f"{torch.backends.cpu.get_cpu_capability()}, torch {torch.__version__}, rows {rows}"
+    sparse_kernels = "torch's" if compiled.c_library is None else "compiled"
+    return f"{torch.backends.cpu.get_cpu_capability()}, torch {torch.__version__}, rows {sparse_kernels}"
 
 
-def expect_values(
+def register_state_destinations(
     inbox: TensorInbox,
-    index: int,
+    optimizer_index: int,
     memory: OptimizerMemory,
-    table: FlatLayout,
-    on_piece: Callable[[], None] | None = None,
+    layout: FlatLayout,
+    on_fragment: Callable[[], None] | None = None,
 ) -> None:
-    """Makes the parameters and state of optimizer ``index`` arrive directly in ``memory``."""
-    for vector in table.sizes:
-        inbox.expect(f"parameters/{index}/{vector}", memory.params[vector], on_piece)
-    inbox.expect(f"state/{index}", memory.state_bytes(), on_piece)
+    """Makes the parameters and state of optimizer ``optimizer_index`` arrive directly in ``memory``."""
+    for vector in layout.vector_sizes:
+        inbox.register_destination(f"parameters/{optimizer_index}/{vector}", memory.params[vector], on_fragment)
+    inbox.register_destination(f"state/{optimizer_index}", memory.state_bytes(), on_fragment)
 
 
-def sources_of(
-    slots: Sequence[Slot], number: int, contributors: Sequence[int]
+def describe_contributors(
+    slots: Sequence[WorkerSlot], step: int, contributors: Sequence[int]
 ) -> list[tuple[int, float, float, bytes]]:
-    weights = [slots[worker].weight(number) for worker in contributors]
+    weights = [slots[worker].averaging_weight(step) for worker in contributors]
     return [
-        (worker, weight, slots[worker].factor(number), b"" if share is None else bytes(slots[worker].mask))
-        for worker, weight, share in zip(contributors, weights, counting(weights), strict=True)
+        (worker, weight, slots[worker].clip_coef(step), b"" if coef is None else bytes(slots[worker].gradient_mask))
+        for worker, weight, coef in zip(contributors, weights, effective_weights(weights), strict=True)
     ]
 
 
-def note(memory: OptimizerMemory, told: mirror_messages.ApplyStep) -> None:
+def write_step_metadata(memory: OptimizerMemory, command: mirror_messages.ApplyStep) -> None:
     """Copies a step's averaging coefficients, clipping factors, gradient masks and hyper-parameters to ``memory``."""
-    memory.loads[0] = told.loads
-    for worker, weight, factor, mask in told.sources:
-        slot = memory.slots[worker]
-        slot.write_weight(told.number, weight)
-        slot.write_factor(told.number, factor)
+    memory.num_checkpoint_loads[0] = command.num_loads
+    for worker, weight, clip_coef, mask in command.contributors:
+        slot = memory.worker_slots[worker]
+        slot.write_weight(command.step, weight)
+        slot.write_clip_coef(command.step, clip_coef)
         if mask:
-            slot.mask[:] = mask
-    if told.settings:
-        memory.slots[told.sources[0][0]].write_settings(told.settings)
+            slot.gradient_mask[:] = mask
+    if command.hyperparameters:
+        memory.worker_slots[command.contributors[0][0]].write_hyperparameters(command.hyperparameters)
 
 
 class Mirror:
-    """A copy of optimizer ``index`` and its parameters, for worker ``rank``. Applies the same steps as the coordinator.
-    ``reducers``: averages the gradients of all hosts; None if the coordinator sends the gradients."""
-
-    def __init__(
-        self, spec: OptimizerSpec, index: int, rank: int, memory: OptimizerMemory, reducers: AllReduce | None = None
-    ) -> None:
-        self.memory, self._spec, self._index, self._rank, self._reducers = memory, spec, index, rank, reducers
-        self._stepper: ShardUpdater | None = None
-        self.members: tuple[int, ...] = (rank,)  # the workers that update this copy
-
-    @property
-    def whole_step(self) -> int | None:
-        """The number of the last step that this copy of the parameters and optimizer state has completely applied.
-
-        None during a step. Also None once the coordinator begins to overwrite the copy, until the next step is applied.
-        """
-        held = {self.memory.held[member] for member in self.members}
-        return held.pop() - 1 if len(held) == 1 and held != {0} else None
-
-    def _begin_change(self) -> None:
-        self.memory.held[self._rank] = 0
-
-    def expect(self, inbox: TensorInbox) -> None:
-        """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""
-        table, memory, index = self._spec.table, self.memory, self._index
-        expect_values(inbox, index, memory, table, self._begin_change)
-        for worker, slot in enumerate(memory.slots):
-            if worker == self._rank:
-                continue
-            for vector in table.dense_sizes:
-                inbox.expect(f"push/{index}/{worker}/{vector}", slot.gradient[vector])
-            for param, area in slot.rows.items():
-                entry = table.entries[param]
-                values = slot.gradient[entry.vector][entry.offset : entry.offset + entry.size]
-                inbox.expect(f"push/{index}/{worker}/count/{param}", area[:1])
-                inbox.register_buffer(f"push/{index}/{worker}/numbers/{param}", area[1:])
-                inbox.register_buffer(f"push/{index}/{worker}/values/{param}", values)
-
-    def follow(self, told: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
-        """Applies the optimizer step that ``told`` describes. Its gradients have arrived before. Raises Broken."""
-        self._receive(told)
-        self._step(told, optimizer, 0, 1)
-
-    def _receive(self, told: mirror_messages.ApplyStep) -> None:
-        """Records in ``memory`` how the step averages the workers' gradients.
-
-        If the hosts all-reduce their gradients, first waits for the average. Raises Broken if it does not arrive.
-        """
-        weights = {worker: weight for worker, weight, *_ in told.sources}
-        if self._reducers is not None and not self._reducers.finish_average(told.number, weights):
-            self._reducers.stop()
-            raise Broken
-        note(self.memory, told)
-        for worker in weights:
-            slot = self._slot_of(worker) if self._reducers is None else AVERAGES
-            self.memory.slots[worker].write_lies_in(told.number, slot)
-
-    def _slot_of(self, worker: int) -> int | None:
-        """Returns the rank whose buffer holds the average with ``worker``'s gradient; None if it was not averaged."""
-        return None
-
-    def _step(self, told: mirror_messages.ApplyStep, optimizer: optim.Optimizer, share: int, shares: int) -> None:
-        if self._stepper is None:
-            shards = Shards(self._spec, self.memory, type(optimizer), vars(optimizer))
-            # ``saves=False`` keeps no undo log, since this copy of the parameters is discarded after a crash.
-            self._stepper = ShardUpdater(shards, self.memory, saves=False, sources=by_host)
-        contributors = tuple(source[0] for source in told.sources)
-        self._begin_change()
-        self._stepper.update_share(told.number, contributors, share, shares)
-        self.memory.held[self._rank] = 1 + told.number
-
-
-class HostMirror(Mirror):
-    """A copy of the parameters that all workers of a host (``members``) share. Each worker updates a part of the copy.
-    ``others``: rank of the worker whose gradient buffer receives the other hosts' average. ``is_whole()`` asks the
-    coordinator whether all members are alive and still use the copy."""
+    """A copy of optimizer ``optimizer_index`` and its parameters, for worker ``rank``. Applies the same steps as the
+    coordinator. ``allreduce``: averages the gradients of all hosts; None if the coordinator sends the gradients."""
 
     def __init__(
         self,
         spec: OptimizerSpec,
-        index: int,
+        optimizer_index: int,
+        rank: int,
+        memory: OptimizerMemory,
+        allreduce: AllReduce | None = None,
+    ) -> None:
+        self.memory, self._spec, self._optimizer_index, self._rank, self._allreduce = (
+            memory,
+            spec,
+            optimizer_index,
+            rank,
+            allreduce,
+        )
+        self._shard_updater: ShardUpdater | None = None
+        self.member_ranks: tuple[int, ...] = (rank,)  # the workers that update this copy
+
+    @property
+    def last_complete_step(self) -> int | None:
+        """The number of the last step that this copy of the parameters and optimizer state has completely applied.
+
+        None during a step. Also None once the coordinator begins to overwrite the copy, until the next step is applied.
+        """
+        step_markers = {self.memory.replica_versions[member] for member in self.member_ranks}
+        return step_markers.pop() - 1 if len(step_markers) == 1 and step_markers != {0} else None
+
+    def _mark_inconsistent(self) -> None:
+        self.memory.replica_versions[self._rank] = 0
+
+    def register_destinations(self, inbox: TensorInbox) -> None:
+        """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""
+        layout, memory, optimizer_index = self._spec.param_layout, self.memory, self._optimizer_index
+        register_state_destinations(inbox, optimizer_index, memory, layout, self._mark_inconsistent)
+        for worker, slot in enumerate(memory.worker_slots):
+            if worker == self._rank:
+                continue
+            for vector in layout.dense_vector_sizes:
+                inbox.register_destination(f"push/{optimizer_index}/{worker}/{vector}", slot.gradient[vector])
+            for param, row_buffer in slot.sparse_indices.items():
+                entry = layout.entries[param]
+                values = slot.gradient[entry.vector_name][entry.offset : entry.offset + entry.numel]
+                inbox.register_destination(f"push/{optimizer_index}/{worker}/count/{param}", row_buffer[:1])
+                inbox.register_buffer(f"push/{optimizer_index}/{worker}/numbers/{param}", row_buffer[1:])
+                inbox.register_buffer(f"push/{optimizer_index}/{worker}/values/{param}", values)
+
+    def apply_step(self, command: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
+        """Applies the optimizer step that ``command`` describes. Its gradients have arrived before. Raises
+        MirrorBrokenError."""
+        self._prepare_step(command)
+        self._update_shard(command, optimizer, 0, 1)
+
+    def _prepare_step(self, command: mirror_messages.ApplyStep) -> None:
+        """Records in ``memory`` how the step averages the workers' gradients.
+
+        If the hosts all-reduce their gradients, first waits for the average. Raises MirrorBrokenError if it does not
+        arrive.
+        """
+        weights = {worker: weight for worker, weight, *_ in command.contributors}
+        if self._allreduce is not None and not self._allreduce.finish_average(command.step, weights):
+            self._allreduce.stop()
+            raise MirrorBrokenError
+        write_step_metadata(self.memory, command)
+        for worker in weights:
+            slot = self._average_slot_rank(worker) if self._allreduce is None else AVERAGE_SLOT
+            self.memory.worker_slots[worker].write_aggregator_rank(command.step, slot)
+
+    def _average_slot_rank(self, worker: int) -> int | None:
+        """Returns the rank whose buffer holds the average with ``worker``'s gradient; None if it was not averaged."""
+        return None
+
+    def _update_shard(
+        self, command: mirror_messages.ApplyStep, optimizer: optim.Optimizer, shard: int, num_shards: int
+    ) -> None:
+        if self._shard_updater is None:
+            shards = ShardCache(self._spec, self.memory, type(optimizer), vars(optimizer))
+            # ``saves=False`` keeps no undo log, since this copy of the parameters is discarded after a crash.
+            self._shard_updater = ShardUpdater(shards, self.memory, keeps_undo=False, sources=group_sources_by_host)
+        contributors = tuple(source[0] for source in command.contributors)
+        self._mark_inconsistent()
+        self._shard_updater.average_and_update(command.step, contributors, shard, num_shards)
+        self.memory.replica_versions[self._rank] = 1 + command.step
+
+
+class HostMirror(Mirror):
+    """A copy of the parameters that all workers of a host (``member_ranks``) share. Each worker updates a part of the
+    copy. ``remote_slot_rank``: rank of the worker whose gradient buffer receives the other hosts' average.
+    ``is_host_healthy()`` asks the coordinator whether all members are alive and still use the copy."""
+
+    def __init__(
+        self,
+        spec: OptimizerSpec,
+        optimizer_index: int,
         rank: int,
         memory: OptimizerMemory,
         members: Sequence[int],
-        others: int,
-        is_whole: Callable[[], bool],
-        reducers: AllReduce | None = None,
+        remote_slot_rank: int,
+        is_host_healthy: Callable[[], bool],
+        allreduce: AllReduce | None = None,
     ) -> None:
-        super().__init__(spec, index, rank, memory, reducers)
-        self.members, self._lead, self._others, self._is_whole = tuple(members), members[0], others, is_whole
+        super().__init__(spec, optimizer_index, rank, memory, allreduce)
+        self.member_ranks, self._local_root, self._remote_slot_rank, self._is_host_healthy = (
+            tuple(members),
+            members[0],
+            remote_slot_rank,
+            is_host_healthy,
+        )
 
     @staticmethod
-    def make(spec: OptimizerSpec) -> tuple[int, OptimizerMemory]:
+    def allocate_memory(spec: OptimizerSpec) -> tuple[int, OptimizerMemory]:
         """Allocates shared memory for the parameters of a host. Returns its file descriptor, too. Raises HostError."""
-        size, stripes = size_bytes(spec), by_place(spec)
-        descriptor = segment.create("mirror", size, stripes, spec.workers)
+        size, stripes = size_bytes(spec), per_worker_regions(spec)
+        descriptor = segment.create("mirror", size, stripes, spec.max_workers)
         memory = segment.attach(descriptor)
-        segment.enlarge(memory, segment.in_use(size, stripes, spec.workers))
+        segment.use_huge_pages(memory, segment.reserved_ranges(size, stripes, spec.max_workers))
         return descriptor, OptimizerMemory(memory, spec)
 
     @property
-    def is_lead(self) -> bool:
-        return self._rank == self._lead
+    def is_local_root(self) -> bool:
+        return self._rank == self._local_root
 
-    def follow(self, told: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
+    def apply_step(self, command: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
         """Updates this worker's shard of the parameters, and waits until the host's other workers have updated theirs.
 
-        Raises Broken if the step fails. If it raises Undecided, call it again to continue the step.
+        Raises MirrorBrokenError if the step fails. If it raises CallPendingError, call it again to continue the step.
         """
-        memory, number, lead = self.memory, told.number, self._lead
-        if self.is_lead and memory.pushed[lead] < number:
-            self._receive(told)
-            memory.tell_word(memory.pushed, lead, number)
-        self._await(memory.pushed, lead, number)  # wait until all gradients have arrived
-        if memory.stepped[self._rank] < number:
-            self._step(told, optimizer, self.members.index(self._rank), len(self.members))
-            memory.tell_word(memory.stepped, self._rank, number)
-        for member in self.members:
-            self._await(memory.stepped, member, number)
-        if self.is_lead:
-            memory.tell_word(memory.brought, lead, host_aggregation_rules.version(number, told.loads))
+        memory, step, local_root = self.memory, command.step, self._local_root
+        if self.is_local_root and memory.last_pushed_step[local_root] < step:
+            self._prepare_step(command)
+            memory.write_word_and_wake(memory.last_pushed_step, local_root, step)
+        self._wait_for_counter(memory.last_pushed_step, local_root, step)  # wait until all gradients have arrived
+        if memory.last_applied_step[self._rank] < step:
+            self._update_shard(command, optimizer, self.member_ranks.index(self._rank), len(self.member_ranks))
+            memory.write_word_and_wake(memory.last_applied_step, self._rank, step)
+        for member in self.member_ranks:
+            self._wait_for_counter(memory.last_applied_step, member, step)
+        if self.is_local_root:
+            memory.write_word_and_wake(
+                memory.host_param_version, local_root, host_aggregation_rules.parameter_version(step, command.num_loads)
+            )
 
-    def _slot_of(self, worker: int) -> int | None:
-        return None if worker in self.members else self._others
+    def _average_slot_rank(self, worker: int) -> int | None:
+        return None if worker in self.member_ranks else self._remote_slot_rank
 
-    def fill(self, told: mirror_messages.ParametersSent) -> None:
-        """Waits until this host's copy of the parameters has the coordinator's newest values. Raises Broken."""
-        memory, version = self.memory, host_aggregation_rules.version(told.number, told.loads)
+    def wait_for_parameters(self, announcement: mirror_messages.ParametersSent) -> None:
+        """Waits until this host's copy of the parameters has the coordinator's newest values. Raises
+        MirrorBrokenError."""
+        memory, version = (
+            self.memory,
+            host_aggregation_rules.parameter_version(announcement.step, announcement.num_loads),
+        )
         # Set only this worker's step number: the other workers may already be in a later step.
-        memory.stepped[self._rank] = told.number
-        if told.comes:
-            memory.brought[self._rank] = version
-            memory.wake_word(memory.brought, self._lead)
-        while max(memory.brought[member] for member in self.members) < version:
-            seen = memory.brought[self._lead]
-            memory.await_word(memory.brought, self._lead, seen, _LOOK_S)
-            if max(memory.brought[member] for member in self.members) < version and not self._is_whole():
-                raise Broken
+        memory.last_applied_step[self._rank] = announcement.step
+        if announcement.is_recipient:
+            memory.host_param_version[self._rank] = version
+            memory.wake_word_waiters(memory.host_param_version, self._local_root)
+        while max(memory.host_param_version[member] for member in self.member_ranks) < version:
+            seen = memory.host_param_version[self._local_root]
+            memory.wait_for_word_change(memory.host_param_version, self._local_root, seen, _POLL_INTERVAL_S)
+            if (
+                max(memory.host_param_version[member] for member in self.member_ranks) < version
+                and not self._is_host_healthy()
+            ):
+                raise MirrorBrokenError
 
-    def _await(self, words: memoryview[int], place: int, least: int) -> None:
-        while (seen := words[place]) < least:
-            self.memory.await_word(words, place, seen, _LOOK_S)
-            if words[place] == seen and not self._is_whole():
-                raise Broken
+    def _wait_for_counter(self, counters: memoryview[int], rank: int, min_value: int) -> None:
+        while (seen := counters[rank]) < min_value:
+            self.memory.wait_for_word_change(counters, rank, seen, _POLL_INTERVAL_S)
+            if counters[rank] == seen and not self._is_host_healthy():
+                raise MirrorBrokenError

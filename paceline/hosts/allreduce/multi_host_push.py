@@ -8,49 +8,59 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.core.exchange.gradient_push import GradientPusher, Sources
-from paceline.core.memory.worker_slot import Slot
-from paceline.core.params.average import Average, SlotGradient, shares_of
+from paceline.core.exchange.gradient_push import GradientPusher, GradientSources
+from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.core.params.average import LazyAverage, SlotGradient, normalize_weights
 from paceline.protocol.hosts import host_aggregation_rules
 
 
-def by_host(
-    counted: Sequence[Slot],
+def group_sources_by_host(
+    contributing_slots: Sequence[WorkerSlot],
     weights: Sequence[float],
-    factors: Sequence[float],
-    slots: Sequence[Slot],
-    number: int,
-) -> Sources:
-    """Returns the gradients to average in step ``number``, with their coefficients and clipping factors.
+    clip_coefs: Sequence[float],
+    slots: Sequence[WorkerSlot],
+    step: int,
+) -> GradientSources:
+    """Returns the gradients to average in step ``step``, with their coefficients and clipping factors.
 
     If a host has averaged the gradients of its workers, the average replaces them.
     """
-    # Groups the workers (indices in ``counted``) by the rank whose buffer holds their averaged gradient. The key None
-    # has the workers whose gradients were not averaged.
+    # Groups the workers (indices in ``contributing_slots``) by the rank whose buffer holds their averaged gradient. The
+    # key None has the workers whose gradients were not averaged.
     hosts: dict[int | None, list[int]] = {}
-    for place, slot in enumerate(counted):
-        hosts.setdefault(slot.lies_in(number), []).append(place)
+    for index, slot in enumerate(contributing_slots):
+        hosts.setdefault(slot.aggregator_rank(step), []).append(index)
     if list(hosts) == [None]:
-        return counted, weights, factors
-    sources: list[SlotGradient | Average] = []
+        return contributing_slots, weights, clip_coefs
+    sources: list[SlotGradient | LazyAverage] = []
     totals: list[tuple[float, float]] = []
-    for lies_in, own in hosts.items():
-        shares, factor = shares_of([weights[place] for place in own], [factors[place] for place in own])
-        sources.append(Average([counted[place] for place in own], shares) if lies_in is None else slots[lies_in])
-        totals.append((sum(weights[place] for place in own), factor))
-    return sources, [weight for weight, _ in totals], [factor for _, factor in totals]
+    for holder_rank, indices in hosts.items():
+        coefs, clip_coef = normalize_weights(
+            [weights[index] for index in indices], [clip_coefs[index] for index in indices]
+        )
+        sources.append(
+            LazyAverage([contributing_slots[index] for index in indices], coefs)
+            if holder_rank is None
+            else slots[holder_rank]
+        )
+        totals.append((sum(weights[index] for index in indices), clip_coef))
+    return sources, [weight for weight, _ in totals], [clip_coef for _, clip_coef in totals]
 
 
 class MultiHostPusher(GradientPusher):
-    sources = staticmethod(by_host)
+    gradient_sources = staticmethod(group_sources_by_host)
 
-    def pushed_by(self, worker: int) -> int:
+    def last_pushed_step(self, worker: int) -> int:
         memory = self._memory
-        return host_aggregation_rules.pushed_for(worker, memory.offered, memory.pushed, memory.slots)
+        return host_aggregation_rules.last_pushed_step(
+            worker, memory.ready_for_aggregation, memory.last_pushed_step, memory.worker_slots
+        )
 
-    def asked_by(self, worker: int) -> int:
+    def last_norm_request(self, worker: int) -> int:
         memory = self._memory
-        return host_aggregation_rules.asked_for(worker, memory.offered, memory.asked, memory.slots)
+        return host_aggregation_rules.last_requested_norm(
+            worker, memory.ready_for_aggregation, memory.last_norm_request, memory.worker_slots
+        )
 
-    def is_awaited_by(self, worker: int, number: int) -> bool:
-        return host_aggregation_rules.awaits(worker, self._rank, number, self._memory)
+    def is_blocking_worker(self, worker: int, step: int) -> bool:
+        return host_aggregation_rules.is_waiting_for_rank(worker, self._rank, step, self._memory)

@@ -14,145 +14,157 @@ from functools import partial
 from typing import Any, Protocol
 
 from paceline.errors import HostError
-from paceline.hosts.allreduce.mirror import arithmetic
+from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.topology import Topology
 from paceline.network.connect import connect
-from paceline.network.link import Event, Link, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
-from paceline.network.tensor_inbox import Bundle
+from paceline.network.tensor_inbox import Coalescer
 from paceline.protocol.hosts import reduce_scatter
-from paceline.protocol.hosts.link_session import InvalidMessage, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
 
-_MEET_S = 20.0
-_LOOK_S = 0.01
-_LEAVE_S = 2.0
-_LAST_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
-ROLE = "peer"
-NOT_ONE = "- 0 -"  # published instead of an address by a worker that does not average with other hosts
+_CONNECT_TIMEOUT_S = 20.0
+_POLL_INTERVAL_S = 0.01
+_CLOSE_TIMEOUT_S = 2.0
+_DRAIN_TIMEOUT_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
+PEER_ROLE = "peer"
+NO_ADDRESS = "- 0 -"  # published instead of an address by a worker that does not average with other hosts
 
 
 class PeerListener(Protocol):
-    """Receives the peers' messages for one optimizer. ``Reducers`` implements it, and documents the methods."""
+    """Receives the peers' messages for one optimizer. ``InterHostAllReduce`` implements it, and documents the
+    methods."""
 
-    def place(self, sender: int, message: Any, size_bytes: int) -> memoryview | None: ...
+    def get_buffer(self, sender: int, message: Any, size_bytes: int) -> memoryview | None: ...
 
-    def heard(self, sender: int, message: Any, size_bytes: int) -> None: ...
+    def on_message(self, sender: int, message: Any, size_bytes: int) -> None: ...
 
-    def changed(self) -> None: ...
+    def on_link_closed(self) -> None: ...
 
 
 class PeerSender:
     """Sends messages about one optimizer to the other hosts. Joins small messages into one. Not thread-safe."""
 
-    def __init__(self, peers: Peers, index: int) -> None:
-        self._peers, self._index = peers, index
-        self._bundles: dict[int, Bundle[reduce_scatter.EnclosedMessage]] = {
-            other: Bundle(partial(self._send, other)) for other in peers.others
+    def __init__(self, peers: PeerLinks, optimizer_index: int) -> None:
+        self._peers, self._optimizer_index = peers, optimizer_index
+        self._coalescers: dict[int, Coalescer[reduce_scatter.InlineMessage]] = {
+            peer: Coalescer(partial(self._send_coalesced, peer)) for peer in peers.peer_ranks
         }
 
-    def put(self, other: int, said: reduce_scatter.One, payload: memoryview | None = None) -> None:
-        """Sends a message to worker ``other``. Do not change a large payload before it has arrived: it is not
+    def enqueue(
+        self, peer: int, message: reduce_scatter.SingleReducerMessage, payload: memoryview | None = None
+    ) -> None:
+        """Sends a message to worker ``peer``. Do not change a large payload before it has arrived: it is not
         copied."""
-        bundle, size = self._bundles[other], len(payload or b"")
-        if bundle.has_room(size):
-            bundle.enclose(reduce_scatter.EnclosedMessage(said, bytes(payload or b"")), size)
+        coalescer, size = self._coalescers[peer], len(payload or b"")
+        if coalescer.try_reserve(size):
+            coalescer.append(reduce_scatter.InlineMessage(message, bytes(payload or b"")), size)
         else:
-            self._peers.send(other, said, payload)
+            self._peers.send(peer, message, payload)
 
-    def put_to_all(self, said: reduce_scatter.One) -> None:
-        for other in self._peers.others:
-            self.put(other, said)
+    def enqueue_for_all(self, message: reduce_scatter.SingleReducerMessage) -> None:
+        for peer in self._peers.peer_ranks:
+            self.enqueue(peer, message)
 
-    def send(self) -> None:
-        for bundle in self._bundles.values():
-            bundle.send()
+    def flush(self) -> None:
+        for coalescer in self._coalescers.values():
+            coalescer.flush()
 
-    def _send(self, other: int, enclosed: list[reduce_scatter.EnclosedMessage]) -> None:
-        match enclosed:
-            case [reduce_scatter.EnclosedMessage(said=said, data=b"")]:
-                self._peers.send(other, said)
+    def _send_coalesced(self, peer: int, inline_messages: list[reduce_scatter.InlineMessage]) -> None:
+        match inline_messages:
+            case [reduce_scatter.InlineMessage(message=message, payload=b"")]:
+                self._peers.send(peer, message)
             case _:
-                self._peers.send(other, reduce_scatter.ReducerLetter(self._index, enclosed[-1].said.number, enclosed))
+                self._peers.send(
+                    peer,
+                    reduce_scatter.CoalescedMessages(
+                        self._optimizer_index, inline_messages[-1].message.step, inline_messages
+                    ),
+                )
 
 
-class Peers:
+class PeerLinks:
     """Connects worker ``rank`` with the lowest rank of each other host.
 
     ``coordinator``: the worker's connection to the coordinator, whose settings the new connections copy.
     """
 
-    def __init__(self, rank: int, around: Topology, coordinator: Link) -> None:
-        """Starts to listen for connections from other hosts. Raises HostError, LinkEnded."""
-        self.rank, self._around = rank, around
-        leads = around.leads
-        after = leads.index(rank) + 1
-        self.others = leads[after:] + leads[: after - 1]  # rotated, so that not all workers send to the same host first
+    def __init__(self, rank: int, topology: Topology, coordinator: Link) -> None:
+        """Starts to listen for connections from other hosts. Raises HostError, LinkEndedError."""
+        self.rank, self._topology = rank, topology
+        local_roots = topology.local_roots
+        next_index = local_roots.index(rank) + 1
+        # Rotated, so that not all workers send to the same host first.
+        self.peer_ranks = local_roots[next_index:] + local_roots[: next_index - 1]
         self._links: dict[int, Link] = {}
-        self._reducers: dict[int, PeerListener] = {}  # optimizer index -> its all-reduce
+        self._allreduces: dict[int, PeerListener] = {}  # optimizer index -> its all-reduce
         self.sent_bytes = 0
-        self._first_end_s = math.inf  # monotonic time at which the first connection to another host ended
-        self._end = dataclasses.replace(
+        self._first_link_closed_s = math.inf  # monotonic time at which the first connection to another host ended
+        self._link_settings = dataclasses.replace(
             coordinator.settings,
-            me=Peer(rank, ROLE),
-            messages=reduce_scatter.AnyReducerMessage,
-            sink=self._sink,
-            place=self._place,
+            identity=Peer(rank, PEER_ROLE),
+            message_types=reduce_scatter.AnyReducerMessage,
+            on_event=self._on_event,
+            get_buffer=self._get_buffer,
         )
-        self._host = coordinator.own_address
-        self._listener = Listener(self._end, self._host)
+        self._local_address = coordinator.local_address
+        self._listener = Listener(self._link_settings, self._local_address)
 
-    def await_links(self) -> bool:
+    def wait_for_links(self) -> bool:
         """Waits for links to all other hosts. Returns False if a link fails, or if a host's CPU or torch differs."""
-        self._around.tell(f"peer/{self.rank}", f"{self._host} {self._listener.port} {arithmetic()}")
-        until_s = time.monotonic() + _MEET_S
+        self._topology.publish(
+            f"peer/{self.rank}", f"{self._local_address} {self._listener.port} {arithmetic_fingerprint()}"
+        )
+        deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
         try:
-            for other in self.others:
-                told = self._around.ask(f"peer/{other}", until_s - time.monotonic())
-                host, port, kind = told.split(" ", 2)
-                if kind != arithmetic():
+            for peer in self.peer_ranks:
+                published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())
+                host, port, peer_arithmetic = published.split(" ", 2)
+                if peer_arithmetic != arithmetic_fingerprint():
                     return False
-                if other < self.rank:
-                    self._links[other] = connect(self._end, (host, int(port)), until_s - time.monotonic())
-            while not (self.are_all or self._has_ended) and time.monotonic() < until_s:
-                time.sleep(_LOOK_S)
+                if peer < self.rank:
+                    self._links[peer] = connect(self._link_settings, (host, int(port)), deadline_s - time.monotonic())
+            while not (self.are_all_connected or self._has_ended_link) and time.monotonic() < deadline_s:
+                time.sleep(_POLL_INTERVAL_S)
         except (HostError, TimeoutError, ValueError):
             return False
-        return self.are_all
+        return self.are_all_connected
 
     @property
-    def are_all(self) -> bool:
-        return len(self._links) == len(self.others) and not self._has_ended
+    def are_all_connected(self) -> bool:
+        return len(self._links) == len(self.peer_ranks) and not self._has_ended_link
 
     @property
-    def _has_ended(self) -> bool:
-        return any(link.ended is not None for link in list(self._links.values()))
+    def _has_ended_link(self) -> bool:
+        return any(link.end_reason is not None for link in list(self._links.values()))
 
     @property
-    def has_lost_one(self) -> bool:
+    def has_failed_link(self) -> bool:
         """True if a link has ended without the peer closing it."""
-        return any(link.ended is not None and not link.peer_left for link in list(self._links.values()))
+        return any(link.end_reason is not None and not link.closed_by_peer for link in list(self._links.values()))
 
-    def are_lost(self, hosts: Sequence[int]) -> bool:
+    def is_any_host_lost(self, hosts: Sequence[int]) -> bool:
         """True if it is useless to wait for more messages from ``hosts``.
 
         This is the case if one of them has closed its connection, or if any connection has failed. It is also the case
-        if another host closed its connection over _LAST_S seconds ago, since ``hosts`` may be waiting for that host.
+        if another host closed its connection over _DRAIN_TIMEOUT_S seconds ago, since ``hosts`` may be waiting for that
+        host.
         """
-        gone = [other for other, link in list(self._links.items()) if link.ended is not None]
-        is_late = time.monotonic() > self._first_end_s + _LAST_S
-        return self.has_lost_one or is_late or any(host in gone for host in hosts)
+        closed_peers = [peer for peer, link in list(self._links.items()) if link.end_reason is not None]
+        is_late = time.monotonic() > self._first_link_closed_s + _DRAIN_TIMEOUT_S
+        return self.has_failed_link or is_late or any(host in closed_peers for host in hosts)
 
-    def add(self, dist_optimizer: int, reducers: PeerListener) -> None:
-        self._reducers[dist_optimizer] = reducers
+    def register_allreduce(self, optimizer_index: int, allreduce: PeerListener) -> None:
+        self._allreduces[optimizer_index] = allreduce
 
-    def send(self, other: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None:
+    def send(self, peer: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None:
         """Sends a message. Does nothing if the link has ended: threads that wait for an answer notice that."""
         try:
-            self._links[other].send(message, payload)
+            self._links[peer].send(message, payload)
             self.sent_bytes += (
-                message.size_bytes if isinstance(message, reduce_scatter.ReducerLetter) else len(payload or b"")
+                message.size_bytes if isinstance(message, reduce_scatter.CoalescedMessages) else len(payload or b"")
             )
-        except LinkEnded:
+        except LinkEndedError:
             return
 
     def flush(self) -> None:
@@ -160,31 +172,33 @@ class Peers:
         for link in self._links.values():
             try:
                 link.flush()
-            except LinkEnded:
+            except LinkEndedError:
                 continue
 
     def close_links(self) -> None:
-        """Closes all links. Waits up to _LEAVE_S until sent messages have arrived."""
+        """Closes all links. Waits up to _CLOSE_TIMEOUT_S until sent messages have arrived."""
         self._listener.close()
-        until_s = time.monotonic() + _LEAVE_S
+        deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
         for link in list(self._links.values()):  # a copy, since another worker may still connect
-            link.close(max(until_s - time.monotonic(), 0.1))
+            link.close(max(deadline_s - time.monotonic(), 0.1))
 
     # --- called by the links' threads ---
 
-    def _sink(self, event: Event) -> None:
+    def _on_event(self, event: LinkEvent) -> None:
         match event:
-            case PeerConnected(link=link) if link.peer.rank not in self.others or link.peer.role != ROLE:
-                raise InvalidMessage(f"{link.peer} is not the first worker of a machine; these are {self.others}")
+            case PeerConnected(link=link) if link.peer.rank not in self.peer_ranks or link.peer.role != PEER_ROLE:
+                raise InvalidMessageError(
+                    f"{link.peer} is not the first worker of a machine; these are {self.peer_ranks}"
+                )
             case PeerConnected(link=link) if link.peer.rank > self.rank:
                 self._links[link.peer.rank] = link
-            case Received(link=link, message=message, payload=payload) if message.dist_optimizer in self._reducers:
-                self._reducers[message.dist_optimizer].heard(link.peer.rank, message, len(payload or b""))
+            case PeerMessage(link=link, message=message, payload=payload) if message.dist_optimizer in self._allreduces:
+                self._allreduces[message.dist_optimizer].on_message(link.peer.rank, message, len(payload or b""))
             case LinkClosed():
-                self._first_end_s = min(self._first_end_s, time.monotonic())
-                for reducers in self._reducers.values():
-                    reducers.changed()
+                self._first_link_closed_s = min(self._first_link_closed_s, time.monotonic())
+                for allreduce in self._allreduces.values():
+                    allreduce.on_link_closed()
 
-    def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        reducers = self._reducers.get(message.dist_optimizer)
-        return None if reducers is None else reducers.place(link.peer.rank, message, size_bytes)
+    def _get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
+        allreduce = self._allreduces.get(message.dist_optimizer)
+        return None if allreduce is None else allreduce.get_buffer(link.peer.rank, message, size_bytes)

@@ -9,73 +9,94 @@ from dataclasses import dataclass
 
 from paceline.config import Job
 from paceline.core.memory.optimizer_layout import OptimizerSpec
-from paceline.core.params.average import WIDE
+from paceline.core.params.average import ACCUMULATION_DTYPES
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.topology import Topology
-from paceline.protocol.hosts.mirror_messages import COORDINATOR, HOST, MIRROR, OWN, REDUCER
+from paceline.protocol.hosts.mirror_messages import (
+    COORDINATOR_MEMORY,
+    HOST_MIRROR,
+    PRIVATE_COPY,
+    REDUCER_MIRROR,
+    WORKER_MIRROR,
+)
 
 
-def may_reduce(job: Job) -> bool:
-    return _may_mirror(job) and (job.workers > 2 or job.codec != "none")
+def job_allows_allreduce(job: Job) -> bool:
+    return _job_allows_mirrors(job) and (job.workers > 2 or job.codec != "none")
 
 
-def _may_mirror(job: Job) -> bool:
+def _job_allows_mirrors(job: Job) -> bool:
     """True if other hosts may step their own copies of the parameters; False if only the coordinator steps."""
     return job.pace.averages_gradients and not job.servers and not job.batches_per_step
 
 
-def has_tables(spec: OptimizerSpec) -> bool:
-    return any(entry.row for entry in spec.table.entries)
+def has_sparse_params(spec: OptimizerSpec) -> bool:
+    return any(entry.sparse_row_length for entry in spec.param_layout.entries)
 
 
 @dataclass(frozen=True)
-class Placement:
+class ParameterPlacement:
     job: Job
-    around: Topology
+    topology: Topology
     rank: int
-    coordinator: str  # the coordinator's host
-    can_borrow: bool  # True if this process can map the coordinator's shared memory
-    computes_alike: bool  # True if the same computation gives the same bits here and on the coordinator's host
-    is_joiner: bool
+    coordinator_host: str
+    can_map_shared_memory: bool  # True if this process can map the coordinator's shared memory
+    has_same_arithmetic: bool  # True if the same computation gives the same bits here and on the coordinator's host
+    is_late_joiner: bool
 
     @property
-    def shares_dense(self) -> bool:
+    def uses_reduce_scatter(self) -> bool:
         """True if the hosts average dense gradients by reduce-scatter and all-gather.
 
         Two hosts instead send each other all gradients, unless a codec compresses them.
         """
-        return len(set(self.around.hosts)) > (2 if self.job.codec == "none" else 1)
+        return len(set(self.topology.host_by_rank)) > (2 if self.job.codec == "none" else 1)
 
     @property
-    def may_reduce(self) -> bool:
+    def can_join_allreduce(self) -> bool:
         """True if this worker should all-reduce gradients with other hosts. False if it joined a running job."""
-        hosts = self.around.hosts
-        are_known = len(hosts) == self.job.workers and self.around.are_apart and hosts[0] == self.coordinator
-        return may_reduce(self.job) and are_known and self.around.store is not None and not self.is_joiner
+        hosts = self.topology.host_by_rank
+        is_topology_valid = (
+            len(hosts) == self.job.workers and self.topology.is_multi_host and hosts[0] == self.coordinator_host
+        )
+        return (
+            job_allows_allreduce(self.job)
+            and is_topology_valid
+            and self.topology.store is not None
+            and not self.is_late_joiner
+        )
 
-    def reduces(self, spec: OptimizerSpec) -> bool:
+    def should_allreduce(self, spec: OptimizerSpec) -> bool:
         """True if the hosts average these gradients among themselves. They do not average 16-bit gradients."""
-        is_wide = any(vector_dtype(vector) in WIDE for vector in spec.table.sizes)
-        return self.may_reduce and not is_wide and (self.shares_dense or has_tables(spec))
+        is_half_precision = any(
+            vector_dtype(vector) in ACCUMULATION_DTYPES for vector in spec.param_layout.vector_sizes
+        )
+        return (
+            self.can_join_allreduce and not is_half_precision and (self.uses_reduce_scatter or has_sparse_params(spec))
+        )
 
-    def place(self, spec: OptimizerSpec | None = None, *, reduces: bool) -> str:
+    def choose_placement(self, spec: OptimizerSpec | None = None, *, uses_allreduce: bool) -> str:
         """Returns where this worker's parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""
         # A worker that joins later first computes on dummy batches. Its gradients must stay out of the average.
-        if not _may_mirror(self.job) or self.is_joiner:
-            return OWN
-        if self.can_borrow:
-            return COORDINATOR
-        if not self.around.are_apart or not self.computes_alike:
-            return OWN
-        members = self.around.members(self.rank)
-        if reduces:
-            return HOST if len(members) > 1 else REDUCER
-        if self.shares_dense:
-            return OWN
+        if not _job_allows_mirrors(self.job) or self.is_late_joiner:
+            return PRIVATE_COPY
+        if self.can_map_shared_memory:
+            return COORDINATOR_MEMORY
+        if not self.topology.is_multi_host or not self.has_same_arithmetic:
+            return PRIVATE_COPY
+        members = self.topology.colocated_ranks(self.rank)
+        if uses_allreduce:
+            return HOST_MIRROR if len(members) > 1 else REDUCER_MIRROR
+        if self.uses_reduce_scatter:
+            return PRIVATE_COPY
         if self.job.workers == 2:
-            return MIRROR
-        hosts = self.around.hosts
-        is_one_of_two = set(hosts) == {self.coordinator, hosts[self.rank]} and len(hosts) == self.job.workers
-        is_beside = hosts[self.rank] == self.coordinator
-        has_rows = spec is not None and has_tables(spec)
-        return HOST if is_one_of_two and not is_beside and self.around.store and not has_rows else OWN
+            return WORKER_MIRROR
+        hosts = self.topology.host_by_rank
+        is_two_host_run = set(hosts) == {self.coordinator_host, hosts[self.rank]} and len(hosts) == self.job.workers
+        is_colocated = hosts[self.rank] == self.coordinator_host
+        has_sparse = spec is not None and has_sparse_params(spec)
+        return (
+            HOST_MIRROR
+            if is_two_host_run and not is_colocated and self.topology.store and not has_sparse
+            else PRIVATE_COPY
+        )

@@ -13,194 +13,225 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from paceline.core.params.average import SlotGradient, Vectors, average_into
+from paceline.core.params.average import FlatVectors, SlotGradient, write_weighted_sum
 from paceline.core.params.flat_layout import FlatLayout, vector_dtype
-from paceline.core.params.sparse_gradients import SharedSparseGradient
-from paceline.hosts.allreduce.compressed_allreduce import CodedParts
-from paceline.hosts.allreduce.dense_buffers import GradientParts
+from paceline.core.params.sparse_gradients import EncodedSparseGradient
+from paceline.hosts.allreduce.compressed_allreduce import CompressedReduceBuffers
+from paceline.hosts.allreduce.dense_buffers import DenseReduceBuffers
 from paceline.hosts.allreduce.gradient_buckets import Bucket
-from paceline.hosts.allreduce.peers import Peers, PeerSender
-from paceline.hosts.allreduce.sparse_allgather import TableParts
+from paceline.hosts.allreduce.peers import PeerLinks, PeerSender
+from paceline.hosts.allreduce.sparse_allgather import SparseAllGather
 from paceline.hosts.codecs.codec import Codec
-from paceline.network.tensor_inbox import PIECE_BYTES
+from paceline.network.tensor_inbox import FRAGMENT_BYTES
 from paceline.protocol.hosts import reduce_scatter
-from paceline.protocol.hosts.link_session import InvalidMessage
+from paceline.protocol.hosts.link_session import InvalidMessageError
 
-FOR_ALL_BYTES = 2**15  # up to this size, sending everything to all hosts is faster than reduce-scatter and all-gather
-_LOOK_S = 0.5
+# Up to this size, sending everything to all hosts is faster than reduce-scatter and all-gather.
+MAX_ALL_GATHER_BYTES = 2**15
+_POLL_INTERVAL_S = 0.5
 
 logger = logging.getLogger(__name__)
 
 
-def is_for_all(table: FlatLayout) -> bool:
+def should_all_gather(layout: FlatLayout) -> bool:
     """True if the dense gradients are so small that each host averages all of them, not only a shard."""
-    return sum(size * vector_dtype(vector).itemsize for vector, size in table.dense_sizes.items()) <= FOR_ALL_BYTES
+    return (
+        sum(size * vector_dtype(vector).itemsize for vector, size in layout.dense_vector_sizes.items())
+        <= MAX_ALL_GATHER_BYTES
+    )
 
 
-class Reducers:
-    """This host's side of the all-reduce of optimizer ``index``: averages one shard, and receives the other shards.
+class InterHostAllReduce:
+    """This host's side of the all-reduce of optimizer ``optimizer_index``: averages one shard, and receives the other
+    shards.
 
     ``hosts``: first worker of a host -> all its workers. ``averages``: memory for the averages. ``is_lost(hosts)``
-    returns True if the coordinator or one of these hosts will send nothing more. ``is_for_all``: each host averages all
-    gradients, without a codec.
+    returns True if the coordinator or one of these hosts will send nothing more. ``should_all_gather``: each host
+    averages all gradients, without a codec.
     """
 
     def __init__(
         self,
-        index: int,
-        peers: Peers,
-        table: FlatLayout,
+        optimizer_index: int,
+        peers: PeerLinks,
+        layout: FlatLayout,
         buckets: Sequence[Bucket],
         averages: SlotGradient,
         hosts: Mapping[int, Sequence[int]],
         is_lost: Callable[[Sequence[int]], bool],
         *,
-        is_for_all: bool,
+        use_all_gather: bool,
         codec: Codec | None = None,
     ) -> None:
-        self._index, self._peers, self._rank, self._is_lost = index, peers, peers.rank, is_lost
-        self.members = sorted([self._rank, *peers.others])
-        self._hosts = [hosts[member] for member in self.members]
-        self.workers = sorted(worker for host in self._hosts for worker in host)
-        self._is_for_all = is_for_all
-        vectors = {vector: averages.gradient[vector] for vector in table.dense_sizes}
-        if codec is None or is_for_all:
-            self._parts = GradientParts(self._rank, self.members, buckets, vectors, is_for_all=is_for_all)
+        self._optimizer_index, self._peers, self._rank, self._is_any_host_lost = (
+            optimizer_index,
+            peers,
+            peers.rank,
+            is_lost,
+        )
+        self.reducer_ranks = sorted([self._rank, *peers.peer_ranks])
+        self._ranks_per_host = [hosts[member] for member in self.reducer_ranks]
+        self.workers = sorted(worker for host in self._ranks_per_host for worker in host)
+        self._use_all_gather = use_all_gather
+        vectors = {vector: averages.gradient[vector] for vector in layout.dense_vector_sizes}
+        if codec is None or use_all_gather:
+            self._dense_buffers = DenseReduceBuffers(
+                self._rank, self.reducer_ranks, buckets, vectors, use_all_gather=use_all_gather
+            )
         else:
-            self._parts = CodedParts(self._rank, self.members, buckets, vectors, codec, peers.flush)
-        entries = [(param, entry) for param, entry in enumerate(table.entries) if entry.row]
-        tables = [TableParts(param, entry, self._rank, self.members, averages) for param, entry in entries]
+            self._dense_buffers = CompressedReduceBuffers(
+                self._rank, self.reducer_ranks, buckets, vectors, codec, peers.flush
+            )
+        entries = [(param, entry) for param, entry in enumerate(layout.entries) if entry.sparse_row_length]
+        sparse_gathers = [
+            SparseAllGather(param, entry, self._rank, self.reducer_ranks, averages) for param, entry in entries
+        ]
         # chunk index -> buffers of a sparse gradient; these indices follow those of the dense gradient chunks
-        self._tables = dict(enumerate(tables, len(self._parts.cells)))
+        self._sparse_gathers = dict(enumerate(sparse_gathers, len(self._dense_buffers.sub_buckets)))
         lock = threading.RLock()
-        self._changed = threading.Condition(lock)  # notified when all averages have arrived, or will not arrive
-        self._has_work = threading.Condition(lock)  # notified when the averaging thread has something to do
-        cells = [*self._parts.owned, *self._tables]
-        self._gathering = reduce_scatter.ArrivedGradients(self._rank, self.members, cells, is_for_all=self._is_for_all)
+        self._result_ready = threading.Condition(lock)  # notified when all averages have arrived, or will not arrive
+        self._averager_wakeup = threading.Condition(lock)  # notified when the averaging thread has something to do
+        sub_buckets = [*self._dense_buffers.owned_sub_buckets, *self._sparse_gathers]
+        self._tracker = reduce_scatter.ReduceScatterTracker(
+            self._rank, self.reducer_ranks, sub_buckets, use_all_gather=self._use_all_gather
+        )
         self.has_ended = False
-        self.is_on = False
-        self._sent: dict[int, int] = {}  # gradient chunk -> the last step whose average was sent
-        self._rows_sent = 0  # the last step whose sparse rows were sent
+        self.is_enabled = False
+        self._average_sent_steps: dict[int, int] = {}  # gradient chunk -> the last step whose average was sent
+        self._rows_sent_step = 0  # the last step whose sparse rows were sent
         # sends averages to the other hosts; used only by the averaging thread
-        self._averages_post = PeerSender(peers, index)
-        self._thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
-        peers.add(index, self)
+        self._average_sender = PeerSender(peers, optimizer_index)
+        self._averaging_thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
+        peers.register_allreduce(optimizer_index, self)
 
-    def use(self, own: Vectors, own_rows: Callable[[int], SharedSparseGradient], to: SlotGradient | None) -> None:
-        """Sets the source of this host's gradients. ``own_rows(param)`` returns a sparse gradient. ``to``: a
-        second buffer for the averages, or None."""
-        self._own_rows, self._to = own_rows, to
-        self._parts.use(own)
-        if not self._is_for_all:
-            self._thread.start()
+    def bind_gradients(
+        self,
+        local_gradients: FlatVectors,
+        get_local_rows: Callable[[int], EncodedSparseGradient],
+        output_slot: SlotGradient | None,
+    ) -> None:
+        """Sets the source of this host's gradients. ``get_local_rows(param)`` returns a sparse gradient.
+        ``output_slot``: a second buffer for the averages, or None."""
+        self._get_local_rows, self._output_slot = get_local_rows, output_slot
+        self._dense_buffers.bind_gradients(local_gradients)
+        if not self._use_all_gather:
+            self._averaging_thread.start()
 
     def stop(self) -> None:
-        self.is_on = False
-        self._end()
+        self.is_enabled = False
+        self._mark_ended()
 
-    def _end(self) -> None:
-        with self._changed:
+    def _mark_ended(self) -> None:
+        with self._result_ready:
             self.has_ended = True
-            self._changed.notify_all()
-            self._has_work.notify_all()
+            self._result_ready.notify_all()
+            self._averager_wakeup.notify_all()
 
-    def begin_average(self, number: int, *, is_on: bool) -> None:
-        with self._changed:
-            self.is_on = is_on
-            if number != self._gathering.number:
-                if self._gathering.has_counted:
-                    self._parts.applied(self._gathering.number)
-                self._gathering.begin_gathering(number)
-                self._changed.notify_all()
-                self._wake()
+    def start_average(self, step: int, *, is_enabled: bool) -> None:
+        with self._result_ready:
+            self.is_enabled = is_enabled
+            if step != self._tracker.step:
+                if self._tracker.is_average_usable:
+                    self._dense_buffers.on_step_applied(self._tracker.step)
+                self._tracker.start_step(step)
+                self._result_ready.notify_all()
+                self._notify_waiters()
 
-    def _wake(self) -> None:
+    def _notify_waiters(self) -> None:
         """Wakes only threads that have something to do, since a needless wake-up takes longer than this check."""
-        gathering, number = self._gathering, self._gathering.number
-        if not self._is_for_all and (gathering.has_next or gathering.is_averaged):
-            self._has_work.notify_all()
-        is_done = gathering.are_all_given(number) if self._is_for_all else gathering.is_whole(number)
-        if is_done or gathering.is_off(number):
-            self._changed.notify_all()
+        tracker, step = self._tracker, self._tracker.step
+        if not self._use_all_gather and (tracker.has_ready_sub_bucket or tracker.should_announce_averages):
+            self._averager_wakeup.notify_all()
+        is_done = tracker.has_all_gradients(step) if self._use_all_gather else tracker.is_complete(step)
+        if is_done or tracker.is_cancelled(step):
+            self._result_ready.notify_all()
 
     # --- own gradients ---
 
-    def reduce(self, buckets: Iterable[int], *, is_all: bool = False) -> None:
-        """Sends these buckets of gradients to the hosts that average them. ``is_all``: also sends all sparse rows."""
-        post = PeerSender(self._peers, self._index)
-        self._send_parts(post, buckets)
-        if is_all:
-            self._send_rows(post)
-            given = reduce_scatter.GradientsSent(self._index, self._gathering.number)
-            post.put_to_all(given)
-        post.send()
-        if is_all:
-            self.heard(self._rank, given, 0)
+    def reduce_buckets(self, buckets: Iterable[int], *, is_final: bool = False) -> None:
+        """Sends these buckets of gradients to the hosts that average them. ``is_final``: also sends all sparse rows."""
+        peer_sender = PeerSender(self._peers, self._optimizer_index)
+        self._send_gradient_shards(peer_sender, buckets)
+        if is_final:
+            self._send_sparse_rows(peer_sender)
+            final_message = reduce_scatter.GradientsSent(self._optimizer_index, self._tracker.step)
+            peer_sender.enqueue_for_all(final_message)
+        peer_sender.flush()
+        if is_final:
+            self.on_message(self._rank, final_message, 0)
 
-    def _send_parts(self, post: PeerSender, places: Iterable[int]) -> None:
-        number = self._gathering.number
-        for place in places:
-            for cell in self._parts.of[place]:
-                said = reduce_scatter.GradientShare(self._index, number, cell)
-                for other in self._peers.others:
-                    if part := self._parts.part(cell, other, number):
-                        post.put(other, said, part)
-                self.heard(self._rank, said, 0)
+    def _send_gradient_shards(self, peer_sender: PeerSender, bucket_indices: Iterable[int]) -> None:
+        step = self._tracker.step
+        for bucket_index in bucket_indices:
+            for sub_bucket in self._dense_buffers.sub_buckets_by_bucket[bucket_index]:
+                message = reduce_scatter.GradientShard(self._optimizer_index, step, sub_bucket)
+                for peer in self._peers.peer_ranks:
+                    if shard := self._dense_buffers.gradient_payload(sub_bucket, peer, step):
+                        peer_sender.enqueue(peer, message, shard)
+                self.on_message(self._rank, message, 0)
 
-    def _send_rows(self, post: PeerSender) -> None:
-        number = self._gathering.number
-        if self._tables and self._rows_sent == number:
+    def _send_sparse_rows(self, peer_sender: PeerSender) -> None:
+        step = self._tracker.step
+        if self._sparse_gathers and self._rows_sent_step == step:
             self._peers.flush()  # blocks until the earlier rows have arrived: their buffer is overwritten now
-        self._rows_sent = number
-        for cell, table in self._tables.items():
-            count, payload = table.give(self._own_rows(table.param), number)
+        self._rows_sent_step = step
+        for sub_bucket, sparse_gather in self._sparse_gathers.items():
+            count, payload = sparse_gather.pack_local_gradient(self._get_local_rows(sparse_gather.param_index), step)
             size = len(payload)
-            for start in range(0, max(size, 1), PIECE_BYTES):
-                stop = min(start + PIECE_BYTES, size)
-                said = reduce_scatter.SentRows(self._index, number, cell, count, start, stop == size)
-                for other in self._peers.others:
-                    post.put(other, said, payload[start:stop])
-            self.heard(self._rank, said, 0)
+            for start in range(0, max(size, 1), FRAGMENT_BYTES):
+                stop = min(start + FRAGMENT_BYTES, size)
+                message = reduce_scatter.SparseRowsFragment(
+                    self._optimizer_index, step, sub_bucket, count, start, stop == size
+                )
+                for peer in self._peers.peer_ranks:
+                    peer_sender.enqueue(peer, message, payload[start:stop])
+            self.on_message(self._rank, message, 0)
 
-    def finish_average(self, number: int, weights: Mapping[int, float]) -> bool:
+    def finish_average(self, step: int, weights: Mapping[int, float]) -> bool:
         if not weights:
             return False
-        by_host = [sum(weights.get(worker, 0.0) for worker in host) for host in self._hosts]
-        total = sum(by_host)
-        with self._changed:
-            self._gathering.set_shares(number, [weight / total for weight in by_host])
-            self._wake()
-        is_here = self._await_whole(number)
-        if is_here and self._to is not None:
-            for vector, averages in self._parts.averages.items():
-                self._to.gradient[vector].copy_(averages)
-            for table in self._tables.values():
-                table.lay_average(self._to)
-        return is_here
+        host_weights = [sum(weights.get(worker, 0.0) for worker in host) for host in self._ranks_per_host]
+        total = sum(host_weights)
+        with self._result_ready:
+            self._tracker.set_host_weights(step, [weight / total for weight in host_weights])
+            self._notify_waiters()
+        has_arrived = self._wait_for_average(step)
+        if has_arrived and self._output_slot is not None:
+            for vector, averages in self._dense_buffers.averages.items():
+                self._output_slot.gradient[vector].copy_(averages)
+            for sparse_gather in self._sparse_gathers.values():
+                sparse_gather.write_average(self._output_slot)
+        return has_arrived
 
-    def _await_whole(self, number: int) -> bool:
-        with self._changed:
+    def _wait_for_average(self, step: int) -> bool:
+        with self._result_ready:
             # Checks for cancellation first: even a complete average may have been cancelled.
-            while not self._gathering.is_off(number):
-                if self._gathering.is_whole(number):
+            while not self._tracker.is_cancelled(step):
+                if self._tracker.is_complete(step):
                     return True
-                if self.has_ended or self._is_lost(self._gathering.missing(number)):
+                if self.has_ended or self._is_any_host_lost(self._tracker.missing_ranks(step)):
                     return False
-                if self._is_for_all and self._gathering.has_next and self._gathering.are_all_given(number):
+                if (
+                    self._use_all_gather
+                    and self._tracker.has_ready_sub_bucket
+                    and self._tracker.has_all_gradients(step)
+                ):
                     # no need to release the lock: all gradients of this step have arrived
-                    self._average(self._gathering.number, self._gathering.shares, *self._gathering.next())
+                    self._average_and_record(
+                        self._tracker.step, self._tracker.host_weights, *self._tracker.pop_ready_sub_bucket()
+                    )
                 else:
-                    self._changed.wait(_LOOK_S)
+                    self._result_ready.wait(_POLL_INTERVAL_S)
             return False
 
-    def off(self) -> None:
+    def cancel_step(self) -> None:
         """Tells all hosts that this step's average is not used, and waits until they know."""
-        if not self.is_on:
+        if not self.is_enabled:
             return
-        off = reduce_scatter.AverageCancelled(self._index, self._gathering.number)
-        for other in self._peers.others:
-            self._peers.send(other, off)
-        self.heard(self._rank, off, 0)
+        message = reduce_scatter.AverageCancelled(self._optimizer_index, self._tracker.step)
+        for peer in self._peers.peer_ranks:
+            self._peers.send(peer, message)
+        self.on_message(self._rank, message, 0)
         self.flush()
 
     def flush(self) -> None:
@@ -208,119 +239,128 @@ class Reducers:
 
     # --- messages of other reducers; called by the links' threads ---
 
-    def changed(self) -> None:
-        with self._changed:
-            self._changed.notify_all()
+    def on_link_closed(self) -> None:
+        with self._result_ready:
+            self._result_ready.notify_all()
 
-    def place(self, sender: int, message: Any, size_bytes: int) -> memoryview | None:
+    def get_buffer(self, sender: int, message: Any, size_bytes: int) -> memoryview | None:
         """Returns the memory for a message's payload, or None if the message is invalid."""
-        room = None
+        buffer = None
         match message:
-            case reduce_scatter.SentRows(cell=cell) if cell in self._tables:
-                return self._tables[cell].place(sender, message, size_bytes)
-            case reduce_scatter.GradientShare(cell=cell, number=number):
-                room = self._parts.place_part(sender, cell, number)
-            case reduce_scatter.AveragedShare(cell=cell):
-                room = self._parts.place_average(sender, cell)
-        return room if room is not None and len(room) == size_bytes else None
+            case reduce_scatter.SparseRowsFragment(sub_bucket=sub_bucket) if sub_bucket in self._sparse_gathers:
+                return self._sparse_gathers[sub_bucket].get_buffer(sender, message, size_bytes)
+            case reduce_scatter.GradientShard(sub_bucket=sub_bucket, step=step):
+                buffer = self._dense_buffers.gradient_recv_buffer(sender, sub_bucket, step)
+            case reduce_scatter.AveragedShard(sub_bucket=sub_bucket):
+                buffer = self._dense_buffers.average_recv_buffer(sender, sub_bucket)
+        return buffer if buffer is not None and len(buffer) == size_bytes else None
 
-    def heard(self, sender: int, message: Any, size_bytes: int) -> None:
+    def on_message(self, sender: int, message: Any, size_bytes: int) -> None:
         """Handles a message from another host or from this worker.
 
-        ``size_bytes``: the size of its payload, which is already in its buffer. Raises InvalidMessage.
+        ``size_bytes``: the size of its payload, which is already in its buffer. Raises InvalidMessageError.
         """
-        if isinstance(message, reduce_scatter.ReducerLetter):
-            for one in message.enclosed:
-                self._open(sender, one)
+        if isinstance(message, reduce_scatter.CoalescedMessages):
+            for inline in message.messages:
+                self._handle_inline_message(sender, inline)
             return
-        is_own, gathering = sender == self._rank, self._gathering
-        if isinstance(message, reduce_scatter.GradientShare | reduce_scatter.AveragedShare) and not (
-            size_bytes or is_own
+        is_local, tracker = sender == self._rank, self._tracker
+        if isinstance(message, reduce_scatter.GradientShard | reduce_scatter.AveragedShard) and not (
+            size_bytes or is_local
         ):
-            raise InvalidMessage(
-                f"worker {sender} sent a {type(message).__name__} of part {message.cell} without values"
+            raise InvalidMessageError(
+                f"worker {sender} sent a {type(message).__name__} of part {message.sub_bucket} without values"
             )
-        if isinstance(message, reduce_scatter.AveragedShare):
-            self._parts.came(sender, message.cell)
+        if isinstance(message, reduce_scatter.AveragedShard):
+            self._dense_buffers.on_average_received(sender, message.sub_bucket)
             return  # wakes no thread: threads wait only for the message that all averages were sent
-        with self._changed:
+        with self._result_ready:
             match message:
-                case reduce_scatter.SentRows(number=number, cell=cell):
-                    if cell not in self._tables:
-                        raise InvalidMessage(f"worker {sender} sent rows of part {cell}, which is not sparse")
-                    if not is_own:
-                        self._tables[cell].receive(sender, message, size_bytes)
-                    if is_own or message.ends:
-                        gathering.part(sender, number, cell)
-                case reduce_scatter.GradientShare(number=number, cell=cell):
-                    gathering.part(sender, number, cell)
-                case reduce_scatter.GradientsSent(number=number):
-                    gathering.given(sender, number)
-                case reduce_scatter.Averaged(number=number):
-                    gathering.averaged(sender, number)
-                case reduce_scatter.AverageCancelled(number=number):
-                    gathering.off(sender, number)
-            self._wake()
+                case reduce_scatter.SparseRowsFragment(step=step, sub_bucket=sub_bucket):
+                    if sub_bucket not in self._sparse_gathers:
+                        raise InvalidMessageError(
+                            f"worker {sender} sent rows of part {sub_bucket}, which is not sparse"
+                        )
+                    if not is_local:
+                        self._sparse_gathers[sub_bucket].on_fragment(sender, message, size_bytes)
+                    if is_local or message.is_last:
+                        tracker.on_gradient_shard(sender, step, sub_bucket)
+                case reduce_scatter.GradientShard(step=step, sub_bucket=sub_bucket):
+                    tracker.on_gradient_shard(sender, step, sub_bucket)
+                case reduce_scatter.GradientsSent(step=step):
+                    tracker.on_gradients_sent(sender, step)
+                case reduce_scatter.AveragesSent(step=step):
+                    tracker.on_averages_sent(sender, step)
+                case reduce_scatter.AverageCancelled(step=step):
+                    tracker.on_cancelled(sender, step)
+            self._notify_waiters()
 
-    def _open(self, sender: int, one: reduce_scatter.EnclosedMessage) -> None:
-        if one.data:
-            room = self.place(sender, one.said, len(one.data))
-            if room is None:
-                what = f"{len(one.data)} bytes of a {type(one.said).__name__}"
-                raise InvalidMessage(f"worker {sender} has enclosed {what}, which are not expected")
-            room[:] = one.data
-        self.heard(sender, one.said, len(one.data))
+    def _handle_inline_message(self, sender: int, inline: reduce_scatter.InlineMessage) -> None:
+        if inline.payload:
+            buffer = self.get_buffer(sender, inline.message, len(inline.payload))
+            if buffer is None:
+                description = f"{len(inline.payload)} bytes of a {type(inline.message).__name__}"
+                raise InvalidMessageError(f"worker {sender} has enclosed {description}, which are not expected")
+            buffer[:] = inline.payload
+        self.on_message(sender, inline.message, len(inline.payload))
 
     # --- averaging ---
 
     def _average_forever(self) -> None:
-        while (work := self._next()) is not None:
-            self._average(*work)
+        while (work := self._wait_for_sub_bucket()) is not None:
+            self._average_and_record(*work)
 
-    def _average(self, number: int, shares: Sequence[float], cell: int, ticket: int) -> None:
+    def _average_and_record(self, step: int, coefs: Sequence[float], sub_bucket: int, version: int) -> None:
         try:
-            self._average_cell(number, cell, shares)
+            self._average_sub_bucket(step, sub_bucket, coefs)
         except Exception:  # the coordinator continues without this host's averages
             logger.exception("averaging the gradients of all machines has failed")
-            self._end()
+            self._mark_ended()
         else:
-            with self._changed:
-                self._gathering.average(number, cell, ticket, shares)
+            with self._result_ready:
+                self._tracker.mark_averaged(step, sub_bucket, version, coefs)
 
-    def _next(self) -> tuple[int, Sequence[float], int, int] | None:
+    def _wait_for_sub_bucket(self) -> tuple[int, Sequence[float], int, int] | None:
         """Waits for a gradient chunk that all hosts have sent.
 
         Returns the step number, the hosts' averaging coefficients, the chunk's index and a token for recording its
         average. Returns None when the all-reduce has ended.
         """
-        gathering = self._gathering
+        tracker = self._tracker
         while True:
-            with self._has_work:
+            with self._averager_wakeup:
                 if self.has_ended:
                     return None
-                number = gathering.number
-                if gathering.has_next:
-                    return number, gathering.shares, *gathering.next()
-                is_averaged = gathering.is_averaged
+                step = tracker.step
+                if tracker.has_ready_sub_bucket:
+                    return step, tracker.host_weights, *tracker.pop_ready_sub_bucket()
+                is_averaged = tracker.should_announce_averages
             if is_averaged:
-                self._averages_post.put_to_all(reduce_scatter.Averaged(self._index, number))
-            self._averages_post.send()
+                self._average_sender.enqueue_for_all(reduce_scatter.AveragesSent(self._optimizer_index, step))
+            self._average_sender.flush()
             if is_averaged:
-                self.heard(self._rank, reduce_scatter.Averaged(self._index, number), 0)
-            with self._has_work:
-                while not (self.has_ended or gathering.has_next or gathering.is_averaged):
-                    self._has_work.wait()
+                self.on_message(self._rank, reduce_scatter.AveragesSent(self._optimizer_index, step), 0)
+            with self._averager_wakeup:
+                while not (self.has_ended or tracker.has_ready_sub_bucket or tracker.should_announce_averages):
+                    self._averager_wakeup.wait()
 
-    def _average_cell(self, number: int, cell: int, shares: Sequence[float]) -> None:
-        if cell in self._tables:
-            self._tables[cell].average(shares, number)
+    def _average_sub_bucket(self, step: int, sub_bucket: int, coefs: Sequence[float]) -> None:
+        if sub_bucket in self._sparse_gathers:
+            self._sparse_gathers[sub_bucket].compute_average(coefs, step)
             return
-        if self._sent.get(cell) == number:
+        if self._average_sent_steps.get(sub_bucket) == step:
             self._peers.flush()  # blocks until the earlier average has arrived: its memory is overwritten now
-        average_into(self._parts.total(cell), self._parts.gradients(cell, number), shares)
-        if self._is_for_all:
+        write_weighted_sum(
+            self._dense_buffers.local_average(sub_bucket),
+            self._dense_buffers.gradients_to_average(sub_bucket, step),
+            coefs,
+        )
+        if self._use_all_gather:
             return
-        self._sent[cell] = number
-        said, average = reduce_scatter.AveragedShare(self._index, number, cell), self._parts.average(cell, number)
-        for other in self._peers.others:
-            self._averages_post.put(other, said, average)
+        self._average_sent_steps[sub_bucket] = step
+        message, average = (
+            reduce_scatter.AveragedShard(self._optimizer_index, step, sub_bucket),
+            self._dense_buffers.average_payload(sub_bucket, step),
+        )
+        for peer in self._peers.peer_ranks:
+            self._average_sender.enqueue(peer, message, average)

@@ -11,123 +11,178 @@ from collections.abc import Sequence
 import torch
 
 from paceline.core.params import sparse_gradients
-from paceline.core.params.average import WIDE, SlotGradient
+from paceline.core.params.average import ACCUMULATION_DTYPES, SlotGradient
 from paceline.core.params.flat_layout import ParameterEntry, vector_dtype
-from paceline.core.params.sparse_gradients import SharedSparseGradient, SparseGradient
+from paceline.core.params.sparse_gradients import EncodedSparseGradient, SparseGradient
 from paceline.network.tensor_bytes import as_bytes
 from paceline.protocol.hosts import reduce_scatter
-from paceline.protocol.hosts.link_session import InvalidMessage
+from paceline.protocol.hosts.link_session import InvalidMessageError
 
 
-class TableParts:
-    """Averages the gradient of sparse parameter ``param`` over all hosts. ``members``: one worker of each host."""
+class SparseAllGather:
+    """Averages the gradient of sparse parameter ``param_index`` over all hosts. ``reducer_ranks``: one worker of each
+    host."""
 
     def __init__(
-        self, param: int, entry: ParameterEntry, rank: int, members: Sequence[int], averages: SlotGradient
+        self, param: int, entry: ParameterEntry, rank: int, reducer_ranks: Sequence[int], averages: SlotGradient
     ) -> None:
-        self.param, self._entry, self._averages = param, entry, averages
-        self._rank, self._members = rank, tuple(members)
-        self._area, values = averages.rows[param], averages.gradient[entry.vector]
-        self._values = values[entry.offset : entry.offset + entry.size].view(-1, entry.row)
-        self._kind = torch.int32 if entry.rows < 2**31 else torch.int64  # the dtype of row indices
-        none = SharedSparseGradient(torch.zeros(0, dtype=self._kind), self._values[:0], unique=True)
-        self._given = {(member, half): none for member in self._members for half in (0, 1)}
+        self.param_index, self._param_entry, self._average_slot = param, entry, averages
+        self._rank, self._reducer_ranks = rank, tuple(reducer_ranks)
+        self._average_indices, values = averages.sparse_indices[param], averages.gradient[entry.vector_name]
+        self._average_values = values[entry.offset : entry.offset + entry.numel].view(-1, entry.sparse_row_length)
+        self._index_dtype = torch.int32 if entry.num_sparse_rows < 2**31 else torch.int64
+        empty = EncodedSparseGradient(
+            torch.zeros(0, dtype=self._index_dtype), self._average_values[:0], is_coalesced=True
+        )
+        self._host_gradients = {(member, parity): empty for member in self._reducer_ranks for parity in (0, 1)}
         # sender's rank -> (announced row count, number of bytes received so far)
-        self._come = dict.fromkeys(self._members, (0, 0))
+        self._receive_progress = dict.fromkeys(self._reducer_ranks, (0, 0))
         # Two buffers for each host: its rows of the next step may arrive while this step is averaged.
-        max_bytes = self._begins(entry.rows) + self._values.nbytes
-        self._rooms = {
-            (member, half): torch.zeros(max_bytes, dtype=torch.uint8) for member in self._members for half in (0, 1)
+        max_bytes = self._values_offset_bytes(entry.num_sparse_rows) + self._average_values.nbytes
+        self._host_buffers = {
+            (member, parity): torch.zeros(max_bytes, dtype=torch.uint8)
+            for member in self._reducer_ranks
+            for parity in (0, 1)
         }
 
-    def give(self, own: SharedSparseGradient, number: int) -> tuple[int, memoryview]:
+    def pack_local_gradient(self, local_gradient: EncodedSparseGradient, step: int) -> tuple[int, memoryview]:
         """Copies this host's sparse gradient to a send buffer. Returns its row count, negative if a row occurs
         twice, and the bytes to send."""
-        count = len(own.numbers) if own.unique else -len(own.numbers)
-        room = self._rooms[self._rank, number % 2]
-        numbers, values = self._places_in(room, count)
-        numbers.copy_(own.numbers)
-        values[: len(own.values)].copy_(own.values)
-        self._given[self._rank, number % 2] = SharedSparseGradient(numbers, values[: len(own.values)], own.unique)
-        return count, as_bytes(room[: self._size_bytes(count, len(own.values))])
+        count = (
+            len(local_gradient.encoded_indices) if local_gradient.is_coalesced else -len(local_gradient.encoded_indices)
+        )
+        buffer = self._host_buffers[self._rank, step % 2]
+        row_indices, values = self._buffer_views(buffer, count)
+        row_indices.copy_(local_gradient.encoded_indices)
+        values[: len(local_gradient.values)].copy_(local_gradient.values)
+        self._host_gradients[self._rank, step % 2] = EncodedSparseGradient(
+            row_indices, values[: len(local_gradient.values)], local_gradient.is_coalesced
+        )
+        return count, as_bytes(buffer[: self._size_bytes(count, len(local_gradient.values))])
 
-    def place(self, sender: int, said: reduce_scatter.SentRows, size_bytes: int) -> memoryview | None:
+    def get_buffer(
+        self, sender: int, fragment: reduce_scatter.SparseRowsFragment, size_bytes: int
+    ) -> memoryview | None:
         """Returns the memory for a chunk of another host's sparse gradient, or None if the chunk is invalid."""
-        room, stop = self._rooms.get((sender, said.number % 2)), said.start + size_bytes
-        if room is None or abs(said.count) > self._entry.rows:
+        buffer, stop = self._host_buffers.get((sender, fragment.step % 2)), fragment.offset_bytes + size_bytes
+        if buffer is None or abs(fragment.signed_num_rows) > self._param_entry.num_sparse_rows:
             return None
-        if not 0 <= said.start < stop <= self._size_bytes(said.count, abs(said.count)):
+        if (
+            not 0
+            <= fragment.offset_bytes
+            < stop
+            <= self._size_bytes(fragment.signed_num_rows, abs(fragment.signed_num_rows))
+        ):
             return None
-        return as_bytes(room[said.start : stop])
+        return as_bytes(buffer[fragment.offset_bytes : stop])
 
-    def receive(self, sender: int, said: reduce_scatter.SentRows, size_bytes: int) -> None:
-        """Handles received rows of another host. Raises InvalidMessage if rows are missing or outside the table."""
-        count, entry = said.count, self._entry
-        if abs(count) > entry.rows:
-            raise InvalidMessage(f"received {abs(count)} rows of a table with {entry.rows}")
-        is_next, stop = said.start == 0 or self._come[sender] == (count, said.start), said.start + size_bytes
-        self._come[sender] = count, stop
-        if is_next and not said.ends:
+    def on_fragment(self, sender: int, fragment: reduce_scatter.SparseRowsFragment, size_bytes: int) -> None:
+        """Handles received rows of another host. Raises InvalidMessageError if rows are missing or outside the
+        table."""
+        count, entry = fragment.signed_num_rows, self._param_entry
+        if abs(count) > entry.num_sparse_rows:
+            raise InvalidMessageError(f"received {abs(count)} rows of a table with {entry.num_sparse_rows}")
+        is_next, stop = (
+            fragment.offset_bytes == 0 or self._receive_progress[sender] == (count, fragment.offset_bytes),
+            fragment.offset_bytes + size_bytes,
+        )
+        self._receive_progress[sender] = count, stop
+        if is_next and not fragment.is_last:
             return
-        numbers, values = self._places_in(self._rooms[sender, said.number % 2], count)
-        some = InvalidMessage(f"of {abs(count)} rows only some have come, or in no order")
-        if not is_next or stop < numbers.nbytes:
-            raise some
-        if (wrong := sparse_gradients.stray(numbers, self._entry.rows, unique=count >= 0)) is not None:
-            raise InvalidMessage(f"received row {wrong} of a table with {self._entry.rows}")
-        size = sparse_gradients.count_values(numbers)
+        row_indices, values = self._buffer_views(self._host_buffers[sender, fragment.step % 2], count)
+        incomplete_error = InvalidMessageError(f"of {abs(count)} rows only some have come, or in no order")
+        if not is_next or stop < row_indices.nbytes:
+            raise incomplete_error
+        if (
+            invalid_row := sparse_gradients.find_invalid_index(
+                row_indices, self._param_entry.num_sparse_rows, is_coalesced=count >= 0
+            )
+        ) is not None:
+            raise InvalidMessageError(f"received row {invalid_row} of a table with {self._param_entry.num_sparse_rows}")
+        size = sparse_gradients.count_value_rows(row_indices)
         if stop != self._size_bytes(count, size):
-            raise some
-        self._given[sender, said.number % 2] = SharedSparseGradient(numbers, values[:size], count >= 0)
+            raise incomplete_error
+        self._host_gradients[sender, fragment.step % 2] = EncodedSparseGradient(row_indices, values[:size], count >= 0)
 
-    def average(self, shares: Sequence[float], number: int) -> None:
-        given = [self._given[member, number % 2] for member in self._members]
-        total, place, stop = sum(one.numbers.shape[0] for one in given), 0, 0
-        if any(one.unique for one in given) or total > self._entry.rows:
-            sources = [one.rows for one in given]
-            lay_rows(averaged_of(sources, shares, self._entry), self._averages, self.param, self._entry)
+    def compute_average(self, coefs: Sequence[float], step: int) -> None:
+        gradients = [self._host_gradients[member, step % 2] for member in self._reducer_ranks]
+        total, offset, stop = sum(gradient.encoded_indices.shape[0] for gradient in gradients), 0, 0
+        if any(gradient.is_coalesced for gradient in gradients) or total > self._param_entry.num_sparse_rows:
+            sources = [gradient.decoded for gradient in gradients]
+            write_sparse_gradient(
+                average_sparse_gradients(sources, coefs, self._param_entry),
+                self._average_slot,
+                self.param_index,
+                self._param_entry,
+            )
             return
-        for one, share in zip(given, shares, strict=True):
-            count, size = one.numbers.shape[0], one.values.shape[0]
-            self._area[place + 1 : place + count + 1] = one.numbers
-            torch.mul(one.values, share, out=self._values[stop : stop + size])
-            place, stop = place + count, stop + size
-        self._area[0] = -total
+        for gradient, coef in zip(gradients, coefs, strict=True):
+            count, size = gradient.encoded_indices.shape[0], gradient.values.shape[0]
+            self._average_indices[offset + 1 : offset + count + 1] = gradient.encoded_indices
+            torch.mul(gradient.values, coef, out=self._average_values[stop : stop + size])
+            offset, stop = offset + count, stop + size
+        self._average_indices[0] = -total
 
-    def lay_average(self, slot: SlotGradient) -> None:
-        lay_rows(rows_of(self._averages, self.param, self._entry), slot, self.param, self._entry)
+    def write_average(self, slot: SlotGradient) -> None:
+        write_sparse_gradient(
+            read_sparse_gradient(self._average_slot, self.param_index, self._param_entry),
+            slot,
+            self.param_index,
+            self._param_entry,
+        )
 
-    def _places_in(self, room: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def _buffer_views(self, buffer: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns views of a receive buffer: the row indices, and the rows' values."""
         if not count:
-            return torch.zeros(0, dtype=self._kind), self._values[:0]
-        begins = self._begins(count)
-        values = room[begins : self._size_bytes(count, abs(count))].view(self._values.dtype).view(-1, self._entry.row)
-        return room[: abs(count) * self._kind.itemsize].view(self._kind), values
+            return torch.zeros(0, dtype=self._index_dtype), self._average_values[:0]
+        values_offset = self._values_offset_bytes(count)
+        values = (
+            buffer[values_offset : self._size_bytes(count, abs(count))]
+            .view(self._average_values.dtype)
+            .view(-1, self._param_entry.sparse_row_length)
+        )
+        return buffer[: abs(count) * self._index_dtype.itemsize].view(self._index_dtype), values
 
-    def _begins(self, count: int) -> int:
+    def _values_offset_bytes(self, count: int) -> int:
         """Returns the offset in bytes of the rows' values in a buffer that begins with ``count`` row indices."""
-        return -(-abs(count) * self._kind.itemsize // 16) * 16
+        return -(-abs(count) * self._index_dtype.itemsize // 16) * 16
 
-    def _size_bytes(self, count: int, values: int) -> int:
-        return self._begins(count) + values * self._entry.row * self._values.itemsize
+    def _size_bytes(self, count: int, num_value_rows: int) -> int:
+        return (
+            self._values_offset_bytes(count)
+            + num_value_rows * self._param_entry.sparse_row_length * self._average_values.itemsize
+        )
 
 
-def written_of(pushed: SlotGradient, param: int, entry: ParameterEntry) -> SharedSparseGradient:
-    return SharedSparseGradient.at(
-        pushed.rows[param], pushed.gradient[entry.vector][entry.offset :][: entry.size], entry.row
+def shared_sparse_gradient(gradient_slot: SlotGradient, param: int, entry: ParameterEntry) -> EncodedSparseGradient:
+    return EncodedSparseGradient.from_buffers(
+        gradient_slot.sparse_indices[param],
+        gradient_slot.gradient[entry.vector_name][entry.offset :][: entry.numel],
+        entry.sparse_row_length,
     )
 
 
-def rows_of(pushed: SlotGradient, param: int, entry: ParameterEntry) -> SparseGradient:
-    return written_of(pushed, param, entry).rows
+def read_sparse_gradient(gradient_slot: SlotGradient, param: int, entry: ParameterEntry) -> SparseGradient:
+    return shared_sparse_gradient(gradient_slot, param, entry).decoded
 
 
-def lay_rows(some: SparseGradient, pushed: SlotGradient, param: int, entry: ParameterEntry) -> None:
-    sparse_gradients.lay(pushed.rows[param], pushed.gradient[entry.vector][entry.offset :][: entry.size], some)
+def write_sparse_gradient(
+    gradient: SparseGradient, gradient_slot: SlotGradient, param: int, entry: ParameterEntry
+) -> None:
+    sparse_gradients.store_rows(
+        gradient_slot.sparse_indices[param],
+        gradient_slot.gradient[entry.vector_name][entry.offset :][: entry.numel],
+        gradient,
+    )
 
 
-def averaged_of(sources: Sequence[SparseGradient], shares: Sequence[float], entry: ParameterEntry) -> SparseGradient:
-    dtype = vector_dtype(entry.vector)
-    averaged = sparse_gradients.average(sources, shares, WIDE.get(dtype, dtype))
-    return averaged if len(averaged.indices) <= entry.rows else sparse_gradients.summed(averaged.indices, averaged.each)
+def average_sparse_gradients(
+    sources: Sequence[SparseGradient], coefs: Sequence[float], entry: ParameterEntry
+) -> SparseGradient:
+    dtype = vector_dtype(entry.vector_name)
+    averaged = sparse_gradients.weighted_sum(sources, coefs, ACCUMULATION_DTYPES.get(dtype, dtype))
+    return (
+        averaged
+        if len(averaged.indices) <= entry.num_sparse_rows
+        else sparse_gradients.coalesce_rows(averaged.indices, averaged.expanded_values)
+    )

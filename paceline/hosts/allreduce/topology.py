@@ -8,57 +8,57 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.system.map_via_proc import this_host
+from paceline.system.map_via_proc import host_id
 
-_LOOK_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
 @dataclass(frozen=True)
 class Topology:
-    """Which host each worker is on. ``hosts``: by rank; empty if all workers are on this host."""
+    """Which host each worker is on. ``host_by_rank``: by rank; empty if all workers are on this host."""
 
-    hosts: Sequence[str] = ()
+    host_by_rank: Sequence[str] = ()
     store: Any = None  # torch.distributed's key-value store; None if the run has none
 
-    def host(self, rank: int) -> str:
-        return self.hosts[rank] if self.hosts else this_host()
+    def host_name(self, rank: int) -> str:
+        return self.host_by_rank[rank] if self.host_by_rank else host_id()
 
     @property
-    def are_apart(self) -> bool:
-        return len(set(self.hosts)) > 1
+    def is_multi_host(self) -> bool:
+        return len(set(self.host_by_rank)) > 1
 
-    def members(self, rank: int) -> list[int]:
+    def colocated_ranks(self, rank: int) -> list[int]:
         """Returns the workers of this worker's host, lowest rank first."""
-        return [other for other, host in enumerate(self.hosts) if host == self.hosts[rank]]
+        return [other_rank for other_rank, host in enumerate(self.host_by_rank) if host == self.host_by_rank[rank]]
 
     @property
-    def leads(self) -> list[int]:
+    def local_roots(self) -> list[int]:
         """The lowest rank of each host."""
-        return [rank for rank, host in enumerate(self.hosts) if self.hosts.index(host) == rank]
+        return [rank for rank, host in enumerate(self.host_by_rank) if self.host_by_rank.index(host) == rank]
 
-    def tell(self, name: str, value: str) -> None:
+    def publish(self, name: str, value: str) -> None:
         """Publishes a value for all other workers."""
         assert self.store is not None
         self.store.set(name, value)
 
-    def ask(self, name: str, timeout_s: float) -> str:
+    def wait_for_value(self, name: str, timeout_s: float) -> str:
         """Waits for a value that another worker publishes. Raises TimeoutError."""
         assert self.store is not None
-        until_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         while not self.store.check([name]):
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline_s:
                 raise TimeoutError(f"no rank has published {name}")
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_INTERVAL_S)
         return str(self.store.get(name), "utf-8")
 
-    def tell_mirror(self, rank: int, index: int, descriptor: int) -> None:
+    def publish_mirror(self, rank: int, optimizer_index: int, descriptor: int) -> None:
         """Publishes where this host's workers find the copy of the parameters that they share."""
-        self.tell(f"mirror/{rank}/{index}", f"{os.getpid()} {descriptor}")
+        self.publish(f"mirror/{rank}/{optimizer_index}", f"{os.getpid()} {descriptor}")
 
-    def find_mirror(self, lead: int, index: int) -> tuple[int, int] | None:
-        """Returns the process ID and file descriptor of the parameters that worker ``lead`` shares with its host, or
-        None."""
-        name = f"mirror/{lead}/{index}"
+    def find_mirror(self, local_root: int, optimizer_index: int) -> tuple[int, int] | None:
+        """Returns the process ID and file descriptor of the parameters that worker ``local_root`` shares with its host,
+        or None."""
+        name = f"mirror/{local_root}/{optimizer_index}"
         if self.store is None or not self.store.check([name]):
             return None
         pid, descriptor = self.store.get(name).split()

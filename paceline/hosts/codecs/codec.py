@@ -1,7 +1,7 @@
 """The interface of codecs, which compress gradients.
 
     gradient + last step's encoding error --encode--> bytes --network--> decode --> average
-                        ^------- this step's encoding error (``Feedback``)
+                        ^------- this step's encoding error (``ErrorFeedback``)
 
 With this error feedback, no part of a gradient is lost, only delayed. The encoded size depends only on the number of
 values, so buffers are allocated once, and received lengths are checked.
@@ -15,10 +15,11 @@ import torch
 
 
 class Codec(ABC):
-    """Compresses flat, contiguous float32 ``values`` on the CPU to ``data``: contiguous uint8 [size_bytes(count)]."""
+    """Compresses flat, contiguous float32 ``values`` on the CPU to ``data``: contiguous uint8
+    [encoded_size_bytes(numel)]."""
 
     @abstractmethod
-    def size_bytes(self, count: int) -> int: ...
+    def encoded_size_bytes(self, numel: int) -> int: ...
 
     @abstractmethod
     def encode(self, values: torch.Tensor, data: torch.Tensor) -> None: ...
@@ -27,22 +28,28 @@ class Codec(ABC):
     def decode(self, data: torch.Tensor, values: torch.Tensor) -> None:
         """Decodes ``data`` to ``values``. The result is bitwise equal on all hosts. Damaged data causes no error."""
 
-    def encode_rest(
-        self, values: torch.Tensor, left: torch.Tensor, rest: torch.Tensor, decoded: torch.Tensor, data: torch.Tensor
+    def encode_with_residual(
+        self,
+        values: torch.Tensor,
+        residual: torch.Tensor,
+        new_residual: torch.Tensor,
+        decoded: torch.Tensor,
+        data: torch.Tensor,
     ) -> None:
-        """Adds the last encoding error ``left`` to ``values``, and encodes the sum to ``data``. Writes the new encoding
-        error to ``rest``, and the decoded ``data`` to ``decoded``, which may be the same tensor as ``values``."""
-        torch.add(values, left, out=rest)
-        self.encode(rest, data)
+        """Adds the last encoding error ``residual`` to ``values``, and encodes the sum to ``data``. Writes the new
+        encoding error to ``new_residual``, and the decoded ``data`` to ``decoded``, which may be the same tensor as
+        ``values``."""
+        torch.add(values, residual, out=new_residual)
+        self.encode(new_residual, data)
         self.decode(data, decoded)
-        rest.sub_(decoded)
+        new_residual.sub_(decoded)
 
 
-class Bf16(Codec):
+class Bf16Codec(Codec):
     """Rounds float32 values to bfloat16: half the bytes, and 8 bits of precision."""
 
-    def size_bytes(self, count: int) -> int:
-        return 2 * count
+    def encoded_size_bytes(self, numel: int) -> int:
+        return 2 * numel
 
     def encode(self, values: torch.Tensor, data: torch.Tensor) -> None:
         data.view(torch.bfloat16).copy_(values)
@@ -51,26 +58,27 @@ class Bf16(Codec):
         values.copy_(data.view(torch.bfloat16))
 
 
-class Feedback:
-    """Compresses gradients of ``count`` float32 values to ``data``, and adds the encoding error to the next gradient.
+class ErrorFeedback:
+    """Compresses gradients of ``numel`` float32 values to ``encoded``, and adds the encoding error to the next
+    gradient.
 
     A gradient may be encoded several times before its step is applied, or the step may be dropped. So the error is
-    carried over only after a call of ``applied``.
+    carried over only after a call of ``on_step_applied``.
     """
 
-    def __init__(self, codec: Codec, count: int) -> None:
+    def __init__(self, codec: Codec, numel: int) -> None:
         self._codec = codec
-        self.data = torch.zeros(codec.size_bytes(count), dtype=torch.uint8)
-        self.left, self._next = torch.zeros(count), torch.zeros(count)
-        self.number = 0  # the step whose gradient is in ``data``
+        self.encoded = torch.zeros(codec.encoded_size_bytes(numel), dtype=torch.uint8)
+        self.residual, self._next_residual = torch.zeros(numel), torch.zeros(numel)
+        self.encoded_step = 0  # the step whose gradient is in ``encoded``
 
-    def encode(self, values: torch.Tensor, number: int, decoded: torch.Tensor) -> None:
-        """Encodes the gradient of step ``number``. Writes to ``decoded`` the values that receivers will decode."""
-        self.number = number
-        self._codec.encode_rest(values, self.left, self._next, decoded, self.data)
+    def encode(self, values: torch.Tensor, step: int, decoded: torch.Tensor) -> None:
+        """Encodes the gradient of step ``step``. Writes to ``decoded`` the values that receivers will decode."""
+        self.encoded_step = step
+        self._codec.encode_with_residual(values, self.residual, self._next_residual, decoded, self.encoded)
 
-    def applied(self, number: int) -> None:
-        """Called when step ``number`` was applied. ``encode`` then adds its encoding error to the next gradient."""
-        if self.number == number:
-            self.left, self._next = self._next, self.left
-            self.number = 0
+    def on_step_applied(self, step: int) -> None:
+        """Called when step ``step`` was applied. ``encode`` then adds its encoding error to the next gradient."""
+        if self.encoded_step == step:
+            self.residual, self._next_residual = self._next_residual, self.residual
+            self.encoded_step = 0

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from paceline.hosts.codecs.codec import Bf16, Codec
-from paceline.hosts.codecs.integers import Int2, Int4, Int8
+from paceline.hosts.codecs.codec import Bf16Codec, Codec
+from paceline.hosts.codecs.integers import Int2Codec, Int4Codec, Int8Codec
 
 
-def make(name: str) -> Codec | None:
+def make_codec(name: str) -> Codec | None:
     """Returns the codec with this ``--codec`` name; None for "none"."""
-    kinds: dict[str, type[Codec]] = {"bf16": Bf16, "int8": Int8, "int4": Int4, "int2": Int2}
-    return kinds[name]() if name in kinds else None
+    codec_types: dict[str, type[Codec]] = {"bf16": Bf16Codec, "int8": Int8Codec, "int4": Int4Codec, "int2": Int2Codec}
+    return codec_types[name]() if name in codec_types else None

@@ -19,12 +19,12 @@ import torch
 
 from paceline.hosts.codecs.codec import Codec
 
-BLOCK = 64
-SMALL, LARGE = 0.65, 3.2  # the two magnitudes of int2, as multiples of the block's mean magnitude
-_LEAST = torch.finfo(torch.float32).tiny  # replaces a scale of 0, since 0 / 0 is NaN
+BLOCK_SIZE = 64
+INT2_SMALL_LEVEL, INT2_LARGE_LEVEL = 0.65, 3.2  # the two magnitudes of int2, as multiples of the block's mean magnitude
+_MIN_SCALE = torch.finfo(torch.float32).tiny  # replaces a scale of 0, since 0 / 0 is NaN
 
 
-def _load() -> ctypes.CDLL | None:
+def _load_native_library() -> ctypes.CDLL | None:
     """Loads integers.c, if that was compiled when paceline was installed (hatch_build.py)."""
     try:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
@@ -35,10 +35,10 @@ def _load() -> ctypes.CDLL | None:
     return library
 
 
-native = _load()
+native = _load_native_library()
 
 
-class Integers(Codec):
+class BlockQuantizer(Codec):
     """Quantizes each value to ``bits`` bits. For speed, neighbouring values go to neighbouring bytes: with 4 bits, a
     byte holds one value from the first half of a block, and one from the second half.
     """
@@ -46,103 +46,113 @@ class Integers(Codec):
     bits: ClassVar[int]
 
     @abstractmethod
-    def scale(self, blocks: torch.Tensor) -> torch.Tensor:
+    def compute_scales(self, blocks: torch.Tensor) -> torch.Tensor:
         """Returns a float32 scale for each row of ``blocks``."""
 
     @abstractmethod
-    def to_numbers(self, scaled: torch.Tensor) -> torch.Tensor:
+    def quantize(self, scaled: torch.Tensor) -> torch.Tensor:
         """Converts values, divided by their scales, to integers of ``bits`` bits."""
 
     @abstractmethod
-    def to_scaled(self, numbers: torch.Tensor) -> torch.Tensor:
-        """The reverse of ``to_numbers``."""
+    def dequantize(self, codes: torch.Tensor) -> torch.Tensor: ...
 
-    def size_bytes(self, count: int) -> int:
-        whole, left = divmod(count, BLOCK)
-        return whole * (4 + self._row_bytes(BLOCK)) + (4 + self._row_bytes(left) if left else 0)
+    def encoded_size_bytes(self, numel: int) -> int:
+        num_blocks, remainder = divmod(numel, BLOCK_SIZE)
+        return num_blocks * (4 + self._packed_bytes(BLOCK_SIZE)) + (
+            4 + self._packed_bytes(remainder) if remainder else 0
+        )
 
-    def _row_bytes(self, size: int) -> int:
+    def _packed_bytes(self, size: int) -> int:
         return -(-size * self.bits // 8)
 
     def encode(self, values: torch.Tensor, data: torch.Tensor) -> None:
-        for blocks, scales, rows in self._cut(values, data):
-            scales.copy_(self.scale(blocks))
-            numbers = self.to_numbers(blocks * scales.clamp_min(_LEAST).reciprocal()[:, None]).to(torch.uint8)
+        for blocks, scales, rows in self._iter_blocks(values, data):
+            scales.copy_(self.compute_scales(blocks))
+            codes = self.quantize(blocks * scales.clamp_min(_MIN_SCALE).reciprocal()[:, None]).to(torch.uint8)
             width = rows.shape[1]
-            rows.copy_(numbers[:, :width])
-            for place in range(1, 8 // self.bits):
-                others = numbers[:, place * width : (place + 1) * width]
-                rows[:, : others.shape[1]] |= others << place * self.bits
+            rows.copy_(codes[:, :width])
+            for bit_field in range(1, 8 // self.bits):
+                field_codes = codes[:, bit_field * width : (bit_field + 1) * width]
+                rows[:, : field_codes.shape[1]] |= field_codes << bit_field * self.bits
 
     def decode(self, data: torch.Tensor, values: torch.Tensor) -> None:
         if native is not None:
             native.paceline_decode(self.bits, len(values), data.data_ptr(), values.data_ptr())
             return
-        for blocks, scales, rows in self._cut(values, data):
+        for blocks, scales, rows in self._iter_blocks(values, data):
             width = rows.shape[1]
-            for place in range(8 // self.bits):
-                some = blocks[:, place * width : (place + 1) * width]
-                numbers = (rows[:, : some.shape[1]] >> place * self.bits) & 2**self.bits - 1
-                torch.mul(self.to_scaled(numbers), scales[:, None], out=some)
+            for bit_field in range(8 // self.bits):
+                segment = blocks[:, bit_field * width : (bit_field + 1) * width]
+                codes = (rows[:, : segment.shape[1]] >> bit_field * self.bits) & 2**self.bits - 1
+                torch.mul(self.dequantize(codes), scales[:, None], out=segment)
 
-    def encode_rest(
-        self, values: torch.Tensor, left: torch.Tensor, rest: torch.Tensor, decoded: torch.Tensor, data: torch.Tensor
+    def encode_with_residual(
+        self,
+        values: torch.Tensor,
+        residual: torch.Tensor,
+        new_residual: torch.Tensor,
+        decoded: torch.Tensor,
+        data: torch.Tensor,
     ) -> None:
         if native is None:
-            super().encode_rest(values, left, rest, decoded, data)
+            super().encode_with_residual(values, residual, new_residual, decoded, data)
         else:
-            tensors = values, left, rest, decoded, data
+            tensors = values, residual, new_residual, decoded, data
             native.paceline_encode(self.bits, len(values), *(tensor.data_ptr() for tensor in tensors))
 
-    def _cut(
+    def _iter_blocks(
         self, values: torch.Tensor, data: torch.Tensor
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]:
         """Yields (blocks [n, size], scales, encoded rows) for all whole blocks, then for a shorter last block."""
-        whole = len(values) // BLOCK * BLOCK
-        stop = self.size_bytes(whole)
-        for some, its, size in (
-            (values[:whole], data[:stop], BLOCK),
-            (values[whole:], data[stop:], len(values) - whole),
+        full_numel = len(values) // BLOCK_SIZE * BLOCK_SIZE
+        stop = self.encoded_size_bytes(full_numel)
+        for segment, encoded, size in (
+            (values[:full_numel], data[:stop], BLOCK_SIZE),
+            (values[full_numel:], data[stop:], len(values) - full_numel),
         ):
-            if len(some):
-                count = len(some) // size
-                yield some.view(count, size), its[: 4 * count].view(torch.float32), its[4 * count :].view(count, -1)
+            if len(segment):
+                num_blocks = len(segment) // size
+                yield (
+                    segment.view(num_blocks, size),
+                    encoded[: 4 * num_blocks].view(torch.float32),
+                    encoded[4 * num_blocks :].view(num_blocks, -1),
+                )
 
 
-class _Steps(Integers):
+class _UniformQuantizer(BlockQuantizer):
     @property
-    def _most(self) -> int:
+    def _max_level(self) -> int:
         return (1 << self.bits - 1) - 1
 
-    def scale(self, blocks: torch.Tensor) -> torch.Tensor:
-        return blocks.abs().amax(1) / self._most
+    def compute_scales(self, blocks: torch.Tensor) -> torch.Tensor:
+        return blocks.abs().amax(1) / self._max_level
 
-    def to_numbers(self, scaled: torch.Tensor) -> torch.Tensor:
-        return scaled.round_().add_(self._most + 1)
+    def quantize(self, scaled: torch.Tensor) -> torch.Tensor:
+        return scaled.round_().add_(self._max_level + 1)
 
-    def to_scaled(self, numbers: torch.Tensor) -> torch.Tensor:
-        return numbers.to(torch.float32).sub_(self._most + 1)
+    def dequantize(self, codes: torch.Tensor) -> torch.Tensor:
+        return codes.to(torch.float32).sub_(self._max_level + 1)
 
 
-class Int8(_Steps):
+class Int8Codec(_UniformQuantizer):
     bits = 8
 
 
-class Int4(_Steps):
+class Int4Codec(_UniformQuantizer):
     bits = 4
 
 
-class Int2(Integers):
+class Int2Codec(BlockQuantizer):
     """Two bits per value: the lower bit is 1 if the value is positive, the upper bit if its magnitude is large."""
 
     bits = 2
 
-    def scale(self, blocks: torch.Tensor) -> torch.Tensor:
+    def compute_scales(self, blocks: torch.Tensor) -> torch.Tensor:
         return blocks.abs().mean(1)
 
-    def to_numbers(self, scaled: torch.Tensor) -> torch.Tensor:
-        return (scaled > 0).to(torch.uint8) + 2 * (scaled.abs() > (SMALL + LARGE) / 2)
+    def quantize(self, scaled: torch.Tensor) -> torch.Tensor:
+        return (scaled > 0).to(torch.uint8) + 2 * (scaled.abs() > (INT2_SMALL_LEVEL + INT2_LARGE_LEVEL) / 2)
 
-    def to_scaled(self, numbers: torch.Tensor) -> torch.Tensor:
-        magnitudes = torch.where(numbers > 1, LARGE, SMALL)
-        return torch.where(numbers & 1 == 1, magnitudes, -magnitudes)
+    def dequantize(self, codes: torch.Tensor) -> torch.Tensor:
+        magnitudes = torch.where(codes > 1, INT2_LARGE_LEVEL, INT2_SMALL_LEVEL)
+        return torch.where(codes & 1 == 1, magnitudes, -magnitudes)

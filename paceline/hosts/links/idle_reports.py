@@ -12,40 +12,40 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.hosts.links.worker_link import ProxyChannel
-from paceline.network.link import Link, LinkEnded
+from paceline.network.link import Link, LinkEndedError
 from paceline.protocol.hosts.remote_messages import IdleReport
-from paceline.system.process_stats import Activity, activity
+from paceline.system.process_stats import ProcessActivity, measure_activity
 
-_LOOK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 _PROC = Path("/proc")
 
 
-class IdleTime:
+class IdleTimer:
     """Measures for how long a process and its children have been idle. The link's own threads do not count as work."""
 
-    def __init__(self, now_s: float, seen: Activity) -> None:
-        self._since_s = self._looked_s = now_s
-        self._seen = seen
+    def __init__(self, now_s: float, current_activity: ProcessActivity) -> None:
+        self._idle_since_s = self._last_poll_s = now_s
+        self._last_activity = current_activity
 
-    def update(self, now_s: float, seen: Activity, *, is_excused: bool) -> float:
-        """Returns how long the process has been idle. ``is_excused``: it waits for the coordinator, which does not
+    def update(self, now_s: float, current_activity: ProcessActivity, *, is_exempt: bool) -> float:
+        """Returns how long the process has been idle. ``is_exempt``: it waits for the coordinator, which does not
         count as idle."""
-        if is_excused or seen.was_active_since(self._seen, now_s - self._looked_s):
-            self._since_s = now_s
-        self._looked_s, self._seen = now_s, seen
-        return now_s - self._since_s
+        if is_exempt or current_activity.was_active_since(self._last_activity, now_s - self._last_poll_s):
+            self._idle_since_s = now_s
+        self._last_poll_s, self._last_activity = now_s, current_activity
+        return now_s - self._idle_since_s
 
 
-def tell_idle_time(link: Link, line: ProxyChannel) -> None:
+def start_idle_reporter(link: Link, channel: ProxyChannel) -> None:
     """Starts a thread that reports the idle time until the link ends."""
-    threading.Thread(target=_watch, args=(link, line), name="paceline-idle", daemon=True).start()
+    threading.Thread(target=_report_idle_time, args=(link, channel), name="paceline-idle", daemon=True).start()
 
 
-def _watch(link: Link, line: ProxyChannel) -> None:
-    idle = IdleTime(time.monotonic(), activity(_PROC, os.getpid()))
+def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
+    idle = IdleTimer(time.monotonic(), measure_activity(_PROC, os.getpid()))
     pause = threading.Event()
-    with suppress(LinkEnded):
-        while not (pause.wait(_LOOK_S) or line.is_over or link.ended):
-            idle_s = idle.update(time.monotonic(), activity(_PROC, os.getpid()), is_excused=line.asks)
-            if idle_s >= _LOOK_S:
+    with suppress(LinkEndedError):
+        while not (pause.wait(_POLL_INTERVAL_S) or channel.finished or link.end_reason):
+            idle_s = idle.update(time.monotonic(), measure_activity(_PROC, os.getpid()), is_exempt=channel.is_in_call)
+            if idle_s >= _POLL_INTERVAL_S:
                 link.send(IdleReport(idle_s))

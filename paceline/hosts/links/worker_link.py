@@ -13,24 +13,24 @@ from typing import Any, NoReturn, TypeAlias
 
 import torch
 
-from paceline.network.link import Event, Link, LinkClosed, LinkEnded, Received
-from paceline.network.tensor_inbox import TensorInbox, send, send_document
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
+from paceline.network.tensor_inbox import TensorInbox, send_nested_dict, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
 
 # The requests that the proxy may send to a worker while the worker waits for the answer to its own call.
-Asked: TypeAlias = (
+ProxyRequest: TypeAlias = (
     remote_messages.GetScriptState
     | remote_messages.SetScriptState
-    | remote_messages.KeepServedRows
+    | remote_messages.SnapshotEmbeddings
     | remote_messages.GetInitialParameters
-    | remote_messages.Final
+    | remote_messages.GetFinalWeights
     | remote_messages.GetCallSite
     | mirror_messages.SendAverage
-    | mirror_messages.SendOwn
+    | mirror_messages.SendLocalGradient
     | mirror_messages.CommitStep
 )
-STOPPED = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
-_GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
+STOPPED_EXIT_CODE = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
+_KILL_GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
 
 
 class RankInUseError(Exception):
@@ -41,112 +41,114 @@ class ProxyChannel:
     """The connection of remote worker ``rank`` to its proxy: sends calls and tensors, and waits for answers."""
 
     def __init__(self, rank: int) -> None:
-        self._rank, self.inbox, self.is_over = rank, TensorInbox(), False
-        self.is_in = False  # True once the coordinator has accepted this process
-        self.is_leaving = False  # True once the script has ended and waits for its last answer
-        self.asks = False  # True while the script is blocked in a call to the coordinator
-        self.awaits = False  # True from a call until its answer: meanwhile, no other call can be sent
-        self.is_ending = False  # True once this process was told to stop, or has lost the coordinator
+        self._rank, self.inbox, self.finished = rank, TensorInbox(), False
+        self.is_accepted = False  # True once the coordinator has accepted this process
+        self.is_script_finished = False  # True once the script has ended and waits for its last answer
+        self.is_in_call = False  # True while the script is blocked in a call to the coordinator
+        self.is_response_pending = False  # True from a call until its answer: meanwhile, no other call can be sent
+        self.is_aborting = False  # True once this process was told to stop, or has lost the coordinator
         self.link: Link  # set when the connection is made
         # while a thread holds this lock, a lost connection does not end the process
-        self.delays_exit = threading.Lock()
-        self._said = threading.Lock()
-        self.start_clock()
+        self.exit_delay_lock = threading.Lock()
+        self._print_once_lock = threading.Lock()
+        self.start_compute_timer()
         # Tests run workers as threads, which must not kill the process.
-        self._is_process = threading.current_thread() is threading.main_thread()
+        self._may_kill_process = threading.current_thread() is threading.main_thread()
 
-    def sink(self, event: Event) -> None:
+    def on_event(self, event: LinkEvent) -> None:
         """Handles a message of the proxy, or the link's end. If the run is over, prints why. The script's next call of
-        paceline then ends the process. Without such a call, the process is killed after _GRACE_S."""
+        paceline then ends the process. Without such a call, the process is killed after _KILL_GRACE_S."""
         match event:
-            case Received(message=remote_messages.RpcResponse()) if self.is_leaving:
-                self.is_over = True  # the link will end next, which is no error
-            case Received(message=remote_messages.RunEnded(reason=reason)) if not self.is_over:
-                self._end_soon(f"the run has ended: {reason}")
-            case LinkClosed(reason=reason) if self.is_in and not self.is_over:
-                self._end_soon(f"it lost the connection to the run: {reason}")
-        self.inbox.put(event)
+            case PeerMessage(message=remote_messages.RpcResponse()) if self.is_script_finished:
+                self.finished = True  # the link will end next, which is no error
+            case PeerMessage(message=remote_messages.RunEnded(reason=reason)) if not self.finished:
+                self._schedule_exit(f"the run has ended: {reason}")
+            case LinkClosed(reason=reason) if self.is_accepted and not self.finished:
+                self._schedule_exit(f"it lost the connection to the run: {reason}")
+        self.inbox.enqueue_event(event)
 
     @contextmanager
-    def kept(self) -> Iterator[None]:
+    def exit_on_disconnect(self) -> Iterator[None]:
         """Context manager for sending: exits the process if the connection is lost inside the ``with`` block."""
         try:
             yield
-        except LinkEnded as lost:
-            self._lost(str(lost))
+        except LinkEndedError as error:
+            self._on_connection_lost(str(error))
 
     @contextmanager
-    def asking(self) -> Iterator[None]:
-        before, self.asks, begun_s = self.asks, True, time.monotonic()
+    def track_call(self) -> Iterator[None]:
+        was_in_call, self.is_in_call, start_s = self.is_in_call, True, time.monotonic()
         try:
             yield
         finally:
-            self.asks = before
-            if not before:
-                self._computes_since_s += time.monotonic() - begun_s
+            self.is_in_call = was_in_call
+            if not was_in_call:
+                self._compute_start_s += time.monotonic() - start_s
 
-    def start_clock(self) -> None:
+    def start_compute_timer(self) -> None:
         """Starts to measure how long the script computes its next gradient."""
-        self._computes_since_s = time.monotonic()
+        self._compute_start_s = time.monotonic()
 
-    def computed_s(self) -> float:
-        """Returns how long the script has computed since ``start_clock``, without its calls to the coordinator."""
-        return time.monotonic() - self._computes_since_s
+    def compute_time_s(self) -> float:
+        """Returns how long the script has computed since ``start_compute_timer``, without its calls to the
+        coordinator."""
+        return time.monotonic() - self._compute_start_s
 
     def send(self, message: Any) -> None:
-        with self.kept():
+        with self.exit_on_disconnect():
             self.link.send(message)
 
-    def put(self, what: str, tensor: torch.Tensor) -> None:
-        with self.kept():
-            send(self.link, what, tensor.cpu())
+    def send_tensor(self, name: str, tensor: torch.Tensor) -> None:
+        with self.exit_on_disconnect():
+            send_tensor(self.link, name, tensor.cpu())
 
-    def put_document(self, prefix: str, value: Any) -> Any:
-        with self.kept():
-            return send_document(self.link, prefix, value)
+    def send_nested_dict(self, prefix: str, value: Any) -> Any:
+        with self.exit_on_disconnect():
+            return send_nested_dict(self.link, prefix, value)
 
-    def answer(self, heed: Callable[[Asked], None]) -> remote_messages.RpcResponse:
-        """Waits for the answer to the worker's call. ``heed``: handles requests that arrive before the answer."""
-        self.awaits = True
+    def wait_for_response(self, handle_request: Callable[[ProxyRequest], None]) -> remote_messages.RpcResponse:
+        """Waits for the answer to the worker's call. ``handle_request``: handles requests that arrive before the
+        answer."""
+        self.is_response_pending = True
         while True:
             match self.inbox.events.get():
-                case Received(message=remote_messages.RpcResponse() as answer):
-                    self.awaits = False
-                    return answer
-                case Received(message=asked) if isinstance(asked, Asked):
-                    heed(asked)
-                case Received(message=remote_messages.RunEnded(reason=reason)):
-                    self.give_up(reason)
+                case PeerMessage(message=remote_messages.RpcResponse() as response):
+                    self.is_response_pending = False
+                    return response
+                case PeerMessage(message=request) if isinstance(request, ProxyRequest):
+                    handle_request(request)
+                case PeerMessage(message=remote_messages.RunEnded(reason=reason)):
+                    self.exit_with_reason(reason)
                 case LinkClosed(reason=reason):
-                    self._lost(reason)
+                    self._on_connection_lost(reason)
 
-    def _lost(self, reason: str) -> NoReturn:
-        if not self.is_in:
+    def _on_connection_lost(self, reason: str) -> NoReturn:
+        if not self.is_accepted:
             raise RankInUseError(reason)
-        self.give_up(reason)
+        self.exit_with_reason(reason)
 
-    def give_up(self, reason: str) -> NoReturn:
+    def exit_with_reason(self, reason: str) -> NoReturn:
         """Ends the process with SystemExit. Prints the reason unless another thread has."""
-        self._say(f"it lost the connection to the run: {reason}")
-        self.is_over = self.is_ending = True
-        with self.delays_exit:
-            raise SystemExit(STOPPED)
+        self._print_stop_reason(f"it lost the connection to the run: {reason}")
+        self.finished = self.is_aborting = True
+        with self.exit_delay_lock:
+            raise SystemExit(STOPPED_EXIT_CODE)
 
-    def _end_soon(self, why: str) -> None:
-        self.is_ending = True
-        if self._is_process:
-            watch = threading.Timer(_GRACE_S, self._end_by_force)
-            watch.daemon = True
-            watch.start()  # starts the kill timer before printing, since printing may block
-        self._say(why)
+    def _schedule_exit(self, reason: str) -> None:
+        self.is_aborting = True
+        if self._may_kill_process:
+            kill_timer = threading.Timer(_KILL_GRACE_S, self._force_exit)
+            kill_timer.daemon = True
+            kill_timer.start()  # starts the kill timer before printing, since printing may block
+        self._print_stop_reason(reason)
 
-    def _say(self, why: str) -> None:
-        if self._said.acquire(blocking=False) and sys.stderr is not None:  # only one thread prints
+    def _print_stop_reason(self, reason: str) -> None:
+        if self._print_once_lock.acquire(blocking=False) and sys.stderr is not None:  # only one thread prints
             with suppress(OSError, ValueError):  # stderr may be closed
-                sys.stderr.write(f"paceline: worker {self._rank} stopped, as {why}\n")
+                sys.stderr.write(f"paceline: worker {self._rank} stopped, as {reason}\n")
                 sys.stderr.flush()
 
-    def _end_by_force(self) -> None:
-        with self.delays_exit:
-            if not self.is_over:
-                os._exit(STOPPED)
+    def _force_exit(self) -> None:
+        with self.exit_delay_lock:
+            if not self.finished:
+                os._exit(STOPPED_EXIT_CODE)

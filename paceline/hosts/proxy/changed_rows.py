@@ -11,51 +11,52 @@ from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 
 
-class ChangedRows:
+class ChangedRowTracker:
     """Finds changed rows by the step that last changed each row (``memory.stamps``). Tables without this record are
     compared with a copy of the values that were sent last."""
 
     def __init__(self, memory: OptimizerMemory, spec: OptimizerSpec) -> None:
         self._memory, self._spec = memory, spec
-        self._told: dict[int, tuple[int, int]] = {}  # table -> (step, number of loaded checkpoints) at the last call
+        # Table -> (step, number of loaded checkpoints) at the last call.
+        self._last_sent_versions: dict[int, tuple[int, int]] = {}
         # table -> the values sent last, for tables that do not record when each row changed
-        self._known: dict[int, torch.Tensor] = {}
+        self._last_sent_values: dict[int, torch.Tensor] = {}
 
     def take_changes(
-        self, param: int, now: torch.Tensor, some: Sequence[tuple[int, int]] = ()
+        self, param: int, weight: torch.Tensor, row_ranges: Sequence[tuple[int, int]] = ()
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Returns the indices and values of the rows of ``now`` that have changed since the last call. ``some``: row
-        ranges to search; empty for the whole table. The caller must send these rows."""
-        ranges = some or [(0, len(now))]
-        if param not in self._memory.stamps:
-            return self._compare(param, now, ranges)
+        """Returns the indices and values of the rows of ``weight`` that have changed since the last call.
+        ``row_ranges``: row ranges to search; empty for the whole table. The caller must send these rows."""
+        ranges = row_ranges or [(0, len(weight))]
+        if param not in self._memory.row_versions:
+            return self._diff_with_last_sent(param, weight, ranges)
         # read before the rows, so that the next call finds rows that change meanwhile
-        done, loads = self._done(), self._memory.loads[0]
-        told, at = self._told.get(param, (-1, -1))
-        self._told[param] = done, loads
-        stamps = self._memory.stamps[param].numpy()
-        least = told if at == loads else -1
-        found = [np.flatnonzero(stamps[first:end] > least) + first for first, end in ranges]
-        numbers = torch.from_numpy(np.concatenate(found))
-        return numbers, now[numbers]
+        applied_step, num_loads = self._last_applied_step(), self._memory.num_checkpoint_loads[0]
+        sent_step, sent_loads = self._last_sent_versions.get(param, (-1, -1))
+        self._last_sent_versions[param] = applied_step, num_loads
+        stamps = self._memory.row_versions[param].numpy()
+        since_step = sent_step if sent_loads == num_loads else -1
+        changed = [np.flatnonzero(stamps[first:end] > since_step) + first for first, end in ranges]
+        row_indices = torch.from_numpy(np.concatenate(changed))
+        return row_indices, weight[row_indices]
 
-    def _done(self) -> int:
+    def _last_applied_step(self) -> int:
         """Returns the number of the last optimizer step that was applied to all parameters."""
         memory, spec = self._memory, self._spec
-        if spec.parts:
-            return min(memory.applied)
-        server_group = memory.stepped[spec.workers :][: memory.server_group[0]]
-        return min(server_group, default=0)
+        if spec.num_async_shards:
+            return min(memory.last_applied_entry)
+        server_steps = memory.last_applied_step[spec.max_workers :][: memory.last_server_group[0]]
+        return min(server_steps, default=0)
 
-    def _compare(
-        self, param: int, now: torch.Tensor, ranges: Sequence[tuple[int, int]]
+    def _diff_with_last_sent(
+        self, param: int, weight: torch.Tensor, ranges: Sequence[tuple[int, int]]
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        known = self._known.get(param)
-        if known is None:
-            self._known[param] = now.clone()
-            numbers = torch.cat([torch.arange(first, end) for first, end in ranges])
-            return numbers, self._known[param][numbers]
-        found = [now[first:end].ne(known[first:end]).any(1).nonzero()[:, 0] + first for first, end in ranges]
-        numbers = torch.cat(found)
-        known[numbers] = rows = now[numbers]
-        return numbers, rows
+        last_sent = self._last_sent_values.get(param)
+        if last_sent is None:
+            self._last_sent_values[param] = weight.clone()
+            row_indices = torch.cat([torch.arange(first, end) for first, end in ranges])
+            return row_indices, self._last_sent_values[param][row_indices]
+        changed = [weight[first:end].ne(last_sent[first:end]).any(1).nonzero()[:, 0] + first for first, end in ranges]
+        row_indices = torch.cat(changed)
+        last_sent[row_indices] = rows = weight[row_indices]
+        return row_indices, rows

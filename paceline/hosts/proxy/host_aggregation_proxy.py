@@ -8,233 +8,265 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from paceline.core.exchange.step_synchronizer import StepSynchronizer, not_asked
+from paceline.core.exchange.step_synchronizer import StepSynchronizer, missing_clip_call_error
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.memory.run_state import Aborted
-from paceline.core.process.context import Context
+from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.process.process_context import ProcessContext
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 from paceline.protocol.hosts import host_aggregation_rules
-from paceline.protocol.hosts.server_ranges import fetch_word, is_elsewhere
+from paceline.protocol.hosts.server_protocol import is_remote_server, next_fetch_id
 from paceline.protocol.sync_steps import Waiting
 
-_LOOK_S = 0.1  # seconds between checks whether the run was stopped, while waiting for a server on another host
+_POLL_INTERVAL_S = 0.1  # seconds between checks whether the run was stopped, while waiting for a server on another host
 
 
-def leave(memory: OptimizerMemory, context: Context) -> None:
+def opt_out_of_aggregation(memory: OptimizerMemory, context: ProcessContext) -> None:
     """Excludes this worker from all later averages. Call this only after all steps with its gradients."""
     with context.lock:
-        memory.offered[context.rank] = host_aggregation_rules.LEAVES
+        memory.ready_for_aggregation[context.rank] = host_aggregation_rules.STATUS_OPTED_OUT
     context.run_state.notify(context.rank)
 
 
-class HostPush:
+class AggregatingPusher:
     """Contributes the gradient of worker ``context.rank`` to each step, averaged with other workers' if possible.
 
-    ``members``: the ranks on the worker's host. ``server_group``: all ranks if the hosts all-reduce their gradients,
-    else empty. ``is_for_all``: each host computes the whole average, and the step waits only for the coordinator's
-    host. ``fetch_average(number, weights)`` makes the worker average the gradients of step ``number``. It returns False
-    if the average will not reach shared memory. ``fetch_own()`` makes the worker send its own gradient.
+    ``host_ranks``: the ranks on the worker's host. ``allreduce_ranks``: all ranks if the hosts all-reduce their
+    gradients, else empty. ``use_all_gather``: each host computes the whole average, and the step waits only for the
+    coordinator's host. ``fetch_average(step, weights)`` makes the worker average the gradients of step ``number``. It
+    returns False if the average will not reach shared memory. ``fetch_local_gradient()`` makes the worker send its own
+    gradient.
     """
 
     def __init__(
         self,
-        rounds: StepSynchronizer,
+        synchronizer: StepSynchronizer,
         memory: OptimizerMemory,
-        context: Context,
-        members: Sequence[int],
-        server_group: Sequence[int],
+        context: ProcessContext,
+        host_ranks: Sequence[int],
+        allreduce_ranks: Sequence[int],
         fetch_average: Callable[[int, list[float]], bool],
-        fetch_own: Callable[[], None],
+        fetch_local_gradient: Callable[[], None],
         *,
-        is_for_all: bool,
+        use_all_gather: bool,
     ) -> None:
         self._memory, self._run_state, self._lock, self._rank = memory, context.run_state, context.lock, context.rank
-        self._members, self._reduces, self._checked = tuple(server_group or members), bool(server_group), rounds.checked
-        self._lead, self._first = self._members[0], members[0]  # lowest rank in the average; lowest rank on this host
+        self._group_ranks, self._uses_allreduce, self._check_wait_result = (
+            tuple(allreduce_ranks or host_ranks),
+            bool(allreduce_ranks),
+            synchronizer.raise_if_deadlocked,
+        )
+        # Lowest rank in the average; lowest rank on this host.
+        self._group_root, self._local_root = self._group_ranks[0], host_ranks[0]
         # True if the worker computes an average only when this proxy requests it.
-        is_asked = self._rank == self._lead or not is_for_all or len(members) > 1
-        self._fetches = self._rank == self._first and is_asked
-        self._fetch_average, self._fetch_own = fetch_average, fetch_own
-        self.offers = False  # True if the worker's next gradient can be averaged with others
+        averages_on_request = self._rank == self._group_root or not use_all_gather or len(host_ranks) > 1
+        self._should_fetch_average = self._rank == self._local_root and averages_on_request
+        self._fetch_average, self._fetch_local_gradient = fetch_average, fetch_local_gradient
+        self.is_aggregatable = False  # True if the worker's next gradient can be averaged with others
         # The last average that this proxy has requested, as (step number, each worker's averaging coefficient).
-        self._local: tuple[int, list[float]] | None = None
+        self._last_average_request: tuple[int, list[float]] | None = None
 
     @property
-    def is_one(self) -> bool:
-        return host_aggregation_rules.is_one(self._members, self._memory.offered, self._run_state.deaths)
+    def is_group_intact(self) -> bool:
+        return host_aggregation_rules.is_group_intact(
+            self._group_ranks, self._memory.ready_for_aggregation, self._run_state.num_deaths
+        )
 
-    def were_all_in(self, number: int) -> bool:
-        """True if the last step, ``number``, has used the gradients of all workers that average together."""
-        return self.is_one and all(self._memory.slots[member].pushed_in(number) for member in self._members)
+    def have_all_contributed(self, step: int) -> bool:
+        """True if the last step, ``step``, has used the gradients of all workers that average together."""
+        return self.is_group_intact and all(
+            self._memory.worker_slots[member].has_pushed(step) for member in self._group_ranks
+        )
 
-    def claim(self, number: int, loads: int) -> bool:
-        """Returns True if this proxy must send the newest parameters to its worker's host, whose workers share one
+    def claim_parameter_transfer(self, step: int, num_loads: int) -> bool:
+        """Returns True if this proxy must send the latest parameters to its worker's host, whose workers share one
         copy.
 
-        After sending, the caller calls ``arrived``. Blocks while another proxy sends older parameters. Raises Aborted.
+        After sending, the caller calls ``mark_parameters_arrived``. Blocks while another proxy sends older parameters.
+        Raises Aborted.
         """
-        words, newest = self._memory.brought, host_aggregation_rules.version(number, loads)
-        while self._run_state.wait(self._may_claim):
+        counters, latest = self._memory.host_param_version, host_aggregation_rules.parameter_version(step, num_loads)
+        while self._run_state.wait_until(self._can_claim_transfer):
             with self._lock:
-                if host_aggregation_rules.has_version(words[self._first], newest):
+                if host_aggregation_rules.has_version(counters[self._local_root], latest):
                     return False
-                if host_aggregation_rules.is_there(words[self._first]) is True:
-                    words[self._first] = host_aggregation_rules.sent(newest, self._rank)
+                if host_aggregation_rules.has_transfer_finished(counters[self._local_root]) is True:
+                    counters[self._local_root] = host_aggregation_rules.encode_in_transit(latest, self._rank)
                     return True
         return False  # the workers of this host no longer share a copy of the parameters
 
-    def _may_claim(self) -> bool | Waiting:
-        return host_aggregation_rules.is_there(self._memory.brought[self._first]) if self.is_one else False
+    def _can_claim_transfer(self) -> bool | Waiting:
+        return (
+            host_aggregation_rules.has_transfer_finished(self._memory.host_param_version[self._local_root])
+            if self.is_group_intact
+            else False
+        )
 
-    def arrived(self, number: int, loads: int) -> None:
-        self._memory.brought[self._first] = host_aggregation_rules.arrived(
-            host_aggregation_rules.version(number, loads)
+    def mark_parameters_arrived(self, step: int, num_loads: int) -> None:
+        self._memory.host_param_version[self._local_root] = host_aggregation_rules.encode_arrived(
+            host_aggregation_rules.parameter_version(step, num_loads)
         )
         self._run_state.notify(self._rank)
 
-    def push(self, number: int, weight: float, norm: int | None = None) -> None:
-        """Contributes this worker's gradient to step ``number``.
+    def push(self, step: int, weight: float, norm_id: int | None = None) -> None:
+        """Contributes this worker's gradient to step ``step``.
 
-        If ``norm`` is given, it is the number of a request for the gradient norm, and the gradient is used only for
+        If ``norm_id`` is given, it is the number of a request for the gradient norm, and the gradient is used only for
         that norm. Raises Aborted, WorkersLost, ConfigError.
         """
         memory, run_state, rank = self._memory, self._run_state, self._rank
-        offers = self.offers and weight > 0  # a gradient with weight 0 is never averaged
-        memory.offered[rank] = (
-            host_aggregation_rules.offer(number, norm) if offers else host_aggregation_rules.alone(number, norm)
+        is_aggregatable = self.is_aggregatable and weight > 0  # a gradient with weight 0 is never averaged
+        memory.ready_for_aggregation[rank] = (
+            host_aggregation_rules.ready_status(step, norm_id)
+            if is_aggregatable
+            else host_aggregation_rules.unaggregated_status(step, norm_id)
         )
         run_state.notify(rank)
-        if not (offers and self._is_in_average(number, norm)):
-            self._local = None
-            if self.offers:
-                self._fetch_own()
-            memory.slots[rank].write_lies_in(number, None)
-        words, least = self._column(number, norm)
-        words[rank] = least
+        if not (is_aggregatable and self._wait_for_average(step, norm_id)):
+            self._last_average_request = None
+            if self.is_aggregatable:
+                self._fetch_local_gradient()
+            memory.worker_slots[rank].write_aggregator_rank(step, None)
+        counters, value = self._progress_counter(step, norm_id)
+        counters[rank] = value
         run_state.notify(rank)
 
-    def _column(self, number: int, norm: int | None) -> tuple[memoryview[int], int]:
+    def _progress_counter(self, step: int, norm_id: int | None) -> tuple[memoryview[int], int]:
         """Returns the shared array in which each rank marks its gradient as ready, and the value to write there."""
-        return (self._memory.pushed, number) if norm is None else (self._memory.asked, norm)
+        return (self._memory.last_pushed_step, step) if norm_id is None else (self._memory.last_norm_request, norm_id)
 
-    def _is_in_average(self, number: int, norm: int | None) -> bool:
+    def _wait_for_average(self, step: int, norm_id: int | None) -> bool:
         """Waits for the averaged gradient. Returns False if the average will not include this worker's gradient."""
-        is_lead = self._rank == self._lead
-        is_there = bool(self._run_state.wait(lambda: self._have_offered(number, norm)))
-        if is_there and self._fetches:
-            is_there = self._ensure_average(number, norm)
-        if is_there and not is_lead:
-            self._run_state.wait(lambda: self._is_average_ready(number, norm))
+        is_root = self._rank == self._group_root
+        has_average = bool(self._run_state.wait_until(lambda: self._are_all_ready(step, norm_id)))
+        if has_average and self._should_fetch_average:
+            has_average = self._ensure_average(step, norm_id)
+        if has_average and not is_root:
+            self._run_state.wait_until(lambda: self._is_average_ready(step, norm_id))
         with self._lock:
-            if is_lead and is_there and self._are_together(number, norm) is True:
-                self._push_average(number, norm)
-            if self._is_announced(number, norm):
+            if is_root and has_average and self._can_aggregate(step, norm_id) is True:
+                self._publish_average(step, norm_id)
+            if self._is_average_published(step, norm_id):
                 return True
-            self._memory.offered[self._rank] = host_aggregation_rules.alone(number, norm)
+            self._memory.ready_for_aggregation[self._rank] = host_aggregation_rules.unaggregated_status(step, norm_id)
         self._run_state.notify(self._rank)
         return False
 
-    def _ensure_average(self, number: int, norm: int | None) -> bool:
+    def _ensure_average(self, step: int, norm_id: int | None) -> bool:
         """Makes the worker average the gradients, if not done yet. Returns whether shared memory has the average."""
-        slots = [self._memory.slots[member] for member in self._members]
-        average = (number, [slot.weight(number) for slot in slots])
-        is_known = average == self._local and all(slot.has_known_norm(number) for slot in slots)
-        if self._reduces and self._local is not None and self._local[0] == number:  # gradients are averaged only once
-            return is_known if norm is None else average == self._local
-        if is_known and norm is None:
+        slots = [self._memory.worker_slots[member] for member in self._group_ranks]
+        average = (step, [slot.averaging_weight(step) for slot in slots])
+        is_unchanged = average == self._last_average_request and all(slot.was_norm_computed(step) for slot in slots)
+        # Gradients are averaged only once.
+        if self._uses_allreduce and self._last_average_request is not None and self._last_average_request[0] == step:
+            return is_unchanged if norm_id is None else average == self._last_average_request
+        if is_unchanged and norm_id is None:
             return True
-        self._local = average
+        self._last_average_request = average
         return self._fetch_average(*average)
 
-    def _is_average_ready(self, number: int, norm: int | None) -> bool | Waiting:
-        answer = self._have_offered(number, norm)
-        if answer is True and self._rank != self._lead and not self._is_announced(number, norm):
-            return Waiting(self._lead, f"worker {self._lead} has not sent what its host brings to round {number}")
-        return answer
+    def _is_average_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
+        result = self._are_all_ready(step, norm_id)
+        if result is True and self._rank != self._group_root and not self._is_average_published(step, norm_id):
+            return Waiting(
+                self._group_root, f"worker {self._group_root} has not sent what its host brings to round {step}"
+            )
+        return result
 
-    def _have_offered(self, number: int, norm: int | None) -> bool | Waiting:
+    def _are_all_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
         """Returns whether all workers' gradients can be averaged, or a ``Waiting`` object while that is unknown."""
-        if self._is_announced(number, norm):
+        if self._is_average_published(step, norm_id):
             return True
-        if norm is not None:
-            for member in self._members:
+        if norm_id is not None:
+            for member in self._group_ranks:
                 if (
-                    host_aggregation_rules.comes_to(number, member, self._memory.offered)
-                    and self._memory.asked[member] < norm
+                    host_aggregation_rules.has_gradient_for_step(step, member, self._memory.ready_for_aggregation)
+                    and self._memory.last_norm_request[member] < norm_id
                 ):
-                    raise not_asked(self._rank, member, number)
-            return self._checked(self._are_together(number, norm))
-        return self._are_together(number, norm)
+                    raise missing_clip_call_error(self._rank, member, step)
+            return self._check_wait_result(self._can_aggregate(step, norm_id))
+        return self._can_aggregate(step, norm_id)
 
-    def _push_average(self, number: int, norm: int | None) -> None:
-        memory, lead = self._memory, self._lead
-        for member in self._members:
-            memory.slots[member].write_lies_in(number, lead)
+    def _publish_average(self, step: int, norm_id: int | None) -> None:
+        memory, root = self._memory, self._group_root
+        for member in self._group_ranks:
+            memory.worker_slots[member].write_aggregator_rank(step, root)
             # only an optimizer step updates the host's copy of the parameters; a gradient norm does not
-            if norm is None:
-                memory.brought[member] = host_aggregation_rules.arrived(
-                    host_aggregation_rules.version(number, memory.loads[0])
+            if norm_id is None:
+                memory.host_param_version[member] = host_aggregation_rules.encode_arrived(
+                    host_aggregation_rules.parameter_version(step, memory.num_checkpoint_loads[0])
                 )
-        words, least = self._column(number, norm)
-        words[lead] = least
+        counters, value = self._progress_counter(step, norm_id)
+        counters[root] = value
 
-    def _is_announced(self, number: int, norm: int | None) -> bool:
-        words, least = self._column(number, norm)
-        return host_aggregation_rules.is_pushed(self._rank, number, words, self._memory.slots, least)
+    def _is_average_published(self, step: int, norm_id: int | None) -> bool:
+        counters, value = self._progress_counter(step, norm_id)
+        return host_aggregation_rules.is_in_pushed_average(self._rank, step, counters, self._memory.worker_slots, value)
 
-    def _are_together(self, number: int, norm: int | None) -> bool | Waiting:
+    def _can_aggregate(self, step: int, norm_id: int | None) -> bool | Waiting:
         memory, run_state = self._memory, self._run_state
-        answer = host_aggregation_rules.are_together(
-            number, self._members, memory.offered, run_state.deaths, run_state, norm
+        result = host_aggregation_rules.can_aggregate(
+            step, self._group_ranks, memory.ready_for_aggregation, run_state.num_deaths, run_state, norm_id
         )
-        if norm is None and answer is True:
+        if norm_id is None and result is True:
             # An average has only one clipping factor, so all gradients must have been clipped by the same factor.
-            return len({memory.slots[member].factor(number) for member in self._members}) == 1
-        return answer
+            return len({memory.worker_slots[member].clip_coef(step) for member in self._group_ranks}) == 1
+        return result
 
 
-class ReceivedPush(MultiHostPusher):
-    mask: bytes | None = None  # 1 for each parameter with a gradient; None: gradients are in ``Parameter.grad``
-    scaled_by: float | None = None  # the factor by which the script has clipped the gradient after it was sent
-    host: HostPush | None = None  # lets a host's workers send only their average; None: each sends its own
+class ProxyGradientPusher(MultiHostPusher):
+    # 1 for each parameter with a gradient; None: gradients are in ``ParameterDescription.grad``.
+    grad_mask: bytes | None = None
+    received_clip_coef: float | None = None  # the factor by which the script has clipped the gradient after it was sent
+    # Lets a host's workers send only their average; None: each sends its own.
+    host_pusher: AggregatingPusher | None = None
 
-    def write_gradient(self, *, is_void: bool, is_local: bool) -> tuple[bool, float | None]:
-        if self.mask is not None:
-            self._replica.write_mask(self.mask)
-            return True, self.scaled_by
-        return (True, self.scaled_by) if is_void else super().write_gradient(is_void=False, is_local=is_local)
+    def write_gradient(self, *, skip_gradient: bool, is_local_step: bool) -> tuple[bool, float | None]:
+        if self.grad_mask is not None:
+            self._replica.write_has_grad_mask(self.grad_mask)
+            return True, self.received_clip_coef
+        return (
+            (True, self.received_clip_coef)
+            if skip_gradient
+            else super().write_gradient(skip_gradient=False, is_local_step=is_local_step)
+        )
 
-    def measure(self) -> bool:
-        if self.mask is None:
-            return super().measure()
-        self._replica.write_mask(self.mask)
+    def write_for_norm(self) -> bool:
+        if self.grad_mask is None:
+            return super().write_for_norm()
+        self._replica.write_has_grad_mask(self.grad_mask)
         return True
 
-    def write_batch(self, batch: int) -> bool:
-        is_finite = self.measure()
-        self._memory.batch_slots[batch].is_zero.zero_()
-        for part, received in zip(self._memory.batch_slots[batch].parts(), self._replica.slot.parts(), strict=True):
-            part.copy_(received)
+    def write_batch_gradient(self, batch: int) -> bool:
+        is_finite = self.write_for_norm()
+        self._memory.batch_slots[batch].zero_block_flags.zero_()
+        for component, received in zip(
+            self._memory.batch_slots[batch].iter_transfer_views(), self._replica.slot.iter_transfer_views(), strict=True
+        ):
+            component.copy_(received)
         return is_finite
 
-    def factor(self) -> float | None:
-        return self.scaled_by
+    def reusable_clip_coef(self) -> float | None:
+        return self.received_clip_coef
 
-    def push(self, number: int, weight: float) -> None:
-        (super().push if self.host is None else self.host.push)(number, weight)
+    def announce_gradient(self, step: int, weight: float) -> None:
+        (super().announce_gradient if self.host_pusher is None else self.host_pusher.push)(step, weight)
 
-    def ask(self, number: int, weight: float, norm: int) -> None:
-        (super().ask if self.host is None else self.host.push)(number, weight, norm)
+    def request_norm(self, step: int, weight: float, request_seq: int) -> None:
+        (super().request_norm if self.host_pusher is None else self.host_pusher.push)(step, weight, request_seq)
 
-    def fetch_values(self, *, parameters: bool, state: bool) -> None:
+    def fetch_from_servers(self, *, parameters: bool, state: bool) -> None:
         memory, run_state, spec = self._memory, self._run_state, self._spec
-        away = [server for server in range(spec.servers) if is_elsewhere(server, spec.hosts)]
-        if not away:
+        remote_servers = [
+            server for server in range(spec.max_servers) if is_remote_server(server, spec.num_server_hosts)
+        ]
+        if not remote_servers:
             return
-        memory.fetched[0] = number = fetch_word(memory.fetched[0], parameters=parameters, state=state)
+        memory.remote_fetch_ids[0] = fetch_id = next_fetch_id(
+            memory.remote_fetch_ids[0], parameters=parameters, state=state
+        )
         run_state.wake_all()  # wakes the servers, which sleep until a worker sends a gradient
-        for server in away:
-            while (seen := memory.fetched[1 + server]) < number:
-                if run_state.abort:
-                    raise Aborted(f"server {server} has not sent its part of the parameters")
-                memory.await_word(memory.fetched, 1 + server, seen, _LOOK_S)
+        for server in remote_servers:
+            while (seen := memory.remote_fetch_ids[1 + server]) < fetch_id:
+                if run_state.is_aborting:
+                    raise RunAbortedError(f"server {server} has not sent its part of the parameters")
+                memory.wait_for_word_change(memory.remote_fetch_ids, 1 + server, seen, _POLL_INTERVAL_S)

@@ -13,37 +13,42 @@ from paceline.core.checkpoint import safetensors
 from paceline.core.checkpoint.final_weights import write_weights
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.errors import ConfigError
-from paceline.hosts.links.worker_link_proxy import ProxyConnection
-from paceline.network.tensor_bytes import as_bytes, for_file
-from paceline.protocol.hosts.remote_messages import Final, FinalTensor, FinalWeights
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.network.tensor_bytes import as_bytes, to_safetensors_entry
+from paceline.protocol.hosts.remote_messages import FinalTensor, FinalWeights, GetFinalWeights
 
 
 def write_final_weights(
-    path: Path, dist_optimizers: Sequence[DistOptimizer], line: ProxyConnection, newest: Mapping[int, torch.Tensor]
+    path: Path, dist_optimizers: Sequence[DistOptimizer], channel: WorkerConnection, latest: Mapping[int, torch.Tensor]
 ) -> None:
     """Writes the trained weights to ``path``. Asks the worker for their names, and for tensors that only it has.
 
-    ``newest``: ``id()`` of a trained parameter -> its newest value. Raises ConfigError, HostError, WorkersLost.
+    ``latest``: ``id()`` of a trained parameter -> its newest value. Raises ConfigError, HostError, WorkersLost.
     """
-    told = line.ask_worker(Final()).kept
-    if told is None:  # the script has wrapped no model
+    description = channel.call_worker(GetFinalWeights()).value
+    if description is None:  # the script has wrapped no model
         return
-    group = dict[str, safetensors.Tensor]()
+    group = dict[str, safetensors.RawTensor]()
     try:
-        weights = msgspec.convert(told, FinalWeights)
-        for place, one in enumerate(weights.tensors):
-            if one.shared is None:
-                group[one.name] = _sent(one, line.inbox.take(f"final/{place}", torch.uint8))
+        weights = msgspec.convert(description, FinalWeights)
+        for index, entry in enumerate(weights.tensors):
+            if entry.shared_param is None:
+                group[entry.name] = _to_safetensors_entry(entry, channel.inbox.take(f"final/{index}", torch.uint8))
             else:
-                dist_optimizer, parameter = one.shared
-                group[one.name] = for_file(newest[id(dist_optimizers[dist_optimizer].parameters[parameter])])
+                dist_optimizer, parameter = entry.shared_param
+                group[entry.name] = to_safetensors_entry(
+                    latest[id(dist_optimizers[dist_optimizer].parameters[parameter])]
+                )
     except (msgspec.ValidationError, IndexError) as error:
-        raise ConfigError(f"worker {line.rank} sent invalid names of the trained weights: {error}") from None
-    write_weights(path, group, weights.notes)
+        raise ConfigError(f"worker {channel.rank} sent invalid names of the trained weights: {error}") from None
+    write_weights(path, group, weights.metadata)
 
 
-def _sent(told: FinalTensor, data: torch.Tensor) -> safetensors.Tensor:
-    _, item_bytes = safetensors.DTYPES.get(told.dtype, ("", 0))
-    if math.prod(told.shape) * item_bytes != len(data):
-        raise ConfigError(f"received {len(data)} bytes for {told.name}, a {told.dtype} of shape {list(told.shape)}")
-    return safetensors.Tensor(told.dtype, told.shape, as_bytes(data))
+def _to_safetensors_entry(description: FinalTensor, data: torch.Tensor) -> safetensors.RawTensor:
+    _, item_bytes = safetensors.DTYPES.get(description.dtype, ("", 0))
+    if math.prod(description.shape) * item_bytes != len(data):
+        raise ConfigError(
+            f"received {len(data)} bytes for {description.name}, a {description.dtype} of shape "
+            f"{list(description.shape)}"
+        )
+    return safetensors.RawTensor(description.dtype, description.shape, as_bytes(data))

@@ -17,363 +17,446 @@ from torch import optim
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.params import optimizers, unsharded_step
-from paceline.core.params.flat_layout import DTYPES
-from paceline.core.process.context import Context
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.core.process.process_context import ProcessContext
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.errors import ConfigError
-from paceline.hosts.allreduce.mirror_proxy import Forward
-from paceline.hosts.links.rebuild_optimizer import add_window, make, parameters_of, set_state
-from paceline.hosts.links.worker_link_proxy import ProxyConnection
-from paceline.hosts.proxy.changed_rows import ChangedRows
-from paceline.hosts.proxy.host_aggregation_proxy import leave
-from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradients
-from paceline.hosts.proxy.standby_checkpoint_proxy import Positions
+from paceline.hosts.allreduce.mirror_proxy import MirrorForwarder
+from paceline.hosts.links.rebuild_optimizer import (
+    add_embedding_placeholder,
+    non_embedding_parameters,
+    rebuild_optimizer,
+    set_optimizer_state,
+)
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.changed_rows import ChangedRowTracker
+from paceline.hosts.proxy.host_aggregation_proxy import opt_out_of_aggregation
+from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradientReceiver
+from paceline.hosts.proxy.standby_checkpoint_proxy import StandbyMetadataBuilder
 from paceline.hosts.servers.server_sharding import send_span
-from paceline.network.link import LinkEnded
-from paceline.network.tensor_inbox import send, send_document
+from paceline.network.link import LinkEndedError
+from paceline.network.tensor_inbox import send_nested_dict, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
-from paceline.protocol.hosts.rpc_methods import Call, Calls, SharedOptimizer
+from paceline.protocol.hosts.rpc_methods import OptimizerDescription, RpcCall, RpcMethods
 
-# After these calls the script may read its parameters, so the answers include the newest values.
-_SHOW_VALUES = (
-    Calls.wait_for_more_batches,
-    Calls.end_loop,
-    Calls.begin_loop,
-    Calls.is_participating,
-    Calls.barrier,
-    Calls.copy_first,
-    Calls.wrap_loader,
+# After these calls the script may read its parameters, so the answers include the latest values.
+_PARAMETER_SYNC_CALLS = (
+    RpcMethods.wait_for_more_batches,
+    RpcMethods.end_loop,
+    RpcMethods.begin_loop,
+    RpcMethods.is_participating,
+    RpcMethods.barrier,
+    RpcMethods.broadcast,
+    RpcMethods.wrap_loader,
 )
 
 
-def wrap(
-    runtime: LocalRuntime, asked: SharedOptimizer, line: ProxyConnection
+def wrap_remote_optimizer(
+    runtime: LocalRuntime, description: OptimizerDescription, channel: WorkerConnection
 ) -> tuple[ProxyOptimizer, tuple[int, int] | None]:
     """Rebuilds and wraps a remote worker's optimizer in its proxy. A collective. Raises ConfigError.
 
     Returns the wrapper and, if the worker maps the coordinator's memory, the process ID and file descriptor for that.
     """
-    collectives, shares_memory = runtime.collectives, asked.memory == mirror_messages.COORDINATOR
-    index = len(runtime.dist_optimizers) if asked.replaces is None else asked.replaces
+    collectives, shares_memory = runtime.collectives, description.placement == mirror_messages.COORDINATOR_MEMORY
+    index = len(runtime.dist_optimizers) if description.replaced_index is None else description.replaced_index
     if index > len(runtime.dist_optimizers):
         raise ConfigError(f"worker {runtime.rank} wants to replace exchange {index}, which does not exist")
-    optimizer, names, with_rows = make(asked)
-    if not asked.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
-        add_window(optimizer)
-    check_server_group(asked, runtime.rank, runtime.context.job.workers)
-    collectives.keeps = shares_memory
-    fetch = partial(fetch_initial_values, line, parameters_of(optimizer), optimizer)
+    optimizer, names, sparse_param_ids = rebuild_optimizer(description)
+    if not description.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
+        add_embedding_placeholder(optimizer)
+    validate_averaging_ranks(description, runtime.rank, runtime.context.job.workers)
+    collectives.keeps_descriptor = shares_memory
+    fetch = partial(fetch_initial_values, channel, non_embedding_parameters(optimizer), optimizer)
     dist_optimizer = runtime.register_optimizer(
-        optimizer, names, with_rows, share=True, replaces=asked.replaces, mark=asked.mark, fetch=fetch
+        optimizer,
+        names,
+        sparse_param_ids,
+        use_shared_memory=True,
+        replaces=description.replaced_index,
+        fingerprint=description.fingerprint,
+        fetch=fetch,
     )
-    collectives.keeps = False
-    if msgspec.msgpack.encode(dist_optimizer.spec) != asked.spec:
+    collectives.keeps_descriptor = False
+    if msgspec.msgpack.encode(dist_optimizer.spec) != description.spec:
         raise ConfigError(
             f"{type(optimizer).__name__} has other state on worker {runtime.rank} than on the coordinator's machine",
             why="the machines have different versions of torch, or of the module with the optimizer",
             fix="install the same versions on all machines; paceline doctor shows them",
         )
-    line.maps_memory = line.maps_memory or shares_memory
-    made = ProxyOptimizer(dist_optimizer, index, asked, runtime.context, line)
-    made.positions = Positions(runtime, index) if asked.is_standby else None
-    return made, (os.getpid(), collectives.kept) if shares_memory else None
+    channel.worker_maps_memory = channel.worker_maps_memory or shares_memory
+    proxy_optimizer = ProxyOptimizer(dist_optimizer, index, description, runtime.context, channel)
+    proxy_optimizer.standby_metadata = StandbyMetadataBuilder(runtime, index) if description.is_standby else None
+    return proxy_optimizer, (os.getpid(), collectives.open_descriptor) if shares_memory else None
 
 
-class ProxyOptimizer(ProxyGradients):
+class ProxyOptimizer(ProxyGradientReceiver):
     """The proxy's side of a remote worker's optimizer ``index``: receives gradients, and sends new parameters."""
 
     def __init__(
-        self, local: DistOptimizer, index: int, asked: SharedOptimizer, context: Context, line: ProxyConnection
+        self,
+        dist_optimizer: DistOptimizer,
+        index: int,
+        description: OptimizerDescription,
+        context: ProcessContext,
+        channel: WorkerConnection,
     ) -> None:
-        super().__init__(local, index, asked, context, line)
-        self._link = line.link
-        self._told = -1  # the last step that the worker's parameters include; -1: it has no parameters
-        self._loads = 0  # how many loaded checkpoints the worker's parameters include
-        self._has_state = False  # True if the worker has the newest optimizer state
-        self.is_coded = False  # True if the worker's parameters are inexact, since they were sent compressed
-        self._changed = ChangedRows(local.memory, local.spec)
-        self._is_lead = context.rank == self._members[0]
-        self._forward: Forward | None = None
+        super().__init__(dist_optimizer, index, description, context, channel)
+        self._link = channel.link
+        self._worker_version = -1  # the last step that the worker's parameters include; -1: it has no parameters
+        self._worker_num_loads = 0  # how many loaded checkpoints the worker's parameters include
+        self._worker_has_state = False  # True if the worker has the latest optimizer state
+        # True if the worker's parameters are inexact, since they were sent compressed.
+        self.has_lossy_parameters = False
+        self._changed_rows = ChangedRowTracker(dist_optimizer.memory, dist_optimizer.spec)
+        self._is_local_root = context.rank == self._host_ranks[0]
+        self._forwarder: MirrorForwarder | None = None
         # reports the data position with each step; None unless the worker is on the backup machine
-        self.positions: Positions | None = None
-        if asked.memory in (mirror_messages.MIRROR, mirror_messages.HOST, mirror_messages.REDUCER):
-            others = [worker for worker in range(context.job.workers) if worker not in self._members]
-            link = line.link if self._is_lead and not asked.server_group else None
-            self._forward = Forward(local, index, others, asked.server_group or asked.members, link, self._send_step)
-        self._connect_push()
+        self.standby_metadata: StandbyMetadataBuilder | None = None
+        if description.placement in (
+            mirror_messages.WORKER_MIRROR,
+            mirror_messages.HOST_MIRROR,
+            mirror_messages.REDUCER_MIRROR,
+        ):
+            source_ranks = [worker for worker in range(context.job.workers) if worker not in self._host_ranks]
+            link = channel.link if self._is_local_root and not description.allreduce_ranks else None
+            self._forwarder = MirrorForwarder(
+                dist_optimizer,
+                index,
+                source_ranks,
+                description.allreduce_ranks or description.host_ranks,
+                link,
+                self._send_commit_step,
+            )
+        self._configure_pusher()
 
-    def _connect_push(self) -> None:
-        self._push.host, self._push.is_mirrored = self._host, self._forward is not None
+    def _configure_pusher(self) -> None:
+        self._pusher.host_pusher, self._pusher.is_mirrored = self._host_pusher, self._forwarder is not None
 
     def stop(self) -> None:
-        if self._forward is not None:
-            self._forward.stop()
+        if self._forwarder is not None:
+            self._forwarder.stop()
 
     # --- the copy of the parameters on the worker's host ---
 
-    def part_if_edited(self) -> None:
+    def leave_mirror_if_stale(self) -> None:
         """Stops this worker from using its host's shared copy of the parameters, if that copy is out of date.
 
         That happens if a script changes parameters outside the optimizer, or if only other workers load a checkpoint.
         To keep the copy, the coordinator would have to send all parameters after each step.
         """
-        if self._host is None or self._forward is None or self._memory != mirror_messages.HOST:
+        if self._host_pusher is None or self._forwarder is None or self._placement != mirror_messages.HOST_MIRROR:
             return
-        slots, number = self.local.memory.slots, self.local.step
-        told = self._forward.follow(number)
-        are_edited = self.local.has_taken_edits or any(slot.has_edits(number) for slot in slots)
-        if are_edited or (self._told == number - 1 and self._lacks_load(told)):
-            leave(self.local.memory, self._context)
+        slots, step = self.dist_optimizer.memory.worker_slots, self.dist_optimizer.step
+        command = self._forwarder.get_step_command(step)
+        are_edited = self.dist_optimizer.has_pulled_peer_edits or any(slot.has_edits(step) for slot in slots)
+        if are_edited or (self._worker_version == step - 1 and self._has_missed_load(command)):
+            opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
 
-    def _lacks_load(self, told: mirror_messages.ApplyStep | None) -> bool:
-        """True if step ``told`` began from a checkpoint that other workers have loaded, but this worker has not."""
-        return told is not None and told.loads != self._loads
+    def _has_missed_load(self, command: mirror_messages.ApplyStep | None) -> bool:
+        """True if step ``command`` began from a checkpoint that other workers have loaded, but this worker has not."""
+        return command is not None and command.num_loads != self._worker_num_loads
 
     @property
-    def is_whole(self) -> bool | None:
+    def is_group_intact(self) -> bool | None:
         """True while all workers that average gradients with this worker are alive. None if it averages with none."""
-        return None if self._host is None else self._host.is_one
+        return None if self._host_pusher is None else self._host_pusher.is_group_intact
 
-    def leave(self) -> None:
+    def leave_allreduce(self) -> None:
         """Called when the worker has left the all-reduce, and sends only its own gradients from now on."""
         self.stop()
         self._sent_bytes = self.sent_bytes
-        leave(self.local.memory, self._context)
-        rounds = self.local.step_synchronizer
-        assert rounds is not None
-        rounds.mirror = None
-        self._host = self._forward = None
-        if self._memory != mirror_messages.COORDINATOR:
-            self._memory, self._told = mirror_messages.OWN, -1
-            self._use_codec()
-        self._connect_push()
+        opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+        synchronizer = self.dist_optimizer.step_synchronizer
+        assert synchronizer is not None
+        synchronizer.mirror_feed = None
+        self._host_pusher = self._forwarder = None
+        if self._placement != mirror_messages.COORDINATOR_MEMORY:
+            self._placement, self._worker_version = mirror_messages.PRIVATE_COPY, -1
+            self._create_compressor()
+        self._configure_pusher()
 
-    def fill_mirror(self) -> mirror_messages.ParametersSent | None:
-        """Sends the newest parameters to the copy on the worker's host, unless that copy is up to date. Returns the
+    def refresh_mirror(self) -> mirror_messages.ParametersSent | None:
+        """Sends the latest parameters to the copy on the worker's host, unless that copy is up to date. Returns the
         version of the copy. Returns None if the host does not average gradients."""
-        host, local = self._host, self.local
-        if host is None:
+        host_pusher, dist_optimizer = self._host_pusher, self.dist_optimizer
+        if host_pusher is None:
             return None
-        number, loads = local.step, local.memory.loads[0]
-        self._loads, local.has_taken_edits = loads, False
-        if self._memory != mirror_messages.HOST:
+        step, num_loads = dist_optimizer.step, dist_optimizer.memory.num_checkpoint_loads[0]
+        self._worker_num_loads, dist_optimizer.has_pulled_peer_edits = num_loads, False
+        if self._placement != mirror_messages.HOST_MIRROR:
             # The worker needs the optimizer's state only if the hosts average the next step's gradients. Hosts do this
             # only after a step that has used the gradients of all workers.
-            is_known = self._told == number and self._has_state
-            comes = self._has_state = not number or is_known or host.were_all_in(number)
-            if self._memory != mirror_messages.COORDINATOR:
-                self._send_all(with_state=comes)
-            self._told = number
-            return mirror_messages.ParametersSent(number, loads, comes)
+            is_up_to_date = self._worker_version == step and self._worker_has_state
+            is_sent = self._worker_has_state = not step or is_up_to_date or host_pusher.have_all_contributed(step)
+            if self._placement != mirror_messages.COORDINATOR_MEMORY:
+                self._send_all_parameters(with_state=is_sent)
+            self._worker_version = step
+            return mirror_messages.ParametersSent(step, num_loads, is_sent)
         # The host's lowest rank creates the shared copy when it wraps its optimizer; other workers open it later.
-        comes = (self._told >= 0 or self._is_lead) and host.claim(number, loads)
-        if comes:
-            self._send_all()
-            self._line.flush()
-            host.arrived(number, loads)
-        self._told = number
-        self.took(number)
-        return mirror_messages.ParametersSent(number, loads, comes)
+        is_sent = (self._worker_version >= 0 or self._is_local_root) and host_pusher.claim_parameter_transfer(
+            step, num_loads
+        )
+        if is_sent:
+            self._send_all_parameters()
+            self._channel.flush()
+            host_pusher.mark_parameters_arrived(step, num_loads)
+        self._worker_version = step
+        self.on_step_applied(step)
+        return mirror_messages.ParametersSent(step, num_loads, is_sent)
 
     @property
     def sent_bytes(self) -> int:
-        return self._sent_bytes + (0 if self._forward is None else self._forward.sent_bytes)
+        return self._sent_bytes + (0 if self._forwarder is None else self._forwarder.sent_bytes)
 
     # --- what the script has set or changed ---
 
-    def set(self, settings: bytes) -> None:
+    def set_hyperparameters(self, settings: bytes) -> None:
         if settings:
-            self.local.load_settings(optimizers.decode(settings))
+            self.dist_optimizer.load_hyperparameters(optimizers.decode_hyperparameters(settings))
 
     @contextmanager
-    def loading(self) -> Iterator[None]:
+    def expose_loaded_parameters(self) -> Iterator[None]:
         """Context manager: exposes the parameters that the worker has loaded, to be sent on to the other workers."""
-        parameters, replica = self.local.parameters, self.local.replica
-        given = [self._inbox.take(f"value/{place}", one.dtype, one.shape) for place, one in enumerate(parameters)]
+        parameters, replica = self.dist_optimizer.parameters, self.dist_optimizer.replica
+        loaded_values = [
+            self._inbox.take(f"value/{param_index}", parameter.dtype, parameter.shape)
+            for param_index, parameter in enumerate(parameters)
+        ]
         # starts the tracking anew: the load may have changed any embedding row
-        self._changed = ChangedRows(self.local.memory, self.local.spec)
-        if replica.has_aliases:
-            replica.received = given
+        self._changed_rows = ChangedRowTracker(self.dist_optimizer.memory, self.dist_optimizer.spec)
+        if replica.has_shared_views:
+            replica.received_parameters = loaded_values
         else:
             with torch.no_grad():
-                for parameter, value in zip(parameters, given, strict=True):
+                for parameter, value in zip(parameters, loaded_values, strict=True):
                     parameter.copy_(value)
         try:
             yield
         finally:
-            replica.received = None
+            replica.received_parameters = None
 
-    def take_edits(self, mask: bytes, *, at_end: bool = False) -> None:
+    def apply_parameter_edits(self, mask: bytes, *, at_epoch_end: bool = False) -> None:
         """Applies the script's own changes of parameters, such as ``clamp_``.
 
-        ``mask``: 1 for each changed parameter. ``at_end``: the changes came at the end of an epoch, not with a step.
+        ``mask``: 1 for each changed parameter. ``at_epoch_end``: the changes came at the end of an epoch, not with a
+        step.
         """
         if not mask:
             return
-        entries = self._table.entries
-        if len(mask) != len(entries) or any(marked and entry.row for marked, entry in zip(mask, entries, strict=True)):
+        entries = self._layout.entries
+        if len(mask) != len(entries) or any(
+            is_edited and entry.sparse_row_length for is_edited, entry in zip(mask, entries, strict=True)
+        ):
             raise ConfigError(f"received changes for {len(mask)} parameters; there are {len(entries)}")
-        nothing = torch.empty(0)
+        placeholder = torch.empty(0)
         values = [
-            self._inbox.take(f"value/{place}", DTYPES[entry.dtype], entry.shape) if marked else nothing
-            for place, (entry, marked) in enumerate(zip(entries, mask, strict=True))
+            self._inbox.take(f"value/{param_index}", DTYPES_BY_NAME[entry.dtype], entry.shape)
+            if is_edited
+            else placeholder
+            for param_index, (entry, is_edited) in enumerate(zip(entries, mask, strict=True))
         ]
         with self._context.lock:
-            loads = self.local.memory.loads[0]
+            num_loads = self.dist_optimizer.memory.num_checkpoint_loads[0]
         # drops the changes: another worker has loaded a checkpoint that this worker does not have yet
-        if loads != self._loads:
+        if num_loads != self._worker_num_loads:
             return
-        self.local.take_edits(mask, values, at_end=at_end)
+        self.dist_optimizer.store_remote_edits(mask, values, at_epoch_end=at_epoch_end)
 
-    def take_state(self, told: Any) -> None:
-        set_state(self.local.optimizer, self._inbox.take_states("state", told, self.local.parameters))
+    def load_received_state(self, description: Any) -> None:
+        set_optimizer_state(
+            self.dist_optimizer.optimizer,
+            self._inbox.take_optimizer_state("state", description, self.dist_optimizer.parameters),
+        )
 
     @property
-    def numbers(self) -> list[dict[str, float]]:
+    def param_group_scalars(self) -> list[dict[str, float]]:
         """The scalars that the last step has computed for the script's ``param_groups``, such as Prodigy's ``d``."""
-        local = self.local
-        places = (
-            unsharded_step.kept_with(local.spec.state)
-            if local.spec.together and local.step_synchronizer is not None
+        dist_optimizer = self.dist_optimizer
+        param_indices = (
+            unsharded_step.group_value_holders(dist_optimizer.spec.state_items)
+            if dist_optimizer.spec.needs_unsharded_step and dist_optimizer.step_synchronizer is not None
             else ()
         )
-        states = [local.memory.state.view(place) for place in places]
-        return [{name: value for name, value in one.items() if isinstance(value, int | float)} for one in states]
+        states = [dist_optimizer.memory.state.param_state(param_index) for param_index in param_indices]
+        return [{name: value for name, value in state.items() if isinstance(value, int | float)} for state in states]
 
     # --- sending parameters to the worker ---
 
-    def is_due(self, call: Call, *, has_waited: bool) -> bool:
+    def should_send_parameters(self, call: RpcCall, *, has_waited: bool) -> bool:
         """True if the answer to this call must include new parameters.
 
         ``has_waited``: the worker has waited for the other workers at the end of its epoch.
         """
-        is_newer = self.local.synchronizer.version != self._told or self.is_coded or self.local.has_taken_edits
+        is_newer = (
+            self.dist_optimizer.synchronizer.version != self._worker_version
+            or self.has_lossy_parameters
+            or self.dist_optimizer.has_pulled_peer_edits
+        )
         is_for_this = getattr(call, "dist_optimizer", None) == self.index
-        if call.is_to(Calls.step_optimizer):
-            return is_for_this and (self._forward is None or is_newer)
-        if call.is_to(Calls.load_checkpoint, Calls.leave):
+        if call.is_call_to(RpcMethods.step_optimizer):
+            return is_for_this and (self._forwarder is None or is_newer)
+        if call.is_call_to(RpcMethods.load_checkpoint, RpcMethods.leave_allreduce):
             return is_for_this
-        if call.is_to(Calls.wrap_optimizer):
-            return self._told < 0
-        if call.is_to(Calls.flush) and not getattr(call, "settings", None):
+        if call.is_call_to(RpcMethods.wrap_optimizer):
+            return self._worker_version < 0
+        if call.is_call_to(RpcMethods.flush) and not getattr(call, "settings", None):
             return False  # this call only delivers queued reports, and the script may be between forward and backward
         if not self._is_sync and (
-            call.is_to(Calls.flush) or (call.is_to(Calls.wait_for_more_batches, Calls.end_loop) and has_waited)
+            call.is_call_to(RpcMethods.flush)
+            or (call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop) and has_waited)
         ):
             return True  # without synchronous steps, the step number does not tell whether parameters differ
-        if self.local.spec.parts and call.is_to(Calls.barrier):
+        if self.dist_optimizer.spec.num_async_shards and call.is_call_to(RpcMethods.barrier):
             return True  # other workers may have changed rows of embedding tables
-        return is_newer and call.is_to(*_SHOW_VALUES)
+        return is_newer and call.is_call_to(*_PARAMETER_SYNC_CALLS)
 
-    def follow(self) -> mirror_messages.ApplyStep | None:
+    def take_mirror_step(self) -> mirror_messages.ApplyStep | None:
         """Returns the last step, for the worker to apply to its host's copy of the parameters. Returns None if the host
         has no copy, or if the copy lacks an earlier step."""
-        if self._forward is None or self._told != self.local.step - 1:
+        if self._forwarder is None or self._worker_version != self.dist_optimizer.step - 1:
             return None
-        told = self._forward.follow(self.local.step)
-        if told is None or self._lacks_load(told):
+        command = self._forwarder.get_step_command(self.dist_optimizer.step)
+        if command is None or self._has_missed_load(command):
             return None
-        self._told = self.local.step
-        return told
+        self._worker_version = self.dist_optimizer.step
+        return command
 
-    def _send_step(self, told: mirror_messages.ApplyStep) -> None:
+    def _send_commit_step(self, command: mirror_messages.ApplyStep) -> None:
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
-        if self._told == told.number - 1 and not self._lacks_load(told):
-            self._told = told.number
-            position = None if self.positions is None else self.positions.after(told.number)
-            with suppress(LinkEnded):  # ignored here: sending the next answer raises the same error
-                self._link.send(mirror_messages.CommitStep(self.index, told, position))
+        if self._worker_version == command.step - 1 and not self._has_missed_load(command):
+            self._worker_version = command.step
+            metadata = None if self.standby_metadata is None else self.standby_metadata.build_for_step(command.step)
+            with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
+                self._link.send(mirror_messages.CommitStep(self.index, command, metadata))
 
-    def has_sent(self, size_bytes: int) -> None:
+    def add_sent_bytes(self, size_bytes: int) -> None:
         self._sent_bytes += size_bytes
 
-    def took(self, number: int) -> None:
-        """Called by the link's thread when the worker has applied step ``number`` to its copy of the parameters."""
-        if self._forward is not None:
-            self._forward.took(number)
+    def on_step_applied(self, step: int) -> None:
+        """Called by the link's thread when the worker has applied step ``step`` to its copy of the parameters."""
+        if self._forwarder is not None:
+            self._forwarder.on_step_applied(step)
 
-    def send_newest(self, call: Call) -> list[int]:
-        """Sends the worker the newest parameters, but only changed rows of embedding tables. Returns the indices of the
+    def send_latest_parameters(self, call: RpcCall) -> list[int]:
+        """Sends the worker the latest parameters, but only changed rows of embedding tables. Returns the indices of the
         tables with changed rows."""
-        self._loads, self.local.has_taken_edits = self.local.memory.loads[0], False
-        vectors = self.local.newest()
-        has_some, is_step = self._told >= 0, call.is_to(Calls.step_optimizer, Calls.flush)
-        self._told = self.local.synchronizer.version
-        if self._memory == mirror_messages.COORDINATOR:
+        self._worker_num_loads, self.dist_optimizer.has_pulled_peer_edits = (
+            self.dist_optimizer.memory.num_checkpoint_loads[0],
+            False,
+        )
+        vectors = self.dist_optimizer.latest_flat_parameters()
+        has_parameters, is_step = (
+            self._worker_version >= 0,
+            call.is_call_to(RpcMethods.step_optimizer, RpcMethods.flush),
+        )
+        self._worker_version = self.dist_optimizer.synchronizer.version
+        if self._placement == mirror_messages.COORDINATOR_MEMORY:
             return []  # nothing to send: the worker maps the same memory
-        if self._forward is not None:
-            self._send_all()
-            self._forward.took(self.local.step)
+        if self._forwarder is not None:
+            self._send_all_parameters()
+            self._forwarder.on_step_applied(self.dist_optimizer.step)
             return []
-        coded, self.is_coded = self._coded, self._coded is not None and has_some and is_step
-        are_sent: Collection[str] = ()
-        if coded is not None and self.is_coded:
-            are_sent = coded.vectors
-            for what, data in coded.differences(vectors):
-                self._send(what, data)
-        elif coded is not None:
-            coded.has(vectors)
-        spans: Sequence[tuple[str, int, int]] = [(vector, 0, size) for vector, size in self._table.dense_sizes.items()]
-        tables: dict[int, list[tuple[int, int]]] = {p: [] for p, entry in enumerate(self._table.entries) if entry.row}
-        if self._range is not None:  # send only these parameters: servers on other hosts send the rest
-            spans, tables = self._range.spans, {place: [] for place, _, _ in self._range.tables}
-            for place, first, end in self._range.tables:
-                tables[place].append((first, end))
+        compressor, self.has_lossy_parameters = (
+            self._compressor,
+            self._compressor is not None and has_parameters and is_step,
+        )
+        sent_vectors: Collection[str] = ()
+        if compressor is not None and self.has_lossy_parameters:
+            sent_vectors = compressor.compressed_vectors
+            for name, data in compressor.encode_parameter_deltas(vectors):
+                self._send_tensor(name, data)
+        elif compressor is not None:
+            compressor.record_worker_params(vectors)
+        spans: Sequence[tuple[str, int, int]] = [
+            (vector, 0, size) for vector, size in self._layout.dense_vector_sizes.items()
+        ]
+        tables: dict[int, list[tuple[int, int]]] = {
+            p: [] for p, entry in enumerate(self._layout.entries) if entry.sparse_row_length
+        }
+        if self._local_server_range is not None:  # send only these parameters: servers on other hosts send the rest
+            spans, tables = (
+                self._local_server_range.dense_spans,
+                {param_index: [] for param_index, _, _ in self._local_server_range.sparse_row_ranges},
+            )
+            for param_index, first, end in self._local_server_range.sparse_row_ranges:
+                tables[param_index].append((first, end))
         for vector, start, stop in spans:
-            if vector not in are_sent:
+            if vector not in sent_vectors:
                 self._sent_bytes += send_span(self._link, self.index, vectors, vector, start, stop)
-        return [place for place, some in tables.items() if self._send_rows(place, vectors, some)]
+        return [
+            param_index
+            for param_index, row_ranges in tables.items()
+            if self._send_changed_rows(param_index, vectors, row_ranges)
+        ]
 
-    def what_servers_have(self, call: Call) -> remote_messages.Await:
+    def make_server_wait(self, call: RpcCall) -> remote_messages.WaitForServers:
         """Returns which new parameters the worker must wait for. After a step, servers on other hosts send new
         parameters to each worker whose gradient was used."""
-        local = self.local
-        if local.spec.parts:
-            again = self.is_coded and not call.is_to(Calls.step_optimizer, Calls.flush)
-            return remote_messages.Await(local.synchronizer.taken, True, local.memory.loads[0], again)
-        number = local.step
-        comes = 0 <= self._told < number and self._slot.pushed_in(number)
-        return remote_messages.Await(number, comes, local.memory.loads[0])
+        dist_optimizer = self.dist_optimizer
+        if dist_optimizer.spec.num_async_shards:
+            needs_exact_values = self.has_lossy_parameters and not call.is_call_to(
+                RpcMethods.step_optimizer, RpcMethods.flush
+            )
+            return remote_messages.WaitForServers(
+                dist_optimizer.synchronizer.last_pulled_entry,
+                True,
+                dist_optimizer.memory.num_checkpoint_loads[0],
+                needs_exact_values,
+            )
+        step = dist_optimizer.step
+        is_sent = 0 <= self._worker_version < step and self._slot.has_pushed(step)
+        return remote_messages.WaitForServers(step, is_sent, dist_optimizer.memory.num_checkpoint_loads[0])
 
-    def _send_all(self, *, with_state: bool = True) -> None:
-        vectors = self.local.newest()
-        for vector in self._table.sizes:
-            self._send(f"parameters/{self.index}/{vector}", vectors[vector])
+    def _send_all_parameters(self, *, with_state: bool = True) -> None:
+        vectors = self.dist_optimizer.latest_flat_parameters()
+        for vector in self._layout.vector_sizes:
+            self._send_tensor(f"parameters/{self.index}/{vector}", vectors[vector])
         if with_state:
-            self._send(f"state/{self.index}", self.local.memory.state_bytes())
+            self._send_tensor(f"state/{self.index}", self.dist_optimizer.memory.state_bytes())
 
-    def _send_rows(self, place: int, vectors: dict[str, torch.Tensor], some: Sequence[tuple[int, int]] = ()) -> bool:
-        """Sends the changed rows of an embedding table. ``some``: row ranges to search; empty for the whole table.
-        Returns False if no row has changed."""
-        entry = self._table.entries[place]
-        numbers, values = self._changed.take_changes(place, self._table.view(entry, vectors[entry.vector]), some)
-        self._send(f"numbers/{self.index}/{place}", numbers)
-        self._send(f"rows/{self.index}/{place}", values)
-        return len(numbers) > 0
+    def _send_changed_rows(
+        self, param_index: int, vectors: dict[str, torch.Tensor], row_ranges: Sequence[tuple[int, int]] = ()
+    ) -> bool:
+        """Sends the changed rows of an embedding table. ``row_ranges``: row ranges to search; empty for the whole
+        table. Returns False if no row has changed."""
+        entry = self._layout.entries[param_index]
+        row_indices, values = self._changed_rows.take_changes(
+            param_index, self._layout.param_view(entry, vectors[entry.vector_name]), row_ranges
+        )
+        self._send_tensor(f"numbers/{self.index}/{param_index}", row_indices)
+        self._send_tensor(f"rows/{self.index}/{param_index}", values)
+        return len(row_indices) > 0
 
-    def show_state(self) -> Any:
+    def send_optimizer_state(self) -> Any:
         """Sends the tensors of the optimizer's state. Returns the state without its tensors."""
         with self._context.lock:
-            self.local.pushing.fetch_values(parameters=False, state=True)
-        state = {str(place): values for place, (_, values) in enumerate(self.local.shared_state()) if values}
-        return send_document(self._link, "shown", state)
+            self.dist_optimizer.pusher.fetch_from_servers(parameters=False, state=True)
+        state = {
+            str(param_index): values
+            for param_index, (_, values) in enumerate(self.dist_optimizer.named_optimizer_states())
+            if values
+        }
+        return send_nested_dict(self._link, "shown", state)
 
-    def _send(self, what: str, tensor: torch.Tensor) -> None:
-        self._sent_bytes += send(self._link, what, tensor)
+    def _send_tensor(self, name: str, tensor: torch.Tensor) -> None:
+        self._sent_bytes += send_tensor(self._link, name, tensor)
 
 
-def check_server_group(asked: SharedOptimizer, rank: int, workers: int) -> None:
-    for some in (asked.members, asked.server_group):
-        if some and not (rank in some and set(some) <= set(range(workers))):
-            raise ConfigError(f"worker {rank} cannot average gradients with workers {list(some)} of {workers}")
+def validate_averaging_ranks(description: OptimizerDescription, rank: int, num_workers: int) -> None:
+    for ranks in (description.host_ranks, description.allreduce_ranks):
+        if ranks and not (rank in ranks and set(ranks) <= set(range(num_workers))):
+            raise ConfigError(f"worker {rank} cannot average gradients with workers {list(ranks)} of {num_workers}")
 
 
 def fetch_initial_values(
-    line: ProxyConnection, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None
+    channel: WorkerConnection, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None
 ) -> None:
     """Requests the worker's initial values, and copies them into the tensors ``values`` and ``optimizer``'s state."""
-    told = line.ask_worker(remote_messages.GetInitialParameters()).kept
-    for place, value in enumerate(values):
-        line.inbox.take_into(f"value/{place}", value)
+    description = channel.call_worker(remote_messages.GetInitialParameters()).value
+    for param_index, value in enumerate(values):
+        channel.inbox.take_into(f"value/{param_index}", value)
     if optimizer is not None:
-        set_state(optimizer, line.inbox.take_states("state", told, parameters_of(optimizer)))
+        set_optimizer_state(
+            optimizer, channel.inbox.take_optimizer_state("state", description, non_embedding_parameters(optimizer))
+        )

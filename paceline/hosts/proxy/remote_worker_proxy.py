@@ -1,7 +1,7 @@
 """Runs the proxy of a remote worker, which executes the worker's calls on the coordinator's shared memory.
 
-    remote worker --Ask--> link --> Proxy --> LocalSeat, Passes, Exchange, ...
-                  <-- Answer -- link <--'
+    remote worker --RpcRequest--> link --> WorkerProxy --> LocalRuntime, EpochTracker, DistOptimizer, ...
+                  <-RpcResponse- link <--'
 
 The proxy is a process on the coordinator's host. It runs no script and has no model. For each call, it runs the code
 that a worker on this host would run. So training works the same with remote and local workers.
@@ -22,176 +22,200 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from paceline.core.checkpoint.script_state import KeptOptimizer, ScriptState
+from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
-from paceline.core.launcher.forked_process import ForkArguments, import_as_workers, tell_exit
-from paceline.core.memory.run_state import AWAITS_ITS_WORKER
-from paceline.core.params.packing import Tensors, unpack
-from paceline.core.process import context as contexts
-from paceline.core.process.context import Context
-from paceline.core.steps.call_site import tell_where_asked
+from paceline.core.launcher.forked_process import ForkArguments, report_script_exit, use_worker_sys_path
+from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
+from paceline.core.params.packing import TensorsByKey, unpack
+from paceline.core.process import process_context as contexts
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.call_site import report_call_site_on_wakeup
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.errors import HostError, NotBack
-from paceline.hosts.links.proxy_endpoints import CAME, GONE, WAITS, ProxyEndpoints
-from paceline.hosts.links.worker_link_proxy import ProxyConnection, listening, next_event, reporting_end, tell_starter
-from paceline.hosts.proxy.host_aggregation_proxy import ReceivedPush
-from paceline.hosts.proxy.remote_calls_proxy import Proxy
-from paceline.hosts.proxy.remote_epochs_proxy import ProxyBuffers
-from paceline.hosts.remote.adopted_worker import guard, may_settle, prepare_to_leave
-from paceline.network.job_key import JobKey, job_key
+from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_LOST, STATE_WAITING, ProxyEndpoints
+from paceline.hosts.links.worker_link_proxy import (
+    WorkerConnection,
+    listen_as_proxy,
+    next_event,
+    report_state_to_starter,
+    send_run_end_on_error,
+)
+from paceline.hosts.proxy.host_aggregation_proxy import ProxyGradientPusher
+from paceline.hosts.proxy.remote_epochs_proxy import ProxyModelBuffers
+from paceline.hosts.proxy.rpc_server import WorkerProxy
+from paceline.hosts.remote.adopted_worker import can_adopt_worker, monitor_adopted_worker, send_run_descriptors
+from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.network.link import Link, PeerConnected
 from paceline.network.tensor_inbox import TensorInbox, send_packed
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.rpc_methods import Calls, RemoteProcessId
-from paceline.system.prctl import name_process
+from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcMethods
+from paceline.system.prctl import set_process_name
 
-_SOON_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
+_LOST_NOTICE_DELAY_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
 
 # sends the run's file descriptors to a worker on this host, and returns the socket to it
-Give: TypeAlias = Callable[[RemoteProcessId], socket | None]
+SendDescriptors: TypeAlias = Callable[[RemoteProcessInfo], socket | None]
 
 
 def run_worker_proxy(forked: ForkArguments) -> None:
     context = forked.context
-    endpoint = msgspec.msgpack.decode(forked.setup.roles["worker"].told, type=ProxyEndpoints)
-    name_process(f"paceline:d{context.rank}", forked.setup.command)
-    context.run_state.cores = 0  # no busy-waiting: the workers are other processes, and need the cores
+    endpoints = msgspec.msgpack.decode(forked.config.role_overrides["worker"].encoded_args, type=ProxyEndpoints)
+    set_process_name(f"paceline:d{context.rank}", forked.config.command)
+    context.run_state.usable_cores = 0  # no busy-waiting: the workers are other processes, and need the cores
     seed_all(context.job.seed)
-    import_as_workers(forked.setup)
-    assert forked.payload is not None
-    key = None if endpoint.insecure else job_key(os.environ)
-    give = partial(prepare_to_leave, setup=forked.told, descriptors=forked.descriptors)
+    use_worker_sys_path(forked.config)
+    assert forked.payload_fd is not None
+    key = None if endpoints.insecure else job_key_from_env(os.environ)
+    send_descriptors = partial(send_run_descriptors, setup=forked.encoded_config, descriptors=forked.descriptors)
     try:
-        run_proxy(context, endpoint, forked.payload, key, partial(setattr, contexts, "worker"), give)
-    except SystemExit as end:  # ``run_proxy`` raises it if the worker's script has failed
-        tell_exit(context, end.code)
+        proxy_remote_worker(
+            context, endpoints, forked.payload_fd, key, partial(setattr, contexts, "worker"), send_descriptors
+        )
+    except SystemExit as exit_request:  # ``proxy_remote_worker`` raises it if the worker's script has failed
+        report_script_exit(context, exit_request.code)
         raise
 
 
-def run_proxy(
-    context: Context,
-    endpoint: ProxyEndpoints,
-    report: int,
+def proxy_remote_worker(
+    context: ProcessContext,
+    endpoints: ProxyEndpoints,
+    report_fd: int,
     key: JobKey | None,
-    made: Callable[[LocalRuntime], None],
-    give: Give = lambda asked: None,
+    on_runtime_created: Callable[[LocalRuntime], None],
+    send_descriptors: SendDescriptors = lambda process: None,
 ) -> None:
     """Answers the calls of worker ``context.rank`` until its script has ended.
 
-    ``made``: a callback that gets the object that executes the calls. ``give``: sends the run's file descriptors to a
-    worker on this host. Raises WorkersLost, HostError, Aborted.
+    ``on_runtime_created``: a callback that gets the object that executes the calls. ``send_descriptors``: sends the
+    run's file descriptors to a worker on this host. Raises WorkersLost, HostError, Aborted.
     """
     inbox, rank = TensorInbox(), context.rank
-    with listening(context, endpoint, endpoint.ports[rank], key, remote_messages.Any_, inbox.sink, inbox.get_buffer):
-        tell_starter(report, str(rank), WAITS)
+    with listen_as_proxy(
+        context,
+        endpoints,
+        endpoints.worker_ports[rank],
+        key,
+        remote_messages.AnyRemoteMessage,
+        inbox.on_event,
+        inbox.get_buffer,
+    ):
+        report_state_to_starter(report_fd, str(rank), STATE_WAITING)
         try:
-            link = _await_worker(context, inbox, endpoint)
+            link = _wait_for_worker(context, inbox, endpoints)
         except NotBack:
-            tell_starter(report, str(rank), GONE)
+            report_state_to_starter(report_fd, str(rank), STATE_LOST)
             raise
-        tell_starter(report, str(rank), CAME)
-        line = ProxyConnection(context, link, inbox, endpoint.name_of(rank))
-        with reporting_end(context, link):
-            if not _has_settled(context, line, give):
-                _answer_calls(context, line, made)
+        report_state_to_starter(report_fd, str(rank), STATE_CONNECTED)
+        channel = WorkerConnection(context, link, inbox, endpoints.worker_display_name(rank))
+        with send_run_end_on_error(context, link):
+            if not _try_adopt_worker(context, channel, send_descriptors):
+                _serve_calls(context, channel, on_runtime_created)
 
 
-def _has_settled(context: Context, line: ProxyConnection, give: Give) -> bool:
+def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_descriptors: SendDescriptors) -> bool:
     """Lets a worker on this host use shared memory without this proxy, and waits until the worker ends. Returns False
     if the worker needs the proxy. Raises WorkersLost, Aborted, and SystemExit if the script has raised an exception."""
-    call = line.next_ask().call
-    if not call.is_to(Calls.register):
+    call = channel.receive_request().call
+    if not call.is_call_to(RpcMethods.register):
         raise HostError(f"worker {context.rank} called {type(call).__name__} before settle")
-    asked: RemoteProcessId = msgspec.structs.astuple(call)[0]
+    process: RemoteProcessInfo = msgspec.structs.astuple(call)[0]
     sock = None
-    if may_settle(asked, context.job):
-        line.knows_process(asked.pid)
-        sock = give(asked) if line.process >= 0 else None
-        line.maps_memory = sock is not None
-    with line.kept():
-        line.link.send(remote_messages.RpcResponse(remote_messages.Status(), sock is not None))
+    if can_adopt_worker(process, context.job):
+        channel.register_process(process.pid)
+        sock = send_descriptors(process) if channel.worker_pidfd >= 0 else None
+        channel.worker_maps_memory = sock is not None
+    with channel.raise_on_disconnect():
+        channel.link.send(remote_messages.RpcResponse(remote_messages.RemoteStatus(), sock is not None))
     if sock is None:
         return False
-    line.link.close()
+    channel.link.close()
     with sock:
-        guard(sock, line)
+        monitor_adopted_worker(sock, channel)
     return True
 
 
-def _answer_calls(context: Context, line: ProxyConnection, made: Callable[[LocalRuntime], None]) -> None:
-    def waits_in() -> str:
-        return str(line.ask_worker(remote_messages.GetCallSite()).kept)
+def _serve_calls(
+    context: ProcessContext, channel: WorkerConnection, on_runtime_created: Callable[[LocalRuntime], None]
+) -> None:
+    def get_call_site() -> str:
+        return str(channel.call_worker(remote_messages.GetCallSite()).value)
 
-    buffers = ProxyBuffers(line)
-    runtime = LocalRuntime(replace(context, pushing=ReceivedPush), _KeptElsewhere(line, buffers), waits_in)
-    made(runtime)
-    tell_where_asked(context, waits_in)
-    Proxy(context, runtime, line, buffers).serve()
+    buffers = ProxyModelBuffers(channel)
+    runtime = LocalRuntime(
+        replace(context, pusher_class=ProxyGradientPusher), _RemoteScriptState(channel, buffers), get_call_site
+    )
+    on_runtime_created(runtime)
+    report_call_site_on_wakeup(context, get_call_site)
+    WorkerProxy(context, runtime, channel, buffers).serve()
 
 
-def _await_worker(context: Context, inbox: TensorInbox, endpoint: ProxyEndpoints) -> Link:
-    rank, limit_s = context.rank, context.job.return_timeout
-    comes_again = context.run_state.deaths[rank] > 0
-    began_s, name, is_told = time.monotonic(), endpoint.name_of(rank), False
-    with context.run_state.waiting(AWAITS_ITS_WORKER):
+def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: ProxyEndpoints) -> Link:
+    rank, timeout_s = context.rank, context.job.return_timeout
+    is_restart = context.run_state.num_deaths[rank] > 0
+    start_s, name, has_notified = time.monotonic(), endpoints.worker_display_name(rank), False
+    with context.run_state.report_waiting(AWAITS_SERVED_WORKER):
         while True:
             event = next_event(inbox, context.run_state)
             if isinstance(event, PeerConnected):
                 if event.link.peer.rank == rank and event.link.peer.role == "worker":
                     return event.link
-                event.link.end(f"this port is for worker {rank}")
+                event.link.abort(f"this port is for worker {rank}")
             elif event is not None:
                 continue
-            elif comes_again and time.monotonic() > began_s + limit_s:
+            elif is_restart and time.monotonic() > start_s + timeout_s:
                 raise NotBack(
-                    f"{name} did not reconnect within {limit_s:g} s",
+                    f"{name} did not reconnect within {timeout_s:g} s",
                     why="the worker's process was not restarted, or it cannot reach this machine",
                     fix="restart it; a larger --reconnect-timeout (PACELINE_RECONNECT_TIMEOUT) waits longer",
                 )
-            elif comes_again and not is_told and time.monotonic() > began_s + _SOON_S:
-                until = time.strftime("%H:%M:%S", time.localtime(time.time() + limit_s - _SOON_S))
-                text = f"waiting for {name} to start again, until {until} (--reconnect-timeout {limit_s:g})"
+            elif is_restart and not has_notified and time.monotonic() > start_s + _LOST_NOTICE_DELAY_S:
+                until = time.strftime("%H:%M:%S", time.localtime(time.time() + timeout_s - _LOST_NOTICE_DELAY_S))
+                text = f"waiting for {name} to start again, until {until} (--reconnect-timeout {timeout_s:g})"
                 context.channel.send(messages.UserNotice(text))
-                is_told = True
-            elif not comes_again and endpoint.come_s and time.monotonic() > began_s + endpoint.come_s:
+                has_notified = True
+            elif (
+                not is_restart
+                and endpoints.connect_timeout_s
+                and time.monotonic() > start_s + endpoints.connect_timeout_s
+            ):
                 raise HostError(
-                    f"{name} did not connect within {endpoint.come_s:g} s",
-                    why=f"its process has ended, or cannot reach {endpoint.host}; its output has the reason",
-                    fix=f"test it: paceline doctor --listen here, then there: paceline doctor --peer {endpoint.host}",
+                    f"{name} did not connect within {endpoints.connect_timeout_s:g} s",
+                    why=f"its process has ended, or cannot reach {endpoints.host}; its output has the reason",
+                    fix=f"test it: paceline doctor --listen here, then there: paceline doctor --peer {endpoints.host}",
                 )
-            elif not comes_again and not os.path.exists(f"/proc/{endpoint.starter}"):
+            elif not is_restart and not os.path.exists(f"/proc/{endpoints.starter_pid}"):
                 raise HostError(f"{name} did not connect, and the process that was to start it has ended")
 
 
-class _KeptElsewhere(ScriptState):
+class _RemoteScriptState(ScriptState):
     """Saves and restores the objects of a remote worker's script, such as learning rate schedulers."""
 
-    is_of_this_process = False
+    is_script_local = False
 
-    def __init__(self, line: ProxyConnection, buffers: ProxyBuffers) -> None:
+    def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
         super().__init__()
-        self._line, self._received = line, buffers
+        self._channel, self._model_buffers = channel, buffers
 
-    def state(
-        self, dist_optimizers: Sequence[KeptOptimizer], tensors: Tensors, *, random: bool = False
+    def pack_state(
+        self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
     ) -> dict[str, Any]:
-        shown = self._line.ask_worker(remote_messages.GetScriptState(random))
-        document, own = self._line.inbox.take_packed("kept", shown.kept)
-        tensors.update(own)
+        response = self._channel.call_worker(remote_messages.GetScriptState(with_rng))
+        document, received_tensors = self._channel.inbox.take_packed("kept", response.value)
+        tensors.update(received_tensors)
         return dict(document)
 
-    def load(
+    def load_state(
         self,
         document: dict[str, Any],
-        tensors: Tensors,
-        dist_optimizers: Sequence[KeptOptimizer],
+        tensors: TensorsByKey,
+        dist_optimizers: Sequence[LocalOptimizerState],
         *,
-        random: bool = False,
+        with_rng: bool = False,
     ) -> None:
-        self._line.ask_worker(
-            remote_messages.SetScriptState(send_packed(self._line.link, "keep", document, tensors), random)
+        self._channel.call_worker(
+            remote_messages.SetScriptState(send_packed(self._channel.link, "keep", document, tensors), with_rng)
         )
-        self._received.receive_buffers()
+        self._model_buffers.receive_buffers()
         for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=True):
-            dist_optimizer.load_settings(unpack(settings, tensors))
+            dist_optimizer.load_hyperparameters(unpack(settings, tensors))

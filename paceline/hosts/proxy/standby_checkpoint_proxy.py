@@ -14,27 +14,27 @@ from paceline.core.epochs import reduce_history
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.protocol.hosts import mirror_messages
 
-_SUMS_BYTES = 1 << 16  # the most bytes of past ``run.sum`` results that are sent with one step
+_MAX_HISTORY_BYTES_PER_STEP = 1 << 16  # the most bytes of past ``run.sum`` results that are sent with one step
 
 
-class Positions:
+class StandbyMetadataBuilder:
     """Builds, for each step of optimizer ``index``, the message with the run's position in the data."""
 
     def __init__(self, runtime: LocalRuntime, index: int) -> None:
-        self._runtime, self._index = runtime, index
-        self._sums, self._sent_bytes = str(runtime.directory / reduce_history.NAME), 0
+        self._runtime, self._optimizer_index = runtime, index
+        self._reduce_history_path, self._sent_bytes = str(runtime.directory / reduce_history.FILE_NAME), 0
 
-    def after(self, number: int) -> mirror_messages.Position:
-        """Returns the position in the data after step ``number``.
+    def build_for_step(self, step: int) -> mirror_messages.CheckpointMetadata:
+        """Returns the position in the data after step ``step``.
 
         Called when all gradients of the step have arrived, before this worker has applied it.
         """
         with self._runtime.context.lock:
-            state = self._runtime.state_after(self._index, number)
+            state = self._runtime.state_after_step(self._optimizer_index, step)
         start, end, data = self._sent_bytes, self._sent_bytes, b""
         with suppress(OSError):  # there is no file before the first ``run.sum``
-            if (end := os.stat(self._sums).st_size) > start:
-                with open(self._sums, "rb") as file:
-                    data = os.pread(file.fileno(), min(end - start, _SUMS_BYTES), start)
+            if (end := os.stat(self._reduce_history_path).st_size) > start:
+                with open(self._reduce_history_path, "rb") as file:
+                    data = os.pread(file.fileno(), min(end - start, _MAX_HISTORY_BYTES_PER_STEP), start)
         self._sent_bytes += len(data)
-        return mirror_messages.Position(msgspec.json.encode(state), start, data, end)
+        return mirror_messages.CheckpointMetadata(msgspec.json.encode(state), start, data, end)

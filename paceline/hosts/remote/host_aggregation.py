@@ -11,264 +11,321 @@ import math
 from typing import Any
 
 from paceline.config import Job
-from paceline.core.exchange.replica import PrivateGradient
+from paceline.core.exchange.replica import PrivateGradientBuffer
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.errors import HostError
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.gradient_buckets import joined
-from paceline.hosts.allreduce.host_average import HostAverage
-from paceline.hosts.allreduce.mirror import AVERAGES, Broken, HostMirror, Mirror, Undecided, arithmetic
-from paceline.hosts.allreduce.peers import NOT_ONE, Peers
-from paceline.hosts.allreduce.placement import Placement
-from paceline.hosts.allreduce.reducers import Reducers, is_for_all
-from paceline.hosts.allreduce.send_buffer import SendBuffer
+from paceline.hosts.allreduce.gradient_buckets import merge_buckets
+from paceline.hosts.allreduce.host_average import HierarchicalAllReduce
+from paceline.hosts.allreduce.mirror import (
+    AVERAGE_SLOT,
+    CallPendingError,
+    HostMirror,
+    Mirror,
+    MirrorBrokenError,
+    arithmetic_fingerprint,
+)
+from paceline.hosts.allreduce.peers import NO_ADDRESS, PeerLinks
+from paceline.hosts.allreduce.placement import ParameterPlacement
+from paceline.hosts.allreduce.reducers import InterHostAllReduce, should_all_gather
+from paceline.hosts.allreduce.send_buffer import AveragingSender
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
-from paceline.network.link import LinkEnded
+from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts import mirror_messages
-from paceline.protocol.hosts.rpc_methods import Calls
-from paceline.protocol.sync_steps import NEVER
-from paceline.system.map_via_proc import borrow, can_borrow
+from paceline.protocol.hosts.rpc_methods import RpcMethods
+from paceline.protocol.sync_steps import NEVER_STEP
+from paceline.system.map_via_proc import can_map_process_fd, map_process_fd
 
-_HEAR_S = 45.0
-YES, NO = "yes", "no"
+_VOTE_TIMEOUT_S = 45.0
+VOTE_YES, VOTE_NO = "yes", "no"
 
 logger = logging.getLogger(__name__)
 
 
-class RemoteHost:
+class HostAggregator:
     """Connects worker ``rank`` to the all-reduce within its host and between hosts. A worker that leaves the all-reduce
     sends its own gradients to the coordinator."""
 
-    def __init__(self, rank: int, around: Topology, line: ProxyChannel, proxy: Calls) -> None:
-        self._rank, self._around, self._line, self._link, self._proxy = rank, around, line, line.link, proxy
-        self._peers: Peers | None = None  # links to workers on other hosts; None if this worker has no such links
-        self._hosts = {lead: around.members(lead) for lead in around.leads}
-        self._members = around.members(rank) if around.hosts else []  # the ranks of this host's workers, lowest first
-        self._has_joined = False  # True once this worker has tried to join the all-reduce between hosts
-        self._is_in_server_group = False  # True if this worker's gradients are averaged between hosts
-        self._averaging: list[RemoteOptimizer] = []  # optimizers whose gradients may be averaged before sending
+    def __init__(self, rank: int, topology: Topology, channel: ProxyChannel, proxy: RpcMethods) -> None:
+        self._rank, self._topology, self._channel, self._link, self._proxy = (
+            rank,
+            topology,
+            channel,
+            channel.link,
+            proxy,
+        )
+        # Links to workers on other hosts; None if this worker has no such links.
+        self._peer_links: PeerLinks | None = None
+        self._ranks_by_local_root = {
+            local_root: topology.colocated_ranks(local_root) for local_root in topology.local_roots
+        }
+        # The ranks of this host's workers, lowest first.
+        self._host_ranks = topology.colocated_ranks(rank) if topology.host_by_rank else []
+        self._has_tried_to_join = False  # True once this worker has tried to join the all-reduce between hosts
+        self._is_in_allreduce = False  # True if this worker's gradients are averaged between hosts
+        self._dist_optimizers: list[RemoteOptimizer] = []  # optimizers whose gradients may be averaged before sending
         # indices of optimizers for which this worker failed to repeat the coordinator's step
-        self._behind: set[int] = set()
-        self._told_bytes = 0  # number of bytes sent to other hosts before the last ``count_bytes()``
+        self._stale_optimizers: set[int] = set()
+        self._reported_bytes = 0  # number of bytes sent to other hosts before the last ``take_sent_bytes()``
 
-    def choose_averaging(self, job: Job, told: Any, *, is_joiner: bool) -> None:
+    def choose_averaging(self, job: Job, run_config: Any, *, is_late_joiner: bool) -> None:
         """Decides how this worker's gradients are averaged, and may join the all-reduce between hosts.
 
-        ``told``: the coordinator's description of its host, from the worker's first call.
+        ``run_config``: the coordinator's description of its host, from the worker's first call.
         """
-        self._codec = codec_registry.make(job.codec)
-        self._placement = Placement(
+        self._codec = codec_registry.make_codec(job.codec)
+        self._placement = ParameterPlacement(
             job,
-            self._around,
+            self._topology,
             self._rank,
-            told["host"],
-            can_borrow=told["try"] is not None and can_borrow(*told["try"]),
-            computes_alike=told["arithmetic"] == arithmetic(),
-            is_joiner=is_joiner,
+            run_config["host"],
+            can_map_shared_memory=run_config["try"] is not None and can_map_process_fd(*run_config["try"]),
+            has_same_arithmetic=run_config["arithmetic"] == arithmetic_fingerprint(),
+            is_late_joiner=is_late_joiner,
         )
-        if self._placement.may_reduce and self._placement.shares_dense:
-            self._join()
+        if self._placement.can_join_allreduce and self._placement.uses_reduce_scatter:
+            self._join_allreduce()
 
-    def _join(self) -> None:
+    def _join_allreduce(self) -> None:
         """Joins the all-reduce between hosts if all workers of this host can. The lowest rank opens the connections."""
-        self._has_joined = True
-        lead, *others = self._members
-        can = self._placement.place(reduces=True) != mirror_messages.OWN
-        if self._rank == lead:
-            can = can and all(self._hears(f"member/{other}") for other in others)
-            self._peers = self._meet() if can else None
-            if self._peers is None:
-                self._around.tell(f"peer/{self._rank}", NOT_ONE)
+        self._has_tried_to_join = True
+        local_root, *other_ranks = self._host_ranks
+        can_join = self._placement.choose_placement(uses_allreduce=True) != mirror_messages.PRIVATE_COPY
+        if self._rank == local_root:
+            can_join = can_join and all(self._wait_for_vote(f"member/{other_rank}") for other_rank in other_ranks)
+            self._peer_links = self._connect_peers() if can_join else None
+            if self._peer_links is None:
+                self._topology.publish(f"peer/{self._rank}", NO_ADDRESS)
                 logger.warning("worker %d cannot reach all hosts: gradients go through the coordinator", self._rank)
-            self._is_in_server_group = self._peers is not None
-            self._around.tell(f"crew/{self._rank}", YES if self._is_in_server_group else NO)
+            self._is_in_allreduce = self._peer_links is not None
+            self._topology.publish(f"crew/{self._rank}", VOTE_YES if self._is_in_allreduce else VOTE_NO)
         else:
-            self._around.tell(f"member/{self._rank}", YES if can else NO)
-            self._is_in_server_group = can and self._hears(f"crew/{lead}")
+            self._topology.publish(f"member/{self._rank}", VOTE_YES if can_join else VOTE_NO)
+            self._is_in_allreduce = can_join and self._wait_for_vote(f"crew/{local_root}")
 
-    def _hears(self, name: str) -> bool:
+    def _wait_for_vote(self, name: str) -> bool:
         try:
-            return self._around.ask(name, _HEAR_S) == YES
+            return self._topology.wait_for_value(name, _VOTE_TIMEOUT_S) == VOTE_YES
         except TimeoutError:
             return False
 
-    def _meet(self) -> Peers | None:
+    def _connect_peers(self) -> PeerLinks | None:
         try:
-            peers = Peers(self._rank, self._around, self._link)
-        except (HostError, LinkEnded):
+            peers = PeerLinks(self._rank, self._topology, self._link)
+        except (HostError, LinkEndedError):
             return None
-        if not peers.await_links():
+        if not peers.wait_for_links():
             peers.close_links()
             return None
         return peers
 
-    def members(self, one: RemoteOptimizer, kind: str) -> tuple[list[int], list[int]]:
+    def averaging_ranks(self, dist_optimizer: RemoteOptimizer, placement: str) -> tuple[list[int], list[int]]:
         """Returns which workers average this optimizer's gradients: those of this host, and those of all hosts."""
-        here = self._members if kind == mirror_messages.HOST or one.is_in_server_group else []
-        return here, list(range(len(self._around.hosts))) if one.is_in_server_group else []
+        host_ranks = (
+            self._host_ranks if placement == mirror_messages.HOST_MIRROR or dist_optimizer.is_in_allreduce else []
+        )
+        return host_ranks, list(range(len(self._topology.host_by_rank))) if dist_optimizer.is_in_allreduce else []
 
     def stop(self) -> None:
-        for one in self._averaging:
-            one.stop_allreduce()
-        if self._peers is not None:
-            self._peers.close_links()
+        for dist_optimizer in self._dist_optimizers:
+            dist_optimizer.stop_allreduce()
+        if self._peer_links is not None:
+            self._peer_links.close_links()
 
-    def allocate(self, one: RemoteOptimizer) -> str:
+    def allocate_memory(self, dist_optimizer: RemoteOptimizer) -> str:
         """Allocates memory for an optimizer's parameters, and chooses an all-reduce for their gradients. Returns where
         the parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""
-        reduces = self._placement.reduces(one.spec)
-        if reduces and not self._has_joined:
-            self._join()
-        one.is_in_server_group = reduces and self._is_in_server_group
-        if one.is_in_server_group:
-            one.all_buckets = joined(one.all_buckets, len(self._hosts))
-        kind = self._placement.place(one.spec, reduces=one.is_in_server_group)
+        uses_allreduce = self._placement.should_allreduce(dist_optimizer.spec)
+        if uses_allreduce and not self._has_tried_to_join:
+            self._join_allreduce()
+        dist_optimizer.is_in_allreduce = uses_allreduce and self._is_in_allreduce
+        if dist_optimizer.is_in_allreduce:
+            dist_optimizer.overlap_buckets = merge_buckets(
+                dist_optimizer.overlap_buckets, len(self._ranks_by_local_root)
+            )
+        placement = self._placement.choose_placement(dist_optimizer.spec, uses_allreduce=dist_optimizer.is_in_allreduce)
         memory = None
-        if kind == mirror_messages.HOST and self._rank == self._members[0]:
-            descriptor, memory = HostMirror.make(one.spec)
-            self._around.tell_mirror(self._rank, one.index, descriptor)
-        if one.is_in_server_group and self._peers is not None:
-            self._reduce(one, kind, self._peers, memory)
+        if placement == mirror_messages.HOST_MIRROR and self._rank == self._host_ranks[0]:
+            descriptor, memory = HostMirror.allocate_memory(dist_optimizer.spec)
+            self._topology.publish_mirror(self._rank, dist_optimizer.index, descriptor)
+        if dist_optimizer.is_in_allreduce and self._peer_links is not None:
+            self._set_up_allreduce(dist_optimizer, placement, self._peer_links, memory)
         elif memory is not None:
-            one.make_allreduce = lambda: self._average_here(one)
-            self._attach(one, memory)
-        self._averaging.append(one)
-        one.allocate(kind)
-        return kind
+            dist_optimizer.make_allreduce = lambda: self._make_local_allreduce(dist_optimizer)
+            self._attach_host_mirror(dist_optimizer, memory)
+        self._dist_optimizers.append(dist_optimizer)
+        dist_optimizer.allocate_memory(placement)
+        return placement
 
-    def _reduce(self, one: RemoteOptimizer, kind: str, peers: Peers, memory: OptimizerMemory | None) -> None:
+    def _set_up_allreduce(
+        self, dist_optimizer: RemoteOptimizer, placement: str, peers: PeerLinks, memory: OptimizerMemory | None
+    ) -> None:
         """Makes this worker average gradients with other hosts. ``memory``: this host's copy of the parameters."""
-        spec, table, members = one.spec, one.spec.table, self._members
-        if kind != mirror_messages.COORDINATOR:
-            memory = memory or OptimizerMemory.private(spec)
-        reducers = Reducers(
-            one.index,
+        spec, layout, host_ranks = dist_optimizer.spec, dist_optimizer.spec.param_layout, self._host_ranks
+        if placement != mirror_messages.COORDINATOR_MEMORY:
+            memory = memory or OptimizerMemory.create_private(spec)
+        inter_host_allreduce = InterHostAllReduce(
+            dist_optimizer.index,
             peers,
-            table,
-            one.all_buckets,
-            PrivateGradient.of(table) if memory is None else memory.slots[AVERAGES],
-            self._hosts,
-            lambda hosts: self._line.is_ending or peers.are_lost(hosts),
-            is_for_all=is_for_all(table),
+            layout,
+            dist_optimizer.overlap_buckets,
+            PrivateGradientBuffer.allocate(layout) if memory is None else memory.worker_slots[AVERAGE_SLOT],
+            self._ranks_by_local_root,
+            lambda hosts: self._channel.is_aborting or peers.is_any_host_lost(hosts),
+            use_all_gather=should_all_gather(layout),
             codec=self._codec,
         )
 
-        def make() -> AllReduce:
-            to = one.replica.slot if one.shares_memory else None
-            if len(members) == 1:
-                reducers.use(one.replica.gradient, one.own_rows, to)
-                return reducers
-            number = max(one.memory.stepped) + 1
-            average = HostAverage(
-                one.memory, table, one.all_buckets, members, self._link, number, one.ready, reducers, one.apart
+        def make_allreduce() -> AllReduce:
+            output_slot = dist_optimizer.replica.slot if dist_optimizer.maps_coordinator_memory else None
+            if len(host_ranks) == 1:
+                inter_host_allreduce.bind_gradients(
+                    dist_optimizer.replica.flat_gradients, dist_optimizer.local_sparse_gradient, output_slot
+                )
+                return inter_host_allreduce
+            step = max(dist_optimizer.memory.last_applied_step) + 1
+            average = HierarchicalAllReduce(
+                dist_optimizer.memory,
+                layout,
+                dist_optimizer.overlap_buckets,
+                host_ranks,
+                self._link,
+                step,
+                dist_optimizer.ready_publisher,
+                inter_host_allreduce,
+                dist_optimizer.private_gradient,
             )
-            reducers.use(average.vectors, average.rows, to)
+            inter_host_allreduce.bind_gradients(average.dense_averages, average.sparse_average, output_slot)
             return average
 
-        one.make_allreduce = make
+        dist_optimizer.make_allreduce = make_allreduce
         if memory is None:
-            one.apart = PrivateGradient.of(table)
-        elif len(members) == 1:
-            one.use_mirror(Mirror(spec, one.index, self._rank, memory, reducers))
+            dist_optimizer.private_gradient = PrivateGradientBuffer.allocate(layout)
+        elif len(host_ranks) == 1:
+            dist_optimizer.use_mirror(Mirror(spec, dist_optimizer.index, self._rank, memory, inter_host_allreduce))
         else:
-            self._attach(one, memory, reducers)
+            self._attach_host_mirror(dist_optimizer, memory, inter_host_allreduce)
 
-    def _average_here(self, one: RemoteOptimizer) -> AllReduce:
+    def _make_local_allreduce(self, dist_optimizer: RemoteOptimizer) -> AllReduce:
         """Returns an all-reduce between the workers of this host. The average is then sent to the coordinator."""
-        name, number = f"gradient/{one.index}", max(one.memory.stepped) + 1
-        table, some = one.spec.table, one.all_buckets
-        return SendBuffer(one.memory, table, some, self._members, name, self._link, number, one.ready)
-
-    def _attach(self, one: RemoteOptimizer, memory: OptimizerMemory, reducers: AllReduce | None = None) -> None:
-        """Makes this worker use the copy of the parameters that the workers of its host share."""
-        members = self._members
-        other = next(other for other in range(len(self._around.hosts)) if other not in members)
-        host = HostMirror(
-            one.spec, one.index, self._rank, memory, members, other, lambda: self._is_whole(one), reducers
+        name, step = f"gradient/{dist_optimizer.index}", max(dist_optimizer.memory.last_applied_step) + 1
+        layout, buckets = dist_optimizer.spec.param_layout, dist_optimizer.overlap_buckets
+        return AveragingSender(
+            dist_optimizer.memory,
+            layout,
+            buckets,
+            self._host_ranks,
+            name,
+            self._link,
+            step,
+            dist_optimizer.ready_publisher,
         )
-        one.use_mirror(host)
 
-    def _is_whole(self, one: RemoteOptimizer) -> bool:
+    def _attach_host_mirror(
+        self, dist_optimizer: RemoteOptimizer, memory: OptimizerMemory, inter_host_allreduce: AllReduce | None = None
+    ) -> None:
+        """Makes this worker use the copy of the parameters that the workers of its host share."""
+        host_ranks = self._host_ranks
+        other_rank = next(
+            other_rank for other_rank in range(len(self._topology.host_by_rank)) if other_rank not in host_ranks
+        )
+        host = HostMirror(
+            dist_optimizer.spec,
+            dist_optimizer.index,
+            self._rank,
+            memory,
+            host_ranks,
+            other_rank,
+            lambda: self._is_host_healthy(dist_optimizer),
+            inter_host_allreduce,
+        )
+        dist_optimizer.use_mirror(host)
+
+    def _is_host_healthy(self, dist_optimizer: RemoteOptimizer) -> bool:
         """Asks the coordinator whether all workers of this host are alive and share one copy of the parameters. Raises
-        Undecided if this worker still waits for the answer to an earlier call."""
-        if self._line.awaits:
-            raise Undecided
-        return self._proxy.is_host_healthy(one.index)
+        CallPendingError if this worker still waits for the answer to an earlier call."""
+        if self._channel.is_response_pending:
+            raise CallPendingError
+        return self._proxy.is_host_healthy(dist_optimizer.index)
 
-    def bring(self, one: RemoteOptimizer, told: mirror_messages.ParametersSent) -> None:
-        """Begins the next step with the newest parameters, which the coordinator has sent to this host."""
-        is_on = told.comes
-        if not one.shares_memory and (one.mirror is None or one.host is not None):
-            is_on = True
+    def on_parameters_sent(self, dist_optimizer: RemoteOptimizer, message: mirror_messages.ParametersSent) -> None:
+        """Begins the next step with the latest parameters, which the coordinator has sent to this host."""
+        is_enabled = message.is_recipient
+        if not dist_optimizer.maps_coordinator_memory and (
+            dist_optimizer.mirror is None or dist_optimizer.host_mirror is not None
+        ):
+            is_enabled = True
             try:
-                if one.host is None:
-                    place = self._around.find_mirror(self._members[0], one.index)
-                    if place is None:
-                        raise Broken
-                    self._attach(one, OptimizerMemory(borrow(*place), one.spec))
-                assert one.host is not None
-                one.host.fill(told)
-            except (Broken, OSError, HostError):
-                self.leave(one)
+                if dist_optimizer.host_mirror is None:
+                    memory_handle = self._topology.find_mirror(self._host_ranks[0], dist_optimizer.index)
+                    if memory_handle is None:
+                        raise MirrorBrokenError
+                    self._attach_host_mirror(
+                        dist_optimizer, OptimizerMemory(map_process_fd(*memory_handle), dist_optimizer.spec)
+                    )
+                assert dist_optimizer.host_mirror is not None
+                dist_optimizer.host_mirror.wait_for_parameters(message)
+            except (MirrorBrokenError, OSError, HostError):
+                self.leave_allreduce(dist_optimizer)
                 return
-        one.pull()
-        one.begin_average(told.number + 1, is_on)
+        dist_optimizer.pull()
+        dist_optimizer.start_average(message.step + 1, is_enabled)
 
-    def follow(self, one: RemoteOptimizer, told: mirror_messages.ApplyStep) -> bool:
+    def apply_mirror_step(self, dist_optimizer: RemoteOptimizer, message: mirror_messages.ApplyStep) -> bool:
         """Applies the coordinator's step to this host's parameters, too. Returns False if that is impossible: then
-        this worker leaves the all-reduce. Raises Undecided."""
+        this worker leaves the all-reduce. Raises CallPendingError."""
         try:
-            one.follow(told)
-        except Broken:
-            if not one.is_in_server_group or self._peers is None:
-                self.leave(one)
-            else:  # ``check`` makes this worker leave the all-reduce between hosts after the step
-                self._behind.add(one.index)
+            dist_optimizer.apply_mirror_step(message)
+        except MirrorBrokenError:
+            if not dist_optimizer.is_in_allreduce or self._peer_links is None:
+                self.leave_allreduce(dist_optimizer)
+            else:  # ``leave_allreduce_if_failed`` makes this worker leave the all-reduce between hosts after the step
+                self._stale_optimizers.add(dist_optimizer.index)
             return False
-        one.begin_average(told.number + 1, is_on=True)
+        dist_optimizer.start_average(message.step + 1, is_enabled=True)
         return True
 
-    def check(self, one: RemoteOptimizer, *, is_over: bool) -> None:
+    def leave_allreduce_if_failed(self, dist_optimizer: RemoteOptimizer, *, finished: bool) -> None:
         """Called after a step. Leaves the all-reduce if it has ended, if a connection to another host is lost, or if
         this worker could not apply the step."""
-        if self._peers is None or one.allreduce is None or not one.is_in_server_group:
+        if self._peer_links is None or dist_optimizer.allreduce is None or not dist_optimizer.is_in_allreduce:
             return
-        is_behind = one.index in self._behind
-        if is_behind or one.allreduce.has_ended or (self._peers.has_lost_one and not is_over):
-            self.leave(one)
+        is_stale = dist_optimizer.index in self._stale_optimizers
+        if is_stale or dist_optimizer.allreduce.has_ended or (self._peer_links.has_failed_link and not finished):
+            self.leave_allreduce(dist_optimizer)
 
-    def leave(self, one: RemoteOptimizer) -> None:
+    def leave_allreduce(self, dist_optimizer: RemoteOptimizer) -> None:
         """Makes this worker send its own gradients to the coordinator from now on, outside any all-reduce."""
-        if one.allreduce is not None:
-            one.allreduce.finish_average(NEVER, {})
-        one.stop_allreduce()
-        if not one.shares_memory:
-            one.allocate(mirror_messages.OWN)
-        self._proxy.leave(one.index)
-        if one.is_adopted and not one.shares_memory:
-            one.replica.adopt()
+        if dist_optimizer.allreduce is not None:
+            dist_optimizer.allreduce.finish_average(NEVER_STEP, {})
+        dist_optimizer.stop_allreduce()
+        if not dist_optimizer.maps_coordinator_memory:
+            dist_optimizer.allocate_memory(mirror_messages.PRIVATE_COPY)
+        self._proxy.leave_allreduce(dist_optimizer.index)
+        if dist_optimizer.has_shared_values and not dist_optimizer.maps_coordinator_memory:
+            dist_optimizer.replica.bind_to_shared_parameters()
 
     def handle_gradient_request(
-        self, asked: mirror_messages.SendAverage | mirror_messages.SendOwn, one: RemoteOptimizer
+        self, request: mirror_messages.SendAverage | mirror_messages.SendLocalGradient, dist_optimizer: RemoteOptimizer
     ) -> int | None:
         """Sends the coordinator the averaged gradient or this worker's own, as requested.
 
         Returns the number of bytes sent to other hosts, or None if there is no average.
         """
-        if isinstance(asked, mirror_messages.SendOwn):
-            one.send_own()
+        if isinstance(request, mirror_messages.SendLocalGradient):
+            dist_optimizer.send_local_gradient()
             return None
-        workers, weights = () if one.allreduce is None else one.allreduce.workers, asked.weights
-        if one.allreduce is None or len(weights) != len(workers) or not 0 < sum(weights) < math.inf:
+        workers, weights = () if dist_optimizer.allreduce is None else dist_optimizer.allreduce.workers, request.weights
+        if dist_optimizer.allreduce is None or len(weights) != len(workers) or not 0 < sum(weights) < math.inf:
             raise HostError(f"the coordinator asked for the average of {len(workers)} workers with weights {weights}")
-        is_there = one.allreduce.finish_average(asked.number, dict(zip(workers, weights, strict=True)))
-        return self.count_bytes() if is_there else None
+        has_average = dist_optimizer.allreduce.finish_average(request.step, dict(zip(workers, weights, strict=True)))
+        return self.take_sent_bytes() if has_average else None
 
-    def count_bytes(self) -> int:
-        if self._peers is None:
+    def take_sent_bytes(self) -> int:
+        if self._peer_links is None:
             return 0
-        told, self._told_bytes = self._told_bytes, self._peers.sent_bytes
-        return self._told_bytes - told
+        previous_bytes, self._reported_bytes = self._reported_bytes, self._peer_links.sent_bytes
+        return self._reported_bytes - previous_bytes

@@ -7,39 +7,39 @@ from __future__ import annotations
 
 import msgspec
 
-from paceline.core.process.context import Context
-from paceline.core.worker.embedding_runtime import RowCalls
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.protocol.hosts.rpc_methods import Calls
+from paceline.protocol.hosts.rpc_methods import RpcMethods
 
 
-class RemoteRowCalls(RowCalls):
-    def __init__(self, proxy: Calls) -> None:
-        self._proxy, self._recent = proxy, dict[int, RecentSteps]()
+class RemoteEmbeddingCalls(EmbeddingCalls):
+    def __init__(self, proxy: RpcMethods) -> None:
+        self._proxy, self._recent_steps = proxy, dict[int, RecentSteps]()
 
-    def agree(self, name: str, value: bytes) -> bytes:
-        return self._proxy.agree(name, value)
+    def set_if_absent(self, name: str, value: bytes) -> bytes:
+        return self._proxy.set_if_absent(name, value)
 
-    def follow_steps(self, index: int) -> int:
-        return self._proxy.follow_steps(index)
+    def subscribe_to_steps(self, index: int) -> int:
+        return self._proxy.subscribe_to_steps(index)
 
-    def serve_rows(self, told: bytes) -> None:
-        self._proxy.serve_rows(told)
+    def report_servers(self, encoded_tables: bytes) -> None:
+        self._proxy.report_servers(encoded_tables)
 
-    def note_steps(self, recent: dict[int, RecentSteps]) -> None:
+    def record_steps(self, recent: dict[int, RecentSteps]) -> None:
         """Records the recent steps of each optimizer, which the proxy reports in every answer."""
         for index, newer in recent.items():
-            self._recent[index] = self._recent.get(index, RecentSteps()).followed_by(newer, MAX_WORKERS)
+            self._recent_steps[index] = self._recent_steps.get(index, RecentSteps()).merge_newer(newer, MAX_WORKERS)
 
-    def new_steps(self, index: int) -> RecentSteps:
-        recent = self._recent[index]
-        self._recent[index] = RecentSteps(recent.number)
+    def take_new_steps(self, index: int) -> RecentSteps:
+        recent = self._recent_steps[index]
+        self._recent_steps[index] = RecentSteps(recent.latest_step)
         return recent
 
 
-def coordinator_address(context: Context) -> str:
+def coordinator_address(context: ProcessContext) -> str:
     """Returns the address at which other hosts reach the coordinator's host; empty if the run has only this host."""
-    role = context.roles.get("worker")
-    return "" if role is None else msgspec.msgpack.decode(role.told, type=ProxyEndpoints).host
+    role = context.role_overrides.get("worker")
+    return "" if role is None else msgspec.msgpack.decode(role.encoded_args, type=ProxyEndpoints).host

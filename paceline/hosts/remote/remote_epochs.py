@@ -8,25 +8,25 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.config import Job
-from paceline.core.data.load_balancing import Cuts, SizesOf
+from paceline.core.data.load_balancing import BatchSizesFn, SplitSizeChanges
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.remote_messages import Status
-from paceline.protocol.hosts.rpc_methods import Calls
+from paceline.protocol.hosts.remote_messages import RemoteStatus
+from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sharding import ShardAssignment
 
 
 class StatusSource(Protocol):
-    """The part of ``RemoteRuntime`` that ``LastDecided`` uses."""
+    """The part of ``RemoteRuntime`` that ``RemoteLoopState`` uses."""
 
     job: Job
-    status: Status
-    proxy: Calls
+    status: RemoteStatus
+    proxy: RpcMethods
 
     @property
     def finished(self) -> bool: ...
 
 
-class LastDecided:
+class RemoteLoopState:
     """The coordinator's decisions about the script's loops, such as the epoch number, from the proxy's last answer.
 
     Implements ``LoopState`` (``core/epochs/script_loops.py``).
@@ -35,85 +35,86 @@ class LastDecided:
     def __init__(self, runtime: StatusSource) -> None:
         self._runtime = runtime
         self._epochs: list[int] = []
-        self._verdicts: dict[int, bool] = {}
-        self._draw_ahead: set[int] = set()
+        self._batches_applied: dict[int, bool] = {}
+        self._prefetching_loaders: set[int] = set()
 
     def add_loader(self, index: int, loader: Any) -> None:
         is_plain = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
         if not is_plain or loader.num_workers > 0:  # these loaders may read batches that the script never gets
-            self._draw_ahead.add(index)
+            self._prefetching_loaders.add(index)
 
-    def follow_status(self, status: remote_messages.Status) -> None:
-        if status.epochs:
-            self._epochs = status.epochs
-        for loader, counted in status.verdicts.items():
-            self._verdicts[loader] = counted or self._verdicts.get(loader, False)
+    def update_from_status(self, status: remote_messages.RemoteStatus) -> None:
+        if status.loader_epochs:
+            self._epochs = status.loader_epochs
+        for loader, applied in status.batches_applied.items():
+            self._batches_applied[loader] = applied or self._batches_applied.get(loader, False)
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         return self._runtime.finished
 
     @property
-    def saves(self) -> bool:
-        return self._runtime.status.saves
+    def is_checkpoint_due(self) -> bool:
+        return self._runtime.status.is_checkpoint_due
 
     @property
-    def takes(self) -> bool:
-        return self._runtime.status.takes
+    def needs_restore(self) -> bool:
+        return self._runtime.status.needs_restore
 
     @property
-    def may_drop(self) -> bool:
+    def may_drop_gradients(self) -> bool:
         return self._runtime.job.pace.quorum > 0
 
     def epoch(self, loader: int) -> int:
         return self._epochs[loader] if loader < len(self._epochs) else 0
 
-    def deal(self, loader: int) -> ShardAssignment | None:
+    def shard_assignment(self, loader: int) -> ShardAssignment | None:
         shardings = self._runtime.status.shardings
         return shardings[loader] if loader < len(shardings) else None
 
-    def verdict(self, loader: int) -> bool | None:
-        return self._verdicts.pop(loader, None)
+    def was_gradient_applied(self, loader: int) -> bool | None:
+        return self._batches_applied.pop(loader, None)
 
-    def leases(self, loader: int) -> _Leases:
-        return _Leases(self._runtime.proxy, loader, draws_ahead=loader in self._draw_ahead)
+    def leases(self, loader: int) -> _RemoteLeases:
+        return _RemoteLeases(self._runtime.proxy, loader, prefetches=loader in self._prefetching_loaders)
 
 
-class RemoteSizes:
+class RemoteBatchSizes:
     """Asks the coordinator how each global batch is divided among the workers (``--balance``). Each question is a round
-    trip. Implements ``BatchSizes`` (``core/data/data_shard.py``)."""
+    trip. Implements ``BalancedBatchSizes`` (``core/data/data_shard.py``)."""
 
-    def __init__(self, proxy: Calls) -> None:
+    def __init__(self, proxy: RpcMethods) -> None:
         self._proxy = proxy
-        self.cuts = cache(self._cuts)  # cached, since batch sizes that were used earlier in an epoch never change
+        # Cached, since batch sizes that were used earlier in an epoch never change.
+        self.split_sizes = cache(self._fetch_split_history)
 
-    def window_sizes(self, loader: int, epoch: int, sharding: int) -> SizesOf | None:
-        if not self._proxy.divide(loader, epoch, sharding, 0):
+    def global_batch_splitter(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+        if not self._proxy.get_split_sizes(loader_id, epoch, sharding_id, 0):
             return None
-        return lambda window: tuple(self._proxy.divide(loader, epoch, sharding, window))
+        return lambda global_batch: tuple(self._proxy.get_split_sizes(loader_id, epoch, sharding_id, global_batch))
 
-    def _cuts(self, loader: int, epoch: int, sharding: int) -> Cuts:
-        return tuple((first, tuple(sizes)) for first, sizes in self._proxy.divided(loader, epoch, sharding))
+    def _fetch_split_history(self, loader: int, epoch: int, sharding: int) -> SplitSizeChanges:
+        return tuple((first, tuple(sizes)) for first, sizes in self._proxy.get_split_history(loader, epoch, sharding))
 
 
-class _Leases:
+class _RemoteLeases:
     """Asks the coordinator which batch this worker reads next. Each call is a round trip, since only the coordinator
-    knows which batches other workers have taken. Implements ``LeaseCalls`` (``core/data/loader_iterator.py``)."""
+    knows which batches other workers have taken. Implements ``LeaseSource`` (``core/data/loader_iterator.py``)."""
 
-    def __init__(self, proxy: Calls, loader: int, *, draws_ahead: bool) -> None:
-        self._proxy, self._loader, self._draws_ahead = proxy, loader, draws_ahead
+    def __init__(self, proxy: RpcMethods, loader: int, *, prefetches: bool) -> None:
+        self._proxy, self._loader, self._prefetches = proxy, loader, prefetches
 
-    def draw(self, total: int | None, at_least: int = 0) -> int | None:
-        return self._proxy.acquire_lease(self._loader, total, at_least, not self._draws_ahead)
+    def acquire(self, total: int | None, min_index: int = 0) -> int | None:
+        return self._proxy.acquire_lease(self._loader, total, min_index, not self._prefetches)
 
-    def draw_ahead(self) -> None:
-        self._draws_ahead = True
+    def enable_prefetch(self) -> None:
+        self._prefetches = True
 
-    def has_more(self) -> None:
+    def has_next_batch(self) -> None:
         """Returns None, for unknown: to ask the coordinator would make each ``len(loader)`` a round trip."""
 
-    def drop(self) -> None:
-        self._proxy.drop_lease(self._loader)
+    def cancel_last_lease(self) -> None:
+        self._proxy.cancel_last_lease(self._loader)
 
-    def begin_lease(self) -> bool:
-        return not self._draws_ahead or self._proxy.begin_lease(self._loader)
+    def start_lease(self) -> bool:
+        return not self._prefetches or self._proxy.start_lease(self._loader)

@@ -8,28 +8,34 @@ from typing import TypeAlias
 
 import torch
 
-from paceline.core.checkpoint.saved_scalings import as_notes
+from paceline.core.checkpoint.saved_scalings import scalings_to_metadata
 from paceline.core.process import table_scalings
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.protocol.hosts.remote_messages import FinalTensor, FinalWeights
 
-Place: TypeAlias = tuple[int, int]  # (index of an optimizer, index of a parameter in that optimizer)
-Named: TypeAlias = Callable[[Mapping[int, Place]], Mapping[str, torch.Tensor | Place]]
+ParamLocation: TypeAlias = tuple[int, int]  # (index of an optimizer, index of a parameter in that optimizer)
+GetNamedWeights: TypeAlias = Callable[[Mapping[int, ParamLocation]], Mapping[str, torch.Tensor | ParamLocation]]
 
 
-def show_weights(named: Named, dist_optimizers: Sequence[RemoteOptimizer], line: ProxyChannel) -> FinalWeights:
+def send_final_weights(
+    get_named_weights: GetNamedWeights, dist_optimizers: Sequence[RemoteOptimizer], channel: ProxyChannel
+) -> FinalWeights:
     """Sends the tensors that the coordinator lacks, such as buffers and frozen parameters. Describes all weights.
 
-    ``named`` returns the weights by name. It gets a map from ``id(parameter)`` to (optimizer index, parameter index),
-    and returns this pair instead of the tensor for parameters in the map.
+    ``get_named_weights`` returns the weights by name. It gets a map from ``id(parameter)`` to (optimizer index,
+    parameter index), and returns this pair instead of the tensor for parameters in the map.
     """
-    shared = {id(p): (one.index, place) for one in dist_optimizers for place, p in enumerate(one.parameters)}
-    told = list[FinalTensor]()
-    for name, value in named(shared).items():
+    locations = {
+        id(p): (dist_optimizer.index, index)
+        for dist_optimizer in dist_optimizers
+        for index, p in enumerate(dist_optimizer.parameters)
+    }
+    descriptions = list[FinalTensor]()
+    for name, value in get_named_weights(locations).items():
         if isinstance(value, tuple):
-            told.append(FinalTensor(name, value))
+            descriptions.append(FinalTensor(name, value))
         else:
-            line.put(f"final/{len(told)}", value.detach())
-            told.append(FinalTensor(name, None, str(value.dtype).removeprefix("torch."), tuple(value.shape)))
-    return FinalWeights(told, as_notes(table_scalings.made))
+            channel.send_tensor(f"final/{len(descriptions)}", value.detach())
+            descriptions.append(FinalTensor(name, None, str(value.dtype).removeprefix("torch."), tuple(value.shape)))
+    return FinalWeights(descriptions, scalings_to_metadata(table_scalings.fitted_scalings))

@@ -14,25 +14,26 @@ import torch
 from torch import optim
 
 from paceline.config import Job
-from paceline.core.exchange.clip_coef import ClippingFactor
+from paceline.core.exchange.clip_coef import ClipCoefTracker
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.exchange.replica import PrivateGradient
+from paceline.core.exchange.replica import PrivateGradientBuffer
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.params.sparse_gradients import SharedSparseGradient, count_values
+from paceline.core.params.sparse_gradients import EncodedSparseGradient, count_value_rows
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.bucket_publisher import Ready
+from paceline.hosts.allreduce.bucket_publisher import ReadyBucketPublisher
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
-from paceline.hosts.allreduce.gradient_buckets import Bucket, EarlyBuckets, buckets
+from paceline.hosts.allreduce.gradient_buckets import Bucket, BucketHooks, make_buckets
 from paceline.hosts.allreduce.mirror import HostMirror
-from paceline.hosts.allreduce.placement import has_tables
-from paceline.hosts.allreduce.sparse_allgather import lay_rows, written_of
+from paceline.hosts.allreduce.placement import has_sparse_params
+from paceline.hosts.allreduce.sparse_allgather import shared_sparse_gradient, write_sparse_gradient
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.servers.server_links import ShardedPushPull
-from paceline.network.link import LinkEnded
+from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import CoalescingSender, send_range
-from paceline.protocol.hosts.rpc_methods import Notes, Pushed
+from paceline.protocol.hosts.rpc_methods import Notifications, PushedGradients
 
-Outgoing: TypeAlias = tuple[str, torch.Tensor, int, int]  # (name, tensor, start, stop): sends values ``[start, stop)``
+# (name, tensor, start, stop): sends values ``[start, stop)``.
+OutgoingRange: TypeAlias = tuple[str, torch.Tensor, int, int]
 
 
 class RpcEndpoint(Protocol):
@@ -40,180 +41,198 @@ class RpcEndpoint(Protocol):
 
     job: Job
     rank: int
-    line: ProxyChannel
-    letters: CoalescingSender
-    is_from_afar: bool
+    channel: ProxyChannel
+    coalescer: CoalescingSender
+    is_multi_host: bool
 
 
-class RemoteGradients(DistOptimizerBase):
+class RemoteGradientSender(DistOptimizerBase):
     """Sends the gradients of one optimizer. The subclass ``RemoteOptimizer`` allocates the gradient buffer."""
 
-    clipping: ClippingFactor
-    ready: Ready
+    clipping: ClipCoefTracker
+    ready_publisher: ReadyBucketPublisher
 
     def __init__(
         self,
         runtime: RpcEndpoint,
         optimizer: optim.Optimizer,
         names: dict[int, str],
-        with_rows: set[int],
+        sparse_param_ids: set[int],
         index: int,
     ) -> None:
         job = runtime.job
-        super().__init__(optimizer, names, with_rows, job, job.pace)
+        super().__init__(optimizer, names, sparse_param_ids, job, job.pace)
         self.index, self._rank, self._pace = index, runtime.rank, job.pace
-        self._line, self._letters = runtime.line, runtime.letters
-        self._coded: WorkerCompressor | None = None  # compresses gradients for the coordinator; None: no compression
-        self.early: EarlyBuckets | None = None  # sends gradients during backward; None: only ``step()`` sends them
-        self.shares_memory = False  # True if this process maps the coordinator's memory
-        self.host: HostMirror | None = None  # this host's copy of the parameters, if its workers share one
-        self.is_in_server_group = False  # True if this optimizer's gradients are averaged between hosts
+        self._channel, self._coalescer = runtime.channel, runtime.coalescer
+        # Compresses gradients for the coordinator; None: no compression.
+        self._compressor: WorkerCompressor | None = None
+        # Sends gradients during backward; None: only ``step()`` sends them.
+        self.bucket_hooks: BucketHooks | None = None
+        self.maps_coordinator_memory = False
+        self.host_mirror: HostMirror | None = None  # this host's copy of the parameters, if its workers share one
+        self.is_in_allreduce = False  # True if this optimizer's gradients are averaged between hosts
         self.allreduce: AllReduce | None = None  # averages gradients with other workers; None: no all-reduce
         # factory for the all-reduce; set only in a host's lowest rank
         self.make_allreduce: Callable[[], AllReduce] | None = None
-        # last arguments of ``begin_average``: step number, whether to average
-        self._round: tuple[int, bool] | None = None
+        # last arguments of ``start_average``: step number, whether to average
+        self._last_average_args: tuple[int, bool] | None = None
         # Private buffer for this worker's own gradients. Used if only averages may go to the coordinator's memory.
-        self.apart: PrivateGradient | None = None
-        self.spread: ShardedPushPull | None = None  # sends gradients to servers on other hosts; None if there are none
+        self.private_gradient: PrivateGradientBuffer | None = None
+        # Sends gradients to servers on other hosts; None if there are none.
+        self.server_push_pull: ShardedPushPull | None = None
         self.is_finite = True  # False if the last gradient had NaN or infinity
-        self._is_measured = False  # True if the script has requested the gradient norm for the next step
+        self._was_norm_requested = False  # True if the script has requested the gradient norm for the next step
         self._memory: OptimizerMemory | None = None
-        sizes = self.spec.table.dense_sizes
-        self.whole: Sequence[Bucket] = [Bucket(vector, 0, size, ()) for vector, size in sizes.items()]
-        self.buckets: Sequence[Bucket] = self.whole
-        self.all_buckets: Sequence[Bucket] = buckets(self.spec.table)  # buckets of gradients to send during backward
+        sizes = self.spec.param_layout.dense_vector_sizes
+        self.full_vector_buckets: Sequence[Bucket] = [Bucket(vector, 0, size, ()) for vector, size in sizes.items()]
+        self.active_buckets: Sequence[Bucket] = self.full_vector_buckets
+        # Buckets of gradients to send during backward.
+        self.overlap_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
 
     @property
-    def has_readers(self) -> bool:
+    def is_in_shared_memory(self) -> bool:
         """True if other processes read this worker's gradients from shared memory."""
-        return self.shares_memory or self.host is not None
+        return self.maps_coordinator_memory or self.host_mirror is not None
 
     @property
     def memory(self) -> OptimizerMemory:
         assert self._memory is not None
         return self._memory
 
-    def begin_average(self, number: int, is_on: bool) -> None:
-        self._round = number, is_on
+    def start_average(self, step: int, is_enabled: bool) -> None:
+        self._last_average_args = step, is_enabled
         if self.allreduce is not None:
-            self.allreduce.begin_average(number, is_on=is_on)
+            self.allreduce.start_average(step, is_enabled=is_enabled)
 
     @property
-    def is_reduced(self) -> bool:
-        return self.is_in_server_group and (self.allreduce is None or self.allreduce.is_on)
+    def is_allreduce_enabled(self) -> bool:
+        return self.is_in_allreduce and (self.allreduce is None or self.allreduce.is_enabled)
 
     def stop_allreduce(self) -> None:
-        self.is_in_server_group, self.make_allreduce = False, None
+        self.is_in_allreduce, self.make_allreduce = False, None
         if self.allreduce is not None:
             self.allreduce.stop()
             self.allreduce = None
 
-    def send_early(self, is_muted: Callable[[], bool]) -> None:
+    def enable_overlap(self, is_muted: Callable[[], bool]) -> None:
         """From now on, sends each bucket of gradients during backward, unless ``is_muted()``."""
-        self.buckets = self.all_buckets
-        self.early = EarlyBuckets(self.replica, self.buckets, self._tell_early)
-        self.early.is_muted = is_muted
+        self.active_buckets = self.overlap_buckets
+        self.bucket_hooks = BucketHooks(self.replica, self.active_buckets, self._on_bucket_ready)
+        self.bucket_hooks.is_muted = is_muted
 
-    def _tell_early(self, place: int) -> None:
-        if self.allreduce is not None and self.allreduce.is_on:
-            self.allreduce.reduce([place])
-        elif not self.has_readers:
-            with suppress(LinkEnded):  # the next optimizer step raises the error
-                self._send(self._dense([self.buckets[place]]))
+    def _on_bucket_ready(self, index: int) -> None:
+        if self.allreduce is not None and self.allreduce.is_enabled:
+            self.allreduce.reduce_buckets([index])
+        elif not self.is_in_shared_memory:
+            with suppress(LinkEndedError):  # the next optimizer step raises the error
+                self._send_ranges(self._route_dense_gradients([self.active_buckets[index]]))
 
-    def push(self, *, void: bool) -> Pushed:
+    def push(self, *, skip_gradient: bool) -> PushedGradients:
         """Sends the gradients for an optimizer step, unless they were sent when the script requested their norm.
-        Returns a description of the gradients for the proxy. ``void``: the step must not use them."""
-        if void:
-            if self.is_reduced and self.allreduce is not None:
-                self.allreduce.off()
-            return Pushed()
-        factor = self.clipping.find()
-        if factor is not None:
-            return Pushed(bytes(self.replica.slot.mask), {}, self._may_offer, factor, self.is_finite)
-        mask, rows, offers = self._give()
-        return Pushed(mask, rows, offers, finite=self.is_finite)
+        Returns a description of the gradients for the proxy. ``skip_gradient``: the step must not use them."""
+        if skip_gradient:
+            if self.is_allreduce_enabled and self.allreduce is not None:
+                self.allreduce.cancel_step()
+            return PushedGradients()
+        clip_coef = self.clipping.reusable_clip_coef()
+        if clip_coef is not None:
+            return PushedGradients(
+                bytes(self.replica.slot.gradient_mask), {}, self._can_aggregate, clip_coef, self.is_finite
+            )
+        mask, row_counts, is_deferred = self._send_remaining_gradients()
+        return PushedGradients(mask, row_counts, is_deferred, is_finite=self.is_finite)
 
-    def measure(self) -> Pushed:
+    def push_for_norm(self) -> PushedGradients:
         """Sends the gradients when the script requests their norm, and returns their description for the proxy."""
-        mask, rows, offers = self._give()
-        if self.spread is not None and offers:
-            with self._line.kept():
-                self._send(self._uncompressed())  # the coordinator needs all gradients to compute the norm
-            rows = self._rows()
-        self._is_measured = True
-        self.clipping.measured(usable=self.early is not None and self.is_finite and self.spread is None)
-        return Pushed(mask, rows, offers)
+        mask, row_counts, is_deferred = self._send_remaining_gradients()
+        if self.server_push_pull is not None and is_deferred:
+            with self._channel.exit_on_disconnect():
+                # The coordinator needs all gradients to compute the norm.
+                self._send_ranges(self._uncompressed_ranges())
+            row_counts = self._sparse_row_counts()
+        self._was_norm_requested = True
+        self.clipping.on_norm_computed(
+            is_reusable=self.bucket_hooks is not None and self.is_finite and self.server_push_pull is None
+        )
+        return PushedGradients(mask, row_counts, is_deferred)
 
-    def _give(self) -> tuple[bytes, dict[int, int], bool]:
+    def _send_remaining_gradients(self) -> tuple[bytes, dict[int, int], bool]:
         """Sends the gradients that were not sent during backward, or starts their all-reduce.
 
         Returns a mask of the parameters with gradients, the row count of each sparse gradient, and whether the
         gradients go to an all-reduce or to servers rather than to the proxy.
         """
-        if self.early is not None:
-            places: Sequence[int] = self.early.gather()
-            self.is_finite = self.early.was_finite
+        if self.bucket_hooks is not None:
+            bucket_indices: Sequence[int] = self.bucket_hooks.write_remaining_gradients()
+            self.is_finite = self.bucket_hooks.was_finite
         else:
-            self.is_finite, places = self.replica.write_gradients(), range(len(self.buckets))
-        rest, slot, allreduce = [self.buckets[place] for place in places], self.replica.slot, self.allreduce
-        if self.spread is not None and self.is_finite:
-            with self._line.kept():
-                self._send(self._dense(rest))
-                counts = self.spread.put_rows(self._line.link, slot)
-                self.spread.flush()  # all gradients must arrive before the next call, which starts the step
-            return bytes(slot.mask), counts, True
-        offers = self._may_offer and self.is_finite
-        if self.is_reduced and self._is_measured and (rest or has_tables(self.spec)):
-            offers = False  # the gradient was already all-reduced to compute its norm
+            self.is_finite, bucket_indices = self.replica.write_gradients(), range(len(self.active_buckets))
+        unsent, slot, allreduce = (
+            [self.active_buckets[index] for index in bucket_indices],
+            self.replica.slot,
+            self.allreduce,
+        )
+        if self.server_push_pull is not None and self.is_finite:
+            with self._channel.exit_on_disconnect():
+                self._send_ranges(self._route_dense_gradients(unsent))
+                counts = self.server_push_pull.push_sparse(self._channel.link, slot)
+                self.server_push_pull.flush()  # all gradients must arrive before the next call, which starts the step
+            return bytes(slot.gradient_mask), counts, True
+        is_deferred = self._can_aggregate and self.is_finite
+        if self.is_allreduce_enabled and self._was_norm_requested and (unsent or has_sparse_params(self.spec)):
+            is_deferred = False  # the gradient was already all-reduced to compute its norm
         # Proxies send the gradients to other hosts.
-        is_read_by_proxies = self.shares_memory and not self.is_in_server_group
-        if allreduce is not None and (offers or is_read_by_proxies):
-            allreduce.reduce(places, is_all=True)
-        elif self.has_readers or (allreduce is not None and allreduce.is_on):
-            self.send_own()
+        is_read_by_proxies = self.maps_coordinator_memory and not self.is_in_allreduce
+        if allreduce is not None and (is_deferred or is_read_by_proxies):
+            allreduce.reduce_buckets(bucket_indices, is_final=True)
+        elif self.is_in_shared_memory or (allreduce is not None and allreduce.is_enabled):
+            self.send_local_gradient()
         else:
-            with self._line.kept():
-                for outgoing in self._gradients(rest) if self.spread is None else self._uncompressed():
-                    self._letters.add(*outgoing)
-        return bytes(slot.mask), self._rows(), offers
+            with self._channel.exit_on_disconnect():
+                for outgoing in (
+                    self._gradient_ranges(unsent) if self.server_push_pull is None else self._uncompressed_ranges()
+                ):
+                    self._coalescer.send_range(*outgoing)
+        return bytes(slot.gradient_mask), self._sparse_row_counts(), is_deferred
 
     @property
-    def _may_offer(self) -> bool:
-        return self.host is not None or self.is_reduced
+    def _can_aggregate(self) -> bool:
+        return self.host_mirror is not None or self.is_allreduce_enabled
 
-    def send_own(self) -> None:
+    def send_local_gradient(self) -> None:
         """Sends this worker's own gradient to the coordinator, and skips the all-reduce in this step."""
         if self.allreduce is not None:
-            self.allreduce.off()
-        if not self.shares_memory:
-            self._put(self.whole)
-        elif self.apart is not None:  # overwrites the averages in shared memory with this worker's own gradient
-            slot, table = self.replica.slot, self.spec.table
-            for vector in table.dense_sizes:
-                slot.gradient[vector].copy_(self.apart.gradient[vector])
-            for param in self.apart.rows:
-                lay_rows(self.own_rows(param).rows, slot, param, table.entries[param])
+            self.allreduce.cancel_step()
+        if not self.maps_coordinator_memory:
+            self._send_buckets(self.full_vector_buckets)
+        # Overwrites the averages in shared memory with this worker's own gradient.
+        elif self.private_gradient is not None:
+            slot, layout = self.replica.slot, self.spec.param_layout
+            for vector in layout.dense_vector_sizes:
+                slot.gradient[vector].copy_(self.private_gradient.gradient[vector])
+            for param in self.private_gradient.sparse_indices:
+                write_sparse_gradient(self.local_sparse_gradient(param).decoded, slot, param, layout.entries[param])
 
-    def bring_local(self, notes: list[Any]) -> None:
+    def push_local_update(self, notifications: list[Any]) -> None:
         """Sends the result of the optimizer steps that this worker has taken without synchronizing.
 
-        ``notes``: the queued reports of these steps. Flags the report of the last step that was not skipped, so that
-        the proxy uses the result.
+        ``notifications``: the queued reports of these steps. Flags the report of the last step that was not skipped, so
+        that the proxy uses the result.
         """
-        for place in range(len(notes) - 1, -1, -1):
-            note = notes[place]
+        for index in range(len(notifications) - 1, -1, -1):
+            notification = notifications[index]
             if (
-                note.is_to(Notes.local_step)
-                and note.dist_optimizer == self.index
-                and not note.void
-                and note.bad is None
+                notification.is_call_to(Notifications.report_local_step)
+                and notification.dist_optimizer == self.index
+                and not notification.skip_gradient
+                and notification.nonfinite_param is None
             ):
-                self._write_local()
-                self._put(self.whole)
+                self._write_local_update()
+                self._send_buckets(self.full_vector_buckets)
                 self.prepare_next_gradient()
-                notes[place] = msgspec.structs.replace(note, brings=True, mask=bytes(self.replica.slot.mask))
+                notifications[index] = msgspec.structs.replace(
+                    notification, has_update=True, mask=bytes(self.replica.slot.gradient_mask)
+                )
                 return
 
     def flush(self) -> None:
@@ -221,87 +240,93 @@ class RemoteGradients(DistOptimizerBase):
         data."""
         if self.allreduce is not None:
             self.allreduce.flush()
-        with self._line.kept():
-            if self.spread is not None:
-                self.spread.flush()
-            if not self.has_readers:
-                self._line.link.flush()
+        with self._channel.exit_on_disconnect():
+            if self.server_push_pull is not None:
+                self.server_push_pull.flush()
+            if not self.is_in_shared_memory:
+                self._channel.link.flush()
 
-    def _put(self, some: Sequence[Bucket]) -> None:
-        with self._line.kept():
-            self._send(self._gradients(some))
+    def _send_buckets(self, selected_buckets: Sequence[Bucket]) -> None:
+        with self._channel.exit_on_disconnect():
+            self._send_ranges(self._gradient_ranges(selected_buckets))
 
-    def _send(self, some: Iterable[Outgoing]) -> None:
-        for outgoing in some:
-            send_range(self._line.link, *outgoing)
+    def _send_ranges(self, ranges: Iterable[OutgoingRange]) -> None:
+        for outgoing in ranges:
+            send_range(self._channel.link, *outgoing)
 
-    def _gradients(self, some: Sequence[Bucket]) -> Iterable[Outgoing]:
+    def _gradient_ranges(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
         """Yields what to send: the dense gradients in these buckets, and the rows of all sparse gradients."""
-        yield from self._dense(some)
+        yield from self._route_dense_gradients(selected_buckets)
         slot = self.replica.slot
-        for place, signed in self._rows().items():
-            entry, numbers = self.spec.table.entries[place], slot.rows[place][1 : abs(signed) + 1]
-            values = self.spec.table.view(entry, slot.gradient[entry.vector]).view(-1)
-            size = count_values(numbers) * entry.row
-            yield f"numbers/{self.index}/{place}", numbers, 0, len(numbers)
-            yield f"values/{self.index}/{place}", values[:size], 0, size
+        for index, signed_count in self._sparse_row_counts().items():
+            entry, row_indices = (
+                self.spec.param_layout.entries[index],
+                slot.sparse_indices[index][1 : abs(signed_count) + 1],
+            )
+            values = self.spec.param_layout.param_view(entry, slot.gradient[entry.vector_name]).view(-1)
+            size = count_value_rows(row_indices) * entry.sparse_row_length
+            yield f"numbers/{self.index}/{index}", row_indices, 0, len(row_indices)
+            yield f"values/{self.index}/{index}", values[:size], 0, size
 
-    def _dense(self, some: Sequence[Bucket]) -> Iterable[Outgoing]:
+    def _route_dense_gradients(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
         """Sends buckets of gradients to servers on other hosts, and yields the gradients for the coordinator.
         Compresses gradients if the run has a codec."""
-        vectors, coded = self.replica.slot.gradient, self._coded
-        if self.spread is not None:
-            self.spread.put(some, vectors)
-            some = self.spread.beside.cut(some)
-        for what, data in () if coded is None else coded.gradients(some, vectors):
-            yield what, data, 0, len(data)
-        for one in some:
-            if coded is None or one.vector not in coded.vectors:
-                yield f"gradient/{self.index}/{one.vector}", vectors[one.vector], one.start, one.stop
+        vectors, compressor = self.replica.slot.gradient, self._compressor
+        if self.server_push_pull is not None:
+            self.server_push_pull.push_dense(selected_buckets, vectors)
+            selected_buckets = self.server_push_pull.coordinator_range.intersect_buckets(selected_buckets)
+        for name, data in () if compressor is None else compressor.encode_gradients(selected_buckets, vectors):
+            yield name, data, 0, len(data)
+        for bucket in selected_buckets:
+            if compressor is None or bucket.vector not in compressor.compressed_vectors:
+                yield f"gradient/{self.index}/{bucket.vector}", vectors[bucket.vector], bucket.start, bucket.stop
 
-    def _uncompressed(self) -> Iterable[Outgoing]:
-        for vector, size in self.spec.table.dense_sizes.items():
+    def _uncompressed_ranges(self) -> Iterable[OutgoingRange]:
+        for vector, size in self.spec.param_layout.dense_vector_sizes.items():
             yield f"gradient/{self.index}/{vector}", self.replica.slot.gradient[vector], 0, size
-        yield from self._gradients(())
+        yield from self._gradient_ranges(())
 
-    def _rows(self) -> dict[int, int]:
+    def _sparse_row_counts(self) -> dict[int, int]:
         """Maps each embedding table's index to the row count of its gradient, negative if a row occurs twice."""
         slot = self.replica.slot
-        return {place: int(area[0]) for place, area in slot.rows.items() if slot.mask[place]}
+        return {
+            index: int(row_buffer[0]) for index, row_buffer in slot.sparse_indices.items() if slot.gradient_mask[index]
+        }
 
-    def own_rows(self, param: int) -> SharedSparseGradient:
-        return written_of(self.replica.brought, param, self.spec.table.entries[param])
+    def local_sparse_gradient(self, param: int) -> EncodedSparseGradient:
+        return shared_sparse_gradient(self.replica.gradient_buffer, param, self.spec.param_layout.entries[param])
 
-    def clipped(self, factor: torch.Tensor) -> None:
-        self.clipping.clipped(factor)
+    def clipped(self, clip_coef: torch.Tensor) -> None:
+        self.clipping.on_clipped(clip_coef)
 
-    def prepare_next_gradient(self, *, void: bool = False) -> None:
-        """Prepares for the next gradient. ``void``: the last optimizer step has not used this worker's gradient."""
-        counted = self.is_finite and not void
-        if self._coded is not None:
-            self._coded.end_coded_step(counted=counted)
-        if self.spread is not None:
-            self.spread.end_coded_step(counted=counted)
-        self._is_measured = False
-        self.ready.forget_announced()
-        self.clipping.forget()
-        if self.early is not None:
-            self.early.forget_announced()
+    def prepare_next_gradient(self, *, skip_gradient: bool = False) -> None:
+        """Prepares for the next gradient. ``skip_gradient``: the last optimizer step has not used this worker's
+        gradient."""
+        applied = self.is_finite and not skip_gradient
+        if self._compressor is not None:
+            self._compressor.end_step(applied=applied)
+        if self.server_push_pull is not None:
+            self.server_push_pull.end_step(applied=applied)
+        self._was_norm_requested = False
+        self.ready_publisher.reset_for_next_step()
+        self.clipping.reset()
+        if self.bucket_hooks is not None:
+            self.bucket_hooks.reset_for_next_step()
 
-    def _write_local(self) -> None:
+    def _write_local_update(self) -> None:
         """Fills the send buffer after unsynchronized steps: with parameters (``--pace local``), else with gradients."""
-        assert self.inner is not None
+        assert self.inner_optimizer is not None
         if not self._pace.averages_parameters:
-            self.inner.brought()
+            self.inner_optimizer.reset_gradient_sum()
             return
-        entries, vectors = self.spec.table.entries, self.replica.slot.gradient
+        entries, vectors = self.spec.param_layout.entries, self.replica.slot.gradient
         with torch.no_grad():
             for entry, parameter in zip(entries, self.parameters, strict=True):
-                self.spec.table.view(entry, vectors[entry.vector]).copy_(parameter)
-            for vector in () if self._coded is None else self._coded.vectors:
+                self.spec.param_layout.param_view(entry, vectors[entry.vector_name]).copy_(parameter)
+            for vector in () if self._compressor is None else self._compressor.compressed_vectors:
                 vectors[vector].sub_(self.memory.params[vector])  # the parameters' change since the last average
 
-    def first_bad(self) -> int | None:
+    def first_nonfinite_param(self) -> int | None:
         """Returns the index of the first parameter whose gradient has NaN or infinity; None if all are finite."""
         if self.replica.has_finite_gradients():
             return None

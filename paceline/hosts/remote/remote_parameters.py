@@ -12,28 +12,28 @@ import msgspec
 import torch
 from torch import optim
 
-from paceline.core.exchange.clip_coef import ClippingFactor
-from paceline.core.exchange.local_sgd import make_inner
-from paceline.core.exchange.replica import Replica
+from paceline.core.exchange.clip_coef import ClipCoefTracker
+from paceline.core.exchange.local_sgd import make_inner_optimizer
+from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import checksum
-from paceline.core.params.sparse_gradients import check_numbers
+from paceline.core.params.sparse_gradients import check_row_indices
 from paceline.errors import ConfigError, HostError
-from paceline.hosts.allreduce.bucket_publisher import Ready
+from paceline.hosts.allreduce.bucket_publisher import ReadyBucketPublisher
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
-from paceline.hosts.allreduce.gradient_buckets import Bucket, buckets
+from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.mirror import HostMirror, Mirror
-from paceline.hosts.allreduce.send_buffer import SharedReduce
+from paceline.hosts.allreduce.send_buffer import PublishingAllReduce
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
-from paceline.hosts.remote.remote_gradients import RemoteGradients, RpcEndpoint
+from paceline.hosts.remote.remote_gradients import RemoteGradientSender, RpcEndpoint
 from paceline.protocol.hosts import mirror_messages, remote_messages
-from paceline.system.map_via_proc import borrow
+from paceline.system.map_via_proc import map_process_fd
 
 
-class RemoteOptimizer(RemoteGradients):
+class RemoteOptimizer(RemoteGradientSender):
     """Sends the gradients of one optimizer, and receives new parameters. ``memory`` stores both. This memory is
     private, or the coordinator's shared memory, or a copy of the parameters that this host updates itself."""
 
@@ -42,104 +42,111 @@ class RemoteOptimizer(RemoteGradients):
         runtime: RpcEndpoint,
         optimizer: optim.Optimizer,
         names: dict[int, str],
-        with_rows: set[int],
+        sparse_param_ids: set[int],
         index: int,
     ) -> None:
         check_rebuildable(optimizer)
-        super().__init__(runtime, optimizer, names, with_rows, index)
-        self._is_from_afar, self._codec = runtime.is_from_afar, codec_registry.make(runtime.job.codec)
+        super().__init__(runtime, optimizer, names, sparse_param_ids, index)
+        self._is_multi_host, self._codec = runtime.is_multi_host, codec_registry.make_codec(runtime.job.codec)
         self.mirror: Mirror | None = None
-        self.loads = 0  # how often the script has loaded parameters since they were last sent to all workers
+        # How often the script has loaded parameters since they were last sent to all workers.
+        self.num_unshared_loads = 0
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
-        self._before_loads: list[int] | None = None
-        self.is_adopted = False  # True once the script's parameters have the values that all workers share
-        self._settings = optimizers.Settings(optimizer)
+        self._checksums_before_load: list[int] | None = None
+        self.has_shared_values = False  # True once the script's parameters have the values that all workers share
+        self._settings = optimizers.HyperparameterWatcher(optimizer)
 
-    def allocate(self, kind: str) -> None:
+    def allocate_memory(self, placement: str) -> None:
         """Allocates private memory for the parameters, if this worker keeps a copy of its own.
 
-        ``kind``: where the parameters are stored, a constant of ``protocol/hosts/mirror_messages.py``.
+        ``placement``: where the parameters are stored, a constant of ``protocol/hosts/mirror_messages.py``.
         """
-        self.shares_memory = kind == mirror_messages.COORDINATOR
-        if kind == mirror_messages.MIRROR:
-            self.use_mirror(Mirror(self.spec, self.index, self._rank, OptimizerMemory.private(self.spec)))
-        elif kind == mirror_messages.OWN:
-            self.mirror = self.host = None
-            own = msgspec.structs.replace(self.spec, workers=1, servers=0, parts=0, state=(), batches=0)
-            memory = OptimizerMemory.private(own)
-            for vector in self.spec.table.dense_sizes:
-                self._line.inbox.expect(f"parameters/{self.index}/{vector}", memory.params[vector])
-            self._use(memory, own, 0)
+        self.maps_coordinator_memory = placement == mirror_messages.COORDINATOR_MEMORY
+        if placement == mirror_messages.WORKER_MIRROR:
+            self.use_mirror(Mirror(self.spec, self.index, self._rank, OptimizerMemory.create_private(self.spec)))
+        elif placement == mirror_messages.PRIVATE_COPY:
+            self.mirror = self.host_mirror = None
+            private_spec = msgspec.structs.replace(
+                self.spec, max_workers=1, max_servers=0, num_async_shards=0, state_items=(), batches_per_step=0
+            )
+            memory = OptimizerMemory.create_private(private_spec)
+            for vector in self.spec.param_layout.dense_vector_sizes:
+                self._channel.inbox.register_destination(f"parameters/{self.index}/{vector}", memory.params[vector])
+            self._use_memory(memory, private_spec, 0)
             if self._codec is not None:
-                some: Sequence[Bucket] = buckets(self.spec.table)
-                if self.spread is not None:
-                    some = self.spread.beside.cut(some)
-                line = self._line
-                self._coded = WorkerCompressor(self._codec, some, f"{self.index}", line.inbox, line.link.flush)
-            if self.spread is not None:
-                self.spread.expect(memory, self._codec)
+                dense_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
+                if self.server_push_pull is not None:
+                    dense_buckets = self.server_push_pull.coordinator_range.intersect_buckets(dense_buckets)
+                channel = self._channel
+                self._compressor = WorkerCompressor(
+                    self._codec, dense_buckets, f"{self.index}", channel.inbox, channel.link.flush
+                )
+            if self.server_push_pull is not None:
+                self.server_push_pull.register_destinations(memory, self._codec)
 
-    def attach(self, place: tuple[int, int]) -> None:
-        """Maps the coordinator's memory, which is on this host. ``place``: the ID of a process, and its file descriptor
-        of the memory."""
-        self._use(OptimizerMemory(borrow(*place), self.spec), self.spec, self._rank)
+    def map_coordinator_memory(self, memory_handle: tuple[int, int]) -> None:
+        """Maps the coordinator's memory, which is on this host. ``memory_handle``: the ID of a process, and its file
+        descriptor of the memory."""
+        self._use_memory(OptimizerMemory(map_process_fd(*memory_handle), self.spec), self.spec, self._rank)
 
     def use_mirror(self, mirror: Mirror) -> None:
-        self.mirror, self.host = mirror, mirror if isinstance(mirror, HostMirror) else None
-        mirror.expect(self._line.inbox)
-        self._use(mirror.memory, self.spec, self._rank)
+        self.mirror, self.host_mirror = mirror, mirror if isinstance(mirror, HostMirror) else None
+        mirror.register_destinations(self._channel.inbox)
+        self._use_memory(mirror.memory, self.spec, self._rank)
 
-    def _use(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
+    def _use_memory(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
         """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""
-        self._memory, self.ready = memory, Ready(memory, rank, len(self.all_buckets))
+        self._memory, self.ready_publisher = memory, ReadyBucketPublisher(memory, rank, len(self.overlap_buckets))
         if self.make_allreduce is None:  # without an all-reduce, this worker needs no private gradient buffer
-            self.apart = None
-        self.replica = Replica(
+            self.private_gradient = None
+        self.replica = ParameterReplica(
             self.optimizer,
             self.parameters,
             spec,
             memory,
             rank,
-            views=False,
-            apart=self.apart,
+            use_views=False,
+            private_buffer=self.private_gradient,
             # with ``--batches-per-step``, all hosts must store a batch's gradient in the same format
-            travels=self._is_from_afar and not self.spec.batches,
-            before_rewriting=self.flush,
+            is_sent_remotely=self._is_multi_host and not self.spec.batches_per_step,
+            before_gradient_rewrite=self.flush,
         )
-        self.clipping = ClippingFactor(self.replica.has_written)
-        self.inner = make_inner(self.replica, self._pace)
+        self.clipping = ClipCoefTracker(self.replica.matches_written_gradients)
+        self.inner_optimizer = make_inner_optimizer(self.replica, self._pace)
         if self.make_allreduce is not None:
             self.allreduce = self.make_allreduce()
-        elif self.has_readers and self._is_from_afar:
-            self.allreduce = SharedReduce(self.ready)
-        if self._round is not None:  # a step has begun before this memory was mapped
-            self.begin_average(*self._round)
-        if self.early is not None:
-            self.early.use(self.replica)
+        elif self.is_in_shared_memory and self._is_multi_host:
+            self.allreduce = PublishingAllReduce(self.ready_publisher)
+        if self._last_average_args is not None:  # a step has begun before this memory was mapped
+            self.start_average(*self._last_average_args)
+        if self.bucket_hooks is not None:
+            self.bucket_hooks.set_replica(self.replica)
 
-    def follow(self, told: mirror_messages.ApplyStep) -> None:
+    def apply_mirror_step(self, command: mirror_messages.ApplyStep) -> None:
         """Applies the coordinator's step to this host's parameters, too. Raises HostError if the message is invalid."""
-        mistake = mirror_messages.mistaken(told, self.spec.workers, len(self.parameters), self.spec.settings_bytes)
-        if self.mirror is None or mistake is not None:
-            raise HostError(f"the coordinator sent this worker an invalid step: {mistake or 'it has no mirror'}")
-        self.mirror.follow(told, self.optimizer)
-        self.replica.pull()
+        problem = mirror_messages.validate_apply_step(
+            command, self.spec.max_workers, len(self.parameters), self.spec.max_hyperparameter_bytes
+        )
+        if self.mirror is None or problem is not None:
+            raise HostError(f"the coordinator sent this worker an invalid step: {problem or 'it has no mirror'}")
+        self.mirror.apply_step(command, self.optimizer)
+        self.replica.pull_parameters()
 
-    def adopt(self, show_state: Callable[[], None]) -> None:
-        """Copies the shared parameters into the script's model. ``show_state`` is called before the script reads
+    def pull_initial_parameters(self, fetch_state: Callable[[], None]) -> None:
+        """Copies the shared parameters into the script's model. ``fetch_state`` is called before the script reads
         ``optimizer.state_dict()``."""
-        self.replica.adopt()
-        self.is_adopted = True
-        self._share_state(show_state)
+        self.replica.bind_to_shared_parameters()
+        self.has_shared_values = True
+        self._install_state_dict_hook(fetch_state)
 
-    def retire(self) -> None:
-        if self.early is not None:
-            self.early.remove_hooks()
-        super().retire()
+    def remove_hooks(self) -> None:
+        if self.bucket_hooks is not None:
+            self.bucket_hooks.remove_hooks()
+        super().remove_hooks()
 
     def pull(self) -> None:
         if self._memory is not None:
-            self.replica.pull()
+            self.replica.pull_parameters()
 
     def wait_for_device(self) -> None:
         """Waits until queued copies to a GPU have read the received parameters. Only then may new ones overwrite
@@ -147,67 +154,77 @@ class RemoteOptimizer(RemoteGradients):
         if self._memory is not None:
             self.replica.wait_for_device()
 
-    def take_newest(self, tables: Sequence[int], *, coded: bool) -> None:
-        """Copies the received parameters into the script's model. ``tables``: indices of embedding tables, of which
-        only changed rows were sent. ``coded``: all other parameters were sent as compressed differences."""
-        inbox = self._line.inbox
+    def apply_received_parameters(self, sparse_params: Sequence[int], *, is_compressed: bool) -> None:
+        """Copies the received parameters into the script's model. ``sparse_params``: indices of embedding tables, of
+        which only changed rows were sent. ``is_compressed``: all other parameters were sent as compressed
+        differences."""
+        inbox = self._channel.inbox
         if self._memory is None:
-            return  # ``attach`` will map the coordinator's memory, which has the new parameters
+            return  # ``map_coordinator_memory`` will map the coordinator's memory, which has the new parameters
         with torch.no_grad():
-            if coded:
-                if self._coded is None:
+            if is_compressed:
+                if self._compressor is None:
                     raise HostError("the coordinator sent compressed parameters, but this run has no codec")
-                self._coded.add_differences(self._memory.params)
-            for place in tables:
-                if place not in self.replica.slot.rows:
-                    raise ConfigError(f"the coordinator sent rows of parameter {place}, which is not sparse")
-                entry = self.spec.table.entries[place]
-                numbers = inbox.take(f"numbers/{self.index}/{place}", torch.int64)
-                shared = self.replica.shared[place]
-                values = inbox.take(f"rows/{self.index}/{place}", shared.dtype, (len(numbers), entry.row))
-                check_numbers(numbers, len(shared), f"the update of {entry.name}")
-                shared[numbers] = values
+                self._compressor.apply_parameter_deltas(self._memory.params)
+            for param_index in sparse_params:
+                if param_index not in self.replica.slot.sparse_indices:
+                    raise ConfigError(f"the coordinator sent rows of parameter {param_index}, which is not sparse")
+                entry = self.spec.param_layout.entries[param_index]
+                row_indices = inbox.take(f"numbers/{self.index}/{param_index}", torch.int64)
+                shared = self.replica.shared_parameters[param_index]
+                values = inbox.take(
+                    f"rows/{self.index}/{param_index}", shared.dtype, (len(row_indices), entry.sparse_row_length)
+                )
+                check_row_indices(row_indices, len(shared), f"the update of {entry.name}")
+                shared[row_indices] = values
         # keeps parameters that the script has just loaded, such as averaged weights for an evaluation
-        if self._before_loads is None:
-            self.replica.pull()
+        if self._checksums_before_load is None:
+            self.replica.pull_parameters()
 
-    def take_from_servers(self, told: remote_messages.Await) -> None:
-        if self.spread is None:
+    def pull_from_servers(self, command: remote_messages.WaitForServers) -> None:
+        if self.server_push_pull is None:
             raise HostError(f"exchange {self.index} must get parameters from remote servers, but there are none")
-        with self._line.kept():
-            self.spread.take_newest(told, lambda param: self.replica.shared[param])
+        with self._channel.exit_on_disconnect():
+            self.server_push_pull.pull_parameters(command, lambda param: self.replica.shared_parameters[param])
 
     # --- values for a checkpoint of this host's copy of the parameters ---
 
-    def shared_values(self) -> Iterator[tuple[str, torch.Tensor]]:
-        return zip((entry.name for entry in self.spec.table.entries), self.replica.shared, strict=True)
+    def named_parameter_values(self) -> Iterator[tuple[str, torch.Tensor]]:
+        return zip(
+            (entry.name for entry in self.spec.param_layout.entries), self.replica.shared_parameters, strict=True
+        )
 
-    def shared_state(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        return ((entry.name, self.memory.state.view(place)) for place, entry in enumerate(self.spec.table.entries))
+    def named_optimizer_states(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        return (
+            (entry.name, self.memory.state.param_state(param_index))
+            for param_index, entry in enumerate(self.spec.param_layout.entries)
+        )
 
     # --- parameters that the script loads ---
 
-    def begin_load(self) -> None:
+    def before_load(self) -> None:
         """Records checksums of the parameters before the script loads new ones, to find out later if they changed."""
-        if self._before_loads is None:
-            self._before_loads = [checksum(parameter) for parameter in self.parameters]
+        if self._checksums_before_load is None:
+            self._checksums_before_load = [checksum(parameter) for parameter in self.parameters]
 
-    def end_load(self, *, joined: bool) -> bool:
+    def finish_load(self, *, has_joined: bool) -> bool:
         """True if the script has loaded parameters that all workers need; False if it has restored the old ones."""
-        before, self._before_loads = self._before_loads, None
+        old_checksums, self._checksums_before_load = self._checksums_before_load, None
         # Unchanged checksums do not rule out a load in two cases. Another worker of this host may have loaded the same
         # values into the shared parameters. Or this worker has not joined yet, and got these values from the run.
-        is_unclear = self.host is not None or not joined
-        return before is not None and (is_unclear or before != [checksum(parameter) for parameter in self.parameters])
+        is_unclear = self.host_mirror is not None or not has_joined
+        return old_checksums is not None and (
+            is_unclear or old_checksums != [checksum(parameter) for parameter in self.parameters]
+        )
 
     # --- hyper-parameters ---
 
-    def load_settings(self, groups: Sequence[optimizers.Group]) -> None:
-        super().load_settings(groups)
+    def load_hyperparameters(self, groups: Sequence[optimizers.ParamGroup]) -> None:
+        super().load_hyperparameters(groups)
         # The proxy has loaded these values too, but not the user's edits of them: the next step sends all again.
-        self._settings = optimizers.Settings(self.optimizer)
+        self._settings = optimizers.HyperparameterWatcher(self.optimizer)
 
     def changed_settings(self) -> bytes:
         """Returns the optimizer's encoded hyper-parameters; empty if they have not changed since the last call."""
-        changed = self._settings.changed() if self.shares_state else None
-        return b"" if changed is None else optimizers.encode(changed)
+        changed = self._settings.poll_changes() if self.has_shared_state else None
+        return b"" if changed is None else optimizers.encode_hyperparameters(changed)

@@ -1,7 +1,7 @@
 """The client side of a remote worker, which torchrun, Ray or SSH has started. A proxy process on the coordinator's host
 answers its calls.
 
-    Worker --> RemoteSeat --Ask--> link --> proxy: a LocalSeat in the coordinator's memory --Answer--> Worker
+    Worker --> RemoteRuntime --RpcRequest--> link --> proxy: a LocalRuntime --RpcResponse--> Worker
 
 The model, its gradients and the data are in this process. Reports that need no answer (``notes``) are sent with the
 next call, so an optimizer step is one round trip.
@@ -21,38 +21,38 @@ from torch import optim
 
 from paceline.config import Job
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
-from paceline.core.data.batch_sharder import batch_size_of
+from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
-from paceline.core.data.fingerprint import fingerprint
-from paceline.core.epochs.epoch_hashes import mark_of
-from paceline.core.exchange.spec import describe
-from paceline.core.exchange.synchronizer import GO_ON, PushMetadata
-from paceline.core.memory.reduce_buffer import Numbers
+from paceline.core.data.fingerprint import fingerprint_of_loader
+from paceline.core.epochs.epoch_hashes import params_fingerprint
+from paceline.core.exchange.optimizer_spec import build_optimizer_spec
+from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata
+from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params import unsharded_step
-from paceline.core.params.flat_layout import checksum, tabulate, trained_by
-from paceline.core.params.optimizers import parameters_in
+from paceline.core.params.flat_layout import build_layout, checksum, trainable_parameters
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.process import table_scalings
 from paceline.core.process.process_config import decode_job
 from paceline.core.steps import determinism_errors
-from paceline.core.steps.termination import FinalFile
+from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.errors import ConfigError
-from paceline.hosts.allreduce.mirror import arithmetic
+from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.topology import Topology
-from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_number
-from paceline.hosts.links.worker_link import STOPPED, ProxyChannel
-from paceline.hosts.remote.remote_calls import RpcClient
-from paceline.hosts.remote.remote_epochs import LastDecided, RemoteSizes
+from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_param_index
+from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
+from paceline.hosts.remote.remote_epochs import RemoteBatchSizes, RemoteLoopState
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.remote_store import RemoteStore
 from paceline.hosts.remote.remote_variables import RemoteVariableCalls
+from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.hosts.servers.server_links import ServerLinks, ShardedPushPull
 from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages
-from paceline.protocol.hosts.rpc_methods import Calls, Pushed, calling
+from paceline.protocol.hosts.rpc_methods import PushedGradients, RpcMethods, make_rpc_stub
 
 
 class RemoteRuntime(RpcClient):
@@ -61,83 +61,93 @@ class RemoteRuntime(RpcClient):
     The methods are documented in ``WorkerRuntime`` (``core/worker/runtime.py``).
     """
 
-    def __init__(self, line: ProxyChannel, rank: int, around: Topology) -> None:
-        """Registers with the proxy. Raises NotLetIn if the coordinator believes this rank's old process is alive."""
-        super().__init__(line, rank, around)
-        self.left_out: UnwrappedCheck | None = UnwrappedCheck(asked_rank=True)
-        self.decided, self.loop_calls = LastDecided(self), calling(self._tell_of_loop)
+    def __init__(self, channel: ProxyChannel, rank: int, topology: Topology) -> None:
+        """Registers with the proxy. Raises RankInUseError if the coordinator believes this rank's old process is
+        alive."""
+        super().__init__(channel, rank, topology)
+        self.unwrapped_check: UnwrappedCheck | None = UnwrappedCheck(script_read_rank=True)
+        self.loop_state, self.loop_calls = RemoteLoopState(self), make_rpc_stub(self._send_loop_call)
         # Indices of data loaders. A loader is included once the script steps an optimizer during its current epoch.
-        self._trained_on: set[int] = set()
-        self._computed_s = 0.0  # how long the script has computed before the current step
-        notes = self.notes
+        self._training_loaders: set[int] = set()
+        self._compute_time_s = 0.0  # how long the script has computed before the current step
+        notifications = self.notifications
         self.show_notice, self.on_zero_grad, self.report_gradient_fingerprint = (
-            notes.show_notice,
-            notes.dropped,
-            notes.report_gradient_fingerprint,
+            notifications.show_notice,
+            notifications.on_zero_grad,
+            notifications.report_gradient_fingerprint,
         )
-        self.orders_rows = notes.orders_rows
-        self.report_batch_norm, self.barrier = notes.report_batch_norm, self.proxy.barrier
-        self.scale_step, self.release_claim, self.claim_batch = (
-            notes.scale_step,
-            notes.release_claim,
+        self.report_row_order = notifications.report_row_order
+        self.report_batch_norm, self.barrier = notifications.report_batch_norm, self.proxy.barrier
+        self.set_clip_coef, self.release_claim, self.claim_batch = (
+            notifications.set_clip_coef,
+            notifications.release_claim,
             self.proxy.claim_batch,
         )
-        told = self.proxy.get_run_config(around.host(rank), os.getpid())
-        line.is_in = True
-        self.job: Job = decode_job(told["job"])
-        self._is_joiner = not self.status.joined and not told["resumes"]
-        self.is_from_afar = around.are_apart or self.job.servers_apart
-        if self.job.batches_per_step and told["arithmetic"] != arithmetic():
+        run_config = self.proxy.get_run_config(topology.host_name(rank), os.getpid())
+        channel.is_accepted = True
+        self.job: Job = decode_job(run_config["job"])
+        self._is_late_joiner = not self.status.has_joined and not run_config["resumes"]
+        self.is_multi_host = topology.is_multi_host or self.job.servers_apart
+        if self.job.batches_per_step and run_config["arithmetic"] != arithmetic_fingerprint():
             if self.job.audit:
-                raise determinism_errors.cannot_audit(rank, arithmetic(), told["arithmetic"])
-            self.show_notice(determinism_errors.other_processor(rank, arithmetic(), told["arithmetic"]))
-        self._host.choose_averaging(self.job, told, is_joiner=self._is_joiner)
-        servers: dict[int, tuple[str, int]] = {int(server): tuple(place) for server, place in told["servers"].items()}
-        self._servers = ServerLinks(line.link, servers) if servers else None
-        self.variable_calls = RemoteVariableCalls(self, told["restart"])
-        self.directory = Path(told["directory"])
-        self.saved_setup = told["setup"]
-        table_scalings.take_up(told["scalings"])
-        trained = msgspec.convert(told["trained"], tuple[tuple[TrainedBatches, ...], ...])
-        sizes = RemoteSizes(self.proxy) if self.job.balance and self.job.workers > 1 else None
-        self.data_shard = replace(DataShard.of_worker(self.job, rank, trained), sizes=sizes)
+                raise determinism_errors.cannot_audit_error(rank, arithmetic_fingerprint(), run_config["arithmetic"])
+            self.show_notice(
+                determinism_errors.different_cpu_warning(rank, arithmetic_fingerprint(), run_config["arithmetic"])
+            )
+        self._aggregator.choose_averaging(self.job, run_config, is_late_joiner=self._is_late_joiner)
+        servers: dict[int, tuple[str, int]] = {
+            int(server): tuple(address) for server, address in run_config["servers"].items()
+        }
+        self._servers = ServerLinks(channel.link, servers) if servers else None
+        self.variable_calls = RemoteVariableCalls(self, run_config["restart"])
+        self.directory = Path(run_config["directory"])
+        self.saved_setup = run_config["setup"]
+        table_scalings.set_saved_scalings(run_config["scalings"])
+        trained = msgspec.convert(run_config["trained"], tuple[tuple[TrainedBatches, ...], ...])
+        sizes = RemoteBatchSizes(self.proxy) if self.job.balance and self.job.workers > 1 else None
+        self.data_shard = replace(DataShard.for_worker(self.job, rank, trained), balanced_sizes=sizes)
 
     @property
     def num_workers(self) -> int:
-        return self.status.workers
+        return self.status.num_workers
 
     @property
     def is_main(self) -> bool:
-        return self.status.first
+        return self.status.is_main
 
     @property
     def is_replaying(self) -> bool:
-        return self.status.behind
+        return self.status.is_replaying
 
     @property
     def finished(self) -> bool:
-        return self.status.over
+        return self.status.finished
 
     @property
     def schedulers_frozen(self) -> bool:
-        return self.status.holds
+        return self.status.schedulers_frozen
 
     @property
     def gradient_weights(self) -> dict[int, float]:
         """Each rank's coefficient in the last gradient average. Empty without ``--layout`` or embedding servers."""
-        return self.status.averaged
+        return self.status.gradient_weights
 
     @property
     def step_number(self) -> int:
-        return self.status.step + self._local_steps
+        return self.status.step + self._unreported_local_steps
 
     # --- collectives ---
 
     def register_optimizer(
-        self, optimizer: optim.Optimizer, names: dict[int, str], with_rows: set[int], *, replaces: int | None = None
+        self,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        sparse_param_ids: set[int],
+        *,
+        replaces: int | None = None,
     ) -> RemoteOptimizer:
         index = len(self.dist_optimizers) if replaces is None else replaces
-        dist_optimizer = RemoteOptimizer(self, optimizer, names, with_rows, index)
+        dist_optimizer = RemoteOptimizer(self, optimizer, names, sparse_param_ids, index)
         if self._servers is not None:
             if replaces is not None:
                 raise ConfigError(
@@ -145,175 +155,206 @@ class RemoteRuntime(RpcClient):
                     why="servers on several machines divide the parameters at run.wrap, and cannot do so later",
                     fix="wrap a new optimizer: optimizer = run.wrap(torch.optim.AdamW(model.parameters()))",
                 )
-            dist_optimizer.spread = ShardedPushPull(dist_optimizer.index, dist_optimizer.spec, self._servers)
+            dist_optimizer.server_push_pull = ShardedPushPull(dist_optimizer.index, dist_optimizer.spec, self._servers)
         if replaces is None:
-            kind = self._host.allocate(dist_optimizer)
+            placement = self._aggregator.allocate_memory(dist_optimizer)
         else:  # the optimizer is wrapped anew: from now on, this worker sends its own gradients, without an all-reduce
             if self.job.pace.averages_gradients:
-                self._host.leave(self.dist_optimizers[index])
+                self._aggregator.leave_allreduce(self.dist_optimizers[index])
             else:
                 self.proxy.flush({})  # sends the result of unsynchronized steps before the old wrapper is replaced
-            kind = mirror_messages.OWN
-            dist_optimizer.allocate(kind)
-        members, server_group = self._host.members(dist_optimizer, kind)
-        described = describe_optimizer(optimizer, dist_optimizer.spec, with_rows)
-        mark = 0 if self.status.joined else mark_of(dist_optimizer.parameters)
-        described = msgspec.structs.replace(
-            described,
-            memory=kind,
-            members=members,
-            server_group=server_group,
-            replaces=replaces,
-            mark=mark,
-            is_standby=self.last_step is not None,
+            placement = mirror_messages.PRIVATE_COPY
+            dist_optimizer.allocate_memory(placement)
+        host_ranks, allreduce_ranks = self._aggregator.averaging_ranks(dist_optimizer, placement)
+        description = describe_optimizer(optimizer, dist_optimizer.spec, sparse_param_ids)
+        fingerprint = 0 if self.status.has_joined else params_fingerprint(dist_optimizer.parameters)
+        description = msgspec.structs.replace(
+            description,
+            placement=placement,
+            host_ranks=host_ranks,
+            allreduce_ranks=allreduce_ranks,
+            replaced_index=replaces,
+            fingerprint=fingerprint,
+            is_standby=self.standby_checkpointer is not None,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]
-        self._fill = lambda: self._send_first(dist_optimizer.parameters, optimizer)
-        place = self.proxy.wrap_optimizer(described)
-        if place is not None:
-            dist_optimizer.attach(place)
-        dist_optimizer.adopt(lambda: self._show_state(dist_optimizer))
-        if self.status.joined:
-            self._send_early([dist_optimizer])
+        self._initial_values_sender = lambda: self._send_initial_values(dist_optimizer.parameters, optimizer)
+        memory_handle = self.proxy.wrap_optimizer(description)
+        if memory_handle is not None:
+            dist_optimizer.map_coordinator_memory(memory_handle)
+        dist_optimizer.pull_initial_parameters(lambda: self._fetch_optimizer_state(dist_optimizer))
+        if self.status.has_joined:
+            self._enable_overlap([dist_optimizer])
         return dist_optimizer
 
     def add_store(self, optimizer: optim.Optimizer, names: dict[int, str]) -> RemoteStore:
         check_rebuildable(optimizer)
-        spec, _ = describe(optimizer, names, set(), self.job, Async())
-        self._fill = lambda: self._send_first([parameter for _, parameter in trained_by(optimizer)], optimizer)
-        number = self.proxy.wrap_store(describe_optimizer(optimizer, spec, set()))
-        return RemoteStore(optimizer, number, self.line, self.proxy)
+        spec, _ = build_optimizer_spec(optimizer, names, set(), self.job, Async())
+        self._initial_values_sender = lambda: self._send_initial_values(
+            [parameter for _, parameter in trainable_parameters(optimizer)], optimizer
+        )
+        store_index = self.proxy.wrap_store(describe_optimizer(optimizer, spec, set()))
+        return RemoteStore(optimizer, store_index, self.channel, self.proxy)
 
     def average_buffers(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
-        table = tabulate((name, 0, tensor) for name, tensor in tensors)
-        self._buffers.append(tensors)
-        self._put_buffers(len(self._buffers) - 1)
-        self.proxy.wrap_buffers(msgspec.msgpack.encode(table))
+        layout = build_layout((name, 0, tensor) for name, tensor in tensors)
+        self._model_buffers.append(tensors)
+        self._send_model_buffers(len(self._model_buffers) - 1)
+        self.proxy.wrap_buffers(msgspec.msgpack.encode(layout))
 
     def add_loader(self, loader: Any) -> int:
-        size = batch_size_of(loader)
-        index = self.proxy.wrap_loader(fingerprint(loader), size)
-        self.data_shard = self.data_shard.cut_by(index, size)
-        self.decided.add_loader(index, loader)
+        size = loader_batch_size(loader)
+        index = self.proxy.wrap_loader(fingerprint_of_loader(loader), size)
+        self.data_shard = self.data_shard.with_batch_size(index, size)
+        self.loop_state.add_loader(index, loader)
         return index
 
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
-        table = tabulate((name, 0, tensor) for name, tensor in tensors)
+        layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         values = [tensor for _, tensor in tensors]
-        self._fill = lambda: self._send_first(values)
-        copied = set(self.proxy.copy_first(msgspec.msgpack.encode(table), [checksum(value) for value in values]))
-        self._take([value for place, value in enumerate(values) if place in copied], "copied")
+        self._initial_values_sender = lambda: self._send_initial_values(values)
+        copied = set(self.proxy.broadcast(msgspec.msgpack.encode(layout), [checksum(value) for value in values]))
+        self._copy_from_inbox([value for param_index, value in enumerate(values) if param_index in copied], "copied")
 
-    def _send_first(self, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None) -> Any:
+    def _send_initial_values(self, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None) -> Any:
         """Sends ``values`` and the optimizer's state to the proxy, as initial values for all workers. Returns the state
         without its tensors."""
-        for place, value in enumerate(values):
-            self.line.put(f"value/{place}", value)
-        return None if optimizer is None else self.line.put_document("state", state_by_number(optimizer))
+        for param_index, value in enumerate(values):
+            self.channel.send_tensor(f"value/{param_index}", value)
+        return None if optimizer is None else self.channel.send_nested_dict("state", state_by_param_index(optimizer))
 
-    def all_reduce_sum(self, reduce_request: ReduceRequest) -> Numbers:
-        own = reduce_request.own
-        integers, others = own.integers.tobytes(), own.others.tobytes()
-        told = self.proxy.add_up(reduce_request.place, reduce_request.text, reduce_request.trains, integers, others)
-        return Numbers.of(b"".join(told), len(own.integers), len(own.others))
+    def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
+        local_values = reduce_request.local_values
+        integers, floats = local_values.integers.tobytes(), local_values.floats.tobytes()
+        response = self.proxy.all_reduce_sum(
+            reduce_request.call_site_id, reduce_request.call_description, reduce_request.is_training, integers, floats
+        )
+        return ReduceValues.from_bytes(b"".join(response), len(local_values.integers), len(local_values.floats))
 
     # --- the training loop ---
 
     def is_participating(self) -> bool:
-        return self.status.joined or self.proxy.is_participating()
+        return self.status.has_joined or self.proxy.is_participating()
 
     def may_step(self, index: int) -> bool:
-        one, self._computed_s = self.dist_optimizers[index], self.line.computed_s()
+        dist_optimizer, self._compute_time_s = self.dist_optimizers[index], self.channel.compute_time_s()
         if self.finished:  # training has ended: only tells the proxy at which step
-            if one.early is not None:
-                one.early.remove_hooks()  # a script that goes on would send gradients that nobody needs
-            self.proxy.step_optimizer(index, True, Pushed(), b"", b"")
-            one.prepare_next_gradient()
+            if dist_optimizer.bucket_hooks is not None:
+                # A script that goes on would send gradients that nobody needs.
+                dist_optimizer.bucket_hooks.remove_hooks()
+            self.proxy.step_optimizer(index, True, PushedGradients(), b"", b"")
+            dist_optimizer.prepare_next_gradient()
             return False
         if not self.is_participating():
             return False
-        if self.last_step is not None:
-            self.last_step.note_call(index)
-        self._trained_on.update(range(len(self.status.epochs)))
-        one.replica.check_unchanged()
-        self._share_loaded(self.dist_optimizers)
+        if self.standby_checkpointer is not None:
+            self.standby_checkpointer.before_optimizer_step(index)
+        self._training_loaders.update(range(len(self.status.loader_epochs)))
+        dist_optimizer.replica.check_parameters_not_moved()
+        self._broadcast_loaded_parameters(self.dist_optimizers)
         return True
 
-    def step_optimizer(self, index: int, *, void: bool) -> bool:
-        one = self.dist_optimizers[index]
-        if one.inner is not None:
-            self._local_step(one, void=void)
-            return not void
-        settings = one.changed_settings()
+    def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
+        dist_optimizer = self.dist_optimizers[index]
+        if dist_optimizer.inner_optimizer is not None:
+            self._local_step(dist_optimizer, skip_gradient=skip_gradient)
+            return not skip_gradient
+        settings = dist_optimizer.changed_settings()
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
-        pushed, edits = one.push(void=void or one.spec.batches > 0), self._put_edits(one)
-        pushed = msgspec.structs.replace(pushed, computed_s=self._computed_s)
-        is_applied = self.proxy.step_optimizer(index, void, pushed, settings, edits)
-        self._host.check(one, is_over=self.finished)
-        if numbers := self.status.numbers:
-            firsts = [one.parameters[place] for place in unsharded_step.kept_with(one.spec.state)]
-            unsharded_step.show_numbers(one.optimizer.param_groups, dict(zip(firsts, numbers, strict=False)))
-        one.prepare_next_gradient(void=void)
-        self.line.start_clock()
+        pushed, edits = (
+            dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0),
+            self._send_parameter_edits(dist_optimizer),
+        )
+        pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s)
+        is_applied = self.proxy.step_optimizer(index, skip_gradient, pushed, settings, edits)
+        self._aggregator.leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
+        if group_scalars := self.status.param_group_scalars:
+            first_params = [
+                dist_optimizer.parameters[param_index]
+                for param_index in unsharded_step.group_value_holders(dist_optimizer.spec.state_items)
+            ]
+            unsharded_step.copy_values_to_groups(
+                dist_optimizer.optimizer.param_groups, dict(zip(first_params, group_scalars, strict=False))
+            )
+        dist_optimizer.prepare_next_gradient(skip_gradient=skip_gradient)
+        self.channel.start_compute_timer()
         return is_applied
 
-    def store_batch(self, *, void: bool) -> BatchClaim | None:
-        one = self.dist_optimizers[0]
-        pushed = msgspec.structs.replace(one.push(void=void), computed_s=self.line.computed_s())
-        turn = self.proxy.store_batch(void, pushed, one.changed_settings())
-        one.prepare_next_gradient(void=void)
-        self.line.start_clock()
-        return turn
+    def store_batch_gradient(self, *, skip_gradient: bool) -> BatchClaim | None:
+        dist_optimizer = self.dist_optimizers[0]
+        pushed = msgspec.structs.replace(
+            dist_optimizer.push(skip_gradient=skip_gradient), compute_time_s=self.channel.compute_time_s()
+        )
+        claim = self.proxy.store_batch_gradient(skip_gradient, pushed, dist_optimizer.changed_settings())
+        dist_optimizer.prepare_next_gradient(skip_gradient=skip_gradient)
+        self.channel.start_compute_timer()
+        return claim
 
-    def _put_edits(self, one: RemoteOptimizer) -> bytes:
+    def _send_parameter_edits(self, dist_optimizer: RemoteOptimizer) -> bytes:
         """Sends the parameters that the script itself has changed since the last step. Returns a mask of them."""
-        edits = one.replica.find_edits()
-        for place, is_edited in enumerate(edits):
+        edits = dist_optimizer.replica.find_edited_mask()
+        for param_index, is_edited in enumerate(edits):
             if is_edited:
-                self.line.put(f"value/{place}", one.parameters[place])
+                self.channel.send_tensor(f"value/{param_index}", dist_optimizer.parameters[param_index])
         return edits
 
-    def _tell_of_loop(self, call: Any) -> Any:
+    def _send_loop_call(self, call: Any) -> Any:
         """Sends the proxy a call about the loop over a data loader. A call that needs no answer is usually queued."""
-        if self.last_step is not None and call.is_to(Calls.on_step_boundary, Calls.begin_loop, Calls.end_loop):
-            self.last_step.note_step_boundary()
-        is_due = call.is_to(Calls.on_step_boundary) and (self.status.saves or self.has_many_notes)
-        if call.is_note and not is_due:
-            return self._notes.append(call)
-        if call.is_to(Calls.begin_loop):
-            self._trained_on.discard(call.loader)
+        if self.standby_checkpointer is not None and call.is_call_to(
+            RpcMethods.on_step_boundary, RpcMethods.begin_loop, RpcMethods.end_loop
+        ):
+            self.standby_checkpointer.on_step_boundary()
+        is_due = call.is_call_to(RpcMethods.on_step_boundary) and (
+            self.status.is_checkpoint_due or self.is_notification_queue_full
+        )
+        if call.is_notification and not is_due:
+            return self._queued_notifications.append(call)
+        if call.is_call_to(RpcMethods.begin_loop):
+            self._training_loaders.discard(call.loader)
             if call.is_training:
-                self._share_loaded(self.dist_optimizers)
-        elif call.is_to(Calls.wait_for_more_batches, Calls.end_loop) and call.loader in self._trained_on:
-            self._share_loaded(self.dist_optimizers)
-            if call.is_to(Calls.end_loop):
-                self._end_pass()
-        return self._ask(call)
+                self._broadcast_loaded_parameters(self.dist_optimizers)
+        elif (
+            call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop)
+            and call.loader in self._training_loaders
+        ):
+            self._broadcast_loaded_parameters(self.dist_optimizers)
+            if call.is_call_to(RpcMethods.end_loop):
+                self._send_edits_at_epoch_end()
+        return self._call_proxy(call)
 
-    def _end_pass(self) -> None:
+    def _send_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""
-        for one in self.dist_optimizers if self.job.pace.averages_gradients and self.status.joined else ():
-            if edits := self._put_edits(one):
-                self.proxy.edit(one.index, edits)
+        for dist_optimizer in (
+            self.dist_optimizers if self.job.pace.averages_gradients and self.status.has_joined else ()
+        ):
+            if edits := self._send_parameter_edits(dist_optimizer):
+                self.proxy.push_parameter_edits(dist_optimizer.index, edits)
 
-    def _local_step(self, one: RemoteOptimizer, *, void: bool) -> None:
-        assert one.inner is not None
-        bad = None if void else one.first_bad()
-        ends = one.inner.step_locally(PushMetadata(-1.0 if void or bad is not None else 1.0, (0.0, 0.0), GO_ON))
-        self.notes.local_step(one.index, void, bad)
-        self._local_steps += one.index == 0
+    def _local_step(self, dist_optimizer: RemoteOptimizer, *, skip_gradient: bool) -> None:
+        assert dist_optimizer.inner_optimizer is not None
+        nonfinite_param = None if skip_gradient else dist_optimizer.first_nonfinite_param()
+        ends_period = dist_optimizer.inner_optimizer.step_locally(
+            PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
+        )
+        self.notifications.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
+        self._unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
-        if ends or self.has_many_notes or (steps is not None and self.step_number >= steps):
+        if ends_period or self.is_notification_queue_full or (steps is not None and self.step_number >= steps):
             self.proxy.flush({e.index: e.changed_settings() for e in self.dist_optimizers})
 
-    def norm(self, index: int, chosen: bytes, order: float) -> float:
-        one = self.dist_optimizers[index]
-        return self.proxy.norm(index, Pushed() if one.spec.batches else one.measure(), chosen, order)
+    def grad_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+        dist_optimizer = self.dist_optimizers[index]
+        return self.proxy.grad_norm(
+            index,
+            PushedGradients() if dist_optimizer.spec.batches_per_step else dist_optimizer.push_for_norm(),
+            param_mask,
+            norm_type,
+        )
 
     # --- parameters and optimizer state that the script loads ---
 
     def before_load(self, index: int) -> None:
-        self.dist_optimizers[index].begin_load()
+        self.dist_optimizers[index].before_load()
 
     def after_load(self, index: int) -> None:
         """Records that the script has loaded parameters.
@@ -321,88 +362,97 @@ class RemoteRuntime(RpcClient):
         Sending them to the other workers is deferred until the next step, since a script may load EMA weights for an
         evaluation and then restore its own.
         """
-        self.dist_optimizers[index].loads += 1
-        if not self.status.joined:
+        self.dist_optimizers[index].num_unshared_loads += 1
+        if not self.status.has_joined:
             # this worker has not joined yet, so the run's parameters overwrite the loaded ones
-            self._share_loaded([self.dist_optimizers[index]])
+            self._broadcast_loaded_parameters([self.dist_optimizers[index]])
 
-    def _share_loaded(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
+    def _broadcast_loaded_parameters(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
         """Sends all workers the parameters that the script has loaded, unless it has restored the old values since."""
         for dist_optimizer in dist_optimizers:
-            if dist_optimizer.end_load(joined=self.status.joined):
-                for place, parameter in enumerate(dist_optimizer.parameters):
-                    self.line.put(f"value/{place}", parameter)
-                undone, dist_optimizer.loads = dist_optimizer.loads - 1, 0
-                self.proxy.load_checkpoint(dist_optimizer.index, True, None, undone)
+            if dist_optimizer.finish_load(has_joined=self.status.has_joined):
+                for param_index, parameter in enumerate(dist_optimizer.parameters):
+                    self.channel.send_tensor(f"value/{param_index}", parameter)
+                num_undone_loads, dist_optimizer.num_unshared_loads = dist_optimizer.num_unshared_loads - 1, 0
+                self.proxy.load_checkpoint(dist_optimizer.index, True, None, num_undone_loads)
 
-    def loaded_state(self, index: int) -> None:
-        self._share_loaded(self.dist_optimizers)
-        one = self.dist_optimizers[index]
-        if not one.shares_state:
-            if not self.status.joined:
+    def after_state_load(self, index: int) -> None:
+        self._broadcast_loaded_parameters(self.dist_optimizers)
+        dist_optimizer = self.dist_optimizers[index]
+        if not dist_optimizer.has_shared_state:
+            if not self.status.has_joined:
                 # reports the load without the state: the script may be resuming from its own checkpoint
                 self.proxy.load_checkpoint(index, False, None)
             return
-        self.proxy.load_checkpoint(index, False, self.line.put_document("state", state_by_number(one.optimizer)))
-        if one.inner is None:
-            one.optimizer.state.clear()
+        self.proxy.load_checkpoint(
+            index, False, self.channel.send_nested_dict("state", state_by_param_index(dist_optimizer.optimizer))
+        )
+        if dist_optimizer.inner_optimizer is None:
+            dist_optimizer.optimizer.state.clear()
 
-    def _show_state(self, one: RemoteOptimizer) -> None:
-        told, trained = self.proxy.show_state(one.index), parameters_in(one.optimizer)
-        for parameter, values in self._inbox.take_states("shown", told, one.parameters):
+    def _fetch_optimizer_state(self, dist_optimizer: RemoteOptimizer) -> None:
+        response, trained = (
+            self.proxy.get_optimizer_state(dist_optimizer.index),
+            parameter_set(dist_optimizer.optimizer),
+        )
+        for parameter, values in self._inbox.take_optimizer_state("shown", response, dist_optimizer.parameters):
             if parameter in trained:  # skips parameters that the script has removed from the optimizer
-                one.optimizer.state[parameter] = values
+                dist_optimizer.optimizer.state[parameter] = values
 
     # --- reports ---
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
-        self.notes.log(loss, values)
-        if self.has_many_notes:
+        self.notifications.log(loss, values)
+        if self.is_notification_queue_full:
             self.proxy.flush({})
 
-    def check_left_out(self) -> None:
+    def check_unwrapped(self) -> None:
         """Does nothing: the proxy warns the user when the script has ended."""
 
     # --- the end ---
 
-    def set_output_file(self, weights: FinalFile) -> None:
+    def set_output_file(self, weights: FinalWeightsWriter) -> None:
         self._final_file = weights
         if self.finished:
-            weights.keep_buffers()
+            weights.snapshot_buffers()
 
     @property
-    def has_ended(self) -> bool:
-        return self.line.is_over or self.line.is_ending
+    def is_closed(self) -> bool:
+        return self.channel.finished or self.channel.is_aborting
 
     def flush_metrics(self) -> None:
         """Does nothing: the proxy sends the metrics."""
 
     def finish(self) -> None:
         """Reports the script's end. Raises SystemExit if the run was stopped or the coordinator or a server is lost."""
-        if self.line.is_ending:
-            raise SystemExit(STOPPED)
-        if not self.line.is_over:
-            self._share_loaded(self.dist_optimizers)
-            self.line.is_leaving = True
-            left_out = self.left_out
-            assert left_out is not None
-            self.proxy.finish(left_out.asked_rank, left_out.has_store, left_out.of_models(self.dist_optimizers))
-            self._leave()
+        if self.channel.is_aborting:
+            raise SystemExit(STOPPED_EXIT_CODE)
+        if not self.channel.finished:
+            self._broadcast_loaded_parameters(self.dist_optimizers)
+            self.channel.is_script_finished = True
+            unwrapped_check = self.unwrapped_check
+            assert unwrapped_check is not None
+            self.proxy.finish(
+                unwrapped_check.script_read_rank,
+                unwrapped_check.has_store,
+                unwrapped_check.model_warnings(self.dist_optimizers),
+            )
+            self._disconnect()
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         self.abandon()
-        self.line.link.close()
+        self.channel.link.close()
 
-    def broke(self, failure: messages.Failed) -> None:
+    def report_exception(self, failure: messages.ProcessFailed) -> None:
         """Reports that the script has ended with this exception."""
-        self._notes = []
-        self.line.is_leaving = True
+        self._queued_notifications = []
+        self.channel.is_script_finished = True
         self.proxy.report_exception(failure)
-        self._leave()
+        self._disconnect()
 
     def abandon(self) -> None:
         """Ends the worker without waiting for the coordinator's answer."""
-        self.line.is_over = True
-        self._host.stop()
+        self.channel.finished = True
+        self._aggregator.stop()
         if self._servers is not None:
             self._servers.close_links()

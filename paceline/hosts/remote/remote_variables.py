@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import torch
 
-from paceline.core.checkpoint.script_state import VARIABLES
-from paceline.core.params.packing import tensor_of
-from paceline.hosts.remote.remote_calls import RpcClient
+from paceline.core.checkpoint.script_state import VARIABLES_KEY
+from paceline.core.params.packing import bytes_to_tensor
+from paceline.hosts.remote.rpc_client import RpcClient
 
 
 class RemoteVariableCalls:
     """Implements ``VariableCalls`` (``core/epochs/stored_variables.py``)."""
 
-    def __init__(self, caller: RpcClient, restart: str) -> None:
-        self._line, self._proxy, self.restart = caller.line, caller.proxy, restart
-        self.current_epoch, self.missed_batches = caller.proxy.current_epoch, caller.proxy.missed_batches
-        self.await_peer, self.forbid_replay = caller.proxy.await_peer, caller.notes.forbid_replay
-        self._caller = caller
+    def __init__(self, rpc_client: RpcClient, restart: str) -> None:
+        self._channel, self._proxy, self.restart_reason = rpc_client.channel, rpc_client.proxy, restart
+        self.current_epoch, self.num_missed_batches = (
+            rpc_client.proxy.current_epoch,
+            rpc_client.proxy.num_missed_batches,
+        )
+        self.wait_for_peer_snapshot, self.forbid_replay = (
+            rpc_client.proxy.wait_for_peer_snapshot,
+            rpc_client.notifications.forbid_replay,
+        )
+        self._rpc_client = rpc_client
 
-    def mute(self, is_muted: bool) -> None:
-        self._caller.withholds_gradients = is_muted
-        self._caller.notes.mute(is_muted)
+    def set_muted(self, is_muted: bool) -> None:
+        self._rpc_client.withholds_gradients = is_muted
+        self._rpc_client.notifications.set_muted(is_muted)
 
     def save_variables(self, loader: int, snapshot: bytes) -> None:
-        self._line.put(VARIABLES, tensor_of(snapshot))
+        self._channel.send_tensor(VARIABLES_KEY, bytes_to_tensor(snapshot))
         self._proxy.save_variables(loader)
 
     def load_variables(self, rank: int) -> bytes:
         self._proxy.load_variables(rank)
-        return self._line.inbox.take(VARIABLES, torch.uint8).numpy().tobytes()
+        return self._channel.inbox.take(VARIABLES_KEY, torch.uint8).numpy().tobytes()

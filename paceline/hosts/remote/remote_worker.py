@@ -12,7 +12,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.worker.worker import Worker
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
-from paceline.network.link import LinkEnded
+from paceline.network.link import LinkEndedError
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 
@@ -21,8 +21,8 @@ class RemoteWorker:
     """Reports the output, signals, errors and end of a remote worker's process to its proxy."""
 
     def __init__(self, runtime: RemoteRuntime) -> None:
-        self.worker, self._runtime, self._line = Worker(runtime), runtime, runtime.line
-        self.rank, self.job, self.directory, self.tell = (
+        self.worker, self._runtime, self._channel = Worker(runtime), runtime, runtime.channel
+        self.rank, self.job, self.directory, self.notify_user = (
             runtime.rank,
             runtime.job,
             runtime.directory,
@@ -30,37 +30,37 @@ class RemoteWorker:
         )
 
     @property
-    def is_over(self) -> bool:
+    def finished(self) -> bool:
         """True if nothing more can be reported to the coordinator: the script has finished or failed, or the
         coordinator or a server is lost."""
-        return self._line.is_over
+        return self._channel.finished
 
-    def stand_by(self, agent: socket.socket, files: FileSnapshot) -> None:
+    def enable_standby_checkpoint(self, agent: socket.socket, files: FileSnapshot) -> None:
         """Makes this worker save a checkpoint of the last step if the coordinator's machine is lost.
 
-        ``agent``: the socket on which this machine's agent process requests that. Call this before the script runs.
+        ``agent``: the socket on which this host's agent process requests that. Call this before the script runs.
         """
-        self._runtime.last_step = StandbyCheckpointer(self._runtime, agent, files)
+        self._runtime.standby_checkpointer = StandbyCheckpointer(self._runtime, agent, files)
 
-    def printed(self, data: bytes) -> None:
+    def log_output(self, data: bytes) -> None:
         """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""
-        with suppress(LinkEnded):
-            self._line.link.send(remote_messages.Printed(data))
+        with suppress(LinkEndedError):
+            self._channel.link.send(remote_messages.ScriptOutput(data))
 
-    def terminated(self, *, comes_again: bool) -> None:
-        """Asks all workers to stop after the same step, since this process got a SIGTERM. ``comes_again``: the process
+    def on_sigterm(self, *, may_restart: bool) -> None:
+        """Asks all workers to stop after the same step, since this process got a SIGTERM. ``may_restart``: the process
         may start again. Any thread may call this method."""
-        with suppress(LinkEnded):
-            self._line.link.send(remote_messages.Terminated(comes_again))
+        with suppress(LinkEndedError):
+            self._channel.link.send(remote_messages.SigtermReceived(may_restart))
 
     def finish(self) -> None:
         """Reports that the script has ended. Raises SystemExit if the run was stopped, or if the coordinator or a
         server is lost."""
         self.worker.finish()
 
-    def broke(self, failure: messages.Failed) -> None:
-        if not self.is_over:
-            self._runtime.broke(failure)
+    def report_exception(self, failure: messages.ProcessFailed) -> None:
+        if not self.finished:
+            self._runtime.report_exception(failure)
 
     def abandon(self) -> None:
         self._runtime.abandon()

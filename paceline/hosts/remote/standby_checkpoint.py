@@ -20,134 +20,142 @@ from typing import Any, NoReturn, Protocol
 import msgspec
 import torch
 
-from paceline.core.checkpoint import snapshot
-from paceline.core.checkpoint.checkpoints import Checkpoints
-from paceline.core.checkpoint.safetensors import Tensor
-from paceline.core.checkpoint.script_state import ScriptState, random_states
+from paceline.core.checkpoint import checkpoint_tensors
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.safetensors import RawTensor
+from paceline.core.checkpoint.script_state import ScriptState, get_random_states
 from paceline.core.epochs import reduce_history
 from paceline.core.params.flat_layout import dtype_name
-from paceline.core.params.packing import Tensors, pack
-from paceline.core.process.file_snapshot import DOCUMENT, FileSnapshot
+from paceline.core.params.packing import TensorsByKey, pack
+from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.mirror import Mirror
-from paceline.hosts.links.worker_link import STOPPED, ProxyChannel
+from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.protocol.hosts import mirror_messages
 
-_STEP_BOUNDARY_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
-_LOOK_S = 0.02
-_NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
-_ROWS = "a part of the embeddings' rows was on the lost machine"
-_BEHIND = "this machine's copy of the parameters was not at the last step"
+_STEP_BOUNDARY_TIMEOUT_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
+_POLL_INTERVAL_S = 0.02
+_REASON_NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
+_REASON_LOST_EMBEDDINGS = "a part of the embeddings' rows was on the lost machine"
+_REASON_STALE_MIRROR = "this machine's copy of the parameters was not at the last step"
 
 
 class StandbyRuntime(Protocol):
     """The part of ``RpcClient`` that ``StandbyCheckpointer`` uses."""
 
-    line: ProxyChannel
-    keeper: ScriptState
+    channel: ProxyChannel
+    script_state: ScriptState
     dist_optimizers: list[RemoteOptimizer]
 
-    def end_step(self, step: int) -> None: ...
+    def unblock_pending_step(self, step: int) -> None: ...
 
 
 class StandbyCheckpointer:
     """Writes a checkpoint of the last step from this worker's memory when the coordinator's machine is lost.
 
-    ``agent``: a socket on which this machine's agent process sends the folder for the checkpoint. The worker answers
+    ``agent``: a socket on which this host's agent process sends the directory for the checkpoint. The worker answers
     with an empty line on success, else with the reason, and then exits.
     """
 
     def __init__(self, runtime: StandbyRuntime, agent: socket.socket, files: FileSnapshot) -> None:
-        self._runtime, self._agent, self._files = runtime, agent, files.without_contents()
+        self._runtime, self._agent_socket, self._file_snapshot = runtime, agent, files.without_contents()
         # The position in the data after the last step applied here.
-        self._position: mirror_messages.Position | None = None
-        self._script: tuple[dict[str, Any], Tensors] | None = None  # the script's state after the last step
-        self._stepped = set[int]()  # optimizers whose ``step()`` the script has called since its last batch
-        self._sums = bytearray()  # a copy of the run's file of ``run.sum`` results
+        self._metadata: mirror_messages.CheckpointMetadata | None = None
+        # The script's state after the last step.
+        self._script_snapshot: tuple[dict[str, Any], TensorsByKey] | None = None
+        self._stepped_optimizers = set[int]()  # optimizers whose ``step()`` the script has called since its last batch
+        self._reduce_history = bytearray()  # a copy of the run's file of ``run.sum`` results
         agent.set_inheritable(False)
-        threading.Thread(target=self._serve, name="paceline-last-step", daemon=True).start()
+        threading.Thread(target=self._wait_for_request, name="paceline-last-step", daemon=True).start()
 
-    def note_step(self, position: mirror_messages.Position) -> None:
+    def on_step_applied(self, metadata: mirror_messages.CheckpointMetadata) -> None:
         """Records the position in the data. Called when this host's copy of the parameters has applied a step."""
-        self._script, self._position = None, position
-        if position.sums_start <= len(self._sums):
-            self._sums[position.sums_start : position.sums_start + len(position.sums)] = position.sums
+        self._script_snapshot, self._metadata = None, metadata
+        if metadata.reduce_history_offset <= len(self._reduce_history):
+            self._reduce_history[
+                metadata.reduce_history_offset : metadata.reduce_history_offset + len(metadata.reduce_history_data)
+            ] = metadata.reduce_history_data
 
-    def note_step_boundary(self) -> None:
+    def on_step_boundary(self) -> None:
         """Records the script's state between two steps, without copying tensors. Called after each batch."""
-        self._stepped.clear()
-        if self._script is None and self._position is not None:
+        self._stepped_optimizers.clear()
+        if self._script_snapshot is None and self._metadata is not None:
             with suppress(ConfigError):  # the script keeps a value that no checkpoint can hold
-                self._script = self._script_state()
+                self._script_snapshot = self._capture_script_state()
 
-    def note_call(self, index: int) -> None:
+    def before_optimizer_step(self, index: int) -> None:
         """Called when the script calls ``step()`` of optimizer ``index``. Records the script's state if no wrapped
         loader has yielded a batch since the previous call: the script may have no such loader."""
-        if index in self._stepped:
-            self.note_step_boundary()
-        self._stepped.add(index)
+        if index in self._stepped_optimizers:
+            self.on_step_boundary()
+        self._stepped_optimizers.add(index)
 
-    def _script_state(self) -> tuple[dict[str, Any], Tensors]:
-        tensors: Tensors = {}
-        return self._runtime.keeper.state(self._runtime.dist_optimizers, tensors), tensors
+    def _capture_script_state(self) -> tuple[dict[str, Any], TensorsByKey]:
+        tensors: TensorsByKey = {}
+        return self._runtime.script_state.pack_state(self._runtime.dist_optimizers, tensors), tensors
 
-    def _serve(self) -> None:
-        with self._agent.makefile("rb") as lines:
+    def _wait_for_request(self) -> None:
+        with self._agent_socket.makefile("rb") as lines:
             if directory := os.fsdecode(lines.readline().removesuffix(b"\n")):
-                self._answer(Path(directory))
+                self._write_and_exit(Path(directory))
 
-    def _answer(self, directory: Path) -> NoReturn:
-        why = ""
-        with self._runtime.line.delays_exit:
+    def _write_and_exit(self, directory: Path) -> NoReturn:
+        failure_reason = ""
+        with self._runtime.channel.exit_delay_lock:
             try:
                 self.write(directory)
             except Exception as error:  # noqa: BLE001  also of the script's ``state_dict``
-                why = str(error).partition("\n")[0] or type(error).__name__
+                failure_reason = str(error).partition("\n")[0] or type(error).__name__
             with suppress(OSError):
-                self._agent.sendall(why.encode(errors="replace") + b"\n")
-            os._exit(STOPPED)
+                self._agent_socket.sendall(failure_reason.encode(errors="replace") + b"\n")
+            os._exit(STOPPED_EXIT_CODE)
 
     def write(self, directory: Path) -> None:
         """Writes the checkpoint. Raises HostError if this machine lacks a part of the last step, or cannot write it."""
-        runtime, position = self._runtime, self._position
-        if runtime.keeper.rows is not None:
-            raise HostError(_ROWS)
-        if position is None or any(one.mirror is None for one in runtime.dist_optimizers):
-            raise HostError(_NO_MIRROR)
-        copies = [one.mirror for one in runtime.dist_optimizers if one.mirror is not None]
-        state = msgspec.json.decode(position.state)
-        if not _are_at(copies, state) or len(self._sums) < position.sums_end:
-            raise HostError(_BEHIND)
-        groups = snapshot.shared_groups(runtime.dist_optimizers, runtime.keeper.models)
-        own, tensors = self._finish_batch(state["step"])
-        own |= {"random": pack(random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
-        files = {stem: _stored(group) for stem, group in (groups | {"worker-0": tensors}).items()}
-        Checkpoints(directory).write(state["step"], files, {"state": state, "worker-0": own, DOCUMENT: self._files})
-        (directory / reduce_history.NAME).write_bytes(self._sums[: position.sums_end])
-        if not _are_at(copies, state):  # the parameters changed during the write: the coordinator was still alive
-            raise HostError(_BEHIND)
+        runtime, metadata = self._runtime, self._metadata
+        if runtime.script_state.snapshot_embeddings is not None:
+            raise HostError(_REASON_LOST_EMBEDDINGS)
+        if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in runtime.dist_optimizers):
+            raise HostError(_REASON_NO_MIRROR)
+        mirrors = [
+            dist_optimizer.mirror for dist_optimizer in runtime.dist_optimizers if dist_optimizer.mirror is not None
+        ]
+        state = msgspec.json.decode(metadata.state_json)
+        if not _mirrors_match_step(mirrors, state) or len(self._reduce_history) < metadata.reduce_history_bytes:
+            raise HostError(_REASON_STALE_MIRROR)
+        groups = checkpoint_tensors.model_and_optimizer_tensors(runtime.dist_optimizers, runtime.script_state.models)
+        worker_state, tensors = self._wait_for_script_state(state["step"])
+        worker_state |= {"random": pack(get_random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
+        files = {stem: _to_safetensors_entries(group) for stem, group in (groups | {"worker-0": tensors}).items()}
+        CheckpointStore(directory).write(
+            state["step"], files, {"state": state, "worker-0": worker_state, SNAPSHOT_DOCUMENT: self._file_snapshot}
+        )
+        (directory / reduce_history.FILE_NAME).write_bytes(self._reduce_history[: metadata.reduce_history_bytes])
+        # The parameters changed during the write: the coordinator was still alive.
+        if not _mirrors_match_step(mirrors, state):
+            raise HostError(_REASON_STALE_MIRROR)
 
-    def _finish_batch(self, step: int) -> tuple[dict[str, Any], Tensors]:
+    def _wait_for_script_state(self, step: int) -> tuple[dict[str, Any], TensorsByKey]:
         """Returns the script's state after the last step.
 
         If the script is still blocked in ``optimizer.step()``, first unblocks it, so that it steps its LR schedulers.
         """
-        until_s = time.monotonic() + _STEP_BOUNDARY_S
-        while self._script is None and time.monotonic() < until_s:
-            self._runtime.end_step(step)
-            time.sleep(_LOOK_S)
-        return self._script or self._script_state()
+        deadline_s = time.monotonic() + _STEP_BOUNDARY_TIMEOUT_S
+        while self._script_snapshot is None and time.monotonic() < deadline_s:
+            self._runtime.unblock_pending_step(step)
+            time.sleep(_POLL_INTERVAL_S)
+        return self._script_snapshot or self._capture_script_state()
 
 
-def _are_at(copies: Sequence[Mirror], state: dict[str, Any]) -> bool:
-    return [copy.whole_step for copy in copies] == [numbers["number"] for numbers in state["exchanges"]]
+def _mirrors_match_step(mirrors: Sequence[Mirror], state: dict[str, Any]) -> bool:
+    return [mirror.last_complete_step for mirror in mirrors] == [counters["number"] for counters in state["exchanges"]]
 
 
-def _stored(tensors: Tensors) -> dict[str, Tensor]:
+def _to_safetensors_entries(tensors: TensorsByKey) -> dict[str, RawTensor]:
     """Returns the bytes of tensors, without a copy if they are contiguous and in the CPU's memory."""
-    flat = {name: one.detach().cpu().reshape(-1).contiguous().view(torch.uint8) for name, one in tensors.items()}
+    flat = {name: tensor.detach().cpu().reshape(-1).contiguous().view(torch.uint8) for name, tensor in tensors.items()}
     return {
-        name: Tensor(dtype_name(one.dtype, name), tuple(one.shape), flat[name].numpy().data)
-        for name, one in tensors.items()
+        name: RawTensor(dtype_name(tensor.dtype, name), tuple(tensor.shape), flat[name].numpy().data)
+        for name, tensor in tensors.items()
     }

@@ -1,7 +1,7 @@
 """A parameter server on another host than the coordinator's. It stores a part of the parameters and updates them.
 
     workers --gradients--> the server's gradient buffers
-    its proxy --SyncStep, Apply--> average, step --> parameters, Newest --> workers;  Stepped, Applied --> its proxy
+    its proxy --ApplySyncStep, ApplyAsyncStep--> average, step --> parameters to the workers, a reply to its proxy
 
 A proxy process on the coordinator's host tells the server when to step. The server runs the same code as local servers,
 in memory with the same layout, and uses only its part of this memory. Workers report a gradient only when all servers
@@ -19,58 +19,58 @@ import threading
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from paceline.core.launcher.interrupts import Interrupts
-from paceline.core.params.average import Vectors
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.params.average import FlatVectors
 from paceline.errors import HostError, PacelineError
-from paceline.hosts.allreduce.mirror import expect_values
-from paceline.hosts.links.worker_link import STOPPED
+from paceline.hosts.allreduce.mirror import register_state_destinations
+from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.server_optimizer import ServerOptimizer
-from paceline.hosts.servers.server_sharding import send_parameters, send_state
+from paceline.hosts.servers.server_sharding import send_optimizer_state, send_parameters
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Event, Link, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
 from paceline.network.tensor_inbox import TensorInbox, tensor_link_settings
 from paceline.paces import MAX_WORKERS
-from paceline.protocol.hosts import server_ranges
-from paceline.protocol.hosts.link_session import InvalidMessage, Peer
-from paceline.protocol.hosts.remote_messages import RunEnded, TensorPiece
-from paceline.protocol.messages import Failed
+from paceline.protocol.hosts import server_protocol
+from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.remote_messages import RunEnded, TensorFragment
+from paceline.protocol.messages import ProcessFailed
 from paceline.system.signals import handle_signals
 
-ROLE = "server"
-_CONNECT_S = 30.0
+SERVER_ROLE = "server"
+_CONNECT_TIMEOUT_S = 30.0
 
 logger = logging.getLogger(__name__)
 
 
-class Stopped(Exception):
+class ServerStoppedError(Exception):
     """Raised if the run is being stopped, or the coordinator is lost."""
 
 
-def be_server(
-    server: int, job: str, address: tuple[str, int], key: JobKey | None, *, ends_all: bool = True
+def run_remote_server(
+    server: int, job_name: str, address: tuple[str, int], key: JobKey | None, *, stop_run_on_signal: bool = True
 ) -> NoReturn:
-    """Runs parameter server ``server`` until the run is over. Its proxy listens at ``address``. ``ends_all``: SIGINT
-    and SIGTERM stop all workers after the same step, since the run cannot continue without this server."""
-    interrupts = Interrupts()
+    """Runs parameter server ``server`` until the run is over. Its proxy listens at ``address``. ``stop_run_on_signal``:
+    SIGINT and SIGTERM stop all workers after the same step, since the run cannot continue without this server."""
+    interrupts = InterruptCounter()
 
-    def terminated(number: int, frame: object) -> None:
-        if not interrupts.count(number):
+    def on_signal(signum: int, frame: object) -> None:
+        if not interrupts.record_signal(signum):
             return
-        if interrupts.times > 1:
-            sys.exit(STOPPED)
+        if interrupts.num_stop_requests > 1:
+            sys.exit(STOPPED_EXIT_CODE)
         # In a new thread, since the signal may have interrupted the main thread while it was sending.
-        threading.Thread(target=serving.terminated, daemon=True).start()
+        threading.Thread(target=remote_server.on_sigterm, daemon=True).start()
 
     try:
-        serving = RemoteServer(server, job, address, key)
-        with handle_signals([signal.SIGINT, signal.SIGTERM] if ends_all else [], terminated):
-            serving.serve()
-    except (Stopped, LinkEnded) as stopped:
+        remote_server = RemoteServer(server, job_name, address, key)
+        with handle_signals([signal.SIGINT, signal.SIGTERM] if stop_run_on_signal else [], on_signal):
+            remote_server.serve()
+    except (ServerStoppedError, LinkEndedError) as stopped:
         sys.stderr.write(f"paceline: server {server} stopped: {stopped}\n")
-        sys.exit(STOPPED)
+        sys.exit(STOPPED_EXIT_CODE)
     except PacelineError as error:
         sys.stderr.write(f"error: {error}\n")
         sys.exit(error.exit_code)
@@ -80,187 +80,225 @@ def be_server(
 class RemoteServer:
     """Runs parameter server ``server``, whose proxy listens at ``address``. ``key``: None for no encryption."""
 
-    def __init__(self, server: int, job: str, address: tuple[str, int], key: JobKey | None) -> None:
-        self._server = server
-        self._events: queue.SimpleQueue[Event | PacelineError] = queue.SimpleQueue()
-        self._inboxes: dict[int, TensorInbox] = {}  # worker -> mailbox for its gradients
+    def __init__(self, server: int, job_name: str, address: tuple[str, int], key: JobKey | None) -> None:
+        self._server_index = server
+        self._events: queue.SimpleQueue[LinkEvent | PacelineError] = queue.SimpleQueue()
+        self._worker_inboxes: dict[int, TensorInbox] = {}  # worker -> inbox for its gradients
         self._coordinator_inbox = TensorInbox(0)
         self._dist_optimizers: dict[int, ServerOptimizer] = {}
-        self._workers: dict[int, Link] = {}
-        self._expecting = threading.Lock()
-        self._wants: dict[int, server_ranges.GetValues] = {}  # worker -> its unanswered request for parameters
-        messages, place = server_ranges.FromCoordinator, self._coordinator_inbox.get_buffer
-        end = tensor_link_settings(Peer(server, ROLE), job, messages, self._hear_coordinator, place, key)
-        self._coordinator = connect(end, address, _CONNECT_S)
-        host = self._coordinator.own_address  # this server's address, which workers on all hosts can reach
+        self._worker_links: dict[int, Link] = {}
+        self._registration_lock = threading.Lock()
+        # Worker -> its unanswered request for parameters.
+        self._pending_pulls: dict[int, server_protocol.PullParameters] = {}
+        message_types, get_buffer = server_protocol.CoordinatorToServer, self._coordinator_inbox.get_buffer
+        settings = tensor_link_settings(
+            Peer(server, SERVER_ROLE), job_name, message_types, self._on_coordinator_event, get_buffer, key
+        )
+        self._coordinator_link = connect(settings, address, _CONNECT_TIMEOUT_S)
+        host = self._coordinator_link.local_address  # this server's address, which workers on all hosts can reach
         self._listener = Listener(
-            dataclasses.replace(end, messages=server_ranges.WorkerToServer, sink=self._hear_worker, place=self._place),
+            dataclasses.replace(
+                settings,
+                message_types=server_protocol.WorkerToServer,
+                on_event=self._on_worker_event,
+                get_buffer=self._get_buffer,
+            ),
             host,
         )
-        self._coordinator.send(server_ranges.ServerAddress(host, self._listener.port))
+        self._coordinator_link.send(server_protocol.ServerAddress(host, self._listener.port))
 
     # --- called by the links' threads, which must register receive buffers before they read the next message ---
 
-    def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        inbox = self._inboxes.get(link.peer.rank)
+    def _get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
+        inbox = self._worker_inboxes.get(link.peer.rank)
         return None if inbox is None else inbox.get_buffer(link, message, size_bytes)
 
-    def _hear_worker(self, event: Event) -> None:
+    def _on_worker_event(self, event: LinkEvent) -> None:
         if isinstance(event, PeerConnected):
-            with self._expecting:
+            with self._registration_lock:
                 peer = event.link.peer
-                places = min(
-                    (dist_optimizer.spec.workers for dist_optimizer in self._dist_optimizers.values()),
+                max_workers = min(
+                    (dist_optimizer.spec.max_workers for dist_optimizer in self._dist_optimizers.values()),
                     default=MAX_WORKERS,
                 )
-                if peer.role != "worker" or peer.rank >= places:
-                    raise InvalidMessage(f"{peer} is not one of the {places} workers")
-                self._workers[peer.rank] = event.link
+                if peer.role != "worker" or peer.rank >= max_workers:
+                    raise InvalidMessageError(f"{peer} is not one of the {max_workers} workers")
+                self._worker_links[peer.rank] = event.link
                 for dist_optimizer in self._dist_optimizers.values():
-                    dist_optimizer.expect(self._inboxes.setdefault(peer.rank, TensorInbox(0)), peer.rank)
-        self._put(event)
+                    dist_optimizer.register_destinations(
+                        self._worker_inboxes.setdefault(peer.rank, TensorInbox(0)), peer.rank
+                    )
+        self._enqueue_event(event)
 
-    def _hear_coordinator(self, event: Event) -> None:
-        if isinstance(event, Received) and isinstance(event.message, server_ranges.Attach):
+    def _on_coordinator_event(self, event: LinkEvent) -> None:
+        if isinstance(event, PeerMessage) and isinstance(event.message, server_protocol.AttachOptimizer):
             try:
-                with self._expecting:
-                    self._attach(event.message)
+                with self._registration_lock:
+                    self._attach_optimizer(event.message)
             except PacelineError as error:
                 self._events.put(error)
                 return
-        self._put(event)
+        self._enqueue_event(event)
 
-    def _put(self, event: Event) -> None:
-        if not (isinstance(event, Received) and isinstance(event.message, TensorPiece)):
+    def _enqueue_event(self, event: LinkEvent) -> None:
+        if not (isinstance(event, PeerMessage) and isinstance(event.message, TensorFragment)):
             self._events.put(event)
 
-    def _attach(self, told: server_ranges.Attach) -> None:
+    def _attach_optimizer(self, message: server_protocol.AttachOptimizer) -> None:
         """Allocates memory for an optimizer. Raises ConfigError or HostError if its description is invalid, or its
         class cannot be imported."""
-        if told.dist_optimizer != len(self._dist_optimizers):
+        if message.dist_optimizer != len(self._dist_optimizers):
             count = len(self._dist_optimizers)
-            raise HostError(f"the coordinator sent new exchange {told.dist_optimizer}; this server has {count}")
-        dist_optimizer = ServerOptimizer(told.dist_optimizer, spec_checks.decode(told.spec), self._server, told.codec)
-        expect_values(self._coordinator_inbox, dist_optimizer.index, dist_optimizer.memory, dist_optimizer.spec.table)
-        for worker, link in list(self._workers.items()):
-            if worker < dist_optimizer.spec.workers:
-                dist_optimizer.expect(self._inboxes.setdefault(worker, TensorInbox(0)), worker)
+            raise HostError(f"the coordinator sent new exchange {message.dist_optimizer}; this server has {count}")
+        dist_optimizer = ServerOptimizer(
+            message.dist_optimizer, spec_checks.decode_optimizer_spec(message.spec), self._server_index, message.codec
+        )
+        register_state_destinations(
+            self._coordinator_inbox, dist_optimizer.index, dist_optimizer.memory, dist_optimizer.spec.param_layout
+        )
+        for worker, link in list(self._worker_links.items()):
+            if worker < dist_optimizer.spec.max_workers:
+                dist_optimizer.register_destinations(self._worker_inboxes.setdefault(worker, TensorInbox(0)), worker)
             else:
-                del self._workers[worker]
-                link.end(f"there are {dist_optimizer.spec.workers} workers")
-        self._dist_optimizers[told.dist_optimizer] = dist_optimizer
+                del self._worker_links[worker]
+                link.abort(f"there are {dist_optimizer.spec.max_workers} workers")
+        self._dist_optimizers[message.dist_optimizer] = dist_optimizer
 
-    def terminated(self) -> None:
+    def on_sigterm(self) -> None:
         """After a signal, asks all workers to stop after the same step. Any thread may call this method."""
-        with suppress(LinkEnded):
-            self._coordinator.send(server_ranges.ServerTerminated())
+        with suppress(LinkEndedError):
+            self._coordinator_link.send(server_protocol.ServerTerminated())
 
     def serve(self) -> None:
-        """Handles messages until the run is over. Raises Stopped if the run was stopped or the coordinator is lost."""
+        """Handles messages until the run is over. Raises ServerStoppedError if the run was stopped or the coordinator
+        is lost."""
         try:
-            while self._handle(self._events.get()):
+            while self._handle_event(self._events.get()):
                 pass
-        except LinkEnded as lost:
-            raise Stopped(str(lost)) from None
-        except Stopped:
+        except LinkEndedError as ended:
+            raise ServerStoppedError(str(ended)) from None
+        except ServerStoppedError:
             raise
         except PacelineError as error:
-            self._fail(Failed.of(error))
+            self._report_failure(ProcessFailed.from_error(error))
             raise
         except Exception as error:  # also unexpected errors: the coordinator must learn why the server ends
-            logger.exception("server %d", self._server)
-            self._fail(Failed("HostError", f"server {self._server} raised {type(error).__name__}: {error}"))
-            raise Stopped(str(error)) from None
+            logger.exception("server %d", self._server_index)
+            self._report_failure(
+                ProcessFailed("HostError", f"server {self._server_index} raised {type(error).__name__}: {error}")
+            )
+            raise ServerStoppedError(str(error)) from None
         finally:
             self._listener.close_all(2.0)
-            self._coordinator.close(2.0)
+            self._coordinator_link.close(2.0)
 
-    def _fail(self, failure: Failed) -> None:
-        with suppress(LinkEnded):
-            self._coordinator.send(server_ranges.Failing(failure))
+    def _report_failure(self, failure: ProcessFailed) -> None:
+        with suppress(LinkEndedError):
+            self._coordinator_link.send(server_protocol.ServerFailed(failure))
 
-    def _handle(self, event: Event | PacelineError) -> bool:
+    def _handle_event(self, event: LinkEvent | PacelineError) -> bool:
         """Handles a message, or the end of a link. Returns False if the run is over."""
         match event:
             case PacelineError():
                 raise event
-            case PeerConnected(link=link) if link is not self._coordinator:
-                self._wants.pop(link.peer.rank, None)
+            case PeerConnected(link=link) if link is not self._coordinator_link:
+                self._pending_pulls.pop(link.peer.rank, None)
                 for dist_optimizer in self._dist_optimizers.values():
-                    dist_optimizer.forget(link.peer.rank)
-            case Received(link=link, message=server_ranges.GetValues() as want) if link is self._workers.get(
-                link.peer.rank
+                    dist_optimizer.forget_worker(link.peer.rank)
+            case PeerMessage(link=link, message=server_protocol.PullParameters() as pull) if (
+                link is self._worker_links.get(link.peer.rank)
             ):
-                self._wants[link.peer.rank] = want
-                self._answer_wants()
-            case Received(link=link, message=message) if link is self._coordinator:
-                self._handle_order(message)
-            case LinkClosed(link=link, reason=reason) if link is self._coordinator:
-                if link.peer_left:
+                self._pending_pulls[link.peer.rank] = pull
+                self._serve_pending_pulls()
+            case PeerMessage(link=link, message=message) if link is self._coordinator_link:
+                self._handle_command(message)
+            case LinkClosed(link=link, reason=reason) if link is self._coordinator_link:
+                if link.closed_by_peer:
                     return False
-                raise Stopped(reason)
+                raise ServerStoppedError(reason)
         return True
 
-    def _handle_order(self, message: Any) -> None:
+    def _handle_command(self, message: Any) -> None:
         match message:
-            case server_ranges.SetValues(dist_optimizer=index, loads=loads):
-                self._find(index).fill(loads)
-                self._answer_wants()
-            case server_ranges.SyncStep(dist_optimizer=index, follow=follow):
-                dist_optimizer = self._find(index)
-                dist_optimizer.apply_round(message)
-                for source in follow.sources:
-                    self._send(
-                        dist_optimizer, source[0], server_ranges.SHARE, follow.number, dist_optimizer.memory.params
+            case server_protocol.ParametersLoaded(dist_optimizer=index, num_loads=num_loads):
+                self._get_optimizer(index).on_parameters_loaded(num_loads)
+                self._serve_pending_pulls()
+            case server_protocol.ApplySyncStep(dist_optimizer=index, command=command):
+                dist_optimizer = self._get_optimizer(index)
+                dist_optimizer.apply_sync_step(message)
+                for source in command.contributors:
+                    self._send_parameters(
+                        dist_optimizer,
+                        source[0],
+                        server_protocol.SYNC_SHARD,
+                        command.step,
+                        dist_optimizer.memory.params,
                     )
-                self._coordinator.send(server_ranges.Stepped(index, follow.number))
-            case server_ranges.Apply(dist_optimizer=index, part=part, number=number, workers=workers):
-                dist_optimizer = self._find(index)
-                dist_optimizer.apply(message)
+                self._coordinator_link.send(server_protocol.SyncStepApplied(index, command.step))
+            case server_protocol.ApplyAsyncStep(
+                dist_optimizer=index, shard=shard, entry_index=version, recipients=workers
+            ):
+                dist_optimizer = self._get_optimizer(index)
+                dist_optimizer.apply_async_step(message)
                 for worker in workers:
-                    self._send(dist_optimizer, worker, part, number, dist_optimizer.memory.slots[worker].copy)
-                self._coordinator.send(server_ranges.Applied(index, part, number))
-            case server_ranges.Fetch(dist_optimizer=index, number=number):
-                dist_optimizer = self._find(index)
-                if dist_optimizer.loads < 0:
+                    self._send_parameters(
+                        dist_optimizer, worker, shard, version, dist_optimizer.memory.worker_slots[worker].param_copy
+                    )
+                self._coordinator_link.send(server_protocol.AsyncStepApplied(index, shard, version))
+            case server_protocol.FetchValues(dist_optimizer=index, fetch_id=version):
+                dist_optimizer = self._get_optimizer(index)
+                if dist_optimizer.num_loads < 0:
                     raise HostError(f"the coordinator asked for exchange {index} before it sent the values")
-                parameters, state = server_ranges.fetches(number)
-                for one in dist_optimizer.parts.values():
+                parameters, state = server_protocol.decode_fetch_id(version)
+                for param_range in dist_optimizer.param_shards.values():
                     if parameters:
-                        send_parameters(self._coordinator, index, dist_optimizer.memory, dist_optimizer.spec.table, one)
+                        send_parameters(
+                            self._coordinator_link,
+                            index,
+                            dist_optimizer.memory,
+                            dist_optimizer.spec.param_layout,
+                            param_range,
+                        )
                     if state:
-                        send_state(self._coordinator, index, dist_optimizer.memory, one)
+                        send_optimizer_state(self._coordinator_link, index, dist_optimizer.memory, param_range)
                 # Waits until the parameters have arrived. Once the reply is sent, the next step may overwrite them.
-                self._coordinator.flush()
-                self._coordinator.send(server_ranges.Fetched(index, number))
+                self._coordinator_link.flush()
+                self._coordinator_link.send(server_protocol.ValuesFetched(index, version))
             case RunEnded(reason=reason):
-                raise Stopped(reason)
+                raise ServerStoppedError(reason)
 
-    def _find(self, index: int) -> ServerOptimizer:
+    def _get_optimizer(self, index: int) -> ServerOptimizer:
         dist_optimizer = self._dist_optimizers.get(index)
         if dist_optimizer is None:
             raise HostError(f"the coordinator named exchange {index}; this server has {len(self._dist_optimizers)}")
         return dist_optimizer
 
-    def _send(self, dist_optimizer: ServerOptimizer, worker: int, part: int, number: int, vectors: Vectors) -> None:
-        link = self._workers.get(worker)
+    def _send_parameters(
+        self, dist_optimizer: ServerOptimizer, worker: int, shard: int, version: int, vectors: FlatVectors
+    ) -> None:
+        link = self._worker_links.get(worker)
         if link is None:
             return  # the worker has died
         try:
-            dist_optimizer.send(link, worker, part, number, vectors)
-        except LinkEnded:
-            self._workers.pop(worker, None)
+            dist_optimizer.send_parameters(link, worker, shard, version, vectors)
+        except LinkEndedError:
+            self._worker_links.pop(worker, None)
 
-    def _answer_wants(self) -> None:
+    def _serve_pending_pulls(self) -> None:
         """Answers workers' requests for parameters. A request must wait until the server, too, has the checkpoint that
         the worker has loaded."""
-        for worker, want in list(self._wants.items()):
-            dist_optimizer = self._dist_optimizers.get(want.dist_optimizer)
-            if dist_optimizer is None or dist_optimizer.loads < max(want.loads, 0):
+        for worker, pull in list(self._pending_pulls.items()):
+            dist_optimizer = self._dist_optimizers.get(pull.dist_optimizer)
+            if dist_optimizer is None or dist_optimizer.num_loads < max(pull.num_loads, 0):
                 continue
-            del self._wants[worker]
+            del self._pending_pulls[worker]
             memory = dist_optimizer.memory
-            vectors = memory.slots[worker].copy if want.again and dist_optimizer.spec.parts else memory.params
-            self._send(dist_optimizer, worker, server_ranges.WHOLE, want.number, vectors)
-            with suppress(LinkEnded, KeyError):
-                self._workers[worker].flush()  # blocks until the values have arrived: the next step overwrites them
+            vectors = (
+                memory.worker_slots[worker].param_copy
+                if pull.needs_exact_values and dist_optimizer.spec.num_async_shards
+                else memory.params
+            )
+            self._send_parameters(dist_optimizer, worker, server_protocol.ALL_SHARDS, pull.request_id, vectors)
+            with suppress(LinkEndedError, KeyError):
+                # Blocks until the values have arrived: the next step overwrites them.
+                self._worker_links[worker].flush()

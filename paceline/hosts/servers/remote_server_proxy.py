@@ -1,11 +1,11 @@
 """The proxy of a parameter server on another host. Other processes on the coordinator's host use it like a local
 server.
 
-    shared memory: gradients are complete --> proxy --SyncStep, Apply--> remote server (remote_server.py)
-    shared memory: the step is done <-- proxy <--Stepped, Applied-- remote server
+    shared memory: gradients are complete --> proxy --Apply*Step--> remote server (remote_server.py)
+    shared memory: the step is done <-- proxy <--*StepApplied-- remote server
 
 This proxy decides when to step, and records which steps are done. The remote server applies the steps, and only it has
-the newest values. The coordinator's memory has older values, until ``GradientPusher.fetch_values`` updates them.
+the latest values. The coordinator's memory has older values, until ``GradientPusher.fetch_from_servers`` updates them.
 """
 
 from __future__ import annotations
@@ -19,83 +19,92 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.exchange.parameter_server import ServerShard, serve, take
-from paceline.core.launcher.forked_process import ForkArguments, import_as_workers
-from paceline.core.memory.channel import Closed
-from paceline.core.memory.run_state import AWAITS_ITS_WORKER, AWAITS_OTHERS, RunState
-from paceline.core.process.context import Context
-from paceline.core.process.entrypoint import SERVERS
+from paceline.core.exchange.parameter_server import ServerShard, attach_server_shard, run_parameter_server
+from paceline.core.launcher.forked_process import ForkArguments, use_worker_sys_path
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import AWAITS_PEERS, AWAITS_SERVED_WORKER, RunState
+from paceline.core.process.entrypoint import SERVERS_DIRECTORY
+from paceline.core.process.process_context import ProcessContext
 from paceline.errors import HostError, PacelineError, ServerLost
-from paceline.hosts.allreduce.mirror import expect_values, sources_of
-from paceline.hosts.allreduce.multi_host_push import by_host
-from paceline.hosts.links.proxy_endpoints import CAME, WAITS, ProxyEndpoints
-from paceline.hosts.links.worker_link_proxy import listening, next_event, reporting_end, tell_starter
-from paceline.hosts.servers.remote_server import ROLE
-from paceline.hosts.servers.server_sharding import send_parameters, send_state, whole
-from paceline.network.job_key import JobKey, job_key
-from paceline.network.link import Event, Link, LinkClosed, LinkEnded, PeerConnected, Received
+from paceline.hosts.allreduce.mirror import describe_contributors, register_state_destinations
+from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
+from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_WAITING, ProxyEndpoints
+from paceline.hosts.links.worker_link_proxy import (
+    listen_as_proxy,
+    next_event,
+    report_state_to_starter,
+    send_run_end_on_error,
+)
+from paceline.hosts.servers.remote_server import SERVER_ROLE
+from paceline.hosts.servers.server_sharding import combined_range, send_optimizer_state, send_parameters
+from paceline.network.job_key import JobKey, job_key_from_env
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol import messages
-from paceline.protocol.hosts import server_ranges
-from paceline.protocol.hosts.link_session import InvalidMessage
+from paceline.protocol.hosts import server_protocol
+from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.mirror_messages import ApplyStep
-from paceline.protocol.update_log import STEP, Entry
+from paceline.protocol.update_log import STEP, LogEntry
 
 
-def stand_for_server(forked: ForkArguments) -> None:
+def run_server_proxy(forked: ForkArguments) -> None:
     context = forked.context
-    endpoint = msgspec.msgpack.decode(forked.setup.roles["server"].told, type=ProxyEndpoints)
-    context.run_state.cores = 0  # no busy-waiting: the workers are other processes, and need the cores
-    import_as_workers(forked.setup)
-    if server_ranges.is_elsewhere(context.rank, context.job.server_hosts):
-        assert forked.payload is not None
-        run_proxy(context, endpoint, forked.payload, None if endpoint.insecure else job_key(os.environ))
+    endpoints = msgspec.msgpack.decode(forked.config.role_overrides["server"].encoded_args, type=ProxyEndpoints)
+    context.run_state.usable_cores = 0  # no busy-waiting: the workers are other processes, and need the cores
+    use_worker_sys_path(forked.config)
+    if server_protocol.is_remote_server(context.rank, context.job.server_hosts):
+        assert forked.payload_fd is not None
+        proxy_remote_server(
+            context, endpoints, forked.payload_fd, None if endpoints.insecure else job_key_from_env(os.environ)
+        )
     else:
-        serve_several_hosts(context)
+        run_colocated_server(context)
 
 
-def serve_several_hosts(context: Context) -> None:
+def run_colocated_server(context: ProcessContext) -> None:
     """Runs a parameter server on the coordinator's host, for workers on several hosts."""
-    serve(context, partial(take, sources=by_host))
+    run_parameter_server(context, partial(attach_server_shard, sources=group_sources_by_host))
 
 
-def run_proxy(context: Context, endpoint: ProxyEndpoints, report: int, key: JobKey | None) -> None:
-    """Runs the proxy of remote server ``context.rank`` until the run is over. ``report``: a file descriptor, to tell
+def proxy_remote_server(context: ProcessContext, endpoints: ProxyEndpoints, report_fd: int, key: JobKey | None) -> None:
+    """Runs the proxy of remote server ``context.rank`` until the run is over. ``report_fd``: a file descriptor, to tell
     the process that starts servers whether the server has connected. Raises ServerLost, HostError, Aborted."""
     rank = context.rank
     address = _address_file(context.directory, rank)
     if address.exists():
-        raise _lost(rank, "the server's proxy process on this machine has ended")
-    proxy = _Proxy(context)
-    context.run_state.waits_for = proxy.waits_for
-    types = server_ranges.ToCoordinator
-    with listening(context, endpoint, endpoint.server_ports[rank], key, types, proxy.sink, proxy.place):
-        tell_starter(report, f"s{rank}", WAITS)
-        link, here = proxy.await_server(endpoint.starter)
-        tell_starter(report, f"s{rank}", CAME)
+        raise _server_lost_error(rank, "the server's proxy process on this machine has ended")
+    proxy = _ServerProxy(context)
+    context.run_state.get_wait_reason = proxy.wait_state
+    message_types = server_protocol.ServerToCoordinator
+    with listen_as_proxy(
+        context, endpoints, endpoints.server_ports[rank], key, message_types, proxy.on_event, proxy.get_buffer
+    ):
+        report_state_to_starter(report_fd, f"s{rank}", STATE_WAITING)
+        link, server_address = proxy.wait_for_server(endpoints.starter_pid)
+        report_state_to_starter(report_fd, f"s{rank}", STATE_CONNECTED)
         address.parent.mkdir(exist_ok=True)
         unfinished = address.with_suffix(".new")  # renamed when complete, so that readers never see a part of the text
-        unfinished.write_text(f"{here.host} {here.port}")
+        unfinished.write_text(f"{server_address.host} {server_address.port}")
         unfinished.rename(address)
-        with reporting_end(context, link):
-            serve(context, proxy.take_exchange)
+        with send_run_end_on_error(context, link):
+            run_parameter_server(context, proxy.attach_optimizer)
 
 
-def addresses(directory: Path, servers: Sequence[int]) -> dict[int, tuple[str, int]] | None:
+def read_server_addresses(directory: Path, servers: Sequence[int]) -> dict[int, tuple[str, int]] | None:
     """Returns server number -> (host, port) for these remote servers; None if some have not connected yet."""
-    found = {}
+    by_server = {}
     for server in servers:
         with suppress(FileNotFoundError):
             host, port = _address_file(directory, server).read_text().split()
-            found[server] = host, int(port)
-    return found if len(found) == len(servers) else None
+            by_server[server] = host, int(port)
+    return by_server if len(by_server) == len(servers) else None
 
 
 def _address_file(directory: Path, server: int) -> Path:
-    return directory / SERVERS / str(server)
+    return directory / SERVERS_DIRECTORY / str(server)
 
 
-def _lost(server: int, reason: str) -> ServerLost:
+def _server_lost_error(server: int, reason: str) -> ServerLost:
     return ServerLost(
         f"server {server} is lost: {reason}",
         why="the server's process has ended, its machine is down, or the network is interrupted; its part of the "
@@ -103,175 +112,223 @@ def _lost(server: int, reason: str) -> ServerLost:
     )
 
 
-class _Proxy:
-    def __init__(self, context: Context) -> None:
+class _ServerProxy:
+    def __init__(self, context: ProcessContext) -> None:
         self._context, self._rank, self._run_state = context, context.rank, context.run_state
         self.inbox = TensorInbox(0)  # receives tensors only in memory that was registered for them
         self._link: Link | None = None
         self._has_address = False
-        self._served: dict[int, _ServedRemotely] = {}
+        self._remote_shards: dict[int, _RemoteServerShard] = {}
         self._failure: PacelineError | None = None
 
-    def waits_for(self) -> int:
+    def wait_state(self) -> int:
         """Returns this proxy's state for deadlock detection. Waiting for a busy remote server is not a deadlock."""
-        return AWAITS_ITS_WORKER if any(one.is_busy for one in self._served.values()) else AWAITS_OTHERS
+        return AWAITS_SERVED_WORKER if any(shard.is_busy for shard in self._remote_shards.values()) else AWAITS_PEERS
 
-    def await_server(self, starter: int) -> tuple[Link, server_ranges.ServerAddress]:
-        """Waits until the server has connected. ``starter``: the ID of the process that starts the server."""
-        with self._run_state.waiting(AWAITS_ITS_WORKER):
+    def wait_for_server(self, starter_pid: int) -> tuple[Link, server_protocol.ServerAddress]:
+        """Waits until the server has connected. ``starter_pid``: the ID of the process that starts the server."""
+        with self._run_state.report_waiting(AWAITS_SERVED_WORKER):
             while True:
                 match next_event(self.inbox, self._run_state):
-                    case Received(link=link, message=server_ranges.ServerAddress() as here):
-                        return link, here
-                    case None if not os.path.exists(f"/proc/{starter}"):
+                    case PeerMessage(link=link, message=server_protocol.ServerAddress() as server_address):
+                        return link, server_address
+                    case None if not os.path.exists(f"/proc/{starter_pid}"):
                         raise HostError(f"server {self._rank} did not connect, and what was to start it has ended")
-                self.check()
+                self.raise_if_failed()
 
-    def take_exchange(self, message: messages.Memory, descriptors: tuple[int, ...]) -> ServerShard:
-        served = take(message, descriptors)
-        if served.spec.hosts == 1:
-            return served  # this optimizer belongs to a ``run.store``, which remote servers do not update
+    def attach_optimizer(self, message: messages.MemoryGranted, descriptors: tuple[int, ...]) -> ServerShard:
+        local_shard = attach_server_shard(message, descriptors)
+        if local_shard.spec.num_server_hosts == 1:
+            return local_shard  # this optimizer belongs to a ``run.store``, which remote servers do not update
         assert self._link is not None
-        index = len(self._served)  # workers use the same index for this optimizer
-        made = _ServedRemotely(served, index, message.spec, self._link, self._context, self.check)
-        expect_values(self.inbox, index, served.memory, served.spec.table)
-        self._served[index] = made
-        return made
+        index = len(self._remote_shards)  # workers use the same index for this optimizer
+        remote_shard = _RemoteServerShard(
+            local_shard, index, message.spec, self._link, self._context, self.raise_if_failed
+        )
+        register_state_destinations(self.inbox, index, local_shard.memory, local_shard.spec.param_layout)
+        self._remote_shards[index] = remote_shard
+        return remote_shard
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         if self._failure is not None:
             raise self._failure
 
-    def sink(self, event: Event) -> None:
+    def on_event(self, event: LinkEvent) -> None:
         """Handles the server's messages in the link's thread, so that a finished step wakes waiting workers at once."""
         match event:
             case PeerConnected(link=link):
-                if (link.peer.rank, link.peer.role) != (self._rank, ROLE) or self._link is not None:
-                    raise InvalidMessage(f"this port is for one connection, of server {self._rank}")
+                if (link.peer.rank, link.peer.role) != (self._rank, SERVER_ROLE) or self._link is not None:
+                    raise InvalidMessageError(f"this port is for one connection, of server {self._rank}")
                 self._link = link
-            case Received(link=link) if link is not self._link:
-                raise InvalidMessage(f"this port is for server {self._rank}, not for {link.peer}")
-            case Received(message=server_ranges.Stepped() | server_ranges.Applied() | server_ranges.Fetched() as done):
-                if done.dist_optimizer not in self._served:
-                    raise InvalidMessage(f"the server reported exchange {done.dist_optimizer}, which it does not have")
-                self._served[done.dist_optimizer].done(done)
-            case Received(message=server_ranges.Failing(failure=said)):
-                self._failure = said.as_error()
-            case Received(message=server_ranges.ServerTerminated()):
-                with suppress(Closed):
+            case PeerMessage(link=link) if link is not self._link:
+                raise InvalidMessageError(f"this port is for server {self._rank}, not for {link.peer}")
+            case PeerMessage(
+                message=server_protocol.SyncStepApplied()
+                | server_protocol.AsyncStepApplied()
+                | server_protocol.ValuesFetched() as completion
+            ):
+                if completion.dist_optimizer not in self._remote_shards:
+                    raise InvalidMessageError(
+                        f"the server reported exchange {completion.dist_optimizer}, which it does not have"
+                    )
+                self._remote_shards[completion.dist_optimizer].on_completed(completion)
+            case PeerMessage(message=server_protocol.ServerFailed(failure=failure)):
+                self._failure = failure.as_error()
+            case PeerMessage(message=server_protocol.ServerTerminated()):
+                with suppress(ChannelClosedError):
                     self._context.channel.send(messages.Interrupt(1))
             case LinkClosed(link=link, reason=reason) if link is self._link:
-                self._failure = self._failure or _lost(self._rank, reason)
-            case Received(message=server_ranges.ServerAddress()):
+                self._failure = self._failure or _server_lost_error(self._rank, reason)
+            case PeerMessage(message=server_protocol.ServerAddress()):
                 if self._has_address:
-                    raise InvalidMessage("the server has already sent its address")
+                    raise InvalidMessageError("the server has already sent its address")
                 self._has_address = True
                 self.inbox.events.put(event)
 
-    def place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
+    def get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
         return self.inbox.get_buffer(link, message, size_bytes) if link is self._link else None
 
 
-class _ServedRemotely(ServerShard):
+class _RemoteServerShard(ServerShard):
     """Makes the server at the other end of ``link`` update its part of one optimizer's parameters."""
 
     def __init__(
-        self, beside: ServerShard, index: int, spec: bytes, link: Link, context: Context, check: Callable[[], None]
+        self,
+        local_shard: ServerShard,
+        index: int,
+        spec: bytes,
+        link: Link,
+        context: ProcessContext,
+        raise_if_failed: Callable[[], None],
     ) -> None:
-        super().__init__(beside.spec, beside.memory, beside.published_as, beside.stepper, beside.applier)
+        super().__init__(
+            local_shard.spec,
+            local_shard.memory,
+            local_shard.publish_seq,
+            local_shard.shard_updater,
+            local_shard.log_applier,
+        )
         rank = context.rank
-        self._index, self._link, self._run_state, self._rank, self._check = index, link, context.run_state, rank, check
-        self._range = whole(self.spec, [rank])
-        self._parts = server_ranges.parts_of(rank, self.spec.servers, self.spec.parts)
-        self._asked_step = 0  # the last synchronous step requested from the server
-        self._asked = [0] * self.spec.parts  # by part of the parameters: the last asynchronous step requested
-        self._loads = -1
-        self._wanted = 0
-        with self._kept():
-            link.send(server_ranges.Attach(index, spec, context.job.codec))
+        self._optimizer_index, self._link, self._run_state, self._rank, self._raise_if_failed = (
+            index,
+            link,
+            context.run_state,
+            rank,
+            raise_if_failed,
+        )
+        self._param_range = combined_range(self.spec, [rank])
+        self._shard_indices = server_protocol.server_shard_indices(
+            rank, self.spec.max_servers, self.spec.num_async_shards
+        )
+        self._requested_sync_step = 0  # the last synchronous step requested from the server
+        # By part of the parameters: the last asynchronous step requested.
+        self._requested_async_steps = [0] * self.spec.num_async_shards
+        self._num_loads_sent = -1
+        self._last_fetch_id = 0
+        with self._raise_on_disconnect():
+            link.send(server_protocol.AttachOptimizer(index, spec, context.job.codec))
 
     @property
     def is_busy(self) -> bool:
         """True while the server has not completed a request."""
         memory = self.memory
         return (
-            memory.stepped[self.spec.workers + self._rank] < self._asked_step
-            or memory.fetched[1 + self._rank] < self._wanted
-            or any(memory.applied[part] < number for part, number in enumerate(self._asked))
+            memory.last_applied_step[self.spec.max_workers + self._rank] < self._requested_sync_step
+            or memory.remote_fetch_ids[1 + self._rank] < self._last_fetch_id
+            or any(memory.last_applied_entry[part] < step for part, step in enumerate(self._requested_async_steps))
         )
 
     # --- called by the parameter server's main loop ---
 
     def last_step(self, member: int) -> int:
-        return max(self.memory.stepped[member], self._asked_step)
+        return max(self.memory.last_applied_step[member], self._requested_sync_step)
 
-    def applied(self, part: int) -> int:
-        return max(self.memory.applied[part], self._asked[part])
+    def last_applied_entry(self, shard_index: int) -> int:
+        return max(self.memory.last_applied_entry[shard_index], self._requested_async_steps[shard_index])
 
-    def owes_first(self) -> bool:
+    def has_pending_transfer(self) -> bool:
         """True if the server must get a loaded checkpoint, or send its values, before the next step."""
-        self._check()
-        if self._run_state.published < self.published_as:
+        self._raise_if_failed()
+        if self._run_state.num_published_collectives < self.publish_seq:
             return False
-        return self.memory.loads[0] > self._loads or self.memory.fetched[0] > self._wanted
+        return (
+            self.memory.num_checkpoint_loads[0] > self._num_loads_sent
+            or self.memory.remote_fetch_ids[0] > self._last_fetch_id
+        )
 
-    def pay(self) -> None:
-        with self._kept():
-            if self.memory.loads[0] > self._loads:
-                self._loads = self.memory.loads[0]
-                send_parameters(self._link, self._index, self.memory, self.spec.table, self._range)
-                send_state(self._link, self._index, self.memory, self._range)
+    def sync_remote_server(self) -> None:
+        with self._raise_on_disconnect():
+            if self.memory.num_checkpoint_loads[0] > self._num_loads_sent:
+                self._num_loads_sent = self.memory.num_checkpoint_loads[0]
+                send_parameters(
+                    self._link, self._optimizer_index, self.memory, self.spec.param_layout, self._param_range
+                )
+                send_optimizer_state(self._link, self._optimizer_index, self.memory, self._param_range)
                 # Waits until the server has received the parameters, since a later fetch overwrites ``self.memory``.
                 self._link.flush()
-                self._link.send(server_ranges.SetValues(self._index, self._loads))
-            if self.memory.fetched[0] > self._wanted:
-                self._wanted = self.memory.fetched[0]
-                self._link.send(server_ranges.Fetch(self._index, self._wanted))
+                self._link.send(server_protocol.ParametersLoaded(self._optimizer_index, self._num_loads_sent))
+            if self.memory.remote_fetch_ids[0] > self._last_fetch_id:
+                self._last_fetch_id = self.memory.remote_fetch_ids[0]
+                self._link.send(server_protocol.FetchValues(self._optimizer_index, self._last_fetch_id))
 
-    def serve_round(self, run_state: RunState, number: int, contributors: tuple[int, ...], rank: int) -> None:
-        slots = self.memory.slots
-        sources, settings = sources_of(slots, number, contributors), slots[contributors[0]].settings
-        self._asked_step = number
-        self._ask(server_ranges.SyncStep, ApplyStep(number, self.memory.loads[0], sources, settings))
+    def apply_sync_step(self, run_state: RunState, step: int, contributors: tuple[int, ...], rank: int) -> None:
+        slots = self.memory.worker_slots
+        sources, settings = describe_contributors(slots, step, contributors), slots[contributors[0]].hyperparameters
+        self._requested_sync_step = step
+        self._send_command(
+            server_protocol.ApplySyncStep, ApplyStep(step, self.memory.num_checkpoint_loads[0], sources, settings)
+        )
 
-    def apply(self, run_state: RunState, part: int, entry: Entry, rank: int) -> None:
-        slots, pushed = self.memory.slots, self.memory.pushed
+    def apply_log_entry(self, run_state: RunState, shard_index: int, entry: LogEntry, rank: int) -> None:
+        slots, pushed = self.memory.worker_slots, self.memory.last_pushed_step
         steps = entry.members if entry.kind == STEP else ()
-        members = [(w, pushed[w], slots[w].weight(pushed[w]), bytes(slots[w].mask)) for w in steps]
-        settings = slots[steps[0]].settings if steps else b""
-        workers = list(dict.fromkeys((entry.by, *entry.members)))
-        self._asked[part] = entry.number
-        self._ask(server_ranges.Apply, part, entry.number, entry.staleness, members, workers, settings)
+        members = [(w, pushed[w], slots[w].averaging_weight(pushed[w]), bytes(slots[w].gradient_mask)) for w in steps]
+        settings = slots[steps[0]].hyperparameters if steps else b""
+        workers = list(dict.fromkeys((entry.author_rank, *entry.members)))
+        self._requested_async_steps[shard_index] = entry.seq
+        self._send_command(
+            server_protocol.ApplyAsyncStep, shard_index, entry.seq, entry.staleness, members, workers, settings
+        )
 
-    def _ask(self, what: Any, *values: Any) -> None:
-        if self.owes_first():
-            self.pay()
-        with self._kept():
-            self._link.send(what(self._index, *values))
+    def _send_command(self, message_type: Any, *fields: Any) -> None:
+        if self.has_pending_transfer():
+            self.sync_remote_server()
+        with self._raise_on_disconnect():
+            self._link.send(message_type(self._optimizer_index, *fields))
 
     @contextmanager
-    def _kept(self) -> Iterator[None]:
+    def _raise_on_disconnect(self) -> Iterator[None]:
         """Context manager: if sending fails, raises the server's error, or ServerLost."""
         try:
             yield
-        except LinkEnded as ended:
-            self._check()
-            raise _lost(self._rank, str(ended)) from None
+        except LinkEndedError as ended:
+            self._raise_if_failed()
+            raise _server_lost_error(self._rank, str(ended)) from None
 
     # --- called by the link's thread ---
 
-    def done(self, what: server_ranges.Stepped | server_ranges.Applied | server_ranges.Fetched) -> None:
-        """Publishes in shared memory what the server has finished. Raises InvalidMessage if that was not requested."""
-        memory, member = self.memory, self.spec.workers + self._rank
-        match what:
-            case server_ranges.Stepped(number=number) if memory.stepped[member] < number <= self._asked_step:
-                memory.stepped[member] = number
-            case server_ranges.Applied(part=part, number=number) if (
-                self.spec.parts and part in self._parts and memory.applied[part] < number <= self._asked[part]
+    def on_completed(
+        self,
+        message: server_protocol.SyncStepApplied | server_protocol.AsyncStepApplied | server_protocol.ValuesFetched,
+    ) -> None:
+        """Publishes in shared memory what the server has finished. Raises InvalidMessageError if that was not
+        requested."""
+        memory, member = self.memory, self.spec.max_workers + self._rank
+        match message:
+            case server_protocol.SyncStepApplied(step=step) if (
+                memory.last_applied_step[member] < step <= self._requested_sync_step
             ):
-                memory.applied[part] = number
-            case server_ranges.Fetched(number=number) if memory.fetched[1 + self._rank] < number <= self._wanted:
-                memory.tell_word(memory.fetched, 1 + self._rank, number)
+                memory.last_applied_step[member] = step
+            case server_protocol.AsyncStepApplied(shard=part, entry_index=step) if (
+                self.spec.num_async_shards
+                and part in self._shard_indices
+                and memory.last_applied_entry[part] < step <= self._requested_async_steps[part]
+            ):
+                memory.last_applied_entry[part] = step
+            case server_protocol.ValuesFetched(fetch_id=step) if (
+                memory.remote_fetch_ids[1 + self._rank] < step <= self._last_fetch_id
+            ):
+                memory.write_word_and_wake(memory.remote_fetch_ids, 1 + self._rank, step)
             case _:
-                raise InvalidMessage(f"the server sent {what} without being asked")
+                raise InvalidMessageError(f"the server sent {message} without being asked")
         self._run_state.notify(member)

@@ -17,24 +17,24 @@ import torch
 
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.memory.worker_slot import Slot
-from paceline.core.params.average import Vectors
+from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.core.params.average import FlatVectors
 from paceline.errors import HostError
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
-from paceline.hosts.allreduce.gradient_buckets import Bucket, buckets
-from paceline.hosts.allreduce.sparse_allgather import rows_of
+from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
+from paceline.hosts.allreduce.sparse_allgather import read_sparse_gradient
 from paceline.hosts.codecs.codec import Codec
-from paceline.hosts.servers.remote_server import ROLE
-from paceline.hosts.servers.server_sharding import parts, whole
+from paceline.hosts.servers.remote_server import SERVER_ROLE
+from paceline.hosts.servers.server_sharding import combined_range, server_shards
 from paceline.network.connect import connect
-from paceline.network.link import Event, Link, LinkClosed, LinkEnded, Received
-from paceline.network.tensor_inbox import TensorInbox, send, send_range
-from paceline.protocol.hosts import remote_messages, server_ranges
-from paceline.protocol.hosts.link_session import InvalidMessage
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
+from paceline.network.tensor_inbox import TensorInbox, send_range, send_tensor
+from paceline.protocol.hosts import remote_messages, server_protocol
+from paceline.protocol.hosts.link_session import InvalidMessageError
 
-_CONNECT_S = 30.0
-_MAX_AHEAD = 2**10  # the most steps that a server can be ahead of this worker
-_MAX_KEPT = 2**16  # size limit of the dicts and lists that servers' messages fill; exceeding it is an error
+_CONNECT_TIMEOUT_S = 30.0
+_MAX_SERVER_LEAD_STEPS = 2**10  # the most steps that a server can be ahead of this worker
+_MAX_TRACKED_ENTRIES = 2**16  # size limit of the dicts and lists that servers' messages fill; exceeding it is an error
 
 
 class ServerLinks:
@@ -42,171 +42,203 @@ class ServerLinks:
     Raises HostError."""
 
     def __init__(self, coordinator: Link, addresses: Mapping[int, tuple[str, int]]) -> None:
-        self._changed = threading.Condition()
+        self._state_changed = threading.Condition()
         self.inboxes: dict[int, TensorInbox] = {server: TensorInbox() for server in addresses}
         # (server, optimizer, part) -> callback that decompresses a parameter delta and adds it to the parameters
-        self.add: dict[tuple[int, int, int], Callable[[], None]] = {}
-        self._came: dict[tuple[int, int, int], int] = {}  # (server, optimizer, part) -> step of the newest parameters
-        self._tables: list[tuple[int, server_ranges.Newest]] = []  # (server, its message about changed rows)
-        self._lost: str | None = None
-        self._wants = 0
-        end = dataclasses.replace(
-            coordinator.settings, messages=server_ranges.ToWorker, sink=self._sink, place=self._place
+        self.delta_callbacks: dict[tuple[int, int, int], Callable[[], None]] = {}
+        # (server, optimizer, part) -> step of the latest parameters.
+        self._received_versions: dict[tuple[int, int, int], int] = {}
+        # (server, its message about changed rows).
+        self._sparse_updates: list[tuple[int, server_protocol.ParametersUpdated]] = []
+        self._lost_reason: str | None = None
+        self._last_request_id = 0
+        settings = dataclasses.replace(
+            coordinator.settings,
+            message_types=server_protocol.ServerToWorker,
+            on_event=self._on_event,
+            get_buffer=self._get_buffer,
         )
-        self.by_server: dict[int, Link] = {}
+        self.links_by_server: dict[int, Link] = {}
         for server, address in addresses.items():
-            link = self.by_server[server] = connect(end, address, _CONNECT_S)
-            if (link.peer.role, link.peer.rank) != (ROLE, server):
+            link = self.links_by_server[server] = connect(settings, address, _CONNECT_TIMEOUT_S)
+            if (link.peer.role, link.peer.rank) != (SERVER_ROLE, server):
                 raise HostError(f"{link.peer} answered at the address of server {server}, {address[0]}:{address[1]}")
 
     def close_links(self) -> None:
-        for link in self.by_server.values():
+        for link in self.links_by_server.values():
             link.close(1.0)
 
     def flush(self) -> None:
-        for link in self.by_server.values():
+        for link in self.links_by_server.values():
             link.flush()
 
-    def want(self, index: int, loads: int, *, again: bool) -> int:
-        """Requests all parameters of optimizer ``index`` from all servers, and returns the request's number.
+    def request_parameters(self, optimizer_index: int, num_loads: int, *, needs_exact_values: bool) -> int:
+        """Requests all parameters of optimizer ``optimizer_index`` from all servers, and returns the request's number.
 
-        ``loads``: servers answer once the run has loaded this many checkpoints. ``again``: the worker needs exact
-        values in place of compressed ones. Raises LinkEnded.
+        ``num_loads``: servers answer once the run has loaded this many checkpoints. ``needs_exact_values``: the worker
+        needs exact values in place of compressed ones. Raises LinkEndedError.
         """
-        self._wants += 1
-        for link in self.by_server.values():
-            link.send(server_ranges.GetValues(index, self._wants, loads, again))
-        return self._wants
+        self._last_request_id += 1
+        for link in self.links_by_server.values():
+            link.send(
+                server_protocol.PullParameters(optimizer_index, self._last_request_id, num_loads, needs_exact_values)
+            )
+        return self._last_request_id
 
-    def await_newest(
-        self, index: int, of: Mapping[int, Sequence[int]], number: int
-    ) -> Sequence[tuple[int, server_ranges.Newest]]:
-        """Waits until servers have sent the parameters of step ``number`` or a later one. ``of``: server -> awaited
-        parts of the parameters. Returns the servers' messages about changed rows of sparse parameters.
-        Raises LinkEnded, and HostError if a server is impossibly far ahead."""
-        awaited = [(server, index, part) for server, some in of.items() for part in some]
-        with self._changed:
-            while any(self._came.get(key, -1) < number for key in awaited):
-                if self._lost is not None:
-                    raise LinkEnded(self._lost)
-                self._changed.wait()
-            if any(self._came[key] > number + _MAX_AHEAD for key in awaited):
-                there = [self._came[key] for key in awaited]
-                raise HostError(f"servers report rounds {there}, but this worker is in round {number}")
-            mine = [come for come in self._tables if come[1].dist_optimizer == index]
-            self._tables = [come for come in self._tables if come[1].dist_optimizer != index]
-        return mine
+    def wait_for_parameters(
+        self, optimizer_index: int, shards_by_server: Mapping[int, Sequence[int]], version: int
+    ) -> Sequence[tuple[int, server_protocol.ParametersUpdated]]:
+        """Waits until servers have sent the parameters of step ``version`` or a later one. ``shards_by_server``: server
+        -> awaited parts of the parameters. Returns the servers' messages about changed rows of sparse parameters.
+        Raises LinkEndedError, and HostError if a server is impossibly far ahead."""
+        awaited = [(server, optimizer_index, shard) for server, shards in shards_by_server.items() for shard in shards]
+        with self._state_changed:
+            while any(self._received_versions.get(key, -1) < version for key in awaited):
+                if self._lost_reason is not None:
+                    raise LinkEndedError(self._lost_reason)
+                self._state_changed.wait()
+            if any(self._received_versions[key] > version + _MAX_SERVER_LEAD_STEPS for key in awaited):
+                versions = [self._received_versions[key] for key in awaited]
+                raise HostError(f"servers report rounds {versions}, but this worker is in round {version}")
+            updates = [update for update in self._sparse_updates if update[1].dist_optimizer == optimizer_index]
+            self._sparse_updates = [
+                update for update in self._sparse_updates if update[1].dist_optimizer != optimizer_index
+            ]
+        return updates
 
     # --- called by the links' threads ---
 
-    def _sink(self, event: Event) -> None:
+    def _on_event(self, event: LinkEvent) -> None:
         match event:
-            case Received(link=link, message=server_ranges.Newest() as come):
-                if come.coded:
-                    add = self.add.get((link.peer.rank, come.dist_optimizer, come.part))
-                    if add is None:
-                        raise InvalidMessage(f"{link.peer} sent compressed parameters, but this run has no codec")
-                    add()
-                with self._changed:
-                    self._came[link.peer.rank, come.dist_optimizer, come.part] = come.number
-                    if max(len(self._came), len(self._tables), len(come.tables)) > _MAX_KEPT:
-                        raise InvalidMessage(f"{link.peer} sent more parts than there are")
-                    if come.tables:
-                        self._tables.append((link.peer.rank, come))
-                    self._changed.notify_all()
+            case PeerMessage(link=link, message=server_protocol.ParametersUpdated() as update):
+                if update.is_compressed:
+                    apply_delta = self.delta_callbacks.get((link.peer.rank, update.dist_optimizer, update.shard))
+                    if apply_delta is None:
+                        raise InvalidMessageError(f"{link.peer} sent compressed parameters, but this run has no codec")
+                    apply_delta()
+                with self._state_changed:
+                    self._received_versions[link.peer.rank, update.dist_optimizer, update.shard] = update.version
+                    if (
+                        max(len(self._received_versions), len(self._sparse_updates), len(update.sparse_params))
+                        > _MAX_TRACKED_ENTRIES
+                    ):
+                        raise InvalidMessageError(f"{link.peer} sent more parts than there are")
+                    if update.sparse_params:
+                        self._sparse_updates.append((link.peer.rank, update))
+                    self._state_changed.notify_all()
             case LinkClosed(link=link, reason=reason):
-                with self._changed:
-                    self._lost = f"server {link.peer.rank}: {reason}"
-                    self._changed.notify_all()
+                with self._state_changed:
+                    self._lost_reason = f"server {link.peer.rank}: {reason}"
+                    self._state_changed.notify_all()
 
-    def _place(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
+    def _get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
         inbox = self.inboxes.get(link.peer.rank)
         return None if inbox is None else inbox.get_buffer(link, message, size_bytes)
 
 
 class ShardedPushPull:
-    """Sends a worker's gradients of optimizer ``index`` to the parameter servers that use them, and receives the new
-    parameters."""
+    """Sends a worker's gradients of optimizer ``optimizer_index`` to the parameter servers that use them, and receives
+    the new parameters."""
 
-    def __init__(self, index: int, spec: OptimizerSpec, links: ServerLinks) -> None:
-        self._index, self._spec, self._links = index, spec, links
-        self.beside = whole(spec, [server for server in range(spec.servers) if server not in links.by_server])
-        self._ranges = {server: whole(spec, [server]) for server in links.by_server}
-        self._parts = {server: list(parts(spec, server)) for server in links.by_server}
+    def __init__(self, optimizer_index: int, spec: OptimizerSpec, links: ServerLinks) -> None:
+        self._optimizer_index, self._spec, self._links = optimizer_index, spec, links
+        self.coordinator_range = combined_range(
+            spec, [server for server in range(spec.max_servers) if server not in links.links_by_server]
+        )
+        self._server_ranges = {server: combined_range(spec, [server]) for server in links.links_by_server}
+        self._shards_by_server = {server: list(server_shards(spec, server)) for server in links.links_by_server}
         # server -> a gradient compressor for each of its parameter ranges
-        self._coded: dict[int, list[WorkerCompressor]] = {server: [] for server in links.by_server}
+        self._compressors: dict[int, list[WorkerCompressor]] = {server: [] for server in links.links_by_server}
 
-    def expect(self, memory: OptimizerMemory, codec: Codec | None) -> None:
+    def register_destinations(self, memory: OptimizerMemory, codec: Codec | None) -> None:
         """Prepares to receive the servers' new parameters in ``memory``."""
-        table = self._spec.table
-        for server in self._ranges:
-            inbox, flush = self._links.inboxes[server], self._links.by_server[server].flush
-            for vector in table.dense_sizes:
-                inbox.expect(f"parameters/{self._index}/{vector}", memory.params[vector])
+        layout = self._spec.param_layout
+        for server in self._server_ranges:
+            inbox, flush = self._links.inboxes[server], self._links.links_by_server[server].flush
+            for vector in layout.dense_vector_sizes:
+                inbox.register_destination(f"parameters/{self._optimizer_index}/{vector}", memory.params[vector])
             if codec is not None:
-                for part, one in parts(self._spec, server).items():
-                    end = WorkerCompressor(codec, one.cut(buckets(table)), f"{self._index}/{part}", inbox, flush)
-                    self._links.add[server, self._index, part] = partial(end.add_differences, memory.params)
-                    self._coded[server].append(end)
+                for shard, param_range in server_shards(self._spec, server).items():
+                    compressor = WorkerCompressor(
+                        codec,
+                        param_range.intersect_buckets(make_buckets(layout)),
+                        f"{self._optimizer_index}/{shard}",
+                        inbox,
+                        flush,
+                    )
+                    self._links.delta_callbacks[server, self._optimizer_index, shard] = partial(
+                        compressor.apply_parameter_deltas, memory.params
+                    )
+                    self._compressors[server].append(compressor)
 
-    def put(self, some: Sequence[Bucket], gradient: Vectors) -> None:
-        """Sends the dense gradients in these buckets to the servers that use them. Raises LinkEnded."""
-        for server, one in self._ranges.items():
-            link, coded = self._links.by_server[server], self._coded[server]
-            for end in coded:
-                for what, data in end.gradients(some, gradient):
-                    send(link, what, data)
-            for bucket in one.cut(some):
-                if not any(bucket.vector in end.vectors for end in coded):
-                    name = f"gradient/{self._index}/{bucket.vector}"
+    def push_dense(self, selected_buckets: Sequence[Bucket], gradient: FlatVectors) -> None:
+        """Sends the dense gradients in these buckets to the servers that use them. Raises LinkEndedError."""
+        for server, param_range in self._server_ranges.items():
+            link, compressors = self._links.links_by_server[server], self._compressors[server]
+            for compressor in compressors:
+                for payload_name, data in compressor.encode_gradients(selected_buckets, gradient):
+                    send_tensor(link, payload_name, data)
+            for bucket in param_range.intersect_buckets(selected_buckets):
+                if not any(bucket.vector in compressor.compressed_vectors for compressor in compressors):
+                    name = f"gradient/{self._optimizer_index}/{bucket.vector}"
                     send_range(link, name, gradient[bucket.vector], bucket.start, bucket.stop)
 
-    def put_rows(self, coordinator: Link, slot: Slot) -> dict[int, int]:
+    def push_sparse(self, coordinator: Link, slot: WorkerSlot) -> dict[int, int]:
         """Sends each row of the sparse gradients to the server or coordinator that uses the row. Returns how many rows
-        of each parameter the coordinator got, negative if a row occurs twice. Raises LinkEnded."""
+        of each parameter the coordinator got, negative if a row occurs twice. Raises LinkEndedError."""
         counts: dict[int, int] = {}
-        ranges = [(coordinator, self.beside)]
-        ranges += [(self._links.by_server[server], one) for server, one in self._ranges.items()]
-        for param in slot.rows:  # also sends tables without a gradient; their row count is 0
-            brought = rows_of(slot, param, self._spec.table.entries[param])
-            for link, one in ranges:
-                some = brought.select(one.rows_in(param, brought.indices))
-                count = len(some.indices) if some.unique else -len(some.indices)
+        ranges = [(coordinator, self.coordinator_range)]
+        ranges += [
+            (self._links.links_by_server[server], param_range) for server, param_range in self._server_ranges.items()
+        ]
+        for param in slot.sparse_indices:  # also sends tables without a gradient; their row count is 0
+            gradient = read_sparse_gradient(slot, param, self._spec.param_layout.entries[param])
+            for link, param_range in ranges:
+                selected_rows = gradient.select_rows(param_range.owned_row_positions(param, gradient.indices))
+                count = len(selected_rows.indices) if selected_rows.is_coalesced else -len(selected_rows.indices)
                 if link is coordinator:
                     counts[param] = count
                 else:
-                    send(link, f"count/{self._index}/{param}", torch.tensor([count]))
-                send(link, f"numbers/{self._index}/{param}", some.numbers)
-                send(link, f"values/{self._index}/{param}", some.values)
+                    send_tensor(link, f"count/{self._optimizer_index}/{param}", torch.tensor([count]))
+                send_tensor(link, f"numbers/{self._optimizer_index}/{param}", selected_rows.encoded_indices)
+                send_tensor(link, f"values/{self._optimizer_index}/{param}", selected_rows.values)
         return counts
 
     def flush(self) -> None:
         self._links.flush()
 
-    def end_coded_step(self, *, counted: bool) -> None:
-        for coded in self._coded.values():
-            for end in coded:
-                end.end_coded_step(counted=counted)
+    def end_step(self, *, applied: bool) -> None:
+        for compressors in self._compressors.values():
+            for compressor in compressors:
+                compressor.end_step(applied=applied)
 
-    def take_newest(self, told: remote_messages.Await, shared: Callable[[int], torch.Tensor]) -> None:
-        """Waits for the newest parameters. Writes changed rows of a sparse parameter to the tensor ``shared(param)``.
-        Raises LinkEnded, HostError, ConfigError."""
-        come: list[tuple[int, server_ranges.Newest]] = []
-        if told.comes:
-            come += self._links.await_newest(self._index, self._parts, told.number)
-        if told.again or not told.comes:
-            number = self._links.want(self._index, told.loads, again=told.again)
-            come += self._links.await_newest(
-                self._index, {server: [server_ranges.WHOLE] for server in self._ranges}, number
+    def pull_parameters(
+        self, command: remote_messages.WaitForServers, get_shared_param: Callable[[int], torch.Tensor]
+    ) -> None:
+        """Waits for the latest parameters. Writes changed rows of a sparse parameter to the tensor
+        ``get_shared_param(param)``. Raises LinkEndedError, HostError, ConfigError."""
+        updates: list[tuple[int, server_protocol.ParametersUpdated]] = []
+        if command.is_sent_unrequested:
+            updates += self._links.wait_for_parameters(self._optimizer_index, self._shards_by_server, command.version)
+        if command.needs_exact_values or not command.is_sent_unrequested:
+            request_id = self._links.request_parameters(
+                self._optimizer_index, command.num_loads, needs_exact_values=command.needs_exact_values
             )
-        for server, newest in come:
+            updates += self._links.wait_for_parameters(
+                self._optimizer_index,
+                {server: [server_protocol.ALL_SHARDS] for server in self._server_ranges},
+                request_id,
+            )
+        for server, update in updates:
             inbox = self._links.inboxes[server]
-            for param in newest.tables:
-                numbers = inbox.take(f"numbers/{self._index}/{newest.part}/{param}", torch.int64)
-                if not len(numbers) or len(self._ranges[server].rows_in(param, numbers)) < len(numbers):
+            for param in update.sparse_params:
+                row_indices = inbox.take(f"numbers/{self._optimizer_index}/{update.shard}/{param}", torch.int64)
+                if not len(row_indices) or len(
+                    self._server_ranges[server].owned_row_positions(param, row_indices)
+                ) < len(row_indices):
                     raise HostError(f"server {server} sent rows of parameter {param} that belong to another server")
-                table = shared(param)
-                shape = (len(numbers), table.shape[1])
-                rows = inbox.take(f"rows/{self._index}/{newest.part}/{param}", table.dtype, shape)
+                weight = get_shared_param(param)
+                shape = (len(row_indices), weight.shape[1])
+                rows = inbox.take(f"rows/{self._optimizer_index}/{update.shard}/{param}", weight.dtype, shape)
                 with torch.no_grad():
-                    table[numbers] = rows
+                    weight[row_indices] = rows

@@ -12,22 +12,22 @@ import torch
 
 from paceline.config import CODECS
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
-from paceline.core.exchange.shards import Shards, counting
+from paceline.core.exchange.shards import ShardCache, effective_weights
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.core.params import optimizers, sparse_gradients
-from paceline.core.params.average import Vectors
+from paceline.core.params.average import FlatVectors
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
-from paceline.hosts.allreduce.gradient_buckets import buckets
-from paceline.hosts.allreduce.mirror import note
-from paceline.hosts.allreduce.multi_host_push import by_host
-from paceline.hosts.codecs.codec_registry import make
-from paceline.hosts.servers.server_sharding import parts, send_rows, send_span
+from paceline.hosts.allreduce.gradient_buckets import make_buckets
+from paceline.hosts.allreduce.mirror import write_step_metadata
+from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
+from paceline.hosts.codecs.codec_registry import make_codec
+from paceline.hosts.servers.server_sharding import send_rows, send_span, server_shards
 from paceline.network.link import Link
-from paceline.network.tensor_inbox import TensorInbox, send
-from paceline.protocol.hosts import server_ranges
-from paceline.protocol.update_log import STEP, Entry
+from paceline.network.tensor_inbox import TensorInbox, send_tensor
+from paceline.protocol.hosts import server_protocol
+from paceline.protocol.update_log import STEP, LogEntry
 
 
 class ServerOptimizer:
@@ -36,143 +36,172 @@ class ServerOptimizer:
     def __init__(self, index: int, spec: OptimizerSpec, server: int, codec: str) -> None:
         if codec not in CODECS:
             raise ConfigError(f"exchange {index} has unknown codec {codec!r}; it must be one of {', '.join(CODECS)}")
-        self._codec = make(codec)
+        self._codec = make_codec(codec)
         # (worker, part) -> decodes its gradients of this part.
-        self._coded: dict[tuple[int, int], CoordinatorCompressor] = {}
-        if server >= spec.servers:
-            raise ConfigError(f"exchange {index} has {spec.servers} servers, and this is server {server}")
-        if not spec.stamps:
+        self._compressors: dict[tuple[int, int], CoordinatorCompressor] = {}
+        if server >= spec.max_servers:
+            raise ConfigError(f"exchange {index} has {spec.max_servers} servers, and this is server {server}")
+        if not spec.track_row_versions:
             raise ConfigError(f"exchange {index} does not record which rows have changed")
-        self.index, self.spec, self._server = index, spec, server
-        self._class, self._groups = optimizers.find_class(spec.optimizer), len(optimizers.decode(spec.settings))
+        self.index, self.spec, self._server_index = index, spec, server
+        self._optimizer_class, self._num_param_groups = (
+            optimizers.import_optimizer_class(spec.optimizer_class_path),
+            len(optimizers.decode_hyperparameters(spec.hyperparameters)),
+        )
         try:
-            self.memory = OptimizerMemory.private(spec)
+            self.memory = OptimizerMemory.create_private(spec)
         except OSError as error:
             raise HostError(f"server {server} has no {size_bytes(spec) >> 20} MB of memory left: {error}") from None
-        self.parts = parts(spec, server)
-        self._sizes = server_ranges.ExchangeSizes(
-            spec.workers, len(spec.table.entries), spec.parts, spec.settings_bytes
+        self.param_shards = server_shards(spec, server)
+        self._sizes = server_protocol.OptimizerSizes(
+            spec.max_workers, len(spec.param_layout.entries), spec.num_async_shards, spec.max_hyperparameter_bytes
         )
-        self._done = dict.fromkeys(self.parts, 0)  # part of the parameters -> the last step applied to it
-        self.loads = -1  # how many checkpoints the run had loaded when these parameters were sent; -1: none sent yet
-        self._sent: dict[tuple[int, int], int] = {}  # (worker, part) -> the last step whose parameters were sent
-        self._reset_stepper()
+        # Part of the parameters -> the last step applied to it.
+        self._last_applied_steps = dict.fromkeys(self.param_shards, 0)
+        # How many checkpoints the run had loaded when these parameters were sent; -1: none sent yet.
+        self.num_loads = -1
+        # (worker, part) -> the last step whose parameters were sent.
+        self._last_sent_steps: dict[tuple[int, int], int] = {}
+        self._reset_updaters()
 
-    def _reset_stepper(self) -> None:
-        shards = Shards(self.spec, self.memory, self._class, {})
-        self._stepper = ShardUpdater(shards, self.memory, saves=False, sources=by_host)
-        self._applier = LogApplier(self.spec, shards, self.memory)
+    def _reset_updaters(self) -> None:
+        shards = ShardCache(self.spec, self.memory, self._optimizer_class, {})
+        self._shard_updater = ShardUpdater(shards, self.memory, keeps_undo=False, sources=group_sources_by_host)
+        self._log_applier = LogApplier(self.spec, shards, self.memory)
 
-    def expect(self, inbox: TensorInbox, worker: int) -> None:
+    def register_destinations(self, inbox: TensorInbox, worker: int) -> None:
         """Makes ``inbox`` write the gradients of this worker to the worker's buffer."""
-        slot, index, table = self.memory.slots[worker], self.index, self.spec.table
-        for vector in table.dense_sizes:
-            inbox.expect(f"gradient/{index}/{vector}", slot.gradient[vector])
-        for param, area in slot.rows.items():
-            entry = table.entries[param]
-            inbox.expect(f"count/{index}/{param}", area[:1])
-            inbox.register_buffer(f"numbers/{index}/{param}", area[1:])
-            inbox.register_buffer(f"values/{index}/{param}", slot.gradient[entry.vector][entry.offset :][: entry.size])
+        slot, index, layout = self.memory.worker_slots[worker], self.index, self.spec.param_layout
+        for vector in layout.dense_vector_sizes:
+            inbox.register_destination(f"gradient/{index}/{vector}", slot.gradient[vector])
+        for param, row_buffer in slot.sparse_indices.items():
+            entry = layout.entries[param]
+            inbox.register_destination(f"count/{index}/{param}", row_buffer[:1])
+            inbox.register_buffer(f"numbers/{index}/{param}", row_buffer[1:])
+            inbox.register_buffer(
+                f"values/{index}/{param}", slot.gradient[entry.vector_name][entry.offset :][: entry.numel]
+            )
         if self._codec is not None:
-            for part, one in self.parts.items():
-                self._coded[worker, part] = CoordinatorCompressor(
-                    self._codec, one.cut(buckets(table)), f"{index}/{part}", inbox
+            for shard, param_range in self.param_shards.items():
+                self._compressors[worker, shard] = CoordinatorCompressor(
+                    self._codec, param_range.intersect_buckets(make_buckets(layout)), f"{index}/{shard}", inbox
                 )
 
-    def fill(self, loads: int) -> None:
-        self.loads = loads
-        self._reset_stepper()
-        self._sent.clear()
-        for coded in self._coded.values():
-            coded.knows = False
+    def on_parameters_loaded(self, num_loads: int) -> None:
+        self.num_loads = num_loads
+        self._reset_updaters()
+        self._last_sent_steps.clear()
+        for compressor in self._compressors.values():
+            compressor.has_worker_params = False
 
-    def forget(self, worker: int) -> None:
+    def forget_worker(self, worker: int) -> None:
         """Forgets which embedding rows a worker has received, since its restarted process needs all rows."""
-        self._sent = {key: number for key, number in self._sent.items() if key[0] != worker}
+        self._last_sent_steps = {key: step for key, step in self._last_sent_steps.items() if key[0] != worker}
 
-    def apply_round(self, told: server_ranges.SyncStep) -> None:
-        self._check(server_ranges.mistaken_step(told, self._sizes, self._done), told.follow.settings)
-        note(self.memory, told.follow)
-        sources = told.follow.sources
-        shares = counting([weight for _, weight, _, _ in sources])
-        counted = [source[0] for source, share in zip(sources, shares, strict=True) if share is not None]
-        if not all(mask for worker, _, _, mask in sources if worker in counted):
-            raise HostError(f"the coordinator did not say which gradients workers {counted} have")
-        self._check_rows(counted)
-        self._decode(counted, server_ranges.SHARE)
-        self._done[server_ranges.SHARE] = told.follow.number
-        self._stepper.update_share(
-            told.follow.number, tuple(source[0] for source in sources), self._server, self.spec.servers
+    def apply_sync_step(self, message: server_protocol.ApplySyncStep) -> None:
+        self._check_command(
+            server_protocol.validate_sync_step(message, self._sizes, self._last_applied_steps),
+            message.command.hyperparameters,
+        )
+        write_step_metadata(self.memory, message.command)
+        sources = message.command.contributors
+        coefs = effective_weights([weight for _, weight, _, _ in sources])
+        contributors = [source[0] for source, coef in zip(sources, coefs, strict=True) if coef is not None]
+        if not all(mask for worker, _, _, mask in sources if worker in contributors):
+            raise HostError(f"the coordinator did not say which gradients workers {contributors} have")
+        self._check_row_indices(contributors)
+        self._decode_gradients(contributors, server_protocol.SYNC_SHARD)
+        self._last_applied_steps[server_protocol.SYNC_SHARD] = message.command.step
+        self._shard_updater.average_and_update(
+            message.command.step, tuple(source[0] for source in sources), self._server_index, self.spec.max_servers
         )
 
-    def apply(self, told: server_ranges.Apply) -> None:
+    def apply_async_step(self, message: server_protocol.ApplyAsyncStep) -> None:
         """Applies an asynchronous step. Raises HostError or ConfigError if the request is invalid."""
-        self._check(server_ranges.mistaken_apply(told, self._sizes, self._done), told.settings)
+        self._check_command(
+            server_protocol.validate_async_step(message, self._sizes, self._last_applied_steps), message.hyperparameters
+        )
         memory = self.memory
-        for worker, pushed, weight, mask in told.members:
-            memory.pushed[worker] = pushed
-            memory.slots[worker].write_weight(pushed, weight)
-            memory.slots[worker].mask[:] = mask
-        members = tuple(member[0] for member in told.members)
-        if told.settings:
-            memory.slots[members[0]].write_settings(told.settings)
-        self._check_rows(members)
-        self._decode(members, told.part)
-        self._done[told.part] = told.number
-        kind, workers = STEP if members else 0, tuple(told.workers)
-        self._applier.apply(told.part, Entry(told.number, kind, workers[0], 0, told.staleness, members or workers))
+        for worker, pushed, weight, mask in message.contributors:
+            memory.last_pushed_step[worker] = pushed
+            memory.worker_slots[worker].write_weight(pushed, weight)
+            memory.worker_slots[worker].gradient_mask[:] = mask
+        members = tuple(member[0] for member in message.contributors)
+        if message.hyperparameters:
+            memory.worker_slots[members[0]].write_hyperparameters(message.hyperparameters)
+        self._check_row_indices(members)
+        self._decode_gradients(members, message.shard)
+        self._last_applied_steps[message.shard] = message.entry_index
+        kind, workers = STEP if members else 0, tuple(message.recipients)
+        self._log_applier.apply_entry(
+            message.shard, LogEntry(message.entry_index, kind, workers[0], 0, message.staleness, members or workers)
+        )
 
-    def _decode(self, workers: Sequence[int], part: int) -> None:
+    def _decode_gradients(self, workers: Sequence[int], shard: int) -> None:
         for worker in workers:
-            if (worker, part) in self._coded:
-                self._coded[worker, part].take_gradients(self.memory.slots[worker].gradient)
+            if (worker, shard) in self._compressors:
+                self._compressors[worker, shard].decode_gradients(self.memory.worker_slots[worker].gradient)
 
-    def _check(self, mistake: str | None, settings: bytes) -> None:
-        if mistake is None and self.loads < 0:
-            mistake = f"it has not sent the values of exchange {self.index}"
-        if mistake is not None:
-            raise HostError(f"the coordinator sent server {self._server} an invalid step: {mistake}")
-        if settings and (groups := len(optimizers.decode(settings))) != self._groups:
-            raise ConfigError(f"received settings of {groups} parameter groups; the optimizer has {self._groups}")
+    def _check_command(self, problem: str | None, settings: bytes) -> None:
+        if problem is None and self.num_loads < 0:
+            problem = f"it has not sent the values of exchange {self.index}"
+        if problem is not None:
+            raise HostError(f"the coordinator sent server {self._server_index} an invalid step: {problem}")
+        if settings and (groups := len(optimizers.decode_hyperparameters(settings))) != self._num_param_groups:
+            raise ConfigError(
+                f"received settings of {groups} parameter groups; the optimizer has {self._num_param_groups}"
+            )
 
-    def _check_rows(self, workers: Sequence[int]) -> None:
+    def _check_row_indices(self, workers: Sequence[int]) -> None:
         """Raises HostError if a sparse gradient has invalid row indices: torch would write out of bounds."""
         for worker in workers:
-            slot = self.memory.slots[worker]
-            for param, area in slot.rows.items():
-                count = abs(int(area[0]))
-                if not slot.mask[param] or not count:
+            slot = self.memory.worker_slots[worker]
+            for param, row_buffer in slot.sparse_indices.items():
+                count = abs(int(row_buffer[0]))
+                if not slot.gradient_mask[param] or not count:
                     continue
-                size, numbers = self.spec.table.entries[param].rows, area[1 : count + 1]
-                if count > size or sparse_gradients.stray(numbers, size, unique=int(area[0]) > 0) is not None:
+                size, row_indices = self.spec.param_layout.entries[param].num_sparse_rows, row_buffer[1 : count + 1]
+                if (
+                    count > size
+                    or sparse_gradients.find_invalid_index(row_indices, size, is_coalesced=int(row_buffer[0]) > 0)
+                    is not None
+                ):
                     raise HostError(f"worker {worker} sent rows beyond the {size} rows of table {param}")
-                if int(area[0]) > 0 and bool((numbers[1:] <= numbers[:-1]).any()):
+                if int(row_buffer[0]) > 0 and bool((row_indices[1:] <= row_indices[:-1]).any()):
                     raise HostError(f"worker {worker} sent rows of table {param} in the wrong order")
 
-    def send(self, link: Link, worker: int, part: int, number: int, vectors: Vectors) -> None:
-        """Sends a worker the new values of parameter range ``part``, or of all ranges, then a completion message."""
-        parts = self.parts if part == server_ranges.WHOLE else {part: self.parts[part]}
+    def send_parameters(self, link: Link, worker: int, shard: int, step: int, vectors: FlatVectors) -> None:
+        """Sends a worker the new values of parameter range ``shard``, or of all ranges, then a completion message."""
+        shards = self.param_shards if shard == server_protocol.ALL_SHARDS else {shard: self.param_shards[shard]}
         changed: dict[int, list[torch.Tensor]] = {}
-        ends = {own: self._coded[worker, own] for own in parts if (worker, own) in self._coded}
-        is_coded = part != server_ranges.WHOLE and bool(ends) and all(end.knows for end in ends.values())
-        for own, one in parts.items():
-            for what, data in ends[own].differences(vectors) if is_coded else ():
-                send(link, what, data)
-            for vector, start, stop in one.spans:
-                if not is_coded or vector not in ends[own].vectors:
+        compressors = {
+            shard_index: self._compressors[worker, shard_index]
+            for shard_index in shards
+            if (worker, shard_index) in self._compressors
+        }
+        is_compressed = (
+            shard != server_protocol.ALL_SHARDS
+            and bool(compressors)
+            and all(end_row.has_worker_params for end_row in compressors.values())
+        )
+        for shard_index, param_range in shards.items():
+            for name, data in compressors[shard_index].encode_parameter_deltas(vectors) if is_compressed else ():
+                send_tensor(link, name, data)
+            for vector, start, stop in param_range.dense_spans:
+                if not is_compressed or vector not in compressors[shard_index].compressed_vectors:
                     send_span(link, self.index, vectors, vector, start, stop)
-            if own in ends and not is_coded:
-                ends[own].has(vectors)
-            told = self._sent.get((worker, own), -1)
-            for param, first, end in one.tables:
-                newer = np.flatnonzero(self.memory.stamps[param][first:end].numpy() > told)
+            if shard_index in compressors and not is_compressed:
+                compressors[shard_index].record_worker_params(vectors)
+            last_sent_step = self._last_sent_steps.get((worker, shard_index), -1)
+            for param, first, end_row in param_range.sparse_row_ranges:
+                newer = np.flatnonzero(self.memory.row_versions[param][first:end_row].numpy() > last_sent_step)
                 changed.setdefault(param, []).append(torch.from_numpy(newer + first))
-            self._sent[worker, own] = self._done[own]
-        with_rows = []
-        for param, some in changed.items():
-            entry, numbers = self.spec.table.entries[param], torch.cat(some)
-            if len(numbers):
-                table = self.spec.table.view(entry, self.memory.params[entry.vector])
-                send_rows(link, self.index, part, param, numbers, table)
-                with_rows.append(param)
-        link.send(server_ranges.Newest(self.index, part, number, with_rows, is_coded))
+            self._last_sent_steps[worker, shard_index] = self._last_applied_steps[shard_index]
+        changed_params = []
+        for param, index_tensors in changed.items():
+            entry, row_indices = self.spec.param_layout.entries[param], torch.cat(index_tensors)
+            if len(row_indices):
+                weight = self.spec.param_layout.param_view(entry, self.memory.params[entry.vector_name])
+                send_rows(link, self.index, shard, param, row_indices, weight)
+                changed_params.append(param)
+        link.send(server_protocol.ParametersUpdated(self.index, shard, step, changed_params, is_compressed))

@@ -1,5 +1,5 @@
 """Divides an optimizer's parameters and state among servers on several hosts, and sends them. All functions that send
-raise LinkEnded."""
+raise LinkEndedError."""
 
 from __future__ import annotations
 
@@ -11,87 +11,107 @@ import torch
 
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.params.average import Vectors, spans_of
+from paceline.core.params.average import FlatVectors, dense_ranges
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.network.link import Link
-from paceline.network.tensor_inbox import send, send_range
-from paceline.protocol.hosts.server_ranges import parts_of
-from paceline.protocol.partition import Piece
+from paceline.network.tensor_inbox import send_range, send_tensor
+from paceline.protocol.hosts.server_protocol import server_shard_indices
+from paceline.protocol.partition import ParamSlice
 
 
 @dataclass(frozen=True)
 class ServerRange:
     """The part of the parameters that one server, or several servers, store."""
 
-    blocks: tuple[Piece, ...]
-    spans: Sequence[tuple[str, int, int]]  # ranges of dense parameters: (name of the flat vector, start, stop)
-    tables: Sequence[tuple[int, int, int]]  # row ranges of sparse parameters: (parameter index, start, stop)
+    blocks: tuple[ParamSlice, ...]
+    dense_spans: Sequence[tuple[str, int, int]]  # ranges of dense parameters: (name of the flat vector, start, stop)
+    sparse_row_ranges: Sequence[tuple[int, int, int]]  # row ranges of sparse parameters: (parameter index, start, stop)
 
     @staticmethod
-    def of(table: FlatLayout, blocks: Sequence[Piece]) -> ServerRange:
-        tables = []
+    def from_blocks(layout: FlatLayout, blocks: Sequence[ParamSlice]) -> ServerRange:
+        row_ranges = []
         for block in blocks:
-            entry = table.entries[block.param]
-            if entry.row:
-                tables.append((block.param, block.start // entry.row, min(block.stop, entry.size) // entry.row))
-        return ServerRange(tuple(blocks), spans_of(table, blocks), tables)
+            entry = layout.entries[block.param_index]
+            if entry.sparse_row_length:
+                row_ranges.append(
+                    (
+                        block.param_index,
+                        block.start // entry.sparse_row_length,
+                        min(block.stop, entry.numel) // entry.sparse_row_length,
+                    )
+                )
+        return ServerRange(tuple(blocks), dense_ranges(layout, blocks), row_ranges)
 
-    def within(self, vector: str, start: int, stop: int) -> Iterable[tuple[int, int]]:
+    def intersect_range(self, vector: str, start: int, stop: int) -> Iterable[tuple[int, int]]:
         """Yields the index ranges within ``[start, stop)`` that these servers store of the flat tensor ``vector``."""
-        for of, first, end in self.spans:
-            if of == vector and max(first, start) < min(end, stop):
+        for key, first, end in self.dense_spans:
+            if key == vector and max(first, start) < min(end, stop):
                 yield max(first, start), min(end, stop)
 
-    def cut(self, some: Iterable[Bucket]) -> list[Bucket]:
+    def intersect_buckets(self, buckets: Iterable[Bucket]) -> list[Bucket]:
         """Returns the parts of these buckets that these servers store."""
         return [
             Bucket(bucket.vector, start, stop, ())
-            for bucket in some
-            for start, stop in self.within(bucket.vector, bucket.start, bucket.stop)
+            for bucket in buckets
+            for start, stop in self.intersect_range(bucket.vector, bucket.start, bucket.stop)
         ]
 
-    def rows_in(self, param: int, numbers: torch.Tensor) -> torch.Tensor:
-        """Returns the positions in ``numbers``, a tensor of row indices, of the rows that these servers store."""
-        of_them, is_in = numbers.numpy(), np.zeros(len(numbers), dtype=bool)
-        for of, first, end in self.tables:
-            if of == param:
-                is_in |= (of_them >= first) & (of_them < end)
-        return torch.from_numpy(np.flatnonzero(is_in))  # six times as fast as torch's nonzero
+    def owned_row_positions(self, param: int, row_indices: torch.Tensor) -> torch.Tensor:
+        """Returns the positions in ``row_indices``, a tensor of row indices, of the rows that these servers store."""
+        indices, is_owned = row_indices.numpy(), np.zeros(len(row_indices), dtype=bool)
+        for key, first, end in self.sparse_row_ranges:
+            if key == param:
+                is_owned |= (indices >= first) & (indices < end)
+        return torch.from_numpy(np.flatnonzero(is_owned))  # six times as fast as torch's nonzero
 
 
-def parts(spec: OptimizerSpec, server: int) -> dict[int, ServerRange]:
-    cuts = spec.cut(spec.parts or spec.servers)
-    mine = parts_of(server, spec.servers, spec.parts)
-    return {part: ServerRange.of(spec.table, cuts[part if spec.parts else server]) for part in mine}
+def server_shards(spec: OptimizerSpec, server: int) -> dict[int, ServerRange]:
+    shard_blocks = spec.split_into_shards(spec.num_async_shards or spec.max_servers)
+    shard_indices = server_shard_indices(server, spec.max_servers, spec.num_async_shards)
+    return {
+        shard: ServerRange.from_blocks(spec.param_layout, shard_blocks[shard if spec.num_async_shards else server])
+        for shard in shard_indices
+    }
 
 
-def whole(spec: OptimizerSpec, servers: Iterable[int]) -> ServerRange:
+def combined_range(spec: OptimizerSpec, servers: Iterable[int]) -> ServerRange:
     """Returns the parameters of all these servers as one range."""
-    of_them = [one for server in servers for one in parts(spec, server).values()]
-    return ServerRange.of(spec.table, [block for one in of_them for block in one.blocks])
+    ranges = [param_range for server in servers for param_range in server_shards(spec, server).values()]
+    return ServerRange.from_blocks(spec.param_layout, [block for param_range in ranges for block in param_range.blocks])
 
 
-def send_parameters(link: Link, index: int, memory: OptimizerMemory, table: FlatLayout, some: ServerRange) -> None:
-    for span in some.spans:
-        send_span(link, index, memory.params, *span)
-    for param, first, end in some.tables:
-        entry = table.entries[param]
-        start = entry.offset + first * entry.row
-        send_span(link, index, memory.params, entry.vector, start, start + (end - first) * entry.row)
+def send_parameters(
+    link: Link, optimizer_index: int, memory: OptimizerMemory, layout: FlatLayout, param_range: ServerRange
+) -> None:
+    for span in param_range.dense_spans:
+        send_span(link, optimizer_index, memory.params, *span)
+    for param, first, end in param_range.sparse_row_ranges:
+        entry = layout.entries[param]
+        start = entry.offset + first * entry.sparse_row_length
+        send_span(
+            link,
+            optimizer_index,
+            memory.params,
+            entry.vector_name,
+            start,
+            start + (end - first) * entry.sparse_row_length,
+        )
 
 
-def send_state(link: Link, index: int, memory: OptimizerMemory, some: ServerRange) -> None:
+def send_optimizer_state(link: Link, optimizer_index: int, memory: OptimizerMemory, param_range: ServerRange) -> None:
     state = memory.state_bytes()
-    for first, end in memory.state.plan.ranges(some.blocks):
-        send_range(link, f"state/{index}", state, first, end)
+    for first, end in memory.state.layout.state_byte_ranges(param_range.blocks):
+        send_range(link, f"state/{optimizer_index}", state, first, end)
 
 
-def send_span(link: Link, index: int, vectors: Vectors, vector: str, start: int, stop: int) -> int:
-    return send_range(link, f"parameters/{index}/{vector}", vectors[vector], start, stop)
+def send_span(link: Link, optimizer_index: int, vectors: FlatVectors, vector: str, start: int, stop: int) -> int:
+    return send_range(link, f"parameters/{optimizer_index}/{vector}", vectors[vector], start, stop)
 
 
-def send_rows(link: Link, index: int, part: int, param: int, numbers: torch.Tensor, table: torch.Tensor) -> None:
-    """Sends the rows of sparse parameter ``param`` that have the indices ``numbers``, and these indices."""
-    send(link, f"numbers/{index}/{part}/{param}", numbers)
-    send(link, f"rows/{index}/{part}/{param}", table[numbers])
+def send_rows(
+    link: Link, optimizer_index: int, shard: int, param: int, row_indices: torch.Tensor, weight: torch.Tensor
+) -> None:
+    """Sends the rows of sparse parameter ``param`` that have the indices ``row_indices``, and these indices."""
+    send_tensor(link, f"numbers/{optimizer_index}/{shard}/{param}", row_indices)
+    send_tensor(link, f"rows/{optimizer_index}/{shard}/{param}", weight[row_indices])

@@ -3,7 +3,8 @@
 An average cannot be taken apart, so it is used with the gradients of all workers of the host, or not at all:
 
 1. Each worker *offers* its gradient for a step, once the other workers of its host can read all of it.
-2. When all have offered, the first of them (the *lead*) sends the average. Then, under the run's lock, the lead records
+2. When all have offered, the first of them (the *local root*) sends the average. Then, under the run's lock, the local
+root records
    which gradients the average includes, and writes the step's number to its own element of ``pushed``. With this write,
    all these gradients are part of the step. The other workers update their elements later. For a dead worker, the
    process that handles its death does so.
@@ -22,113 +23,128 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from paceline.protocol import sync_steps
-from paceline.protocol.sync_steps import NORMS, Column, RunStateView, Waiting, is_out
+from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, IntColumn, RunStateView, Waiting, is_excluded
 
 
 class HostSlot(Protocol):
-    def lies_in(self, number: int) -> int | None:
+    def aggregator_rank(self, step: int) -> int | None:
         """Returns the worker that stores the host's averaged gradient. None if this worker's gradient is not in it."""
 
 
-_WORKERS = 2**16  # larger than any rank, so that one integer can store a version and a rank
+_RANK_RADIX = 2**16  # larger than any rank, so that one integer can store a version and a rank
 # status that a worker publishes when it permanently stops averaging gradients with the other workers of its host
-LEAVES = 2**62
+STATUS_OPTED_OUT = 2**62
 
 
-def offer(number: int, norm: int | None = None) -> int:
-    """Returns the status that a worker publishes if its gradient for step ``number``, or for the gradient norm
-    ``norm``, may be averaged with those of its host's other workers."""
-    return alone(number, norm) + 1
+def ready_status(step: int, norm_id: int | None = None) -> int:
+    """Returns the status that a worker publishes if its gradient for step ``step``, or for the gradient norm
+    ``norm_id``, may be averaged with those of its host's other workers."""
+    return unaggregated_status(step, norm_id) + 1
 
 
-def alone(number: int, norm: int | None = None) -> int:
+def unaggregated_status(step: int, norm_id: int | None = None) -> int:
     """Returns the status that a worker publishes if it sends its own gradient, not its host's average."""
-    return 2 * (norm or (number + 1) * NORMS)
+    return 2 * (norm_id or (step + 1) * NORM_IDS_PER_STEP)
 
 
-def comes_to(number: int, member: int, offered: Column) -> bool:
-    """True if this worker has a gradient for step ``number``, to be averaged on its host or sent alone."""
-    return offered[member] in (offer(number), alone(number))
+def has_gradient_for_step(step: int, member: int, statuses: IntColumn) -> bool:
+    """True if this worker has a gradient for step ``step``, to be averaged on its host or sent alone."""
+    return statuses[member] in (ready_status(step), unaggregated_status(step))
 
 
-def are_together(
-    number: int,
+def can_aggregate(
+    step: int,
     members: Sequence[int],
-    offered: Column,
-    deaths: Column,
+    statuses: IntColumn,
+    deaths: IntColumn,
     run_state: RunStateView,
-    norm: int | None = None,
+    norm_id: int | None = None,
 ) -> bool | Waiting:
-    """True if these workers of one host send one averaged gradient for step ``number``. False if each sends its own."""
-    missing = [member for member in members if offered[member] != offer(number, norm)]
+    """True if these workers of one host send one averaged gradient for step ``step``. False if each sends its own."""
+    missing = [member for member in members if statuses[member] != ready_status(step, norm_id)]
     for member in missing:
-        if offered[member] in (alone(number, norm), LEAVES) or is_out(member, run_state):
+        if statuses[member] in (unaggregated_status(step, norm_id), STATUS_OPTED_OUT) or is_excluded(member, run_state):
             return False
     if any(deaths[member] for member in members):
         return False
     if missing:
-        return Waiting(missing[0], f"worker {missing[0]} has not offered its gradient for round {number}")
+        return Waiting(missing[0], f"worker {missing[0]} has not offered its gradient for round {step}")
     return True
 
 
-def is_one(members: Sequence[int], offered: Column, deaths: Column) -> bool:
+def is_group_intact(members: Sequence[int], statuses: IntColumn, deaths: IntColumn) -> bool:
     """True while these workers can average their gradients: none has died or left."""
-    return not any(deaths[member] or offered[member] == LEAVES for member in members)
+    return not any(deaths[member] or statuses[member] == STATUS_OPTED_OUT for member in members)
 
 
-def is_pushed(worker: int, number: int, pushed: Column, slots: Sequence[HostSlot], least: int | None = None) -> bool:
-    """True if step ``number`` uses a host's average that includes this worker's gradient. To ask about a gradient norm
-    instead, pass each worker's last requested norm as ``pushed``, and the norm's number as ``least``."""
-    lead = slots[worker].lies_in(number)
-    return lead is not None and slots[lead].lies_in(number) == lead and pushed[lead] >= (least or number)
+def is_in_pushed_average(
+    worker: int, step: int, pushed: IntColumn, slots: Sequence[HostSlot], min_value: int | None = None
+) -> bool:
+    """True if step ``step`` uses a host's average that includes this worker's gradient. To ask about a gradient norm
+    instead, pass each worker's last requested norm as ``pushed``, and the norm's number as ``min_value``."""
+    local_root = slots[worker].aggregator_rank(step)
+    return (
+        local_root is not None
+        and slots[local_root].aggregator_rank(step) == local_root
+        and pushed[local_root] >= (min_value or step)
+    )
 
 
-def pushed_for(worker: int, offered: Column, pushed: Column, slots: Sequence[HostSlot]) -> int:
+def last_pushed_step(worker: int, statuses: IntColumn, pushed: IntColumn, slots: Sequence[HostSlot]) -> int:
     """Returns the number of the last step that uses this dead worker's gradient, alone or in its host's average."""
-    number = offered[worker] // (2 * NORMS) - 1
-    return number if offered[worker] == offer(number) and is_pushed(worker, number, pushed, slots) else pushed[worker]
+    step = statuses[worker] // (2 * NORM_IDS_PER_STEP) - 1
+    return (
+        step
+        if statuses[worker] == ready_status(step) and is_in_pushed_average(worker, step, pushed, slots)
+        else pushed[worker]
+    )
 
 
-def asked_for(worker: int, offered: Column, asked: Column, slots: Sequence[HostSlot]) -> int:
+def last_requested_norm(worker: int, statuses: IntColumn, requested_norms: IntColumn, slots: Sequence[HostSlot]) -> int:
     """Returns the number of the last gradient norm that this dead worker has requested, itself or through its host."""
-    norm = offered[worker] // 2
-    number = norm // NORMS
-    is_offer = norm % NORMS != 0 and offered[worker] == offer(number, norm)
-    return norm if is_offer and is_pushed(worker, number, asked, slots, norm) else asked[worker]
+    norm_id = statuses[worker] // 2
+    step = norm_id // NORM_IDS_PER_STEP
+    is_ready = norm_id % NORM_IDS_PER_STEP != 0 and statuses[worker] == ready_status(step, norm_id)
+    return (
+        norm_id
+        if is_ready and is_in_pushed_average(worker, step, requested_norms, slots, norm_id)
+        else requested_norms[worker]
+    )
 
 
 class PushColumns(Protocol):
     """The progress that workers publish in one optimizer's shared memory. Each property has a value for each worker."""
 
     @property
-    def pushed(self) -> Column: ...
+    def last_pushed_step(self) -> IntColumn: ...
     @property
-    def asked(self) -> Column: ...
+    def last_norm_request(self) -> IntColumn: ...
     @property
-    def answered(self) -> Column: ...
+    def last_norm_response(self) -> IntColumn: ...
     @property
-    def since(self) -> Column: ...
+    def first_step(self) -> IntColumn: ...
     @property
-    def offered(self) -> Column: ...
+    def ready_for_aggregation(self) -> IntColumn: ...
 
 
-def awaits(worker: int, me: int, number: int, columns: PushColumns) -> bool:
-    """True if ``worker`` waits for worker ``me`` in step ``number``. A gradient that is ready to be averaged on its
+def is_waiting_for_rank(worker: int, rank: int, step: int, columns: PushColumns) -> bool:
+    """True if ``worker`` waits for worker ``rank`` in step ``step``. A gradient that is ready to be averaged on its
     host counts as sent."""
-    offered, since = columns.offered, columns.since
+    statuses, since = columns.ready_for_aggregation, columns.first_step
     pushed = [
-        number if since[one] <= number and comes_to(number, one, offered) else last
-        for one, last in enumerate(columns.pushed)
+        step if since[member] <= step and has_gradient_for_step(step, member, statuses) else last
+        for member, last in enumerate(columns.last_pushed_step)
     ]
-    asked = [
-        last if word == LEAVES else max(last, word // 2) for last, word in zip(columns.asked, offered, strict=True)
+    requested_norms = [
+        last if status == STATUS_OPTED_OUT else max(last, status // 2)
+        for last, status in zip(columns.last_norm_request, statuses, strict=True)
     ]
-    return sync_steps.awaits(worker, me, number, pushed, asked, columns.answered, since)
+    return sync_steps.is_peer_waiting(worker, rank, step, pushed, requested_norms, columns.last_norm_response, since)
 
 
-def version(number: int, loads: int) -> int:
-    """Returns the version of the parameters after step ``number`` and ``loads`` loaded checkpoints."""
-    return number + loads + 1
+def parameter_version(step: int, num_loads: int) -> int:
+    """Returns the version of the parameters after step ``step`` and ``num_loads`` loaded checkpoints."""
+    return step + num_loads + 1
 
 
 # The functions below encode two things in one integer: the last parameter version sent to a host, and, while it is in
@@ -136,21 +152,21 @@ def version(number: int, loads: int) -> int:
 # Otherwise two versions, sent over different workers' connections, could arrive out of order.
 
 
-def sent(version: int, worker: int) -> int:
-    return version * _WORKERS + worker + 1
+def encode_in_transit(version: int, worker: int) -> int:
+    return version * _RANK_RADIX + worker + 1
 
 
-def arrived(version: int) -> int:
-    return version * _WORKERS
+def encode_arrived(version: int) -> int:
+    return version * _RANK_RADIX
 
 
 def has_version(word: int, version: int) -> bool:
-    return word >= arrived(version)
+    return word >= encode_arrived(version)
 
 
-def is_there(word: int) -> bool | Waiting:
+def has_transfer_finished(word: int) -> bool | Waiting:
     """True if the last parameters that were sent have arrived."""
-    over = word % _WORKERS - 1
-    if over < 0:
+    receiver = word % _RANK_RADIX - 1
+    if receiver < 0:
         return True
-    return Waiting(over, f"what worker {over} is sent for its host has not arrived")
+    return Waiting(receiver, f"what worker {receiver} is sent for its host has not arrived")

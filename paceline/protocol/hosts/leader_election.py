@@ -20,176 +20,232 @@ from typing import Annotated
 
 import msgspec
 
-from paceline.protocol.messages import Number
+from paceline.protocol.messages import NonNegativeInt
 
-LOST_TICKS = 20  # a machine counts as lost after this many heartbeat intervals without a heartbeat
-WAIT_TICKS = 600  # a machine's agent process exits after this many heartbeat intervals without a coordinator
-# The same limit as WAIT_TICKS, used if no machine may take over as coordinator, or if no coordinator was ever reached.
-SHORT_WAIT_TICKS = 20
-NO_COPY = -1
+HOST_TIMEOUT_TICKS = 20  # a machine counts as lost after this many heartbeat intervals without a heartbeat
+LEADERLESS_TICKS = 600  # a machine's agent process exits after this many heartbeat intervals without a coordinator
+# The same limit as LEADERLESS_TICKS, used if no machine may take over as coordinator, or if no coordinator was ever
+# reached.
+SHORT_LEADERLESS_TICKS = 20
+NO_CHECKPOINT = -1
 
 
 class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
     """A term of the leader election: says which machine coordinates the run. ``number`` grows when a machine takes
     over, and when a leader adopts machines whose own leader has stepped down."""
 
-    number: Number = 0
-    leader: Number = 0  # index of the machine that runs the coordinator
-    since: Number = 0  # the election term in which this coordinator started
+    number: NonNegativeInt = 0
+    leader_host: NonNegativeInt = 0  # index of the machine that runs the coordinator
+    start_term: NonNegativeInt = 0  # the election term in which this coordinator started
 
     @property
-    def coordinator(self) -> tuple[int, int]:
+    def coordinator_id(self) -> tuple[int, int]:
         """Identifies the coordinator's process."""
-        return self.leader, self.since
+        return self.leader_host, self.start_term
 
 
 class ElectionHeartbeat(msgspec.Struct, frozen=True, array_like=True):
     """The heartbeat that each machine's agent process sends to all other machines: the sender's state."""
 
     term: Term
-    leads: bool
-    hears: bool  # True if the sender is the leader, or receives the leader's heartbeats
-    samples: Number  # number of samples that the sender's coordinator has trained on
-    # number of trained samples in the checkpoint from which the sender could take over; NO_COPY if it cannot
-    offers: Annotated[int, msgspec.Meta(ge=NO_COPY)]
-    stops: bool  # True once the user has asked to stop the run
+    is_leader: bool
+    has_leader: bool  # True if the sender is the leader, or receives the leader's heartbeats
+    trained_samples: NonNegativeInt  # number of samples that the sender's coordinator has trained on
+    # number of trained samples in the checkpoint from which the sender could take over; NO_CHECKPOINT if it cannot
+    checkpoint_samples: Annotated[int, msgspec.Meta(ge=NO_CHECKPOINT)]
+    stop_requested: bool  # True once the user has asked to stop the run
     has_ended: bool  # True once the sender's coordinator has ended the run
 
 
 class LeaderElection:
-    """Leader election, as run by the agent process of machine ``me``. The caller reads ``term``, ``leads`` and
-    ``is_over`` after each call.
+    """Leader election, as run by the agent process of machine ``local_host``. The caller reads ``term``, ``is_leader``
+    and ``should_exit`` after each call.
 
-    ``workers``: the number of workers on each machine. ``fewest``: a network partition needs this many workers to start
-    its own coordinator; None: it never does. ``leads``: True on the machine where ``paceline run`` was started.
+    ``workers_per_host``: the number of workers on each machine. ``min_workers``: a network partition needs this many
+    workers to start its own coordinator; None: it never does. ``is_leader``: True on the machine where ``paceline run``
+    was started.
     """
 
-    def __init__(self, me: int, workers: Sequence[int], fewest: int | None, *, leads: bool = False) -> None:
-        self._me, self._workers, self._fewest = me, workers, fewest
-        self.term, self.leads = Term(), leads
-        self.samples = 0
-        self.winner: int | None = None  # the rival leader's machine, if this machine has stepped down as leader
-        self.saved = 0 if leads else NO_COPY  # trained samples in this machine's checkpoint; the caller sets it
-        self.is_free = True  # False while another coordinator has locked this machine's checkpoint; the caller sets it
-        self.stops = self._has_ended = self._gives_up = False
-        self._beats: dict[int, ElectionHeartbeat] = {}  # machine -> its last heartbeat; lost machines are removed
-        self._silent: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
-        self._waited = 0  # number of heartbeat intervals since a coordinator was last heard of
-        self._has_heard = leads
+    def __init__(
+        self, local_host: int, workers_per_host: Sequence[int], min_workers: int | None, *, is_leader: bool = False
+    ) -> None:
+        self._local_host, self._workers_per_host, self._min_workers = local_host, workers_per_host, min_workers
+        self.term, self.is_leader = Term(), is_leader
+        self.trained_samples = 0
+        self.winning_rival: int | None = None  # the rival leader's machine, if this machine has stepped down as leader
+        # Trained samples in this machine's checkpoint; the caller sets it.
+        self.checkpoint_samples = 0 if is_leader else NO_CHECKPOINT
+        # False while another coordinator has locked this machine's checkpoint; the caller sets it.
+        self.is_checkpoint_unlocked = True
+        self.stop_requested = self._has_ended = self._has_given_up = False
+        # Machine -> its last heartbeat; lost machines are removed.
+        self._last_heartbeats: dict[int, ElectionHeartbeat] = {}
+        self._silent_ticks: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
+        self._leaderless_ticks = 0  # number of heartbeat intervals since a coordinator was last heard of
+        self._has_seen_leader = is_leader
 
     @property
-    def beat(self) -> ElectionHeartbeat:
+    def heartbeat(self) -> ElectionHeartbeat:
         return ElectionHeartbeat(
-            self.term, self.leads, self.hears, self.samples, self._offers, self.stops, self._has_ended
+            self.term,
+            self.is_leader,
+            self.has_leader,
+            self.trained_samples,
+            self._takeover_samples,
+            self.stop_requested,
+            self._has_ended,
         )
 
     @property
-    def is_over(self) -> bool:
-        """True if this machine's agent process must send a last heartbeat, and exit."""
-        return self._has_ended or self._gives_up
+    def should_exit(self) -> bool:
+        """True if this host's agent process must send a last heartbeat, and exit."""
+        return self._has_ended or self._has_given_up
 
     @property
-    def hears(self) -> bool:
+    def has_leader(self) -> bool:
         """True if this machine is the leader, or receives the leader's heartbeats."""
-        beat = self._beats.get(self.term.leader)
-        return self.leads or (beat is not None and beat.leads and self._is_ours(beat))
+        heartbeat = self._last_heartbeats.get(self.term.leader_host)
+        return self.is_leader or (
+            heartbeat is not None and heartbeat.is_leader and self._has_same_coordinator(heartbeat)
+        )
 
     @property
-    def present(self) -> list[int]:
+    def member_hosts(self) -> list[int]:
         """The machines that follow the same coordinator as this machine, including this one."""
-        return sorted([self._me, *(other for other, beat in self._beats.items() if self._is_ours(beat))])
+        return sorted(
+            [
+                self._local_host,
+                *(peer for peer, heartbeat in self._last_heartbeats.items() if self._has_same_coordinator(heartbeat)),
+            ]
+        )
 
     @property
-    def part(self) -> list[int]:
+    def takeover_hosts(self) -> list[int]:
         """The machines that a new coordinator on this machine could use: this one first, then all reachable ones
         without a leader."""
-        return [self._me, *sorted(other for other, beat in self._beats.items() if not beat.hears)]
+        return [
+            self._local_host,
+            *sorted(peer for peer, heartbeat in self._last_heartbeats.items() if not heartbeat.has_leader),
+        ]
 
     @property
-    def standby(self) -> int | None:
+    def standby_host(self) -> int | None:
         """The machine to which the leader copies checkpoints, so that it can take over; None if there is none."""
-        return None if self._fewest is None else next((one for one in self.present if one != self._me), None)
+        return (
+            None
+            if self._min_workers is None
+            else next((host for host in self.member_hosts if host != self._local_host), None)
+        )
 
-    def offer_of(self, machine: int) -> int:
-        return self._beats[machine].offers if machine in self._beats else NO_COPY
+    def host_checkpoint_samples(self, host: int) -> int:
+        return self._last_heartbeats[host].checkpoint_samples if host in self._last_heartbeats else NO_CHECKPOINT
 
-    def obeys(self, term: Term) -> bool:
+    def accepts_coordinator(self, term: Term) -> bool:
         """True if this machine may start workers for the coordinator of ``term``."""
-        return term.coordinator == self.term.coordinator and not self.is_over
+        return term.coordinator_id == self.term.coordinator_id and not self.should_exit
 
     # --- events ---
 
-    def hear(self, other: int, beat: ElectionHeartbeat) -> None:
-        self._beats[other], self._silent[other] = beat, 0
-        self.stops |= beat.stops
-        if self.leads:
-            self._lead(beat)
-        if not self.leads:
-            self._follow(beat)
+    def on_heartbeat(self, peer: int, heartbeat: ElectionHeartbeat) -> None:
+        self._last_heartbeats[peer], self._silent_ticks[peer] = heartbeat, 0
+        self.stop_requested |= heartbeat.stop_requested
+        if self.is_leader:
+            self._handle_as_leader(heartbeat)
+        if not self.is_leader:
+            self._handle_as_follower(heartbeat)
 
     def tick(self) -> None:
-        self._silent = {other: ticks + 1 for other, ticks in self._silent.items() if ticks + 1 < LOST_TICKS}
-        self._beats = {other: self._beats[other] for other in self._silent}
-        is_led = self.hears or any(beat.hears for beat in self._beats.values())
-        self._waited = 0 if is_led else self._waited + 1
-        if self.hears or self.is_over:
+        self._silent_ticks = {
+            peer: ticks + 1 for peer, ticks in self._silent_ticks.items() if ticks + 1 < HOST_TIMEOUT_TICKS
+        }
+        self._last_heartbeats = {peer: self._last_heartbeats[peer] for peer in self._silent_ticks}
+        is_leader_alive = self.has_leader or any(heartbeat.has_leader for heartbeat in self._last_heartbeats.values())
+        self._leaderless_ticks = 0 if is_leader_alive else self._leaderless_ticks + 1
+        if self.has_leader or self.should_exit:
             return
-        wait_ticks = WAIT_TICKS if self._has_heard and self._fewest is not None else SHORT_WAIT_TICKS
-        if (self.stops and not is_led) or self._waited > wait_ticks:
-            self._gives_up = True
-        elif not self.stops and self._is_next():
-            number = max(one.term.number for one in (self.beat, *self._beats.values())) + 1
-            self.term, self.leads, self.samples = Term(number, self._me, number), True, self.saved
+        wait_ticks = (
+            LEADERLESS_TICKS if self._has_seen_leader and self._min_workers is not None else SHORT_LEADERLESS_TICKS
+        )
+        if (self.stop_requested and not is_leader_alive) or self._leaderless_ticks > wait_ticks:
+            self._has_given_up = True
+        elif not self.stop_requested and self._should_take_over():
+            term_number = (
+                max(
+                    known_heartbeat.term.number for known_heartbeat in (self.heartbeat, *self._last_heartbeats.values())
+                )
+                + 1
+            )
+            self.term, self.is_leader, self.trained_samples = (
+                Term(term_number, self._local_host, term_number),
+                True,
+                self.checkpoint_samples,
+            )
 
-    def trained(self, samples: int) -> None:
+    def record_trained_samples(self, samples: int) -> None:
         """Records how many samples this machine's coordinator has trained on. Of two rival leaders, the one with fewer
         samples steps down. So the count is frozen while a rival is reachable: otherwise each could stay ahead of the
         other's last reported count."""
-        if self.leads and not any(beat.leads for beat in self._beats.values()):
-            self.samples = max(self.samples, samples)
+        if self.is_leader and not any(heartbeat.is_leader for heartbeat in self._last_heartbeats.values()):
+            self.trained_samples = max(self.trained_samples, samples)
 
-    def coordinator_ended(self) -> None:
-        self._has_ended |= self.leads
+    def on_coordinator_exit(self) -> None:
+        self._has_ended |= self.is_leader
 
     def shut_down(self) -> None:
-        """Ends this machine's agent process, but not the run. The other machines will treat this machine as lost."""
-        self._gives_up = True
+        """Ends this host's agent process, but not the run. The other machines will treat this machine as lost."""
+        self._has_given_up = True
 
     # --- the rules ---
 
-    def _lead(self, beat: ElectionHeartbeat) -> None:
-        if beat.leads and not beat.has_ended and _strength(beat) > _strength(self.beat):
-            self.leads, self.winner = False, beat.term.leader
-        elif not beat.hears and beat.term > self.term:
-            self.term = Term(beat.term.number + 1, self._me, self.term.since)
+    def _handle_as_leader(self, heartbeat: ElectionHeartbeat) -> None:
+        if (
+            heartbeat.is_leader
+            and not heartbeat.has_ended
+            and _leader_priority(heartbeat) > _leader_priority(self.heartbeat)
+        ):
+            self.is_leader, self.winning_rival = False, heartbeat.term.leader_host
+        elif not heartbeat.has_leader and heartbeat.term > self.term:
+            self.term = Term(heartbeat.term.number + 1, self._local_host, self.term.start_term)
 
-    def _follow(self, beat: ElectionHeartbeat) -> None:
-        may_change = not self.hears and beat.samples >= self._offers
-        if beat.has_ended:
-            self._has_ended |= self._is_ours(beat) or may_change
-        elif beat.leads and beat.term >= self.term and (self._is_ours(beat) or may_change):
-            self.term, self.samples, self._has_heard = beat.term, beat.samples, True
+    def _handle_as_follower(self, heartbeat: ElectionHeartbeat) -> None:
+        may_change = not self.has_leader and heartbeat.trained_samples >= self._takeover_samples
+        if heartbeat.has_ended:
+            self._has_ended |= self._has_same_coordinator(heartbeat) or may_change
+        elif (
+            heartbeat.is_leader
+            and heartbeat.term >= self.term
+            and (self._has_same_coordinator(heartbeat) or may_change)
+        ):
+            self.term, self.trained_samples, self._has_seen_leader = heartbeat.term, heartbeat.trained_samples, True
 
-    def _is_next(self) -> bool:
-        """True if this machine must take over as coordinator now."""
-        own = self._offers
-        for other, beat in self._beats.items():
-            if beat.hears and (self._is_ours(beat) or beat.samples >= own):
+    def _should_take_over(self) -> bool:
+        local_samples = self._takeover_samples
+        for peer, heartbeat in self._last_heartbeats.items():
+            if heartbeat.has_leader and (
+                self._has_same_coordinator(heartbeat) or heartbeat.trained_samples >= local_samples
+            ):
                 return False
-            if not beat.hears and (beat.offers, -other) > (own, -self._me):
+            if not heartbeat.has_leader and (heartbeat.checkpoint_samples, -peer) > (local_samples, -self._local_host):
                 return False
-        return own != NO_COPY and sum(self._workers[one] for one in self.part) >= (self._fewest or 0)
+        return local_samples != NO_CHECKPOINT and sum(self._workers_per_host[host] for host in self.takeover_hosts) >= (
+            self._min_workers or 0
+        )
 
     @property
-    def _offers(self) -> int:
-        if self._fewest is None or not self.is_free:
-            return NO_COPY
-        return self.saved if sum(self._workers[one] for one in (self._me, *self._beats)) >= self._fewest else NO_COPY
+    def _takeover_samples(self) -> int:
+        if self._min_workers is None or not self.is_checkpoint_unlocked:
+            return NO_CHECKPOINT
+        return (
+            self.checkpoint_samples
+            if sum(self._workers_per_host[host] for host in (self._local_host, *self._last_heartbeats))
+            >= self._min_workers
+            else NO_CHECKPOINT
+        )
 
-    def _is_ours(self, beat: ElectionHeartbeat) -> bool:
-        return beat.term.coordinator == self.term.coordinator
+    def _has_same_coordinator(self, heartbeat: ElectionHeartbeat) -> bool:
+        return heartbeat.term.coordinator_id == self.term.coordinator_id
 
 
-def _strength(beat: ElectionHeartbeat) -> tuple[int, int, int]:
+def _leader_priority(heartbeat: ElectionHeartbeat) -> tuple[int, int, int]:
     """Returns the key by which two leaders are compared: more trained samples win, then the older coordinator."""
-    return beat.samples, -beat.term.since, -beat.term.leader
+    return heartbeat.trained_samples, -heartbeat.term.start_term, -heartbeat.term.leader_host

@@ -1,18 +1,18 @@
 """Averages gradients between hosts by reduce-scatter and all-gather. One worker of each host, its *reducer*, takes
 part.
 
-    dense gradients of each host --GradientShare--> reducer of this share --AveragedShare--> all other reducers
-    sparse gradients of each host --SentRows--> all other reducers, and each averages them
+    dense gradients of each host --GradientShard--> reducer of this shard --AveragedShard--> all other reducers
+    sparse gradients of each host --SparseRowsFragment--> all other reducers, and each averages them
 
-Dense gradients are divided into blocks (*cells*), and each cell into a share for every reducer. A sparse table is one
-cell, and all reducers average it. If a model has few dense parameters, all reducers average those too: sending all
-gradients to all hosts is then faster than waiting for a second transfer.
+Dense gradients are divided into blocks (*sub-buckets*), and each of these into a shard for every reducer. A sparse
+table is one sub-bucket, and all reducers average it. If a model has few dense parameters, all reducers average those
+too: sending all gradients to all hosts is then faster than waiting for a second transfer.
 
-Gradients are sent during the backward pass, and each share is averaged as soon as all gradients for it are here, with
+Gradients are sent during the backward pass, and each shard is averaged as soon as all gradients for it are here, with
 the weights of the last step. If a gradient or a weight changes later, the data is sent again, and replaces the earlier
-data. Messages of one sender arrive in order: a reducer that has received *Given* from all has all final gradients, and
-one that has received *Averaged* from all has the whole average. The average is used only once the coordinator has
-recorded the step. docs/design/gradient-exchange.md has the reasons.
+data. Messages of one sender arrive in order: a reducer that has received *GradientsSent* from all has all final
+gradients, and one that has received *AveragesSent* from all has the whole average. The average is used only once the
+coordinator has recorded the step. docs/design/gradient-exchange.md has the reasons.
 """
 
 from __future__ import annotations
@@ -23,36 +23,37 @@ from typing import Annotated
 
 import msgspec
 
-from paceline.protocol.hosts.link_session import InvalidMessage
-from paceline.protocol.messages import Number
+from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.protocol.messages import NonNegativeInt
 
-_GRAIN = 16  # values in a cache line; shares begin at multiples of this
-_MAX_BACK = 2**10  # a message may be this many steps old, since a host's threads can send messages out of order
-Signed = Annotated[int, msgspec.Meta(gt=-(2**62), lt=2**62)]
+_SHARD_ALIGNMENT = 16  # values in a cache line; shards begin at multiples of this
+_MAX_STEP_LAG = 2**10  # a message may be this many steps old, since a host's threads can send messages out of order
+SignedInt = Annotated[int, msgspec.Meta(gt=-(2**62), lt=2**62)]
 
 
 class ReducerMessage(msgspec.Struct, frozen=True, tag_field="t", array_like=True):
-    dist_optimizer: Number
-    number: Number  # number of the synchronous step
+    dist_optimizer: NonNegativeInt
+    step: NonNegativeInt
 
 
-class GradientShare(ReducerMessage, frozen=True, tag=1):
-    """Carries the sender's gradients for the shard of block ``cell`` that the receiver averages (reduce-scatter)."""
+class GradientShard(ReducerMessage, frozen=True, tag=1):
+    """Carries the sender's gradients for the shard of block ``sub_bucket`` that the receiver averages
+    (reduce-scatter)."""
 
-    cell: Number
+    sub_bucket: NonNegativeInt
 
 
-class AveragedShare(ReducerMessage, frozen=True, tag=2):
-    """Carries the sender's averaged shard of the gradient block ``cell`` to another host (all-gather)."""
+class AveragedShard(ReducerMessage, frozen=True, tag=2):
+    """Carries the sender's averaged shard of the gradient block ``sub_bucket`` to another host (all-gather)."""
 
-    cell: Number
+    sub_bucket: NonNegativeInt
 
 
 class GradientsSent(ReducerMessage, frozen=True, tag=3):
     """The sender has sent all its gradients of this step, with their final values."""
 
 
-class Averaged(ReducerMessage, frozen=True, tag=4):
+class AveragesSent(ReducerMessage, frozen=True, tag=4):
     """The sender has sent the final values of all averages that it computes in this step."""
 
 
@@ -60,170 +61,192 @@ class AverageCancelled(ReducerMessage, frozen=True, tag=5):
     """The sender has sent its own gradient to the coordinator, so this step's average will not be used."""
 
 
-class SentRows(ReducerMessage, frozen=True, tag=6):
+class SparseRowsFragment(ReducerMessage, frozen=True, tag=6):
     """A piece of the sender's sparse gradient: first the row indices, then the values."""
 
-    cell: Number
-    count: Signed  # number of rows; negative if row indices repeat
-    start: Number  # offset of this piece in bytes
-    ends: bool  # this is the last piece
+    sub_bucket: NonNegativeInt
+    signed_num_rows: SignedInt  # number of rows; negative if row indices repeat
+    offset_bytes: NonNegativeInt
+    is_last: bool
 
 
-One = GradientShare | AveragedShare | GradientsSent | Averaged | AverageCancelled | SentRows
+SingleReducerMessage = (
+    GradientShard | AveragedShard | GradientsSent | AveragesSent | AverageCancelled | SparseRowsFragment
+)
 
 
-class EnclosedMessage(msgspec.Struct, frozen=True, array_like=True):
-    said: One
-    data: bytes
+class InlineMessage(msgspec.Struct, frozen=True, array_like=True):
+    message: SingleReducerMessage
+    payload: bytes
 
 
-class ReducerLetter(ReducerMessage, frozen=True, tag=7):
-    """Several small messages in one."""
-
-    enclosed: list[EnclosedMessage]
+class CoalescedMessages(ReducerMessage, frozen=True, tag=7):
+    messages: list[InlineMessage]
 
     @property
     def size_bytes(self) -> int:
-        return sum(len(one.data) for one in self.enclosed)
+        return sum(len(message.payload) for message in self.messages)
 
 
-AnyReducerMessage = One | ReducerLetter
+AnyReducerMessage = SingleReducerMessage | CoalescedMessages
 
 
-def cut(start: int, stop: int, most: int) -> list[tuple[int, int]]:
-    """Divides ``[start, stop)`` into equal ranges of at most ``most`` values; at least one."""
-    count = max(-(-(stop - start) // most), 1)
+def split_range(start: int, stop: int, max_size: int) -> list[tuple[int, int]]:
+    """Divides ``[start, stop)`` into equal ranges of at most ``max_size`` values; at least one."""
+    count = max(-(-(stop - start) // max_size), 1)
     return [(start + (stop - start) * i // count, start + (stop - start) * (i + 1) // count) for i in range(count)]
 
 
-def share(start: int, stop: int, reducer: int, reducers: int) -> tuple[int, int]:
+def shard_range(start: int, stop: int, reducer: int, num_reducers: int) -> tuple[int, int]:
     """Returns the shard of the values ``[start, stop)`` that host ``reducer`` averages. The shard may be empty."""
-    grains = -(-(stop - start) // _GRAIN)
-    first, end = grains * reducer // reducers, grains * (reducer + 1) // reducers
-    return min(start + first * _GRAIN, stop), min(start + end * _GRAIN, stop)
+    num_units = -(-(stop - start) // _SHARD_ALIGNMENT)
+    first, end = num_units * reducer // num_reducers, num_units * (reducer + 1) // num_reducers
+    return min(start + first * _SHARD_ALIGNMENT, stop), min(start + end * _SHARD_ALIGNMENT, stop)
 
 
-class ArrivedGradients:
-    """Tracks which gradients have arrived at host ``me``, and which ``cells`` (blocks of gradients) it has averaged.
+class ReduceScatterTracker:
+    """Tracks which gradients have arrived at host ``rank``, and which ``sub_buckets`` (blocks of gradients) it has
+    averaged.
 
-    ``members``: for each host, the worker that averages; the weights have the same order. ``is_for_all``: True if each
-    host averages whole blocks, not shards. Raises InvalidMessage for a message about a very old step: otherwise this
-    host would wait forever for the sender's current gradients.
+    ``reducer_ranks``: for each host, the worker that averages; the weights have the same order. ``use_all_gather``:
+    True if each host averages whole blocks, not shards. Raises InvalidMessageError for a message about a very old step:
+    otherwise this host would wait forever for the sender's current gradients.
     """
 
-    def __init__(self, me: int, members: Sequence[int], cells: Sequence[int], *, is_for_all: bool = False) -> None:
-        self._me, self._members, self._cells, self._is_for_all = me, tuple(members), tuple(cells), is_for_all
-        self.number = 0
-        self.shares: tuple[float, ...] = (1 / len(members),) * len(members)
+    def __init__(
+        self, rank: int, reducer_ranks: Sequence[int], sub_buckets: Sequence[int], *, use_all_gather: bool = False
+    ) -> None:
+        self._rank, self._reducer_ranks, self._sub_buckets, self._use_all_gather = (
+            rank,
+            tuple(reducer_ranks),
+            tuple(sub_buckets),
+            use_all_gather,
+        )
+        self.step = 0
+        self.host_weights: tuple[float, ...] = (1 / len(reducer_ranks),) * len(reducer_ranks)
         # host -> block of gradients -> the last step for which it has arrived
-        self._parts = {member: dict.fromkeys(cells, 0) for member in members}
+        self._shard_arrival_steps = {sender: dict.fromkeys(sub_buckets, 0) for sender in reducer_ranks}
         # For each host, the last step for which it has sent: its final gradients, its final averages, any message.
-        self._given, self._averaged, self._latest = (dict.fromkeys(members, 0) for _ in range(3))
-        self._off: set[int] = set()  # steps whose average will not be used
-        self._settled = 0  # the last step for which each host's factor in the weighted average is final
-        self._come = dict.fromkeys(cells, 0)  # block of gradients -> how many hosts have sent it in this step
-        self._changes = dict.fromkeys(cells, 0)  # block of gradients -> how many times any host has sent it
-        self._ready: deque[int] = deque()  # blocks of gradients that all hosts have sent, to be averaged
-        self._done: set[int] = set()  # blocks of gradients whose average is up to date
+        self._gradients_sent_steps, self._averages_sent_steps, self._latest_steps = (
+            dict.fromkeys(reducer_ranks, 0) for _ in range(3)
+        )
+        self._cancelled_steps: set[int] = set()  # steps whose average will not be used
+        self._final_weights_step = 0  # the last step for which each host's factor in the weighted average is final
+        # Block of gradients -> how many hosts have sent it in this step.
+        self._arrival_counts = dict.fromkeys(sub_buckets, 0)
+        # Block of gradients -> how many times any host has sent it.
+        self._sub_bucket_versions = dict.fromkeys(sub_buckets, 0)
+        self._ready_sub_buckets: deque[int] = deque()  # blocks of gradients that all hosts have sent, to be averaged
+        self._averaged_sub_buckets: set[int] = set()  # blocks of gradients whose average is up to date
 
-    def begin_gathering(self, number: int) -> None:
-        self.number = number
-        self._off = {off for off in self._off if off >= number}
-        self._ready.clear()
-        self._done.clear()
-        for cell in self._cells:
-            self._come[cell] = sum(parts[cell] == number for parts in self._parts.values())
-            self._check_ready(cell)
+    def start_step(self, step: int) -> None:
+        self.step = step
+        self._cancelled_steps = {cancelled_step for cancelled_step in self._cancelled_steps if cancelled_step >= step}
+        self._ready_sub_buckets.clear()
+        self._averaged_sub_buckets.clear()
+        for sub_bucket in self._sub_buckets:
+            self._arrival_counts[sub_bucket] = sum(
+                arrival_steps[sub_bucket] == step for arrival_steps in self._shard_arrival_steps.values()
+            )
+            self._enqueue_if_ready(sub_bucket)
 
-    def part(self, member: int, number: int, cell: int) -> None:
+    def on_gradient_shard(self, sender: int, step: int, sub_bucket: int) -> None:
         """Records that a host's gradients for a block have arrived. They may arrive again with new values."""
-        self._check_round(member, number)
-        parts = self._parts[member]
-        if cell not in parts or number < parts[cell]:
+        self._check_step_lag(sender, step)
+        arrival_steps = self._shard_arrival_steps[sender]
+        if sub_bucket not in arrival_steps or step < arrival_steps[sub_bucket]:
             return
-        before, parts[cell] = parts[cell], number
-        if number != self.number:
+        previous_step, arrival_steps[sub_bucket] = arrival_steps[sub_bucket], step
+        if step != self.step:
             return
-        self._changes[cell] += 1
-        self._come[cell] += before != number
-        self._done.discard(cell)
-        self._check_ready(cell)
+        self._sub_bucket_versions[sub_bucket] += 1
+        self._arrival_counts[sub_bucket] += previous_step != step
+        self._averaged_sub_buckets.discard(sub_bucket)
+        self._enqueue_if_ready(sub_bucket)
 
-    def _check_ready(self, cell: int) -> None:
-        if self._come[cell] == len(self._members) and cell not in self._ready:
-            self._ready.append(cell)
+    def _enqueue_if_ready(self, sub_bucket: int) -> None:
+        if self._arrival_counts[sub_bucket] == len(self._reducer_ranks) and sub_bucket not in self._ready_sub_buckets:
+            self._ready_sub_buckets.append(sub_bucket)
 
-    def _check_round(self, member: int, number: int) -> None:
-        latest = self._latest[member] = max(self._latest[member], number)
-        if number < latest - _MAX_BACK:
-            raise InvalidMessage(f"worker {member} has spoken of round {latest}, and now speaks of round {number}")
+    def _check_step_lag(self, sender: int, step: int) -> None:
+        latest = self._latest_steps[sender] = max(self._latest_steps[sender], step)
+        if step < latest - _MAX_STEP_LAG:
+            raise InvalidMessageError(f"worker {sender} has spoken of round {latest}, and now speaks of round {step}")
 
-    def given(self, member: int, number: int) -> None:
-        self._check_round(member, number)
-        self._given[member] = max(self._given[member], number)
+    def on_gradients_sent(self, sender: int, step: int) -> None:
+        self._check_step_lag(sender, step)
+        self._gradients_sent_steps[sender] = max(self._gradients_sent_steps[sender], step)
 
-    def averaged(self, member: int, number: int) -> None:
-        self._check_round(member, number)
-        self._averaged[member] = max(self._averaged[member], number)
+    def on_averages_sent(self, sender: int, step: int) -> None:
+        self._check_step_lag(sender, step)
+        self._averages_sent_steps[sender] = max(self._averages_sent_steps[sender], step)
 
-    def off(self, member: int, number: int) -> None:
-        self._check_round(member, number)
-        self._off.add(number)
+    def on_cancelled(self, sender: int, step: int) -> None:
+        self._check_step_lag(sender, step)
+        self._cancelled_steps.add(step)
 
-    def set_shares(self, number: int, shares: Sequence[float]) -> None:
+    def set_host_weights(self, step: int, weights: Sequence[float]) -> None:
         """Sets the final weight of each host's gradient in this step's average."""
-        if number != self.number:
+        if step != self.step:
             return
-        self._settled = number
-        if tuple(shares) != self.shares:
-            self.shares = tuple(shares)
-            self._done.clear()
-            for cell in self._cells:
-                self._check_ready(cell)
+        self._final_weights_step = step
+        if tuple(weights) != self.host_weights:
+            self.host_weights = tuple(weights)
+            self._averaged_sub_buckets.clear()
+            for sub_bucket in self._sub_buckets:
+                self._enqueue_if_ready(sub_bucket)
 
     @property
-    def has_next(self) -> bool:
-        return bool(self._ready)
+    def has_ready_sub_bucket(self) -> bool:
+        return bool(self._ready_sub_buckets)
 
-    def next(self) -> tuple[int, int]:
-        """Returns the next block of gradients to average, and its version, which the caller passes to ``average``."""
-        cell = self._ready.popleft()
-        return cell, self._changes[cell]
+    def pop_ready_sub_bucket(self) -> tuple[int, int]:
+        """Returns the next block of gradients to average, and its version, which the caller passes to
+        ``mark_averaged``."""
+        sub_bucket = self._ready_sub_buckets.popleft()
+        return sub_bucket, self._sub_bucket_versions[sub_bucket]
 
-    def average(self, number: int, cell: int, ticket: int, shares: Sequence[float]) -> None:
-        """Records that a block was averaged, unless its gradients or weights changed after ``next`` had returned it."""
-        if (number, ticket, tuple(shares)) == (self.number, self._changes[cell], self.shares):
-            self._done.add(cell)
-
-    @property
-    def is_averaged(self) -> bool:
-        """True if the averages that this host computes are final, and it must now send the message Averaged."""
-        return self.number > self._averaged[self._me] and self.are_all_given(self.number) and self._is_all_done
+    def mark_averaged(self, step: int, sub_bucket: int, version: int, weights: Sequence[float]) -> None:
+        """Records that a block was averaged, unless its gradients or weights changed after ``pop_ready_sub_bucket`` had
+        returned it."""
+        if (step, version, tuple(weights)) == (self.step, self._sub_bucket_versions[sub_bucket], self.host_weights):
+            self._averaged_sub_buckets.add(sub_bucket)
 
     @property
-    def _is_all_done(self) -> bool:
-        return len(self._done) == len(self._cells)
+    def should_announce_averages(self) -> bool:
+        """True if the averages that this host computes are final, and it must now send the message AveragesSent."""
+        return (
+            self.step > self._averages_sent_steps[self._rank]
+            and self.has_all_gradients(self.step)
+            and self._are_all_averaged
+        )
 
-    def are_all_given(self, number: int) -> bool:
+    @property
+    def _are_all_averaged(self) -> bool:
+        return len(self._averaged_sub_buckets) == len(self._sub_buckets)
+
+    def has_all_gradients(self, step: int) -> bool:
         """True if all hosts' final gradients of this step have arrived, and their weights in the average are final."""
-        return number == self.number == self._settled and all(given >= number for given in self._given.values())
+        return step == self.step == self._final_weights_step and all(
+            sent_step >= step for sent_step in self._gradients_sent_steps.values()
+        )
 
-    def is_whole(self, number: int) -> bool:
+    def is_complete(self, step: int) -> bool:
         """True if the whole average of this step has arrived."""
-        if self._is_for_all:
-            return self.are_all_given(number) and self._is_all_done
-        return number == self.number and all(averaged == number for averaged in self._averaged.values())
+        if self._use_all_gather:
+            return self.has_all_gradients(step) and self._are_all_averaged
+        return step == self.step and all(sent_step == step for sent_step in self._averages_sent_steps.values())
 
-    def missing(self, number: int) -> list[int]:
-        """Returns the hosts whose gradients or averages for step ``number`` have not all arrived yet."""
-        told = self._given if self._is_for_all else self._averaged
-        return [member for member in self._members if told[member] < number]
+    def missing_ranks(self, step: int) -> list[int]:
+        """Returns the hosts whose gradients or averages for step ``step`` have not all arrived yet."""
+        sent_steps = self._gradients_sent_steps if self._use_all_gather else self._averages_sent_steps
+        return [sender for sender in self._reducer_ranks if sent_steps[sender] < step]
 
     @property
-    def has_counted(self) -> bool:
+    def is_average_usable(self) -> bool:
         """True if the current step's averaged gradient is complete and has not been discarded."""
-        return self.is_whole(self.number) and not self.is_off(self.number)
+        return self.is_complete(self.step) and not self.is_cancelled(self.step)
 
-    def is_off(self, number: int) -> bool:
+    def is_cancelled(self, step: int) -> bool:
         """True if this step's average will not be used, or the next step has begun."""
-        return number in self._off or number < self.number
+        return step in self._cancelled_steps or step < self.step

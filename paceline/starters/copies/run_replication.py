@@ -19,80 +19,93 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import Checkpoints, step_of
+from paceline.core.checkpoint.checkpoints import CheckpointStore, checkpoint_step
 from paceline.core.epochs import epoch_hashes, reduce_history
-from paceline.core.launcher.run_files import replace_file
+from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.errors import PacelineError
-from paceline.network.link import Event, Link, LinkEnded, Received
-from paceline.protocol.hosts.link_session import InvalidMessage
-from paceline.protocol.messages import Number
-from paceline.starters.copies.variable_copies import VariablesPiece, VariablesRanks, VariablesReceiver, VariablesSender
+from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
+from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.protocol.messages import NonNegativeInt
+from paceline.starters.copies.variable_copies import (
+    RanksWithVariables,
+    VariablesFragment,
+    VariablesReceiver,
+    VariablesSender,
+)
 
-PIECE_BYTES = 1 << 20
-_EVERY_S = 1.0
+FRAGMENT_BYTES = 1 << 20
+_SEND_INTERVAL_S = 1.0
 # The fractions of the time that sending may take. Each has its own, so that a large checkpoint delays no variables.
-_CHECKPOINTS_SHARE, _VARIABLES_SHARE = 0.04, 0.01
-_REWRITTEN = ("config.toml", "run.json", "summary.json")
-_GROWING = re.compile(r"metrics\.jsonl|events\.jsonl|logs/(?:worker|server)-\d{1,4}\.log")
-_OF_CHECKPOINT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
-_BESIDE = (epoch_hashes.NAME, reduce_history.NAME)  # files of the run's directory that a resume reads
+_CHECKPOINT_TIME_FRACTION, _VARIABLES_TIME_FRACTION = 0.04, 0.01
+_REWRITTEN_FILES = ("config.toml", "run.json", "summary.json")
+_APPEND_ONLY_FILE_PATTERN = re.compile(r"metrics\.jsonl|events\.jsonl|logs/(?:worker|server)-\d{1,4}\.log")
+_CHECKPOINT_FILE_PATTERN = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
+# Files of the run's directory that a resume reads.
+_RESUME_SIDECAR_FILES = (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME)
 
 
-class CopiedBytes(msgspec.Struct, frozen=True, tag=10):
+class ReplicaFragment(msgspec.Struct, frozen=True, tag=10):
     """A part of a file of the run's directory, or of the checkpoint that is being sent. Parts come in order."""
 
     name: str
-    offset: Number
-    data: Annotated[bytes, msgspec.Meta(max_length=PIECE_BYTES)]
-    is_of_checkpoint: bool = False
+    offset: NonNegativeInt
+    data: Annotated[bytes, msgspec.Meta(max_length=FRAGMENT_BYTES)]
+    is_checkpoint_file: bool = False
 
 
-class CheckpointBegin(msgspec.Struct, frozen=True, tag=11):
+class CheckpointCopyStarted(msgspec.Struct, frozen=True, tag=11):
     """Announces a checkpoint, whose files follow in chunks."""
 
-    size_bytes: Number
+    size_bytes: NonNegativeInt
 
 
-class Complete(msgspec.Struct, frozen=True, tag=12):
+class CheckpointCopyFinished(msgspec.Struct, frozen=True, tag=12):
     """Tells the standby machine that the whole checkpoint of ``step`` was sent.
 
-    ``step`` is None if the run has no checkpoint yet, or both machines share the folder.
+    ``step`` is None if the run has no checkpoint yet, or both machines share the directory.
     """
 
-    step: Number | None
-    samples: Number
+    step: NonNegativeInt | None
+    samples: NonNegativeInt
 
 
 class ReplicationFailed(msgspec.Struct, frozen=True, tag=13):
     """Tells the coordinator's machine why another machine cannot write its copy of the run."""
 
-    why: Annotated[str, msgspec.Meta(max_length=2000)]
+    reason: Annotated[str, msgspec.Meta(max_length=2000)]
 
 
-CopyMessage = CopiedBytes | CheckpointBegin | Complete | ReplicationFailed | VariablesPiece | VariablesRanks
+ReplicationMessage = (
+    ReplicaFragment
+    | CheckpointCopyStarted
+    | CheckpointCopyFinished
+    | ReplicationFailed
+    | VariablesFragment
+    | RanksWithVariables
+)
 
 
 class _TransferThrottle:
-    """Spaces out transfers, so that they take the fraction ``share`` of the time."""
+    """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time."""
 
-    def __init__(self, share: float) -> None:
-        self._share, self._due_s, self._took_s = share, 0.0, 0.0
+    def __init__(self, time_fraction: float) -> None:
+        self._time_fraction, self._next_transfer_s, self._last_duration_s = time_fraction, 0.0, 0.0
 
     @property
     def is_due(self) -> bool:
-        return time.monotonic() >= self._due_s
+        return time.monotonic() >= self._next_transfer_s
 
-    def note_transfer(self, began_s: float) -> None:
+    def record_transfer(self, start_s: float) -> None:
         # Uses the faster of the last two transfers, so that one network outage does not cause a long pause.
-        before_s, self._took_s = self._took_s, time.monotonic() - began_s
-        self._due_s = began_s + min(before_s, self._took_s) / self._share
+        previous_s, self._last_duration_s = self._last_duration_s, time.monotonic() - start_s
+        self._next_transfer_s = start_s + min(previous_s, self._last_duration_s) / self._time_fraction
 
 
-class CopySender(threading.Thread):
+class ReplicaSender(threading.Thread):
     """Sends the files of ``directory`` to another machine, until the link ends or ``finish`` is called.
 
-    ``is_shared``: that machine shares the folder, and needs no files. ``is_standby()``: True if it also needs
-    checkpoints and variables. ``samples_at(step)``: the number of samples trained on up to that step.
+    ``is_shared``: that machine shares the directory, and needs no files. ``is_standby()``: True if it also needs
+    checkpoints and variables. ``get_samples_for_step(step)``: the number of samples trained on up to that step.
     """
 
     def __init__(
@@ -100,125 +113,132 @@ class CopySender(threading.Thread):
         link: Link,
         directory: Path,
         is_standby: Callable[[], bool],
-        samples_at: Callable[[int], int],
+        get_samples_for_step: Callable[[int], int],
         *,
         is_shared: bool,
     ) -> None:
         super().__init__(name="paceline-copies", daemon=True)
-        self.link, self._directory, self._is_shared = link, directory, is_shared
-        self._is_standby, self._samples_at = is_standby, samples_at
+        self.link, self._directory, self._is_directory_shared = link, directory, is_shared
+        self._is_standby, self._get_samples_for_step = is_standby, get_samples_for_step
         # by file name: the content last sent; for append-only files, the number of bytes sent
-        self._rewritten, self._offsets = dict[str, bytes](), dict[str, int]()
-        self._checkpoint: str | None = None  # name of the checkpoint that was sent last; "" if the run had none
-        self._variables = VariablesSender(directory)
-        self._checkpoints_share, self._variables_share = (
-            _TransferThrottle(_CHECKPOINTS_SHARE),
-            _TransferThrottle(_VARIABLES_SHARE),
+        self._last_sent_contents, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        # Name of the checkpoint that was sent last; "" if the run had none.
+        self._last_sent_checkpoint: str | None = None
+        self._variables_sender = VariablesSender(directory)
+        self._checkpoint_throttle, self._variables_throttle = (
+            _TransferThrottle(_CHECKPOINT_TIME_FRACTION),
+            _TransferThrottle(_VARIABLES_TIME_FRACTION),
         )
-        self._is_last = threading.Event()
+        self._finish_requested = threading.Event()
         # True if another machine will continue the run: sends the last checkpoint, and no summary
-        self.transfers_state = False
+        self.is_failing_over = False
 
     def finish(self) -> None:
         """Makes the thread send the rest of the run's files, and then close the link."""
-        self._is_last.set()
+        self._finish_requested.set()
 
     def run(self) -> None:
-        with suppress(LinkEnded):
-            while self.link.ended is None and not self._is_last.is_set():
-                self._send_files()
-                if self._is_standby() and self._variables_share.is_due:
+        with suppress(LinkEndedError):
+            while self.link.end_reason is None and not self._finish_requested.is_set():
+                self._send_run_files()
+                if self._is_standby() and self._variables_throttle.is_due:
                     self._send_variables()
-                if self._is_standby() and self._checkpoints_share.is_due:
+                if self._is_standby() and self._checkpoint_throttle.is_due:
                     # the checkpoint may have been deleted for a newer one meanwhile
                     with suppress(OSError, PacelineError):
                         self._send_checkpoint()
-                self._is_last.wait(_EVERY_S)
-            self._send_files()
-            if self.transfers_state and self._is_standby():
+                self._finish_requested.wait(_SEND_INTERVAL_S)
+            self._send_run_files()
+            if self.is_failing_over and self._is_standby():
                 with suppress(OSError, PacelineError):
                     self._send_checkpoint()
                 self._send_variables()  # the checkpoint lacks those of lost workers
             self.link.close()
 
-    def _send_files(self) -> None:
-        if self._is_shared:
+    def _send_run_files(self) -> None:
+        if self._is_directory_shared:
             return
         rewritten = dict[str, bytes]()
         # these files are read first and sent last, so that a summary never arrives before the last log lines
-        for name in _REWRITTEN:
+        for name in _REWRITTEN_FILES:
             with suppress(OSError):
                 rewritten[name] = (self._directory / name).read_bytes()
         # sends a summary only at the run's end: a restart from a checkpoint also writes one briefly
-        if self.transfers_state or not self._is_last.is_set():
+        if self.is_failing_over or not self._finish_requested.is_set():
             rewritten.pop("summary.json", None)
         logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
-        for name in filter(_GROWING.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
+        for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
             with suppress(OSError), (self._directory / name).open("rb") as file:
                 size_bytes = os.fstat(file.fileno()).st_size
-                self._send(name, file, self._offsets.get(name), size_bytes)
-                self._offsets[name] = size_bytes
+                self._send_file_range(name, file, self._sent_bytes_by_file.get(name), size_bytes)
+                self._sent_bytes_by_file[name] = size_bytes
         for name, data in rewritten.items():
-            if self._rewritten.get(name) != data and len(data) <= PIECE_BYTES:
-                self._rewritten[name] = data
-                self.link.send(CopiedBytes(name, 0, data))
+            if self._last_sent_contents.get(name) != data and len(data) <= FRAGMENT_BYTES:
+                self._last_sent_contents[name] = data
+                self.link.send(ReplicaFragment(name, 0, data))
 
-    def _send(self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_of_checkpoint: bool = False) -> None:
+    def _send_file_range(
+        self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_checkpoint_file: bool = False
+    ) -> None:
         """Sends the bytes ``[start, stop)`` of a file. ``start``: None for a new file, which is sent also if empty."""
-        for offset in range(start or 0, max(stop, start is None), PIECE_BYTES):
-            data = os.pread(file.fileno(), min(PIECE_BYTES, stop - offset), offset)
-            self.link.send(CopiedBytes(name, offset, data, is_of_checkpoint))
+        for offset in range(start or 0, max(stop, start is None), FRAGMENT_BYTES):
+            data = os.pread(file.fileno(), min(FRAGMENT_BYTES, stop - offset), offset)
+            self.link.send(ReplicaFragment(name, offset, data, is_checkpoint_file))
 
     def _send_variables(self) -> None:
-        if self._is_shared:
+        if self._is_directory_shared:
             return
-        began_s, has_sent = time.monotonic(), False
-        for message in self._variables.changes():
+        start_s, has_sent = time.monotonic(), False
+        for message in self._variables_sender.iter_update_messages():
             self.link.send(message)
             has_sent = True
         if has_sent:
             self.link.flush()
-            self._variables_share.note_transfer(began_s)
+            self._variables_throttle.record_transfer(start_s)
 
     def _send_checkpoint(self) -> None:
-        newest = next(reversed(Checkpoints(self._directory).paths()), None)
-        name, step = ("", 0) if newest is None else (newest.name, step_of(newest))
-        if name == self._checkpoint:
+        latest = next(reversed(CheckpointStore(self._directory).list_paths()), None)
+        name, step = ("", 0) if latest is None else (latest.name, checkpoint_step(latest))
+        if name == self._last_sent_checkpoint:
             return
-        if newest is None or self._is_shared:
-            self.link.send(Complete(None, self._samples_at(step)))
+        if latest is None or self._is_directory_shared:
+            self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
         else:
-            began_s = time.monotonic()
-            with ExitStack() as opened:  # open files stay readable if the checkpoint is deleted
-                beside = [path for one in _BESIDE if (path := self._directory / one).exists()]
-                files = {path.name: opened.enter_context(path.open("rb")) for path in (*beside, *newest.iterdir())}
-                sizes = {one: os.fstat(file.fileno()).st_size for one, file in files.items()}
-                self.link.send(CheckpointBegin(sum(sizes.values())))
-                for one, file in files.items():
-                    self._send(one, file, None, sizes[one], is_of_checkpoint=True)
-            self.link.send(Complete(step, self._samples_at(step)))
+            start_s = time.monotonic()
+            with ExitStack() as exit_stack:  # open files stay readable if the checkpoint is deleted
+                sidecars = [
+                    path for file_name in _RESUME_SIDECAR_FILES if (path := self._directory / file_name).exists()
+                ]
+                files = {
+                    path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *latest.iterdir())
+                }
+                sizes = {file_name: os.fstat(file.fileno()).st_size for file_name, file in files.items()}
+                self.link.send(CheckpointCopyStarted(sum(sizes.values())))
+                for file_name, file in files.items():
+                    self._send_file_range(file_name, file, None, sizes[file_name], is_checkpoint_file=True)
+            self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
             self.link.flush()
-            self._checkpoints_share.note_transfer(began_s)
-        self._checkpoint = name
+            self._checkpoint_throttle.record_transfer(start_s)
+        self._last_sent_checkpoint = name
 
 
-class CopySenders:
+class ReplicaSenderGroup:
     """The threads that copy the run's files from the coordinator's machine, one for each other machine."""
 
     def __init__(self) -> None:
-        self._senders = list[CopySender]()
+        self._senders = list[ReplicaSender]()
 
-    def add(self, new: CopySender) -> None:
-        self._senders = [*(sender for sender in self._senders if sender.link.ended is None), new]
+    def add(self, new_sender: ReplicaSender) -> None:
+        self._senders = [*(sender for sender in self._senders if sender.link.end_reason is None), new_sender]
 
     def start(self) -> None:
         for sender in self._senders:
             if sender.ident is None:
                 sender.start()
 
-    def prepare_to_leave(self, is_so: bool) -> None:
+    def set_failing_over(self, is_failing_over: bool) -> None:
         for sender in self._senders:
-            sender.transfers_state = is_so
+            sender.is_failing_over = is_failing_over
 
     def finish(self) -> None:
         for sender in self._senders:
@@ -227,106 +247,114 @@ class CopySenders:
 
     def wait(self, timeout_s: float) -> bool:
         """Waits until all sender threads have ended, and returns False after a timeout. Call ``finish`` first."""
-        until_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         started = [sender for sender in self._senders if sender.ident is not None]
         for sender in started:
-            sender.join(max(until_s - time.monotonic(), 0.0))
+            sender.join(max(deadline_s - time.monotonic(), 0.0))
         return not any(sender.is_alive() for sender in started)
 
-    def end(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         for sender in self._senders:
-            sender.link.end(reason)
+            sender.link.abort(reason)
         self._senders = []
 
 
-class CopyReceiver:
+class ReplicaReceiver:
     """Writes the run's files that arrive on one connection to ``directory``.
 
-    ``incoming``: a folder on the same disk, for an arriving checkpoint. ``saved(samples)`` is called when the run can
-    be continued from this copy.
+    ``staging_directory``: a directory on the same disk, for an arriving checkpoint. ``on_copy_complete(samples)`` is
+    called when the run can be continued from this copy.
     """
 
-    def __init__(self, directory: Path, incoming: Path, saved: Callable[[int], None]) -> None:
-        self._directory, self._incoming, self._saved = directory, incoming, saved
-        self._offsets = dict[Path, int]()  # file -> the byte offset at which its next chunk must begin
-        self._left_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
-        self._is_dropped = False  # True if the arriving checkpoint cannot be written, and is discarded
-        self._has_begun = self._has_complained = False
-        self._variables = VariablesReceiver(directory)
+    def __init__(self, directory: Path, staging_directory: Path, on_copy_complete: Callable[[int], None]) -> None:
+        self._directory, self._staging_directory, self._on_copy_complete = (
+            directory,
+            staging_directory,
+            on_copy_complete,
+        )
+        self._next_offset_by_file = dict[Path, int]()  # file -> the byte offset at which its next chunk must begin
+        self._remaining_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
+        self._is_checkpoint_discarded = False  # True if the arriving checkpoint cannot be written, and is discarded
+        self._is_directory_prepared = self._has_reported_failure = False
+        self._variables_receiver = VariablesReceiver(directory)
 
-    def __call__(self, event: Event) -> None:
-        if not isinstance(event, Received):
+    def __call__(self, event: LinkEvent) -> None:
+        if not isinstance(event, PeerMessage):
             return
         try:
-            self.take(event.message)
+            self.handle_message(event.message)
         except (OSError, PacelineError) as error:
-            if not self._has_complained:
-                self._has_complained = True
-                with suppress(LinkEnded, TimeoutError):
+            if not self._has_reported_failure:
+                self._has_reported_failure = True
+                with suppress(LinkEndedError, TimeoutError):
                     event.link.send(ReplicationFailed(str(error).partition("\n")[0][:2000]), timeout_s=0)
 
-    def take(self, message: object) -> None:
+    def handle_message(self, message: object) -> None:
         """Handles one message of the sender.
 
         Raises InvalidMessage for a wrong name or size, OSError or PacelineError if the copy cannot be written.
         """
         match message:
-            case CopiedBytes(is_of_checkpoint=True):
-                self._take_of_checkpoint(message)
-            case CopiedBytes():
-                self._take_of_run(message)
-            case VariablesPiece() | VariablesRanks():
-                self._variables.take(message)
-            case CheckpointBegin(size_bytes=size_bytes):
-                self._left_bytes, self._is_dropped = size_bytes, True
-                shutil.rmtree(self._incoming, ignore_errors=True)
-                self._incoming.mkdir()
-                if 2 * size_bytes > (free_bytes := shutil.disk_usage(self._incoming).free):
+            case ReplicaFragment(is_checkpoint_file=True):
+                self._store_checkpoint_fragment(message)
+            case ReplicaFragment():
+                self._store_run_fragment(message)
+            case VariablesFragment() | RanksWithVariables():
+                self._variables_receiver.handle_message(message)
+            case CheckpointCopyStarted(size_bytes=size_bytes):
+                self._remaining_bytes, self._is_checkpoint_discarded = size_bytes, True
+                shutil.rmtree(self._staging_directory, ignore_errors=True)
+                self._staging_directory.mkdir()
+                if 2 * size_bytes > (free_bytes := shutil.disk_usage(self._staging_directory).free):
                     raise OSError(f"it needs {size_bytes / 1e6:,.0f} MB, more than half of {free_bytes / 1e6:,.0f} MB")
-                self._is_dropped = False
-            case Complete(step=None):
-                self._saved(message.samples)
-            case Complete(step=int(step)) if not self._is_dropped:
-                Checkpoints(self._directory).adopt(self._incoming, step, _BESIDE)
-                self._saved(message.samples)
+                self._is_checkpoint_discarded = False
+            case CheckpointCopyFinished(step=None):
+                self._on_copy_complete(message.samples)
+            case CheckpointCopyFinished(step=int(step)) if not self._is_checkpoint_discarded:
+                CheckpointStore(self._directory).replace_all_with_copy(
+                    self._staging_directory, step, _RESUME_SIDECAR_FILES
+                )
+                self._on_copy_complete(message.samples)
 
-    def _take_of_run(self, piece: CopiedBytes) -> None:
-        is_whole = piece.name in _REWRITTEN and not piece.offset
-        if not is_whole and not _GROWING.fullmatch(piece.name):
-            raise InvalidMessage(f"a run has no file {piece.name[:200]!r}")
-        path = self._directory / piece.name
-        if not is_whole:
-            self._count(path, piece)
-        if not self._has_begun:
-            self._has_begun = True
+    def _store_run_fragment(self, fragment: ReplicaFragment) -> None:
+        is_whole_file = fragment.name in _REWRITTEN_FILES and not fragment.offset
+        if not is_whole_file and not _APPEND_ONLY_FILE_PATTERN.fullmatch(fragment.name):
+            raise InvalidMessageError(f"a run has no file {fragment.name[:200]!r}")
+        path = self._directory / fragment.name
+        if not is_whole_file:
+            self._check_and_advance_offset(path, fragment)
+        if not self._is_directory_prepared:
+            self._is_directory_prepared = True
             (self._directory / "logs").mkdir(exist_ok=True)
             # a coordinator that has stepped down here may have left a summary
             (self._directory / "summary.json").unlink(missing_ok=True)
-        if is_whole:
-            replace_file(path, [piece.data])
+        if is_whole_file:
+            replace_file_atomically(path, [fragment.data])
         else:
-            _write(path, piece)
+            _write_fragment(path, fragment)
 
-    def _take_of_checkpoint(self, piece: CopiedBytes) -> None:
-        self._left_bytes -= len(piece.data)
-        if not _OF_CHECKPOINT.fullmatch(piece.name) or self._left_bytes < 0:
-            raise InvalidMessage(f"the file {piece.name[:200]!r} does not belong to the announced checkpoint")
-        self._count(self._incoming / piece.name, piece)
-        if not self._is_dropped:
-            self._is_dropped = True
-            _write(self._incoming / piece.name, piece)
-            self._is_dropped = False
+    def _store_checkpoint_fragment(self, fragment: ReplicaFragment) -> None:
+        self._remaining_bytes -= len(fragment.data)
+        if not _CHECKPOINT_FILE_PATTERN.fullmatch(fragment.name) or self._remaining_bytes < 0:
+            raise InvalidMessageError(f"the file {fragment.name[:200]!r} does not belong to the announced checkpoint")
+        self._check_and_advance_offset(self._staging_directory / fragment.name, fragment)
+        if not self._is_checkpoint_discarded:
+            self._is_checkpoint_discarded = True
+            _write_fragment(self._staging_directory / fragment.name, fragment)
+            self._is_checkpoint_discarded = False
 
-    def _count(self, path: Path, piece: CopiedBytes) -> None:
-        if piece.offset not in (0, self._offsets.get(path)):
-            raise InvalidMessage(f"a piece of {piece.name} begins at byte {piece.offset}, not after the last one")
-        self._offsets[path] = piece.offset + len(piece.data)
+    def _check_and_advance_offset(self, path: Path, fragment: ReplicaFragment) -> None:
+        if fragment.offset not in (0, self._next_offset_by_file.get(path)):
+            raise InvalidMessageError(
+                f"a piece of {fragment.name} begins at byte {fragment.offset}, not after the last one"
+            )
+        self._next_offset_by_file[path] = fragment.offset + len(fragment.data)
 
 
-def _write(path: Path, piece: CopiedBytes) -> None:
-    """Writes a chunk into the file in place, so that machines that share a folder can write the same file."""
+def _write_fragment(path: Path, fragment: ReplicaFragment) -> None:
+    """Writes a chunk into the file in place, so that machines that share a directory can write the same file."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666), "wb") as file:
-        file.seek(piece.offset)
-        file.write(piece.data)
-        if not piece.offset:
+        file.seek(fragment.offset)
+        file.write(fragment.data)
+        if not fragment.offset:
             file.truncate()

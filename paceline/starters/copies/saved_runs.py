@@ -1,4 +1,4 @@
-"""Describes the newest run of a script in one node's folder, and chooses among the descriptions of all nodes.
+"""Describes the newest run of a script in one node's directory, and chooses among the descriptions of all nodes.
 
 A run's name has only the minute of its start, so runs on two nodes may have the same name. The file ``id`` in a run's
 directory tells them apart, and copies of the run have it too.
@@ -16,13 +16,13 @@ from typing import Annotated
 import msgspec
 
 from paceline import config_file
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import PacelineError
 from paceline.events import Summary
-from paceline.protocol.messages import Number
+from paceline.protocol.messages import NonNegativeInt
 
-ID = "id"
-MINUTE = len("20260131-0900")  # the length of the timestamp with which a run's name begins
+RUN_ID_FILE = "id"
+TIMESTAMP_LENGTH = len("20260131-0900")  # the length of the timestamp with which a run's name begins
 _MAX_CHECKPOINTS = 16
 
 RunName = Annotated[str, msgspec.Meta(pattern=r"\A[^./\x00-\x1f\x7f][^/\x00-\x1f\x7f]*\Z", max_length=255)]
@@ -32,16 +32,16 @@ CheckpointName = Annotated[str, msgspec.Meta(pattern=r"\Astep-[0-9]{8,18}(-[0-9]
 class SavedRun(msgspec.Struct, frozen=True):
     """Describes a run that is saved on one node: its identity and its checkpoints."""
 
-    id: RunName
+    run_id: RunName
     name: RunName
-    begun_ns: Number  # when the run was started or last resumed
-    done_steps: Number | None  # the run's total number of steps if it is done, else None
+    start_time_ns: NonNegativeInt  # when the run was started or last resumed
+    final_step: NonNegativeInt | None  # the run's total number of steps if it is done, else None
     # names of the checkpoints, oldest first
     checkpoints: Annotated[list[CheckpointName], msgspec.Meta(max_length=_MAX_CHECKPOINTS)]
 
 
 @dataclass(frozen=True)
-class Source:
+class CheckpointSource:
     """A checkpoint from which a run may continue, on the node of ``rank``. ``checkpoint``: None if the run is done."""
 
     rank: int
@@ -50,57 +50,61 @@ class Source:
     step: int
 
 
-def newest_run(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> SavedRun | None:
+def latest_saved_run(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> SavedRun | None:
     """Returns the newest run of ``script`` that has a checkpoint or is done. Skips runs that cannot be read, and
     those with other arguments than ``args``, unless that is None."""
-    found = []
+    runs = []
     for info in directory.glob("*/run.json"):
         with suppress(PacelineError, OSError):
-            if is_run_of(info.parent, script, args):
-                found.append(_described(info.parent))
-    return max((run for run in found if run.checkpoints or run.done_steps is not None), key=_age, default=None)
+            if run_matches_script(info.parent, script, args):
+                runs.append(_describe_saved_run(info.parent))
+    return max(
+        (run for run in runs if run.checkpoints or run.final_step is not None), key=_recency_sort_key, default=None
+    )
 
 
-def is_run_of(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> bool:
+def run_matches_script(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> bool:
     """True if the run has trained ``script``, with ``args`` unless that is None. Raises UsageError, ConfigError."""
     path = directory / "config.toml"
-    settings = config_file.load(path) if path.is_file() else {}
-    known = settings.get("script")
-    is_same = isinstance(known, str) and Path(known).resolve() == script.resolve()
+    settings = config_file.load_config(path) if path.is_file() else {}
+    saved_script = settings.get("script")
+    is_same = isinstance(saved_script, str) and Path(saved_script).resolve() == script.resolve()
     return is_same and args in (None, settings.get("args", ()))
 
 
-def sources(runs: Mapping[int, SavedRun]) -> list[Source]:
+def ranked_checkpoint_sources(runs: Mapping[int, SavedRun]) -> list[CheckpointSource]:
     """Returns the checkpoints of the newest run, in the order in which to try them. ``runs``: each rank's saved run.
 
     Higher steps come first; clocks are not compared. For equal steps the lowest rank is first, so rank 0 fetches
-    nothing from a shared folder.
+    nothing from a shared directory.
     """
-    newest = max(runs.values(), key=_age, default=None)
-    found: list[Source] = []
+    latest = max(runs.values(), key=_recency_sort_key, default=None)
+    candidates: list[CheckpointSource] = []
     for rank, run in runs.items():
-        if newest is None or run.id != newest.id:
+        if latest is None or run.run_id != latest.run_id:
             continue
-        if run.done_steps is not None:
-            found.append(Source(rank, run, None, run.done_steps))
+        if run.final_step is not None:
+            candidates.append(CheckpointSource(rank, run, None, run.final_step))
         else:
-            found += [Source(rank, run, name, step_of(name)) for name in reversed(run.checkpoints)]
-    return sorted(found, key=lambda source: (-source.step, source.checkpoint is not None, source.rank))
+            candidates += [
+                CheckpointSource(rank, run, name, parse_checkpoint_step(name)) for name in reversed(run.checkpoints)
+            ]
+    return sorted(candidates, key=lambda source: (-source.step, source.checkpoint is not None, source.rank))
 
 
-def id_of(directory: Path) -> str:
+def read_run_id(directory: Path) -> str:
     """Returns the ID of a run. A run that began on a single node has its name as ID."""
     try:
-        return (directory / ID).read_text(errors="replace") or directory.name
+        return (directory / RUN_ID_FILE).read_text(errors="replace") or directory.name
     except OSError:
         return directory.name
 
 
-def step_of(checkpoint: str) -> int:
+def parse_checkpoint_step(checkpoint: str) -> int:
     return int(checkpoint.split("-")[1])
 
 
-def done_steps(directory: Path) -> int | None:
+def read_final_step(directory: Path) -> int | None:
     """Returns the number of steps of a run that is done, else None."""
     try:
         summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=Summary)
@@ -109,12 +113,12 @@ def done_steps(directory: Path) -> int | None:
     return summary.steps if summary.status == "done" else None
 
 
-def _described(directory: Path) -> SavedRun:
-    names = [path.name for path in Checkpoints(directory).paths()[-_MAX_CHECKPOINTS:]]
-    begun_ns = (directory / "config.toml").stat().st_mtime_ns
-    return SavedRun(id_of(directory), directory.name, begun_ns, done_steps(directory), names)
+def _describe_saved_run(directory: Path) -> SavedRun:
+    names = [path.name for path in CheckpointStore(directory).list_paths()[-_MAX_CHECKPOINTS:]]
+    start_time_ns = (directory / "config.toml").stat().st_mtime_ns
+    return SavedRun(read_run_id(directory), directory.name, start_time_ns, read_final_step(directory), names)
 
 
-def _age(run: SavedRun) -> tuple[str, int, list[int]]:
+def _recency_sort_key(run: SavedRun) -> tuple[str, int, list[int]]:
     """Sort key: the newest run is the largest. Agrees with the order of ``paceline runs list``."""
-    return run.name[:MINUTE], run.begun_ns, [int(number) for number in re.findall("[0-9]+", run.name)]
+    return run.name[:TIMESTAMP_LENGTH], run.start_time_ns, [int(digits) for digits in re.findall("[0-9]+", run.name)]

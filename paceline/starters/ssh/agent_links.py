@@ -1,4 +1,4 @@
-"""Connects the agent process ("hand") of a machine with the agents of all other machines.
+"""Connects the agent process of a machine with the agents of all other machines.
 
 An agent connects to those with lower numbers, whose addresses it learns from heartbeats. So while the first machine
 coordinates, only that machine needs open ports. The links always use TLS, even with ``--insecure``, since they can
@@ -19,26 +19,29 @@ import msgspec
 from paceline.errors import HostError
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Event, Link, LinkClosed, LinkEnded, LinkSettings, PeerConnected, Received
+from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, LinkSettings, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
-from paceline.network.tls import Credentials
+from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.leader_election import ElectionHeartbeat
 from paceline.protocol.hosts.link_session import LinkLimits, Peer
-from paceline.starters.copies.run_replication import CopyMessage
-from paceline.starters.ssh.agent_messages import Address, AgentConfig, Start, WorkerExited
+from paceline.starters.copies.run_replication import ReplicationMessage
+from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWorker, WorkerExited
 
-AGENT, COPIES = "hand", "copies"  # kinds of connection; files use a separate one, so that they delay no heartbeat
-_PATIENCE = LinkLimits(heartbeat_s=1.0, silence_s=5.0, give_up_s=10.0, window_bytes=8 * 2**20)
-_MISSING_TICKS = 30
-_DIAL_S, _AGAIN_S, _LAST_S = 10.0, 0.5, 2.0
+# Kinds of connection; files use a separate one, so that they delay no heartbeat.
+AGENT_LINK_ROLE, REPLICATION_LINK_ROLE = "hand", "copies"
+_LINK_LIMITS = LinkLimits(
+    heartbeat_interval_s=1.0, silence_timeout_s=5.0, reconnect_timeout_s=10.0, max_unacked_bytes=8 * 2**20
+)
+_OUTAGE_WARNING_TICKS = 30
+_CONNECT_TIMEOUT_S, _RECONNECT_INTERVAL_S, _CLOSE_TIMEOUT_S = 10.0, 0.5, 2.0
 
 
 class AgentHeartbeat(msgspec.Struct, frozen=True, tag=6):
     """The heartbeat that each machine's agent sends to all others once a second, with the addresses that it knows."""
 
-    beat: ElectionHeartbeat
+    election_heartbeat: ElectionHeartbeat
     addresses: tuple[Address | None, ...]
-    linked: tuple[int, ...] = ()  # the machines to which the sender has a link
+    connected_hosts: tuple[int, ...] = ()  # the machines to which the sender has a link
 
 
 class AgentLinks:
@@ -47,80 +50,90 @@ class AgentLinks:
     Listens at ``address``. ``sink`` gets the events of all connections, in their threads. Raises HostError.
     """
 
-    def __init__(self, order: AgentConfig, address: Address, sink: Callable[[Event], None]) -> None:
-        self._order, self._sink = order, sink
-        self._credentials = Credentials.issue(JobKey(bytes.fromhex(order.key)))
-        self._links = dict[int, Link]()  # machine index -> the connection to its agent
+    def __init__(self, config: AgentConfig, address: Address, sink: Callable[[LinkEvent], None]) -> None:
+        self._config, self._on_event = config, sink
+        self._credentials = TlsCredentials.issue(JobKey(bytes.fromhex(config.job_key_hex)))
+        self._link_by_host = dict[int, Link]()  # machine index -> the connection to its agent
         # machine index -> the machines to which it has reported a connection
-        self._linked = dict[int, tuple[int, ...]]()
+        self._reported_peers_by_host = dict[int, tuple[int, ...]]()
         # pair of machines -> for how many seconds they have had no connection
-        self._missing = Counter[tuple[int, int]]()
-        self.addresses = list(order.addresses)
-        self._listener = Listener(self._settings(AGENT, self._heard), *address, on_refused=lambda why: None)
-        self.address = self.addresses[order.me] = address[0], self._listener.port
-        for other in range(order.me):
-            threading.Thread(target=self._keep_connected, args=(other,), daemon=True).start()
+        self._outage_ticks_by_pair = Counter[tuple[int, int]]()
+        self.addresses = list(config.agent_addresses)
+        self._listener = Listener(
+            self._link_settings(AGENT_LINK_ROLE, self._on_link_event), *address, on_refused=lambda reason: None
+        )
+        self.address = self.addresses[config.host_index] = address[0], self._listener.port
+        for peer_host in range(config.host_index):
+            threading.Thread(target=self._keep_connected, args=(peer_host,), daemon=True).start()
 
-    def send(self, machine: int, message: AgentHeartbeat | Start | WorkerExited) -> bool:
+    def send(self, host: int, message: AgentHeartbeat | StartWorker | WorkerExited) -> bool:
         """Sends a message to a machine's agent, without blocking. Returns False if that fails."""
-        with suppress(KeyError, LinkEnded, TimeoutError):
-            self._links[machine].send(message, timeout_s=0)
+        with suppress(KeyError, LinkEndedError, TimeoutError):
+            self._link_by_host[host].send(message, timeout_s=0)
             return True
         return False
 
-    def tell_all(self, beat: ElectionHeartbeat) -> None:
-        linked = tuple(machine for machine, link in list(self._links.items()) if link.ended is None)
-        for machine in linked:
-            self.send(machine, AgentHeartbeat(beat, tuple(self.addresses), linked))
+    def broadcast_heartbeat(self, heartbeat: ElectionHeartbeat) -> None:
+        connected_hosts = tuple(host for host, link in list(self._link_by_host.items()) if link.end_reason is None)
+        for host in connected_hosts:
+            self.send(host, AgentHeartbeat(heartbeat, tuple(self.addresses), connected_hosts))
 
-    def learn(self, news: AgentHeartbeat) -> None:
-        for machine, address in enumerate(news.addresses[: len(self.addresses)]):
-            self.addresses[machine] = self.addresses[machine] or address
+    def update_addresses(self, heartbeat: AgentHeartbeat) -> None:
+        for host, address in enumerate(heartbeat.addresses[: len(self.addresses)]):
+            self.addresses[host] = self.addresses[host] or address
 
-    def lacks_link(self, machine: int, other: int) -> bool:
-        """Returns True once per outage, when ``machine`` has had no link to ``other`` for 30 s. Call every second."""
-        is_missing = other not in self._linked.get(machine, (other,))
-        self._missing[machine, other] = self._missing[machine, other] + 1 if is_missing else 0
-        return self._missing[machine, other] == _MISSING_TICKS
+    def is_outage_warning_due(self, host: int, peer_host: int) -> bool:
+        """Returns True once per outage, when ``host`` has had no link to ``peer_host`` for 30 s. Call every second."""
+        is_missing = peer_host not in self._reported_peers_by_host.get(host, (peer_host,))
+        self._outage_ticks_by_pair[host, peer_host] = (
+            self._outage_ticks_by_pair[host, peer_host] + 1 if is_missing else 0
+        )
+        return self._outage_ticks_by_pair[host, peer_host] == _OUTAGE_WARNING_TICKS
 
-    def dial(self, machine: int, role: str, sink: Callable[[Event], None]) -> Link | None:
+    def connect_to_host(self, host: int, role: str, sink: Callable[[LinkEvent], None]) -> Link | None:
         """Connects to a machine's agent. Returns None if its address is unknown or the connection fails."""
-        if (address := self.addresses[machine]) is not None:
+        if (address := self.addresses[host]) is not None:
             with suppress(HostError):
-                return connect(self._settings(role, sink), address, _DIAL_S)
+                return connect(self._link_settings(role, sink), address, _CONNECT_TIMEOUT_S)
         return None
 
     def close(self) -> None:
-        """Closes all connections. Waits up to _LAST_S until the other agents have received the last messages."""
-        links = list(self._links.values())
-        closing = [threading.Thread(target=one.close, args=(_LAST_S,), daemon=True) for one in links]
-        for thread in closing:
+        """Closes all connections. Waits up to _CLOSE_TIMEOUT_S until the other agents have received the last
+        messages."""
+        links = list(self._link_by_host.values())
+        close_threads = [threading.Thread(target=link.close, args=(_CLOSE_TIMEOUT_S,), daemon=True) for link in links]
+        for thread in close_threads:
             thread.start()
-        until_s = time.monotonic() + _LAST_S
-        for thread in closing:
-            thread.join(max(until_s - time.monotonic(), 0.0))
+        deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
+        for thread in close_threads:
+            thread.join(max(deadline_s - time.monotonic(), 0.0))
 
-    def _settings(self, role: str, sink: Callable[[Event], None]) -> LinkSettings:
-        messages: Any = AgentHeartbeat | Start | WorkerExited | CopyMessage
-        me, name = Peer(self._order.me, role), self._order.name
+    def _link_settings(self, role: str, sink: Callable[[LinkEvent], None]) -> LinkSettings:
+        messages: Any = AgentHeartbeat | StartWorker | WorkerExited | ReplicationMessage
+        local_peer, name = Peer(self._config.host_index, role), self._config.session_id
         return LinkSettings(
-            me=me, job=name, messages=messages, sink=sink, credentials=self._credentials, patience=_PATIENCE
+            identity=local_peer,
+            job_name=name,
+            message_types=messages,
+            on_event=sink,
+            credentials=self._credentials,
+            limits=_LINK_LIMITS,
         )
 
-    def _heard(self, event: Event) -> None:
+    def _on_link_event(self, event: LinkEvent) -> None:
         peer = event.link.peer
-        if not 0 <= peer.rank < len(self.addresses) or peer.rank == self._order.me:
-            event.link.end("this run has no such machine")
-        elif isinstance(event, PeerConnected | Received | LinkClosed):
-            if isinstance(event, PeerConnected) and peer.role == AGENT:
-                self._links[peer.rank] = event.link
-            elif isinstance(event, Received) and isinstance(event.message, AgentHeartbeat):
-                self._linked[peer.rank] = event.message.linked
-            self._sink(event)
+        if not 0 <= peer.rank < len(self.addresses) or peer.rank == self._config.host_index:
+            event.link.abort("this run has no such machine")
+        elif isinstance(event, PeerConnected | PeerMessage | LinkClosed):
+            if isinstance(event, PeerConnected) and peer.role == AGENT_LINK_ROLE:
+                self._link_by_host[peer.rank] = event.link
+            elif isinstance(event, PeerMessage) and isinstance(event.message, AgentHeartbeat):
+                self._reported_peers_by_host[peer.rank] = event.message.connected_hosts
+            self._on_event(event)
 
-    def _keep_connected(self, machine: int) -> None:
+    def _keep_connected(self, host: int) -> None:
         while True:
-            link = self._links.get(machine)
-            if link is None or link.ended is not None:
-                self.dial(machine, AGENT, self._heard)
-            time.sleep(_AGAIN_S)
+            link = self._link_by_host.get(host)
+            if link is None or link.end_reason is not None:
+                self.connect_to_host(host, AGENT_LINK_ROLE, self._on_link_event)
+            time.sleep(_RECONNECT_INTERVAL_S)

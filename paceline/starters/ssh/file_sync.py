@@ -29,23 +29,29 @@ import msgspec
 
 from paceline.errors import HostError
 from paceline.starters.ssh import file_sync_receiver
-from paceline.starters.ssh.file_sync_manifest import CopiedFile, CopiedFiles, Environment, in_copy, small
-from paceline.starters.ssh.file_sync_progress import CopyProgress
-from paceline.starters.ssh.ssh_hosts import SSH, check_machine, refusal_to_copy
+from paceline.starters.ssh.file_sync_manifest import (
+    FileManifest,
+    ManifestFile,
+    PythonEnvironment,
+    path_in_copy,
+    paths_within_size_limit,
+)
+from paceline.starters.ssh.file_sync_progress import FileSyncProgress
+from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, check_host_compatibility, copy_failure_error
 
-_PIECE_BYTES = 1 << 20
-_MEAN_OF = 16
-_AHEAD = 4  # how many chunks are read and compressed while an earlier one is sent
-_SPARE_BYTES = 200_000_000  # disk space that must stay free on a host after the copy
+_CHUNK_BYTES = 1 << 20
+_MOVING_AVERAGE_CHUNKS = 16
+_PREFETCH_CHUNKS = 4  # how many chunks are read and compressed while an earlier one is sent
+_DISK_HEADROOM_BYTES = 200_000_000  # disk space that must stay free on a host after the copy
 
 
-class Copied(msgspec.Struct, frozen=True):
+class FileSyncReport(msgspec.Struct, frozen=True):
     """A host's report on its copy of this machine's files.
 
     ``root`` and ``python`` are paths on the host. All other paths are those of this machine, without the leading "/".
     """
 
-    root: str  # the folder on the host that stands for this machine's "/"
+    root: str  # the directory on the host that stands for this machine's "/"
     python: str
     machine: str  # the host's processor architecture, such as x86_64
     libc: str  # the version of the host's C library
@@ -54,182 +60,197 @@ class Copied(msgspec.Struct, frozen=True):
     linked: list[str]  # data paths that the host already has, at the same path as this machine
     absent: list[str] = []  # data paths that the host still lacks after the copy
 
-    def path(self, path: str) -> str:
-        """Returns where a file or folder of this machine is on the host."""
-        return path if in_copy(path) in self.linked else f"{self.root}/{in_copy(path)}"
+    def remote_path(self, path: str) -> str:
+        """Returns where a file or directory of this machine is on the host."""
+        return path if path_in_copy(path) in self.linked else f"{self.root}/{path_in_copy(path)}"
 
 
-class Project:
+class ProjectFiles:
     """The user's files to copy to other hosts: the script, its modules and its data."""
 
     def __init__(self, files: Sequence[str], data: Sequence[str]) -> None:
-        self.directory = os.getcwd()
-        self.data = [path for path in map(os.path.abspath, data) if not _holds(path, [self.directory, *files])]
-        self._files = [os.path.abspath(file) for file in files]
+        self.working_directory = os.getcwd()
+        self.data_paths = [
+            path
+            for path in map(os.path.abspath, data)
+            if not _contains_any_path(path, [self.working_directory, *files])
+        ]
+        self._source_files = [os.path.abspath(file) for file in files]
 
-    def order(self, environment: Environment | None) -> tuple[dict[str, object], dict[str, CopiedFile]]:
+    def build_sync_request(
+        self, environment: PythonEnvironment | None
+    ) -> tuple[dict[str, object], dict[str, ManifestFile]]:
         """Returns the request that lists all files for ``file_sync_receiver.py``, and the files by their paths in the
         copy."""
-        project = CopiedFiles()
-        for path in [*self._files, *small(self.data)]:
+        project = FileManifest()
+        for path in [*self._source_files, *paths_within_size_limit(self.data_paths)]:
             project.add(path)
-        groups = {_key(self.directory, *self._files[:1]): list(project)}
+        groups = {_hash_key(self.working_directory, *self._source_files[:1]): list(project)}
         if environment is not None:
-            groups[_key(sys.prefix)] = list(environment.files)
-        order: dict[str, object] = {
+            groups[_hash_key(sys.prefix)] = list(environment.files)
+        request: dict[str, object] = {
             "from": re.sub(r"[^\w.@-]", "_", f"{getpass.getuser()}@{socket.gethostname()}"),
-            "groups": {key: [file.told for file in files] for key, files in groups.items()},
-            "data": [in_copy(path) for path in self.data],
+            "groups": {key: [file.request_entry for file in files] for key, files in groups.items()},
+            "data": [path_in_copy(path) for path in self.data_paths],
             "folders": sorted(
-                {in_copy(directory) for directory in (self.directory, *map(os.path.dirname, self._files))}
+                {
+                    path_in_copy(directory)
+                    for directory in (self.working_directory, *map(os.path.dirname, self._source_files))
+                }
             ),
-            "python": environment.python if environment else "",
-            "packages": environment.packages if environment else [],
+            "python": environment.interpreter_path if environment else "",
+            "packages": environment.package_directories if environment else [],
             "version": os.path.basename(sysconfig.get_path("stdlib")),
         }
-        return order, {file.there: file for files in groups.values() for file in files}
+        return request, {file.remote_path: file for files in groups.values() for file in files}
 
 
-def _holds(directory: str, paths: Iterable[str]) -> bool:
+def _contains_any_path(directory: str, paths: Iterable[str]) -> bool:
     return any(Path(path).is_relative_to(directory) for path in paths)
 
 
-def _key(*texts: str) -> str:
+def _hash_key(*texts: str) -> str:
     return hashlib.sha256(json.dumps(texts).encode()).hexdigest()[:16]
 
 
-class Copies:
-    """Copies the script and Python to other hosts over SSH; one thread per host may call ``copy``.
+class FileSyncer:
+    """Copies the script and Python to other hosts over SSH; one thread per host may call ``sync_host``.
 
     ``environment``: the Python installation to copy; None if the hosts already have the same one.
     """
 
-    def __init__(self, project: Project, environment: Environment | None, progress: CopyProgress) -> None:
-        self._order, self._files = project.order(environment)
-        self._environment, self._progress = environment, progress
-        self._running: list[subprocess.Popen[bytes]] = []
+    def __init__(
+        self, project: ProjectFiles, environment: PythonEnvironment | None, progress: FileSyncProgress
+    ) -> None:
+        self._sync_request, self._file_by_remote_path = project.build_sync_request(environment)
+        self._python_environment, self._progress = environment, progress
+        self._ssh_processes: list[subprocess.Popen[bytes]] = []
 
     def stop(self) -> None:
-        for process in self._running:
+        for process in self._ssh_processes:
             process.kill()
 
-    def python(self, copied: Copied) -> list[str]:
+    def python_command(self, report: FileSyncReport) -> list[str]:
         """Returns the command that starts the copied Python."""
-        libraries = self._environment.libraries if self._environment is not None else ""
-        return [*(["env", f"LD_LIBRARY_PATH={copied.root}/{libraries}"] if libraries else []), copied.python]
+        libraries = self._python_environment.libpython_directory if self._python_environment is not None else ""
+        return [*(["env", f"LD_LIBRARY_PATH={report.root}/{libraries}"] if libraries else []), report.python]
 
-    def copy(self, host: str) -> Copied:
-        """Brings the copy on ``host`` up to date. Raises HostError, ConfigError."""
+    def sync_host(self, host: str) -> FileSyncReport:
+        """Updates the copy on ``host``. Raises HostError, ConfigError."""
         program = Path(file_sync_receiver.__file__).read_bytes() + b"\nmain()\n"
         command = f"python3 -X utf8 -c 'import sys; exec(sys.stdin.buffer.read({len(program)}))'"
         with (
-            tempfile.TemporaryFile() as said,
-            subprocess.Popen([*SSH, host, command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=said) as ssh,
+            tempfile.TemporaryFile() as stderr_file,
+            subprocess.Popen(
+                [*SSH_COMMAND, host, command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr_file
+            ) as ssh,
         ):
-            self._running.append(ssh)
+            self._ssh_processes.append(ssh)
             try:
-                copied = self._talk(host, ssh, program)
-            except _Closed:
+                report = self._run_sync_protocol(host, ssh, program)
+            except _ConnectionClosedError:
                 code = ssh.wait()
-                said.seek(0)
-                raise refusal_to_copy(host, code, said.read().decode(errors="replace")) from None
+                stderr_file.seek(0)
+                raise copy_failure_error(host, code, stderr_file.read().decode(errors="replace")) from None
             except BaseException:
                 ssh.kill()
                 raise
-        return copied
+        return report
 
-    def _talk(self, host: str, ssh: subprocess.Popen[bytes], program: bytes) -> Copied:
+    def _run_sync_protocol(self, host: str, ssh: subprocess.Popen[bytes], program: bytes) -> FileSyncReport:
         assert ssh.stdin is not None
         assert ssh.stdout is not None
-        order = zlib.compress(json.dumps(self._order).encode(), 1)
+        request = zlib.compress(json.dumps(self._sync_request).encode(), 1)
         with suppress(BrokenPipeError):  # ssh has ended, and its output has the reason
-            ssh.stdin.write(program + file_sync_receiver.FRAME.pack(len(order), True) + order)
+            ssh.stdin.write(program + file_sync_receiver.FRAME_HEADER.pack(len(request), True) + request)
             ssh.stdin.flush()
         try:
-            there = msgspec.convert(_answer(host, ssh.stdout), Copied)
-            wanted = [self._files[path] for path in there.wanted]
+            report = msgspec.convert(_read_response(host, ssh.stdout), FileSyncReport)
+            missing_files = [self._file_by_remote_path[path] for path in report.wanted]
         except (msgspec.ValidationError, KeyError):
             raise HostError(f"{host} has sent an invalid answer", fix=f"ssh {host} python3 --version") from None
-        if self._environment is not None:
-            check_machine(host, there.machine, there.libc, self._environment.libc)
-        wanted = [file for file in wanted if file.same is None]
-        size = sum(file.size for file in wanted)
-        if there.free_bytes < size + _SPARE_BYTES * (size > 0):
-            what = f"{host} has {there.free_bytes / 1e9:.1f} GB free for a copy of {size / 1e9:.1f} GB"
-            raise HostError(what, why=f"Python and its packages go to {there.root}", fix=f"ssh {host} df -h .cache")
-        self._progress.begin(host, size)
+        if self._python_environment is not None:
+            check_host_compatibility(host, report.machine, report.libc, self._python_environment.min_glibc_version)
+        missing_files = [file for file in missing_files if file.hardlink_target is None]
+        size = sum(file.size_bytes for file in missing_files)
+        if report.free_bytes < size + _DISK_HEADROOM_BYTES * (size > 0):
+            what = f"{host} has {report.free_bytes / 1e9:.1f} GB free for a copy of {size / 1e9:.1f} GB"
+            raise HostError(what, why=f"Python and its packages go to {report.root}", fix=f"ssh {host} df -h .cache")
+        self._progress.add_host(host, size)
         with suppress(BrokenPipeError):
-            Sender(ssh.stdin, self._progress).send(pieces(wanted))
-        return msgspec.convert({**msgspec.structs.asdict(there), **_answer(host, ssh.stdout)}, Copied)
+            CompressingSender(ssh.stdin, self._progress).send(iter_file_chunks(missing_files))
+        return msgspec.convert({**msgspec.structs.asdict(report), **_read_response(host, ssh.stdout)}, FileSyncReport)
 
 
-class _Closed(Exception):
+class _ConnectionClosedError(Exception):
     """The connection was closed before an answer."""
 
 
-def _answer(host: str, stream: IO[bytes]) -> dict[str, object]:
+def _read_response(host: str, stream: IO[bytes]) -> dict[str, object]:
     """Reads the host's next JSON answer, skipping the output of login scripts. Raises HostError if it is an error."""
     for line in stream:
-        if line.startswith(file_sync_receiver.MARK):
-            answer = msgspec.convert(json.loads(line.removeprefix(file_sync_receiver.MARK)), dict[str, object])
-            if "error" in answer:
-                raise HostError(f"{host} cannot store a copy of Python and the script", why=str(answer["error"]))
-            return answer
-    raise _Closed
+        if line.startswith(file_sync_receiver.RESPONSE_PREFIX):
+            response = msgspec.convert(
+                json.loads(line.removeprefix(file_sync_receiver.RESPONSE_PREFIX)), dict[str, object]
+            )
+            if "error" in response:
+                raise HostError(f"{host} cannot store a copy of Python and the script", why=str(response["error"]))
+            return response
+    raise _ConnectionClosedError
 
 
-def pieces(files: Iterable[CopiedFile]) -> Iterator[bytes]:
+def iter_file_chunks(files: Iterable[ManifestFile]) -> Iterator[bytes]:
     """Yields the concatenated contents of the files in chunks. Raises HostError if a file has become shorter."""
-    piece = bytearray()
+    chunk = bytearray()
     for file in files:
-        left = file.size
-        with open(file.path, "rb") as source:
-            while left:
-                read = source.read(min(left, _PIECE_BYTES - len(piece)))
-                if not read:
-                    raise HostError(f"{file.path} was changed while it was copied", fix="run the command again")
-                piece += read
-                left -= len(read)
-                if len(piece) == _PIECE_BYTES:
-                    yield bytes(piece)
-                    piece.clear()
-    yield bytes(piece)
+        remaining_bytes = file.size_bytes
+        with open(file.local_path, "rb") as source:
+            while remaining_bytes:
+                data = source.read(min(remaining_bytes, _CHUNK_BYTES - len(chunk)))
+                if not data:
+                    raise HostError(f"{file.local_path} was changed while it was copied", fix="run the command again")
+                chunk += data
+                remaining_bytes -= len(data)
+                if len(chunk) == _CHUNK_BYTES:
+                    yield bytes(chunk)
+                    chunk.clear()
+    yield bytes(chunk)
 
 
-class Sender:
+class CompressingSender:
     """Sends chunks of files, and compresses them while compressing a chunk takes less time than sending it."""
 
-    def __init__(self, stream: IO[bytes], progress: CopyProgress) -> None:
+    def __init__(self, stream: IO[bytes], progress: FileSyncProgress) -> None:
         self._stream, self._progress = stream, progress
-        self._packing_s = 0.02  # seconds to compress one chunk
+        self._compress_s_per_chunk = 0.02  # seconds to compress one chunk
         # seconds to send one uncompressed chunk; a moving average, since buffering makes some writes instant
-        self._sending_s = 0.0
+        self._send_s_per_chunk = 0.0
 
-    def send(self, pieces: Iterable[bytes]) -> None:
-        ahead: deque[tuple[int, Future[tuple[bytes, bool]]]] = deque()
-        with ThreadPoolExecutor(1) as packer:
-            for piece in pieces:
-                ahead.append((len(piece), packer.submit(self._pack, piece)))
-                if len(ahead) > _AHEAD:
-                    self._write(*ahead.popleft())
-            while ahead:
-                self._write(*ahead.popleft())
+    def send(self, chunks: Iterable[bytes]) -> None:
+        pending: deque[tuple[int, Future[tuple[bytes, bool]]]] = deque()
+        with ThreadPoolExecutor(1) as compressor:
+            for chunk in chunks:
+                pending.append((len(chunk), compressor.submit(self._compress_if_faster, chunk)))
+                if len(pending) > _PREFETCH_CHUNKS:
+                    self._write_frame(*pending.popleft())
+            while pending:
+                self._write_frame(*pending.popleft())
 
-    def _pack(self, piece: bytes) -> tuple[bytes, bool]:
-        if self._sending_s < self._packing_s:
-            return piece, False
-        began_s = time.monotonic()
-        packed = zlib.compress(piece, 1)
-        self._packing_s = time.monotonic() - began_s
-        return (packed, True) if len(packed) < len(piece) else (piece, False)
+    def _compress_if_faster(self, chunk: bytes) -> tuple[bytes, bool]:
+        if self._send_s_per_chunk < self._compress_s_per_chunk:
+            return chunk, False
+        start_s = time.monotonic()
+        compressed = zlib.compress(chunk, 1)
+        self._compress_s_per_chunk = time.monotonic() - start_s
+        return (compressed, True) if len(compressed) < len(chunk) else (chunk, False)
 
-    def _write(self, size: int, packing: Future[tuple[bytes, bool]]) -> None:
-        frame, is_packed = packing.result()
+    def _write_frame(self, size: int, future: Future[tuple[bytes, bool]]) -> None:
+        frame, is_compressed = future.result()
         if not frame:
             return
-        began_s = time.monotonic()
-        self._stream.write(file_sync_receiver.FRAME.pack(len(frame), is_packed) + frame)
+        start_s = time.monotonic()
+        self._stream.write(file_sync_receiver.FRAME_HEADER.pack(len(frame), is_compressed) + frame)
         self._stream.flush()
-        taken_s = (time.monotonic() - began_s) / len(frame) * _PIECE_BYTES
-        self._sending_s += (taken_s - self._sending_s) / _MEAN_OF
-        self._progress.add(size)
+        chunk_s = (time.monotonic() - start_s) / len(frame) * _CHUNK_BYTES
+        self._send_s_per_chunk += (chunk_s - self._send_s_per_chunk) / _MOVING_AVERAGE_CHUNKS
+        self._progress.add_sent_bytes(size)

@@ -1,9 +1,9 @@
-"""Keeps a copy of another machine's Python, packages and script in this user's cache folder.
+"""Keeps a copy of another machine's Python, packages and script in this user's cache directory.
 
 ``paceline run --hosts`` sends the text of this file to Python on a host that lacks them. So the file needs only the
 standard library of Python 3.7. It talks with ``file_sync.py`` through standard input and output:
 
-    file_sync.py  -- order: files with sizes and times -->  file_sync_receiver.py
+    file_sync.py  - request: files with sizes and times ->  file_sync_receiver.py
                <-- answer: which of them are not here --
                -- their contents, in frames ----------->
                <-- answer: data that is missing --------
@@ -22,29 +22,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
-MARK = b"paceline: "  # prefix of each answer, to tell it from the output of login scripts
-FRAME = struct.Struct("!I?")  # header of a frame: its length in bytes, and whether it is compressed
-_FROM = "files"  # the folder that holds the other machine's files, under their original paths
-_ENVIRONMENT = "env"  # the folder of a virtual environment that uses the copied packages
+RESPONSE_PREFIX = b"paceline: "  # prefix of each answer, to tell it from the output of login scripts
+FRAME_HEADER = struct.Struct("!I?")  # header of a frame: its length in bytes, and whether it is compressed
+_FILES_DIRECTORY = "files"  # the directory that holds the other machine's files, under their original paths
+_VENV_DIRECTORY = "env"  # the directory of a virtual environment that uses the copied packages
 
 
 def main() -> None:
     """Receives the files that the request on stdin lists. Answers ``{"error": ...}`` if they cannot be stored."""
     stream = sys.stdin.buffer
     try:
-        order = json.loads(zlib.decompress(stream.read(FRAME.unpack(stream.read(FRAME.size))[0])))
-        copy = HostCopy(os.path.join(private_cache(), _name(order["from"])))
-        _answer(copy.compare(order))
-        copy.receive(stream)
-        copy.finish(order)
-        _answer({"absent": [path for path in order["data"] if not copy.has(path)]})
+        request = json.loads(zlib.decompress(stream.read(FRAME_HEADER.unpack(stream.read(FRAME_HEADER.size))[0])))
+        copy = SyncedTree(os.path.join(create_private_cache(), _validate_file_name(request["from"])))
+        _send_response(copy.compare_with_request(request))
+        copy.receive_files(stream)
+        copy.create_symlinks_and_venv(request)
+        _send_response({"absent": [path for path in request["data"] if not copy.path_exists(path)]})
     except (OSError, ValueError) as error:
-        _answer({"error": str(error)})
+        _send_response({"error": str(error)})
 
 
-def private_cache() -> str:
-    """Creates paceline's cache folder, makes it accessible to its owner only, and returns its path."""
-    # XDG Base Directory Specification 0.8: a relative path is ignored, and new folders get mode 0700.
+def create_private_cache() -> str:
+    """Creates paceline's cache directory, makes it accessible to its owner only, and returns its path."""
+    # XDG Base Directory Specification 0.8: a relative path is ignored, and new directories get mode 0700.
     cache = os.environ.get("XDG_CACHE_HOME", "")
     cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
     directory = os.path.join(cache, "paceline")
@@ -55,55 +55,57 @@ def private_cache() -> str:
     return directory
 
 
-def _answer(answer: dict[str, Any]) -> None:
-    sys.stdout.buffer.write(b"\n" + MARK + json.dumps(answer).encode() + b"\n")
+def _send_response(response: dict[str, Any]) -> None:
+    sys.stdout.buffer.write(b"\n" + RESPONSE_PREFIX + json.dumps(response).encode() + b"\n")
     sys.stdout.buffer.flush()
 
 
-def _name(text: str) -> str:
+def _validate_file_name(text: str) -> str:
     if text != os.path.basename(text) or text in ("", ".", ".."):
         raise ValueError("not a file name: " + text)
     return text
 
 
-class HostCopy:
-    """The copy of another machine's files in folder ``root``.
+class SyncedTree:
+    """The copy of another machine's files in directory ``root``.
 
     Writes nowhere else. Path arguments are those of the other machine, without the leading "/".
     """
 
     def __init__(self, root: str) -> None:
         self._root = root
-        self._directories: set[str] = set()  # folders that are known to exist in the copy
-        self._links: list[str] = []  # data paths that this host already has; they are linked, not copied
+        self._existing_directories: set[str] = set()  # directories that are known to exist in the copy
+        self._paths_to_symlink: list[str] = []  # data paths that this host already has; they are linked, not copied
         # files to receive, each as [path, size, time in ns, mode, path of a file with the same content]
-        self._wanted: list[list[Any]] = []
+        self._files_to_receive: list[list[Any]] = []
 
-    def compare(self, order: dict[str, Any]) -> dict[str, Any]:
+    def compare_with_request(self, request: dict[str, Any]) -> dict[str, Any]:
         """Returns a report of the files that are missing here or differ.
 
         Removes old files that are no longer listed.
         """
-        self._links = [path for path in order["data"] if os.path.exists("/" + path)]
-        for group, listed in order["groups"].items():
-            files = [file for file in listed if not any(_is_in(file[0], path) for path in self._links)]
-            self._remember(_name(group), [file[0] for file in files])
-            self._wanted += [file for file in files if not self._has(file)]
+        self._paths_to_symlink = [path for path in request["data"] if os.path.exists("/" + path)]
+        for group, entries in request["groups"].items():
+            files = [
+                file for file in entries if not any(_is_in_directory(file[0], path) for path in self._paths_to_symlink)
+            ]
+            self._update_file_list(_validate_file_name(group), [file[0] for file in files])
+            self._files_to_receive += [file for file in files if not self._is_up_to_date(file)]
         libc, version = platform.libc_ver()  # since Python 3.14, also the version of musl
         return {
-            "root": os.path.join(self._root, _FROM),
-            "python": os.path.join(self._root, _ENVIRONMENT, "bin", "python"),
+            "root": os.path.join(self._root, _FILES_DIRECTORY),
+            "python": os.path.join(self._root, _VENV_DIRECTORY, "bin", "python"),
             "machine": platform.machine(),
             "libc": version if libc == "glibc" else "",
             "free_bytes": shutil.disk_usage(self._root).free,
-            "wanted": [file[0] for file in self._wanted],
-            "linked": self._links,
+            "wanted": [file[0] for file in self._files_to_receive],
+            "linked": self._paths_to_symlink,
         }
 
-    def has(self, path: str) -> bool:
-        return os.path.exists(self._path(path))
+    def path_exists(self, path: str) -> bool:
+        return os.path.exists(self._local_path(path))
 
-    def _remember(self, group: str, paths: list[str]) -> None:
+    def _update_file_list(self, group: str, paths: list[str]) -> None:
         """Saves the list of a group's files, and deletes the files that were only in its previous list."""
         directory = os.path.join(self._root, "lists")
         os.makedirs(directory, exist_ok=True)
@@ -112,114 +114,116 @@ class HostCopy:
             with open(name, encoding="utf-8") as file:
                 for path in set(json.load(file)).difference(paths):
                     with suppress(OSError):
-                        os.unlink(self._path(path))
-                        os.removedirs(os.path.dirname(self._path(path)))  # removes only empty folders
-        _write(name, json.dumps(paths))
+                        os.unlink(self._local_path(path))
+                        os.removedirs(os.path.dirname(self._local_path(path)))  # removes only empty directories
+        _write_text_atomically(name, json.dumps(paths))
 
-    def _has(self, file: list[Any]) -> bool:
+    def _is_up_to_date(self, file: list[Any]) -> bool:
         try:
-            found = os.lstat(self._path(file[0]))
+            status = os.lstat(self._local_path(file[0]))
         except OSError:
             return False
-        return [found.st_size, found.st_mtime_ns] == file[1:3]
+        return [status.st_size, status.st_mtime_ns] == file[1:3]
 
-    def receive(self, stream: BinaryIO) -> None:
+    def receive_files(self, stream: BinaryIO) -> None:
         """Writes the missing files. Each is renamed when complete, so a later run can continue an interrupted copy."""
-        content = _Frames(stream)
-        for path, size, time_ns, mode, same in self._wanted:
-            with _replacing(self._place(path)) as new:
-                if same is not None:
-                    os.link(self._path(same), new)
+        content = _FrameReader(stream)
+        for path, size, time_ns, mode, hardlink_target in self._files_to_receive:
+            with _atomic_replace(self._prepare_target_path(path)) as temporary_path:
+                if hardlink_target is not None:
+                    os.link(self._local_path(hardlink_target), temporary_path)
                     continue
-                with open(new, "wb") as file:
+                with open(temporary_path, "wb") as file:
                     while size:
-                        size -= file.write(content.take(size))
-                os.chmod(new, mode)
-                os.utime(new, ns=(time_ns, time_ns))
+                        size -= file.write(content.read(size))
+                os.chmod(temporary_path, mode)
+                os.utime(temporary_path, ns=(time_ns, time_ns))
 
-    def finish(self, order: dict[str, Any]) -> None:
+    def create_symlinks_and_venv(self, request: dict[str, Any]) -> None:
         """Creates the virtual environment. Symlinks this host's own data, and its files next to the script."""
-        for directory in order["folders"]:
-            self._place(directory + "/any")
-            with suppress(OSError):  # most hosts do not have the script's folder at its original path
-                self._links += [directory + "/" + name for name in os.listdir("/" + directory)]
-        for path in self._links:
-            target = self._place(path)
+        for directory in request["folders"]:
+            self._prepare_target_path(directory + "/any")
+            with suppress(OSError):  # most hosts do not have the script's directory at its original path
+                self._paths_to_symlink += [directory + "/" + name for name in os.listdir("/" + directory)]
+        for path in self._paths_to_symlink:
+            target = self._prepare_target_path(path)
             if not os.path.lexists(target):
                 os.symlink("/" + path, target)
-        if not order["python"]:
+        if not request["python"]:
             return
-        python, environment = self._path(order["python"]), os.path.join(self._root, _ENVIRONMENT)
-        packages = os.path.join(environment, "lib", _name(order["version"]), "site-packages")
+        python, environment = self._local_path(request["python"]), os.path.join(self._root, _VENV_DIRECTORY)
+        packages = os.path.join(environment, "lib", _validate_file_name(request["version"]), "site-packages")
         os.makedirs(packages, exist_ok=True)
         os.makedirs(os.path.join(environment, "bin"), exist_ok=True)
-        _write(os.path.join(environment, "pyvenv.cfg"), "home = " + os.path.dirname(python) + "\n")
-        _write(os.path.join(packages, "copied.pth"), "".join(self._path(path) + "\n" for path in order["packages"]))
-        with _replacing(os.path.join(environment, "bin", "python")) as new:
-            os.symlink(python, new)
+        _write_text_atomically(os.path.join(environment, "pyvenv.cfg"), "home = " + os.path.dirname(python) + "\n")
+        _write_text_atomically(
+            os.path.join(packages, "copied.pth"), "".join(self._local_path(path) + "\n" for path in request["packages"])
+        )
+        with _atomic_replace(os.path.join(environment, "bin", "python")) as temporary_path:
+            os.symlink(python, temporary_path)
 
-    def _path(self, path: str) -> str:
+    def _local_path(self, path: str) -> str:
         """Returns where a file of the other machine is here. Raises ValueError if that is outside of the copy."""
         if not {"", ".", ".."}.isdisjoint(path.split("/")):
             raise ValueError("not a path in the copy: " + path)
-        return os.path.join(self._root, _FROM, path)
+        return os.path.join(self._root, _FILES_DIRECTORY, path)
 
-    def _place(self, path: str) -> str:
-        """Returns a file's path in the copy, and creates its folders.
+    def _prepare_target_path(self, path: str) -> str:
+        """Returns a file's path in the copy, and creates its directories.
 
-        Replaces symbolic links among these folders, since they may lead out of the copy.
+        Replaces symbolic links among these directories, since they may lead out of the copy.
         """
-        target = self._path(path)
+        target = self._local_path(path)
         directory, missing = os.path.dirname(target), []
-        while directory not in self._directories and directory != self._root:
+        while directory not in self._existing_directories and directory != self._root:
             missing.append(directory)
             directory = os.path.dirname(directory)
         for directory in reversed(missing):
             if os.path.islink(directory) or os.path.isfile(directory):
                 os.unlink(directory)
             os.makedirs(directory, exist_ok=True)
-            self._directories.add(directory)
+            self._existing_directories.add(directory)
         return target
 
 
-class _Frames:
+class _FrameReader:
     """Reads the concatenated contents of files from a stream of frames, and decompresses them."""
 
     def __init__(self, stream: BinaryIO) -> None:
-        self._stream, self._left = stream, memoryview(b"")
+        self._stream, self._unread_bytes = stream, memoryview(b"")
 
-    def take(self, most: int) -> memoryview:
-        """Returns the next bytes: at least one, at most ``most``."""
-        if not self._left:
-            size, is_packed = FRAME.unpack(self._read(FRAME.size))
-            frame = self._read(size)
-            self._left = memoryview(zlib.decompress(frame) if is_packed else frame)
-        taken, self._left = self._left[:most], self._left[most:]
-        return taken
+    def read(self, max_bytes: int) -> memoryview:
+        """Returns the next bytes: at least one, at most ``max_bytes``."""
+        if not self._unread_bytes:
+            size, is_compressed = FRAME_HEADER.unpack(self._read_exactly(FRAME_HEADER.size))
+            frame = self._read_exactly(size)
+            self._unread_bytes = memoryview(zlib.decompress(frame) if is_compressed else frame)
+        data, self._unread_bytes = self._unread_bytes[:max_bytes], self._unread_bytes[max_bytes:]
+        return data
 
-    def _read(self, size: int) -> bytes:
-        found = self._stream.read(size)
-        if len(found) < size:
+    def _read_exactly(self, size: int) -> bytes:
+        data = self._stream.read(size)
+        if len(data) < size:
             raise ValueError("the connection was closed")
-        return found
+        return data
 
 
-def _is_in(path: str, directory: str) -> bool:
+def _is_in_directory(path: str, directory: str) -> bool:
     return path == directory or path.startswith(directory + "/")
 
 
 @contextmanager
-def _replacing(path: str) -> Iterator[str]:
+def _atomic_replace(path: str) -> Iterator[str]:
     """Context manager: yields a name for a new file, which then replaces the file at ``path``."""
-    new = path + "." + os.urandom(4).hex() + ".new"
+    temporary_path = path + "." + os.urandom(4).hex() + ".new"
     try:
-        yield new
-        os.replace(new, path)
+        yield temporary_path
+        os.replace(temporary_path, path)
     finally:
         with suppress(FileNotFoundError):
-            os.unlink(new)  # the temporary file still exists only after an error
+            os.unlink(temporary_path)  # the temporary file still exists only after an error
 
 
-def _write(path: str, text: str) -> None:
-    with _replacing(path) as new, open(new, "w", encoding="utf-8") as file:
+def _write_text_atomically(path: str, text: str) -> None:
+    with _atomic_replace(path) as temporary_path, open(temporary_path, "w", encoding="utf-8") as file:
         file.write(text)

@@ -15,50 +15,60 @@ from contextlib import suppress
 from importlib import metadata
 from typing import Any
 
-_REACH_S = 10.0
+_CONNECT_TIMEOUT_S = 10.0
 
 
 def report(root: str, files: list[str], paths: list[str], address: str, port: int) -> dict[str, Any]:
     """Returns this host's versions, file hashes and connectivity: the fields of ``HostReport``.
 
-    ``root``: the folder of paceline's source, if it is not installed. ``address``, ``port``: where the asking machine
-    listens; an empty address means the source of the SSH connection.
+    ``root``: the directory of paceline's source, if it is not installed. ``address``, ``port``: where the asking
+    machine listens; an empty address means the source of the SSH connection.
     """
-    ends = [end.partition("%")[0] for end in os.environ.get("SSH_CONNECTION", "127.0.0.1 0 127.0.0.1").split()]
-    address = address or ends[0]
-    found: dict[str, Any] = {"address": address, "own": ends[2]}
-    found["missing"] = [path for path in paths if not os.path.exists(path)]
-    found["kills_at_logout"] = kills_at_logout()
-    found["files"] = dict.fromkeys(files, "")
+    ssh_connection = [
+        field.partition("%")[0] for field in os.environ.get("SSH_CONNECTION", "127.0.0.1 0 127.0.0.1").split()
+    ]
+    address = address or ssh_connection[0]
+    fields: dict[str, Any] = {"address": address, "own": ssh_connection[2]}
+    fields["missing"] = [path for path in paths if not os.path.exists(path)]
+    fields["kills_at_logout"] = logind_kills_at_logout()
+    fields["files"] = dict.fromkeys(files, "")
     for name in files:
         with suppress(OSError), open(name, "rb") as file:
-            found["files"][name] = hashlib.sha256(file.read()).hexdigest()
+            fields["files"][name] = hashlib.sha256(file.read()).hexdigest()
     with suppress(OSError):
-        socket.create_connection((address, port), _REACH_S).close()
-        found["is_reached"] = True
+        socket.create_connection((address, port), _CONNECT_TIMEOUT_S).close()
+        fields["is_reached"] = True
     with suppress(ImportError, AttributeError):  # a missing version in the report shows which package is not installed
-        found["torch"] = metadata.version("torch")
+        fields["torch"] = metadata.version("torch")
         sys.path.append(root)
-        found["paceline"] = importlib.import_module("paceline").__version__
-        found["host"] = importlib.import_module("paceline.system.map_via_proc").this_host()
-        found["cores"] = importlib.import_module("paceline.system.machine_limits").usable_cores()
-    return found
+        fields["paceline"] = importlib.import_module("paceline").__version__
+        fields["host"] = importlib.import_module("paceline.system.map_via_proc").host_id()
+        fields["cores"] = importlib.import_module("paceline.system.host_limits").usable_cores()
+    return fields
 
 
-def kills_at_logout(root: str = "") -> bool:
+def logind_kills_at_logout(root: str = "") -> bool:
     """True if the files of logind.conf(5) say that this user's processes are killed when their SSH session ends."""
     directories = [f"{root}{directory}/systemd" for directory in ("/usr/lib", "/usr/local/lib", "/run", "/etc")]
-    main = [path for directory in directories for path in glob.glob(f"{directory}/logind.conf")]
-    more = {os.path.basename(path): path for one in directories for path in glob.glob(f"{one}/logind.conf.d/*.conf")}
+    main_files = [path for directory in directories for path in glob.glob(f"{directory}/logind.conf")]
+    drop_in_files = {
+        os.path.basename(path): path
+        for directory in directories
+        for path in glob.glob(f"{directory}/logind.conf.d/*.conf")
+    }
     settings = {"KillUserProcesses": "no", "KillOnlyUsers": "", "KillExcludeUsers": "root"}
-    for path in [*main[-1:], *(more[name] for name in sorted(more))]:
+    for path in [*main_files[-1:], *(drop_in_files[name] for name in sorted(drop_in_files))]:
         with suppress(OSError), open(path, errors="replace") as file:
             for line in file:
                 name, _, value = map(str.strip, line.partition("="))
                 is_list = name.endswith("Users") and value  # lists add up, until an empty value resets them
                 settings[name] = f"{settings.get(name, '')} {value}" if is_list else value
     with suppress(KeyError, OSError):  # a user without a name
-        user, only = getpass.getuser(), settings["KillOnlyUsers"].split()
+        user, only_users = getpass.getuser(), settings["KillOnlyUsers"].split()
         if user not in settings["KillExcludeUsers"].split():
-            return user in only if only else settings["KillUserProcesses"].lower() in ("yes", "true", "on", "1")
+            return (
+                user in only_users
+                if only_users
+                else settings["KillUserProcesses"].lower() in ("yes", "true", "on", "1")
+            )
     return False

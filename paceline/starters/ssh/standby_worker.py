@@ -14,74 +14,79 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import Checkpoints, step_of
+from paceline.core.checkpoint.checkpoints import CheckpointStore, checkpoint_step
 from paceline.core.epochs import reduce_history
 from paceline.errors import PacelineError
 from paceline.starters.actor_task import ActorTask
-from paceline.starters.ssh.worker_processes import Processes, start_worker
+from paceline.starters.ssh.worker_processes import ProcessTracker, start_worker_process
 
-_DIRECTORY = "last-step"  # the subfolder of the agent's folder in which the worker writes the checkpoint
-_WRITE_S = 300.0  # time limit for the worker's answer
+# The subdirectory of the agent's directory in which the worker writes the checkpoint.
+_LAST_STEP_DIRECTORY = "last-step"
+_CHECKPOINT_TIMEOUT_S = 300.0  # time limit for the worker's answer
 
 
 class StandbyWorker:
     """Starts the worker that can save the last step in a takeover, and requests that checkpoint.
 
-    ``directory``: the folder of this machine's agent process.
+    ``directory``: the directory of this machine's agent process.
     """
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory / _DIRECTORY
-        self._worker: tuple[int, socket.socket] | None = None  # the worker's rank, and the socket to its newest process
+        self._checkpoint_directory = directory / _LAST_STEP_DIRECTORY
+        # The worker's rank, and the socket to its newest process.
+        self._rank_and_socket: tuple[int, socket.socket] | None = None
 
     def start(self, task: ActorTask) -> subprocess.Popen[bytes]:
-        if self._worker is not None:
-            self._worker[1].close()
-        mine, its = socket.socketpair()
-        self._worker = task.number, mine
-        with its:
-            return start_worker(task, its.fileno())
+        if self._rank_and_socket is not None:
+            self._rank_and_socket[1].close()
+        parent_socket, child_socket = socket.socketpair()
+        self._rank_and_socket = task.rank, parent_socket
+        with child_socket:
+            return start_worker_process(task, child_socket.fileno())
 
-    def ask(self, workers: Processes) -> socket.socket:
+    def request_checkpoint(self, workers: ProcessTracker) -> socket.socket:
         """Makes the worker write the checkpoint and exit.
 
         Returns the socket on which the answer arrives; the caller closes it. If there is no such worker, the socket's
         other end is closed.
         """
-        worker, self._worker = self._worker, None
+        worker, self._rank_and_socket = self._rank_and_socket, None
         if worker is None:
-            mine, its = socket.socketpair()
-            its.close()
-            return mine
-        rank, mine = worker
+            parent_socket, child_socket = socket.socketpair()
+            child_socket.close()
+            return parent_socket
+        rank, parent_socket = worker
         with suppress(OSError):  # the worker has ended, or the disk is full
-            shutil.rmtree(self._directory, ignore_errors=True)
-            self._directory.mkdir()
-            mine.sendall(os.fsencode(self._directory) + b"\n")
-            workers.release(rank)
-        return mine
+            shutil.rmtree(self._checkpoint_directory, ignore_errors=True)
+            self._checkpoint_directory.mkdir()
+            parent_socket.sendall(os.fsencode(self._checkpoint_directory) + b"\n")
+            workers.untrack(rank)
+        return parent_socket
 
 
-def add_last_step(worker: socket.socket, directory: Path, checkpoints: Checkpoints) -> str | None:
+def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoints: CheckpointStore) -> str | None:
     """Waits for the worker's checkpoint of the last step, and adds it to ``checkpoints``.
 
-    Returns None on success; else the reason, or "" if no worker has answered. ``directory``: the folder of this
+    Returns None on success; else the reason, or "" if no worker has answered. ``directory``: the directory of this
     machine's agent process.
     """
-    written = directory / _DIRECTORY
+    checkpoint_directory = directory / _LAST_STEP_DIRECTORY
     try:
-        worker.settimeout(_WRITE_S)
+        worker.settimeout(_CHECKPOINT_TIMEOUT_S)
         with worker, worker.makefile("rb") as lines, suppress(ConnectionError):
-            if (answer := lines.readline()) != b"\n":
-                return answer.decode(errors="replace").strip()
-            new = Checkpoints(written).load_documents()
-            if new.step >= max(map(step_of, checkpoints.paths()), default=0):
+            if (response := lines.readline()) != b"\n":
+                return response.decode(errors="replace").strip()
+            checkpoint = CheckpointStore(checkpoint_directory).load_documents()
+            if checkpoint.step >= max(map(checkpoint_step, checkpoints.list_paths()), default=0):
                 checkpoints.directory.mkdir(exist_ok=True)
-                os.rename(written / reduce_history.NAME, checkpoints.directory.parent / reduce_history.NAME)
-                checkpoints.add(new.path)
+                os.rename(
+                    checkpoint_directory / reduce_history.FILE_NAME,
+                    checkpoints.directory.parent / reduce_history.FILE_NAME,
+                )
+                checkpoints.add_received(checkpoint.path)
                 return None
         return ""
     except (OSError, PacelineError) as error:
         return f"the last step could not be saved: {error}".partition("\n")[0]
     finally:
-        shutil.rmtree(written, ignore_errors=True)
+        shutil.rmtree(checkpoint_directory, ignore_errors=True)

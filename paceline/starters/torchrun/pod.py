@@ -16,23 +16,24 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-_LOOK_S = 2.0
-_GRACE_S = 30.0  # how long an evicted first pod may still run beside its replacement, to copy its last checkpoint
+_POLL_INTERVAL_S = 2.0
+# How long an evicted first pod may still run beside its replacement, to copy its last checkpoint.
+_EVICTION_GRACE_S = 30.0
 
 
 def main(command: Sequence[str]) -> int:
     """Runs the command, forwards SIGTERM to it, and returns the container's exit code."""
     name = os.environ["PET_MASTER_ADDR"]
     torchrun = subprocess.Popen(command)
-    signal.signal(signal.SIGTERM, lambda number, frame: torchrun.terminate())
-    known, until_s = set[str](), math.inf
-    while time.monotonic() < until_s:
-        found = _addresses(name)
-        if known and found - known:
-            until_s = min(until_s, time.monotonic() + _GRACE_S)
-        known |= found
+    signal.signal(signal.SIGTERM, lambda signum, frame: torchrun.terminate())
+    seen_addresses, deadline_s = set[str](), math.inf
+    while time.monotonic() < deadline_s:
+        addresses = _resolve_addresses(name)
+        if seen_addresses and addresses - seen_addresses:
+            deadline_s = min(deadline_s, time.monotonic() + _EVICTION_GRACE_S)
+        seen_addresses |= addresses
         with suppress(subprocess.TimeoutExpired):
-            code = torchrun.wait(_LOOK_S)
+            code = torchrun.wait(_POLL_INTERVAL_S)
             return code if code >= 0 else 128 - code
     sys.stderr.write(f"paceline: the first pod, {name}, was replaced; this container exits to be restarted\n")
     # SIGKILL: torchrun handles no signal while it waits for the store. Its workers end with the container.
@@ -40,9 +41,9 @@ def main(command: Sequence[str]) -> int:
     return 1
 
 
-def _addresses(name: str) -> set[str]:
+def _resolve_addresses(name: str) -> set[str]:
     try:
-        return {str(found[4][0]) for found in socket.getaddrinfo(name, None)}
+        return {str(address_info[4][0]) for address_info in socket.getaddrinfo(name, None)}
     except OSError:  # the pod does not exist yet, or no longer exists
         return set()
 

@@ -13,63 +13,69 @@ from typing import Any
 import msgspec
 
 from paceline.errors import ConfigError, HostError
-from paceline.network.job_key import FILE_VARIABLE
+from paceline.network.job_key import KEY_FILE_ENV_VAR
 
-COME_S = 600.0  # how long ranks wait for others: scripts may import modules or read data before ``paceline.init``
-TELL_S = 10.0  # after this time the user is told which rank is missing
-LOOK_S = 0.2
+# How long ranks wait for others: scripts may import modules or read data before ``paceline.init``.
+JOIN_TIMEOUT_S = 600.0
+WAIT_NOTICE_DELAY_S = 10.0  # after this time the user is told which rank is missing
+POLL_INTERVAL_S = 0.2
 
 
 class RankReport(msgspec.Struct, frozen=True):
-    host: str = ""  # identifies the rank's host, see ``this_host``
-    key: str = ""  # the fingerprint of the job key; "" without encryption
-    failed: str = ""  # why this rank cannot take part
+    host_id: str = ""  # identifies the rank's host, see ``host_id``
+    key_fingerprint: str = ""  # the fingerprint of the job key; "" without encryption
+    failure_reason: str = ""  # why this rank cannot take part
 
 
-def answer(store: Any, coordinator: int, rank: int, own: RankReport) -> None:
-    """Publishes this rank's host and key fingerprint for rank 0. ``coordinator``: the next coordinator's number."""
-    store.set(_name(coordinator, rank), msgspec.json.encode(own))
+def publish_rank_report(store: Any, generation: int, rank: int, local_report: RankReport) -> None:
+    """Publishes this rank's host and key fingerprint for rank 0. ``generation``: the generation of the next
+    coordinator."""
+    store.set(_report_store_key(generation, rank), msgspec.json.encode(local_report))
 
 
-def gather(store: Any, coordinator: int, world: int, own: RankReport) -> list[str]:
+def gather_rank_hosts(store: Any, generation: int, world_size: int, local_report: RankReport) -> list[str]:
     """Waits until all ranks have reported, and returns the host of each rank. Only rank 0 calls this function. Raises
     HostError, or ConfigError if job keys differ."""
-    entries = [own, *(_read(store, coordinator, rank) for rank in range(1, world))]
+    entries = [local_report, *(_wait_for_rank_report(store, generation, rank) for rank in range(1, world_size))]
     for rank, entry in enumerate(entries):
-        if entry.failed:
-            raise HostError(f"rank {rank} failed: {entry.failed}", why=f"the output of rank {rank} has more")
-    _check_keys([entry.key for entry in entries])
-    return [entry.host for entry in entries]
+        if entry.failure_reason:
+            raise HostError(f"rank {rank} failed: {entry.failure_reason}", why=f"the output of rank {rank} has more")
+    _check_job_keys_match([entry.key_fingerprint for entry in entries])
+    return [entry.host_id for entry in entries]
 
 
-def _check_keys(keys: Sequence[str]) -> None:
-    others = [rank for rank, key in enumerate(keys) if bool(key) != bool(keys[0])]
-    others = others or [rank for rank, key in enumerate(keys) if key != keys[0]]
-    if not others:
+def _check_job_keys_match(keys: Sequence[str]) -> None:
+    mismatched_ranks = [rank for rank, key in enumerate(keys) if bool(key) != bool(keys[0])]
+    mismatched_ranks = mismatched_ranks or [rank for rank, key in enumerate(keys) if key != keys[0]]
+    if not mismatched_ranks:
         return
-    who = f"rank {others[0]} has" if len(others) == 1 else f"ranks {', '.join(map(str, others))} have"
-    what = f"{who} {'no job key' if keys[0] else 'a job key'}, and rank 0 has {'one' if keys[0] else 'none'}"
+    subject = (
+        f"rank {mismatched_ranks[0]} has"
+        if len(mismatched_ranks) == 1
+        else f"ranks {', '.join(map(str, mismatched_ranks))} have"
+    )
+    what = f"{subject} {'no job key' if keys[0] else 'a job key'}, and rank 0 has {'one' if keys[0] else 'none'}"
     raise ConfigError(
-        f"{who} another job key than rank 0" if all(keys) else what,
-        fix=f"copy the same key file to all machines, and set there: {FILE_VARIABLE}=job.key",
+        f"{subject} another job key than rank 0" if all(keys) else what,
+        fix=f"copy the same key file to all machines, and set there: {KEY_FILE_ENV_VAR}=job.key",
     )
 
 
-def _name(coordinator: int, rank: int) -> str:
-    return f"coordinator/{coordinator}/rank/{rank}"
+def _report_store_key(generation: int, rank: int) -> str:
+    return f"coordinator/{generation}/rank/{rank}"
 
 
-def _read(store: Any, coordinator: int, rank: int) -> RankReport:
-    began_s, told = time.monotonic(), False
-    while not store.check([_name(coordinator, rank)]):
-        waited_s = time.monotonic() - began_s
-        if waited_s > COME_S:
+def _wait_for_rank_report(store: Any, generation: int, rank: int) -> RankReport:
+    start_s, has_warned = time.monotonic(), False
+    while not store.check([_report_store_key(generation, rank)]):
+        waited_s = time.monotonic() - start_s
+        if waited_s > JOIN_TIMEOUT_S:
             raise HostError(
-                f"rank {rank} has not called paceline.init within {COME_S:g} s",
+                f"rank {rank} has not called paceline.init within {JOIN_TIMEOUT_S:g} s",
                 why=f"its script has ended or hangs; the output of rank {rank} has more",
             )
-        if waited_s > TELL_S and not told:
-            told = True
+        if waited_s > WAIT_NOTICE_DELAY_S and not has_warned:
+            has_warned = True
             sys.stderr.write(f"paceline: waiting for rank {rank}, which has not called paceline.init yet\n")
-        time.sleep(LOOK_S)
-    return msgspec.json.decode(store.get(_name(coordinator, rank)), type=RankReport)
+        time.sleep(POLL_INTERVAL_S)
+    return msgspec.json.decode(store.get(_report_store_key(generation, rank)), type=RankReport)

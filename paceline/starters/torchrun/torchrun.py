@@ -30,183 +30,228 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
-from paceline.core.process.context import Context
-from paceline.core.process.devices import check_own
-from paceline.core.process.file_snapshot import PROGRAM, file_changes
-from paceline.core.process.snapshot_reads import read_from
+from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, diff_file_snapshots
+from paceline.core.process.gpu_assignment import assign_gpu_or_warn
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, HostError, PacelineError, format_names, warning
-from paceline.extensions.layouts.hosts.stage_runner import StagePlace, Stages, StageScript, address_here
+from paceline.errors import ConfigError, HostError, PacelineError, format_names, format_warning
+from paceline.extensions.layouts.hosts.stage_runner import (
+    MultiHostPipeline,
+    StageConfig,
+    StageScriptRunner,
+    stage_host_address,
+)
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
-from paceline.hosts.servers.remote_server import be_server
-from paceline.network.job_key import FILE_VARIABLE, JobKey, job_key, read_job_key
+from paceline.hosts.servers.remote_server import run_remote_server
+from paceline.network.job_key import KEY_FILE_ENV_VAR, JobKey, job_key_from_env, read_job_key
 from paceline.starters.coordinator_address import is_insecure
-from paceline.starters.remote_process import SEEN_FROM_AFAR_S, SEEN_S, ExitHandler, attend, meet
+from paceline.starters.remote_process import (
+    LOCAL_DEATH_DETECTION_S,
+    REMOTE_DEATH_DETECTION_S,
+    ExitHandler,
+    connect_worker,
+    run_idle_rank,
+)
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator, torchrun_node
 from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinator, TorchrunRank
-from paceline.system.map_via_proc import this_host
+from paceline.system.map_via_proc import host_id
 
-_served: list[Any] = []  # the store that rank 0 serves without torchrun; kept alive for restarted ranks
-_ONLY_COMPARED = "torchrun starts the script, so paceline can only compare files"
-RankRole: TypeAlias = "tuple[Worker | Context | StageScript, Stages | None]"
+_keepalive_stores: list[Any] = []  # the store that rank 0 serves without torchrun; kept alive for restarted ranks
+_COMPARE_ONLY_REASON = "torchrun starts the script, so paceline can only compare files"
+RankRole: TypeAlias = "tuple[Worker | ProcessContext | StageScriptRunner, MultiHostPipeline | None]"
 
 
-def join(options: Mapping[str, Any]) -> RankRole:
+def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     """Makes this process a worker, or a pipeline stage of a worker. Rank 0 also starts the coordinator. Blocks until
     all ranks have called this function.
 
     ``options``: fields of Job; only those of rank 0 are used. Raises HostError and ConfigError. If this rank is a
     server or has nothing to do, raises SystemExit at the end of the run.
     """
-    rank = TorchrunRank.read(os.environ)
-    torchrun_coordinator.own_files()  # before the wait for other ranks, in which the files may be edited
+    rank = TorchrunRank.from_environment(os.environ)
+    torchrun_coordinator.local_file_snapshot()  # before the wait for other ranks, in which the files may be edited
     try:
         insecure = is_insecure(os.environ) or bool(options.get("insecure"))
-        given = _key(rank, insecure=insecure)
+        user_key = _resolve_job_key(rank, insecure=insecure)
     except ConfigError as error:
-        _report_failure(rank, error)
+        _report_startup_failure(rank, error)
         raise
-    store = _store(rank.run)
-    own = rendezvous.RankReport(this_host(), given.fingerprint if given else "")
+    store = _connect_to_store(rank.run_id)
+    local_report = rendezvous.RankReport(host_id(), user_key.fingerprint if user_key else "")
     while True:
         has_started = False
         if rank.rank == 0:
-            coordinator = torchrun_coordinator.find(store)
-            if coordinator is None or not coordinator.lives:
+            coordinator = torchrun_coordinator.latest_coordinator(store)
+            if coordinator is None or not coordinator.is_alive:
                 has_started = True
-                coordinator = torchrun_coordinator.start(
-                    rank, own, options, store, insecure=insecure, has_key=given is not None
+                coordinator = torchrun_coordinator.start_coordinator(
+                    rank, local_report, options, store, insecure=insecure, has_key=user_key is not None
                 )
-            before = torchrun_coordinator.count(store, coordinator.number, 0)
+            incarnation = torchrun_coordinator.register_incarnation(store, coordinator.generation, 0)
         else:
-            take_part = partial(torchrun_node.take_part, rank.rank, key=given, options=options)
-            coordinator, before = torchrun_coordinator.await_coordinator(store, rank.rank, own, take_part=take_part)
+            start_replication = partial(torchrun_node.start_replica_node, rank.rank, key=user_key, options=options)
+            coordinator, incarnation = torchrun_coordinator.wait_for_coordinator(
+                store, rank.rank, local_report, start_replication=start_replication
+            )
         try:
-            return _connect_to(coordinator, rank, before, store, given)
+            return _connect_to_coordinator(coordinator, rank, incarnation, store, user_key)
         except HostError:
-            if has_started or coordinator.lives:
+            if has_started or coordinator.is_alive:
                 raise  # re-raises unless an earlier coordinator has just ended; then the loop waits for the next one
 
 
-def _connect_to(
-    coordinator: TorchrunCoordinator, rank: TorchrunRank, before: int, store: Any, given: JobKey | None
+def _connect_to_coordinator(
+    coordinator: TorchrunCoordinator, rank: TorchrunRank, incarnation: int, store: Any, user_key: JobKey | None
 ) -> RankRole:
-    """Makes this process the worker, stage or server that has its rank. ``before``: how many earlier processes of this
-    rank have found the same coordinator. Raises HostError and ConfigError, and SystemExit as ``join`` does."""
+    """Makes this process the worker, stage or server that has its rank. ``incarnation``: how many earlier processes of
+    this rank have found the same coordinator. Raises HostError and ConfigError, and SystemExit as ``join_torchrun_job``
+    does."""
     from torch.distributed.distributed_c10d import PrefixStore
 
-    job, hosts, workers = coordinator.job, coordinator.hosts, coordinator.workers
-    key = given or (read_job_key(coordinator.key_file) if coordinator.key_file else None)
+    job, hosts, workers = coordinator.job_id, coordinator.host_by_rank, coordinator.worker_ranks
+    key = user_key or (read_job_key(coordinator.key_file) if coordinator.key_file else None)
     if rank.rank >= len(hosts):
         raise HostError(
             f"this process has rank {rank.rank}, but the run was started with {len(hosts)} processes",
             why="the number of processes cannot change during a run",
             fix="torchrun --nnodes N, not --nnodes MIN:MAX",
         )
-    if (server := coordinator.servers.get(rank.rank)) is not None:
-        be_server(server, job, (coordinator.host, coordinator.server_ports[server]), key)
-    notes, around, place = PrefixStore(f"coordinator/{coordinator.number}/notes", store), Topology(), None
-    if coordinator.stages > 1:
-        of, stage = divmod(rank.rank, coordinator.stages)
-        host = address_here(is_one_host=rank.is_one_host)
-        place = StagePlace(of, len(workers), stage, coordinator.stages, coordinator.parts, job, key, host, notes)
+    if (server := coordinator.server_by_rank.get(rank.rank)) is not None:
+        run_remote_server(server, job, (coordinator.listen_address, coordinator.server_ports[server]), key)
+    run_store, topology, stage_config = (
+        PrefixStore(f"coordinator/{coordinator.generation}/notes", store),
+        Topology(),
+        None,
+    )
+    if coordinator.num_stages > 1:
+        worker_rank, stage = divmod(rank.rank, coordinator.num_stages)
+        host = stage_host_address(is_one_host=rank.is_single_host)
+        stage_config = StageConfig(
+            worker_rank,
+            len(workers),
+            stage,
+            coordinator.num_stages,
+            coordinator.num_micro_batches,
+            job,
+            key,
+            host,
+            run_store,
+        )
         if stage:
-            return StageScript(place), None
+            return StageScriptRunner(stage_config), None
     else:
-        around = Topology([hosts[worker] for worker in workers], notes)
+        topology = Topology([hosts[worker] for worker in workers], run_store)
     if rank.rank not in workers:
-        if hosts[rank.rank] != coordinator.node:
+        if hosts[rank.rank] != coordinator.host_id:
             sys.exit(0)  # this rank has nothing to do, and the coordinator is on another host
-        attend(coordinator, forwards=rank.rank == 0, may_come_again=rank.restarts)
-    number = workers.index(rank.rank)
+        run_idle_rank(coordinator, forward_signals=rank.rank == 0, may_be_restarted=rank.may_be_restarted)
+    worker_index = workers.index(rank.rank)
     if "LOCAL_RANK" in os.environ:
-        check_own(int(os.environ["LOCAL_RANK"]))
-    worker = meet(number, before, job, (coordinator.host, coordinator.ports[number]), key, around)
-    _compare_files(coordinator, worker)
-    stages = None if place is None else Stages(place)
-    terminated_s = SEEN_FROM_AFAR_S if rank.restarts and not rank.is_one_host else SEEN_S
-    begun_by = coordinator if rank.rank == 0 else None
-    ExitHandler(worker, begun_by, terminated_s=terminated_s, may_come_again=rank.restarts).begin()
+        assign_gpu_or_warn(int(os.environ["LOCAL_RANK"]))
+    worker = connect_worker(
+        worker_index,
+        incarnation,
+        job,
+        (coordinator.listen_address, coordinator.worker_ports[worker_index]),
+        key,
+        topology,
+    )
+    _warn_if_files_differ(coordinator, worker)
+    stages = None if stage_config is None else MultiHostPipeline(stage_config)
+    sigterm_delay_s = (
+        REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
+    )
+    owned_coordinator = coordinator if rank.rank == 0 else None
+    ExitHandler(
+        worker, owned_coordinator, sigterm_delay_s=sigterm_delay_s, may_be_restarted=rank.may_be_restarted
+    ).install()
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
 
 
-def _compare_files(coordinator: TorchrunCoordinator, worker: RemoteWorker | AdoptedWorker) -> None:
+def _warn_if_files_differ(coordinator: TorchrunCoordinator, worker: RemoteWorker | AdoptedWorker) -> None:
     """Warns if this worker's files differ from those with which rank 0 has started the run, or if they change later."""
-    own = replace(torchrun_coordinator.own_files(), taken_ns=coordinator.files.taken_ns)
-    directory, who = Path(coordinator.directory), f"worker {worker.rank}"
-    edited = file_changes(coordinator.files, own, directory).edited
-    names = [name for name in edited if name.endswith(PROGRAM) or worker.job.data != "own"]
-    is_first_here = "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("LOCAL_RANK") == "0"
-    if names and is_first_here:  # torchrun starts and restarts all ranks of a machine together
-        what = f"{who} has another version of {format_names(names, most=8)} than rank 0 had when the run started"
+    local_files = replace(torchrun_coordinator.local_file_snapshot(), taken_ns=coordinator.file_snapshot.taken_ns)
+    directory, worker_name = Path(coordinator.run_directory), f"worker {worker.rank}"
+    edited = diff_file_snapshots(coordinator.file_snapshot, local_files, directory).edited
+    names = [name for name in edited if name.endswith(PROGRAM_SUFFIXES) or worker.job.data != "own"]
+    is_first_local_rank = "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("LOCAL_RANK") == "0"
+    if names and is_first_local_rank:  # torchrun starts and restarts all ranks of a machine together
+        what = (
+            f"{worker_name} has another version of {format_names(names, max_names=8)} than rank 0 had when the run "
+            f"started"
+        )
         fix = "put the same files on all machines, and start again; edit only a copy while a job runs"
-        worker.tell(warning(what, why=_ONLY_COMPARED, fix=fix))
-    read_from(own, directory, who, worker.tell, why_not=_ONLY_COMPARED)
+        worker.notify_user(format_warning(what, why=_COMPARE_ONLY_REASON, fix=fix))
+    install_snapshot_reads(
+        local_files, directory, worker_name, worker.notify_user, no_content_reason=_COMPARE_ONLY_REASON
+    )
 
 
-def _key(place: TorchrunRank, *, insecure: bool) -> JobKey | None:
+def _resolve_job_key(rank: TorchrunRank, *, insecure: bool) -> JobKey | None:
     """Returns the job key. Raises ConfigError if it is missing and ranks are on several hosts."""
-    given = None if insecure else job_key(os.environ)
-    if given is None and not insecure and not place.is_one_host:
+    user_key = None if insecure else job_key_from_env(os.environ)
+    if user_key is None and not insecure and not rank.is_single_host:
         raise ConfigError(
             "workers on several machines need a job key",
             why="without a key, anyone who reaches the port could read and change the training",
-            fix=f"paceline key job.key; copy it to every machine, and set there: {FILE_VARIABLE}=job.key; or set "
+            fix=f"paceline key job.key; copy it to every machine, and set there: {KEY_FILE_ENV_VAR}=job.key; or set "
             "PACELINE_INSECURE=1 on a network that you trust",
         )
-    return given
+    return user_key
 
 
-def _report_failure(rank: TorchrunRank, error: ConfigError) -> None:
-    if rank.is_one_host:
+def _report_startup_failure(rank: TorchrunRank, error: ConfigError) -> None:
+    if rank.is_single_host:
         return
     with suppress(PacelineError, RuntimeError):  # the other ranks may not have started, or may have ended
-        store = _store(rank.run, rendezvous.TELL_S)
+        store = _connect_to_store(rank.run_id, rendezvous.WAIT_NOTICE_DELAY_S)
         if rank.rank == 0:
-            torchrun_coordinator.tell_failure(store, rank, HostError(f"rank 0 failed: {error.what}"))
+            torchrun_coordinator.publish_failure(store, rank, HostError(f"rank 0 failed: {error.what}"))
         else:
-            torchrun_coordinator.await_coordinator(
-                store, rank.rank, rendezvous.RankReport(failed=error.what), rendezvous.TELL_S
+            torchrun_coordinator.wait_for_coordinator(
+                store, rank.rank, rendezvous.RankReport(failure_reason=error.what), rendezvous.WAIT_NOTICE_DELAY_S
             )
 
 
-def _store(run: str, patience_s: float = rendezvous.COME_S) -> Any:
+def _connect_to_store(run_id: str, timeout_s: float = rendezvous.JOIN_TIMEOUT_S) -> Any:
     """Returns the store that ``init_process_group`` would use: the store of torchrun's agent, or one that rank 0
     serves. Its values survive restarts."""
     from torch.distributed.distributed_c10d import PrefixStore
 
-    where, world = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}", os.environ["WORLD_SIZE"]
-    found: Future[Any] = Future()
+    master_address, world_size = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}", os.environ["WORLD_SIZE"]
+    store_future: Future[Any] = Future()
     # connects in a thread, since torch's blocking call would ignore Ctrl-C
-    threading.Thread(target=_connect, args=(found, patience_s), daemon=True).start()
+    threading.Thread(target=_rendezvous_in_thread, args=(store_future, timeout_s), daemon=True).start()
     try:
         try:
-            store = found.result(rendezvous.TELL_S)
+            store = store_future.result(rendezvous.WAIT_NOTICE_DELAY_S)
         except TimeoutError:
             sys.stderr.write(
-                f"paceline: waiting for the other processes at {where}, since WORLD_SIZE is {world}\n"
+                f"paceline: waiting for the other processes at {master_address}, since WORLD_SIZE is {world_size}\n"
                 f"fix:      to train in this process alone: env -u WORLD_SIZE {shlex.join(sys.orig_argv)}\n"
             )
-            store = found.result()
+            store = store_future.result()
     except Exception as error:  # noqa: BLE001  torch raises several kinds
         raise HostError(
-            f"the processes could not connect at MASTER_ADDR:MASTER_PORT, {where}: {str(error).splitlines()[0]}",
+            f"the processes could not connect at MASTER_ADDR:MASTER_PORT, {master_address}: "
+            f"{str(error).splitlines()[0]}",
             why="rank 0 does not run, or this machine cannot reach it",
             fix="start rank 0 too; check --master-addr, --master-port and the firewall",
         ) from None
     while isinstance(store, PrefixStore):  # torch adds a prefix for each restart
         store = store.underlying_store
-    _served.append(store)
-    return PrefixStore(f"paceline/{run}", store)
+    _keepalive_stores.append(store)
+    return PrefixStore(f"paceline/{run_id}", store)
 
 
-def _connect(found: Future[Any], patience_s: float) -> None:
+def _rendezvous_in_thread(store_future: Future[Any], timeout_s: float) -> None:
     from torch.distributed.rendezvous import rendezvous
 
     try:
-        store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=patience_s)))
-        found.set_result(store)
+        store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=timeout_s)))
+        store_future.set_result(store)
     except BaseException as error:  # noqa: BLE001  raised again by the thread that waits
-        found.set_exception(error)
+        store_future.set_exception(error)

@@ -27,102 +27,105 @@ from typing import Any
 import msgspec
 
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.file_snapshot import FileSnapshot, take_snapshot
+from paceline.core.process.file_snapshot import FileSnapshot, take_file_snapshot
 from paceline.errors import HostError, PacelineError
 from paceline.events import RunInfo
-from paceline.hosts.links.proxy_endpoints import WAITS
-from paceline.network.advertised_address import own_address
-from paceline.network.job_key import FILE_VARIABLE, new_job_key
+from paceline.hosts.links.proxy_endpoints import STATE_WAITING
+from paceline.network.advertised_address import detect_local_address
+from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
 from paceline.paces import Pace
 from paceline.protocol import messages
-from paceline.starters.coordinator_address import start_process
+from paceline.starters.coordinator_address import start_module_process
 from paceline.starters.torchrun import rendezvous
-from paceline.starters.torchrun.torchrun_node import CopiesAddress
-from paceline.system.map_via_proc import this_host
+from paceline.starters.torchrun.torchrun_node import ReplicationAddress
+from paceline.system.map_via_proc import host_id
 
-_ALIVE_S = 5.0  # a running coordinator on another host answers within this time
-_PROXY_S = 2.0  # a new proxy process needs at most this long until it listens
-_SAYS_WHY = "the output of rank 0 has the reason"
-_KILLED = 1  # the exit code if the coordinator has not recorded one
-_MODULE = "paceline.cli.coordinator_process"
-STARTED = "started"  # the coordinator prints this word, then the path of the run's directory
-COPIES = "copies"  # on several hosts, the coordinator first prints this word, then its address for checkpoint copies
-FETCHING = "fetching"  # the coordinator prints this word while a checkpoint arrives from another host
+_LIVENESS_TIMEOUT_S = 5.0  # a running coordinator on another host answers within this time
+_PROXY_START_TIMEOUT_S = 2.0  # a new proxy process needs at most this long until it listens
+_SEE_RANK_0_HINT = "the output of rank 0 has the reason"
+_FALLBACK_EXIT_CODE = 1  # the exit code if the coordinator has not recorded one
+_COORDINATOR_MODULE = "paceline.cli.coordinator_process"
+STARTED_REPORT = "started"  # the coordinator prints this word, then the path of the run's directory
+# On several hosts, the coordinator first prints this word, then its address for checkpoint copies.
+REPLICATION_REPORT = "copies"
+FETCHING_REPORT = "fetching"  # the coordinator prints this word while a checkpoint arrives from another host
 
 
 @dataclass(frozen=True)
-class CoordinatorOrder:
+class CoordinatorConfig:
     """Tells the new coordinator process what to run."""
 
     script: str
     args: list[str]
-    hosts: list[int]  # the number of processes on each host; the coordinator's host is the first
-    options: dict[str, Any]  # the arguments of ``paceline.init``
-    restarts: bool  # True if processes that have died will be started again
-    host: str  # the address where proxies listen, unless ``options`` has another one
-    job: str
-    starter: int
-    report: int  # file descriptor on which the coordinator and its proxies report that they are ready
-    files: FileSnapshot = field(default_factory=FileSnapshot)  # rank 0's files, without contents
+    processes_per_host: list[int]  # the number of processes on each host; the coordinator's host is the first
+    init_options: dict[str, Any]  # the arguments of ``paceline.init``
+    has_restarts: bool  # True if processes that have died will be started again
+    listen_address: str  # the address where proxies listen, unless ``init_options`` has another one
+    job_id: str
+    starter_pid: int
+    report_fd: int  # file descriptor on which the coordinator and its proxies report that they are ready
+    file_snapshot: FileSnapshot = field(default_factory=FileSnapshot)  # rank 0's files, without contents
 
 
 class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
     """Where the coordinator runs, and how ranks reach it. Rank 0 publishes this in torch's store. With ``--layout``,
-    each worker is ``stages`` consecutive ranks, and cuts each batch into ``parts`` micro-batches."""
+    each worker is ``num_stages`` consecutive ranks, and cuts each batch into ``num_micro_batches`` parts."""
 
     # The coordinator reports the following fields to rank 0.
-    job: str = ""
-    host: str = ""  # the address where proxies listen
-    ports: list[int] = []  # by rank of a worker: the port of its proxy
+    job_id: str = ""
+    listen_address: str = ""  # the address where proxies listen
+    worker_ports: list[int] = []  # by rank of a worker: the port of its proxy
     server_ports: list[int] = []  # the ports of the servers' proxies; 0 for a server on the coordinator's host
-    without_workers: int = 0  # how many hosts have only servers; the coordinator's host is the first
-    stages: int = 1
-    parts: int = 1
-    node: str = ""  # identifies the coordinator's host, see ``this_host``
+    num_server_only_hosts: int = 0  # how many hosts have only servers; the coordinator's host is the first
+    num_stages: int = 1
+    num_micro_batches: int = 1
+    host_id: str = ""  # identifies the coordinator's host, see ``host_id``
     pid: int = 0
     # Rank 0 adds the following fields before it publishes the coordinator's address.
-    number: int = 1  # 1 for the first coordinator that these ranks have started, then 2, and so on
+    generation: int = 1  # 1 for the first coordinator that these ranks have started, then 2, and so on
     key_file: str = ""  # the file with the job key, if the run is on one host and has created a key
-    failure: messages.Failed | None = None  # the error if the coordinator could not start
-    directory: str = ""  # the run's directory
-    hosts: list[str] = []  # each rank's host when the coordinator was started
-    files: FileSnapshot = FileSnapshot()  # rank 0's files when the coordinator was started, without contents
+    failure: messages.ProcessFailed | None = None  # the error if the coordinator could not start
+    run_directory: str = ""  # the run's directory
+    host_by_rank: list[str] = []  # each rank's host when the coordinator was started
+    file_snapshot: FileSnapshot = FileSnapshot()  # rank 0's files when the coordinator was started, without contents
 
     @property
-    def server_hosts(self) -> list[str]:
-        return list(dict.fromkeys(self.hosts))[: self.without_workers]
+    def server_only_hosts(self) -> list[str]:
+        return list(dict.fromkeys(self.host_by_rank))[: self.num_server_only_hosts]
 
     @property
-    def workers(self) -> list[int]:
-        apart = self.server_hosts
-        return [rank for rank, host in enumerate(self.hosts) if host not in apart][:: self.stages]
+    def worker_ranks(self) -> list[int]:
+        server_only = self.server_only_hosts
+        return [rank for rank, host in enumerate(self.host_by_rank) if host not in server_only][:: self.num_stages]
 
     @property
-    def servers(self) -> dict[int, int]:
+    def server_by_rank(self) -> dict[int, int]:
         """Maps ranks to server numbers, for servers on other hosts than the coordinator's. If a host has more ranks
         than servers, its first ranks are the servers."""
-        found: dict[int, int] = {}
-        for place, host in enumerate(self.server_hosts[1:], 1):
-            ranks = [rank for rank, there in enumerate(self.hosts) if there == host]
-            found |= zip(ranks, range(place, len(self.server_ports), self.without_workers), strict=False)
-        return found
+        server_by_rank: dict[int, int] = {}
+        for host_index, host in enumerate(self.server_only_hosts[1:], 1):
+            ranks = [rank for rank, rank_host in enumerate(self.host_by_rank) if rank_host == host]
+            server_by_rank |= zip(
+                ranks, range(host_index, len(self.server_ports), self.num_server_only_hosts), strict=False
+            )
+        return server_by_rank
 
     @property
     def exit_code(self) -> int | None:
         """The run's exit code, or None while it runs. Works only on the coordinator's host."""
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode((Path(self.directory) / "run.json").read_bytes(), type=RunInfo).exit_code
+            return msgspec.json.decode((Path(self.run_directory) / "run.json").read_bytes(), type=RunInfo).exit_code
         return None
 
     @property
-    def runs_here(self) -> bool:
+    def is_running_locally(self) -> bool:
         with contextlib.suppress(OSError):
-            named = _MODULE.encode() in Path(f"/proc/{self.pid}/cmdline").read_bytes()
-            return named and self.node == this_host()
+            is_coordinator = _COORDINATOR_MODULE.encode() in Path(f"/proc/{self.pid}/cmdline").read_bytes()
+            return is_coordinator and self.host_id == host_id()
         return False
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         """True if this coordinator is still running.
 
         Also True after a successful run if the coordinator's host has no workers. The ranks on that host must then exit
@@ -130,46 +133,46 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.failure is not None:
             return False
-        if self.node != this_host():
-            return self._answers()
-        return self.runs_here or (self.without_workers > 0 and self.exit_code == 0)
+        if self.host_id != host_id():
+            return self._is_proxy_reachable()
+        return self.is_running_locally or (self.num_server_only_hosts > 0 and self.exit_code == 0)
 
-    def _answers(self) -> bool:
-        """True if a proxy listens on the coordinator's host. Tries for _PROXY_S, since a new proxy may still be
-        starting."""
-        until_s = time.monotonic() + _PROXY_S
+    def _is_proxy_reachable(self) -> bool:
+        """True if a proxy listens on the coordinator's host. Tries for _PROXY_START_TIMEOUT_S, since a new proxy may
+        still be starting."""
+        deadline_s = time.monotonic() + _PROXY_START_TIMEOUT_S
         while True:
-            for port in self.ports:
+            for port in self.worker_ports:
                 try:
-                    socket.create_connection((self.host, port), _ALIVE_S).close()
+                    socket.create_connection((self.listen_address, port), _LIVENESS_TIMEOUT_S).close()
                 except ConnectionRefusedError:
                     continue
                 except OSError:  # the host is down or cannot be reached
                     return False
                 return True
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline_s:
                 return False
-            time.sleep(rendezvous.LOOK_S)
+            time.sleep(rendezvous.POLL_INTERVAL_S)
 
-    def interrupt(self) -> None:
-        if self.runs_here:
+    def is_interrupted(self) -> None:
+        if self.is_running_locally:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGINT)
 
-    def wait(self) -> int:
+    def wait_until(self) -> int:
         """Waits until the run has ended, and returns its exit code. On other hosts than the coordinator's, returns 0 at
         once: there the worker's proxy has reported how the run ended."""
-        if self.node != this_host():
+        if self.host_id != host_id():
             return 0
         try:
             code: int | None = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         except ChildProcessError:  # another process has started the coordinator
-            while self.runs_here:
-                time.sleep(rendezvous.LOOK_S)
+            while self.is_running_locally:
+                time.sleep(rendezvous.POLL_INTERVAL_S)
             code = self.exit_code
         if self.key_file:
             shutil.rmtree(Path(self.key_file).parent, ignore_errors=True)
-        return _KILLED if code is None else code
+        return _FALLBACK_EXIT_CODE if code is None else code
 
 
 @dataclass(frozen=True)
@@ -177,14 +180,14 @@ class TorchrunRank:
     """What torchrun's environment variables say about this process."""
 
     rank: int
-    world: int
-    is_one_host: bool
-    master: str
-    run: str
-    restarts: bool  # True if this process may be started again when it dies
+    world_size: int
+    is_single_host: bool
+    master_addr: str
+    run_id: str
+    may_be_restarted: bool  # True if this process may be started again when it dies
 
     @staticmethod
-    def read(environment: Mapping[str, str]) -> TorchrunRank:
+    def from_environment(environment: Mapping[str, str]) -> TorchrunRank:
         names = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
         missing = [name for name in names if not environment.get(name)]
         if missing:
@@ -209,26 +212,30 @@ class TorchrunRank:
 # --- rank 0 publishes the coordinator's address or failure ---
 
 
-def publish(store: Any, coordinator: TorchrunCoordinator) -> None:
+def publish_coordinator(store: Any, coordinator: TorchrunCoordinator) -> None:
     store.set("coordinator", msgspec.json.encode(coordinator))
 
 
-def tell_failure(store: Any, rank: TorchrunRank, error: PacelineError) -> None:
-    """Tells the other ranks why rank 0 could not start the coordinator. Waits up to TELL_S until they have read it,
-    since the store may end with this process."""
-    number = next_number(store)
-    publish(store, TorchrunCoordinator(number=number, failure=messages.Failed.of(error)))
-    until_s = time.monotonic() + rendezvous.TELL_S
-    while time.monotonic() < until_s and not store.check([_came(number, other) for other in range(1, rank.world)]):
-        time.sleep(rendezvous.LOOK_S)
+def publish_failure(store: Any, rank: TorchrunRank, error: PacelineError) -> None:
+    """Tells the other ranks why rank 0 could not start the coordinator. Waits up to WAIT_NOTICE_DELAY_S until they have
+    read it, since the store may end with this process."""
+    generation = next_generation(store)
+    publish_coordinator(
+        store, TorchrunCoordinator(generation=generation, failure=messages.ProcessFailed.from_error(error))
+    )
+    deadline_s = time.monotonic() + rendezvous.WAIT_NOTICE_DELAY_S
+    while time.monotonic() < deadline_s and not store.check(
+        [_arrival_count_key(generation, other_rank) for other_rank in range(1, rank.world_size)]
+    ):
+        time.sleep(rendezvous.POLL_INTERVAL_S)
 
 
-def next_number(store: Any) -> int:
-    newest = find(store)
-    return 1 if newest is None else newest.number + 1
+def next_generation(store: Any) -> int:
+    latest = latest_coordinator(store)
+    return 1 if latest is None else latest.generation + 1
 
 
-def find(store: Any) -> TorchrunCoordinator | None:
+def latest_coordinator(store: Any) -> TorchrunCoordinator | None:
     """Returns the newest coordinator, which may have ended; None if there was none."""
     return (
         msgspec.json.decode(store.get("coordinator"), type=TorchrunCoordinator)
@@ -237,32 +244,32 @@ def find(store: Any) -> TorchrunCoordinator | None:
     )
 
 
-def _came(coordinator: int, rank: int) -> str:
-    return f"coordinator/{coordinator}/came/{rank}"
+def _arrival_count_key(generation: int, rank: int) -> str:
+    return f"coordinator/{generation}/came/{rank}"
 
 
-def _copies(coordinator: int) -> str:
-    return f"coordinator/{coordinator}/copies"
+def _replication_address_key(generation: int) -> str:
+    return f"coordinator/{generation}/copies"
 
 
 # --- ranks find the coordinator ---
 
 
-def count(store: Any, coordinator: int, rank: int) -> int:
+def register_incarnation(store: Any, generation: int, rank: int) -> int:
     """Registers this process with a coordinator, and returns how many processes of this rank came before.
 
     Call this once per process.
     """
-    return int(store.add(_came(coordinator, rank), 1)) - 1
+    return int(store.add(_arrival_count_key(generation, rank), 1)) - 1
 
 
-def await_coordinator(
+def wait_for_coordinator(
     store: Any,
     rank: int,
-    own: rendezvous.RankReport,
-    patience_s: float = rendezvous.COME_S,
+    local_report: rendezvous.RankReport,
+    timeout_s: float = rendezvous.JOIN_TIMEOUT_S,
     *,
-    take_part: Callable[[CopiesAddress], None] = lambda address: None,
+    start_replication: Callable[[ReplicationAddress], None] = lambda address: None,
 ) -> tuple[TorchrunCoordinator, int]:
     """Waits until a coordinator runs. Called by all ranks but 0.
 
@@ -272,61 +279,65 @@ def await_coordinator(
     If the published coordinator has ended, or this rank has read its failure before, rank 0 is about to start the next
     coordinator. torchrun's restart count does not show this, since each host counts for itself.
 
-    ``take_part`` is called once per coordinator, with its address for checkpoint copies. The time in which the
-    coordinator fetches a checkpoint does not count against ``patience_s``.
+    ``start_replication`` is called once per coordinator, with its address for checkpoint copies. The time in which the
+    coordinator fetches a checkpoint does not count against ``timeout_s``.
     """
-    answered = before = 0  # ``answered``: number of the coordinator for which this rank has reported
-    newest, told, began_s = -1, False, time.monotonic()
-    joined, fetched = set[int](), 0
+    reported_generation = incarnation = 0  # the coordinator for which this rank has reported
+    latest, has_warned, start_s = -1, False, time.monotonic()
+    replicating_generations, fetch_count = set[int](), 0
 
-    def look_for_copies(number: int) -> None:
-        if number not in joined and store.check([_copies(number)]):
-            joined.add(number)
-            take_part(msgspec.json.decode(store.get(_copies(number)), type=CopiesAddress))
+    def poll_replication_address(generation: int) -> None:
+        if generation not in replicating_generations and store.check([_replication_address_key(generation)]):
+            replicating_generations.add(generation)
+            start_replication(
+                msgspec.json.decode(store.get(_replication_address_key(generation)), type=ReplicationAddress)
+            )
 
     while True:
         try:
-            found = find(store)
-            if (number := 0 if found is None else found.number) != newest:
-                newest, before = number, count(store, number, rank)
-            if found is not None and _is_for(rank, found, before, is_new=newest == answered):
-                look_for_copies(found.number)
-                return found, before
-            if answered <= newest:
-                answered = newest + 1
-                rendezvous.answer(store, answered, rank, own)
-            look_for_copies(answered)
-            if fetched != (fetched := store.add(FETCHING, 0)):
-                began_s = time.monotonic()
+            coordinator = latest_coordinator(store)
+            if (generation := 0 if coordinator is None else coordinator.generation) != latest:
+                latest, incarnation = generation, register_incarnation(store, generation, rank)
+            if coordinator is not None and _should_connect(
+                rank, coordinator, incarnation, is_new=latest == reported_generation
+            ):
+                poll_replication_address(coordinator.generation)
+                return coordinator, incarnation
+            if reported_generation <= latest:
+                reported_generation = latest + 1
+                rendezvous.publish_rank_report(store, reported_generation, rank, local_report)
+            poll_replication_address(reported_generation)
+            if fetch_count != (fetch_count := store.add(FETCHING_REPORT, 0)):
+                start_s = time.monotonic()
         except RuntimeError:  # torch raises it if the process that served the store has ended
-            raise HostError("rank 0 ended before it started the run", why=_SAYS_WHY) from None
-        if found is not None and not told:
-            told = True
+            raise HostError("rank 0 ended before it started the run", why=_SEE_RANK_0_HINT) from None
+        if coordinator is not None and not has_warned:
+            has_warned = True
             sys.stderr.write("paceline: the previous run has ended; waiting for rank 0 to start the next one\n")
-        if time.monotonic() - began_s > patience_s:
-            raise HostError(f"rank 0 did not start the run within {patience_s:g} s", why=_SAYS_WHY)
-        time.sleep(rendezvous.LOOK_S)
+        if time.monotonic() - start_s > timeout_s:
+            raise HostError(f"rank 0 did not start the run within {timeout_s:g} s", why=_SEE_RANK_0_HINT)
+        time.sleep(rendezvous.POLL_INTERVAL_S)
 
 
-def _is_for(rank: int, coordinator: TorchrunCoordinator, before: int, *, is_new: bool) -> bool:
-    """True if this rank must connect to this coordinator; False if the rank must wait for the next one. ``before``: how
-    many earlier processes of the rank have found this coordinator. ``is_new``: the coordinator was started after this
-    process had reported to rank 0. Raises the error that rank 0 has published."""
+def _should_connect(rank: int, coordinator: TorchrunCoordinator, incarnation: int, *, is_new: bool) -> bool:
+    """True if this rank must connect to this coordinator; False if the rank must wait for the next one.
+    ``incarnation``: how many earlier processes of the rank have found this coordinator. ``is_new``: the coordinator was
+    started after this process had reported to rank 0. Raises the error that rank 0 has published."""
     if coordinator.failure is not None:
-        if not before:
+        if not incarnation:
             raise coordinator.failure.as_error()
         return False
-    if before and rank in coordinator.servers:
+    if incarnation and rank in coordinator.server_by_rank:
         return False  # the run is ending: this rank was a server, and its part of the parameters is lost
-    return is_new or coordinator.lives
+    return is_new or coordinator.is_alive
 
 
 # --- rank 0 starts the coordinator ---
 
 
-def start(
+def start_coordinator(
     rank: TorchrunRank,
-    own: rendezvous.RankReport,
+    local_report: rendezvous.RankReport,
     options: Mapping[str, Any],
     store: Any,
     *,
@@ -335,95 +346,101 @@ def start(
 ) -> TorchrunCoordinator:
     """Waits for all ranks, starts the coordinator, and publishes its address. Before it raises HostError or
     ConfigError, it tells the other ranks why."""
-    number, hosts = next_number(store), [own.host] * rank.world
+    generation, hosts = next_generation(store), [local_report.host_id] * rank.world_size
     try:
-        if not rank.is_one_host:
-            hosts = rendezvous.gather(store, number, rank.world, own)
+        if not rank.is_single_host:
+            hosts = rendezvous.gather_rank_hosts(store, generation, rank.world_size, local_report)
     except PacelineError as error:
-        tell_failure(store, rank, error)
+        publish_failure(store, rank, error)
         raise
     try:
-        coordinator = _start_process(rank, hosts, options, store, insecure=insecure, has_key=has_key)
+        coordinator = _spawn_coordinator_process(rank, hosts, options, store, insecure=insecure, has_key=has_key)
     except PacelineError as error:
-        tell_failure(store, rank, HostError(f"rank 0 could not start the run: {error.what}", why=_SAYS_WHY))
+        publish_failure(store, rank, HostError(f"rank 0 could not start the run: {error.what}", why=_SEE_RANK_0_HINT))
         raise
-    publish(store, coordinator)
+    publish_coordinator(store, coordinator)
     return coordinator
 
 
-def _start_process(
+def _spawn_coordinator_process(
     rank: TorchrunRank, hosts: list[str], options: Mapping[str, Any], store: Any, *, insecure: bool, has_key: bool
 ) -> TorchrunCoordinator:
-    number = next_number(store)
+    generation = next_generation(store)
     environment = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
     key_file = ""
     if not insecure and not has_key:
         # All ranks are on this host. Only this user can read the key file. Torch's store answers anyone, so it gets
         # only the file's name.
-        environment[FILE_VARIABLE] = key_file = str(Path(tempfile.mkdtemp(prefix="paceline-")) / "job.key")
-        new_job_key(key_file)
+        environment[KEY_FILE_ENV_VAR] = key_file = str(Path(tempfile.mkdtemp(prefix="paceline-")) / "job.key")
+        create_job_key_file(key_file)
     readable, writable = os.pipe()
-    order = CoordinatorOrder(
+    config = CoordinatorConfig(
         script=str(Path(sys.argv[0]).resolve()),
         args=sys.argv[1:],
-        hosts=list(Counter(hosts).values()),  # the number of ranks on each host
-        options={name: str(value) if isinstance(value, Pace | Path) else value for name, value in options.items()},
-        restarts=rank.restarts,
-        host="127.0.0.1" if rank.is_one_host else _address(rank.master),
-        job=os.urandom(8).hex(),
-        starter=os.getpid(),
-        report=writable,
-        files=own_files(),
+        processes_per_host=list(Counter(hosts).values()),  # the number of ranks on each host
+        init_options={name: str(value) if isinstance(value, Pace | Path) else value for name, value in options.items()},
+        has_restarts=rank.may_be_restarted,
+        listen_address="127.0.0.1" if rank.is_single_host else _resolve_master_addr(rank.master_addr),
+        job_id=os.urandom(8).hex(),
+        starter_pid=os.getpid(),
+        report_fd=writable,
+        file_snapshot=local_file_snapshot(),
     )
     # A new session, so that signals to the ranks' process group do not reach the coordinator.
-    process = start_process(_MODULE, order, pass_fds=(writable,), env=environment, start_new_session=True)
+    process = start_module_process(
+        _COORDINATOR_MODULE, config, pass_fds=(writable,), env=environment, start_new_session=True
+    )
     os.close(writable)
 
-    def pass_on(word: str, text: str) -> None:
-        if word == FETCHING:
-            store.add(FETCHING, 1)
+    def forward_report(status: str, text: str) -> None:
+        if status == FETCHING_REPORT:
+            store.add(FETCHING_REPORT, 1)
             return
-        firsts = [hosts.index(host) for host in dict.fromkeys(hosts)][1:]
-        address = msgspec.structs.replace(msgspec.json.decode(text, type=CopiesAddress), ranks=firsts)
-        store.set(_copies(number), msgspec.json.encode(address))
+        first_ranks = [hosts.index(host) for host in dict.fromkeys(hosts)][1:]
+        address = msgspec.structs.replace(
+            msgspec.json.decode(text, type=ReplicationAddress), first_rank_per_node=first_ranks
+        )
+        store.set(_replication_address_key(generation), msgspec.json.encode(address))
 
-    found = _read_report(process, readable, pass_on)
-    process.returncode = 0  # so that Popen does not wait for the process: ``TorchrunCoordinator.wait`` does
-    return msgspec.structs.replace(found, number=number, key_file=key_file, hosts=hosts, files=order.files)
+    coordinator = _read_startup_reports(process, readable, forward_report)
+    process.returncode = 0  # so that Popen does not wait for the process: ``TorchrunCoordinator.wait_until`` does
+    return msgspec.structs.replace(
+        coordinator, generation=generation, key_file=key_file, host_by_rank=hosts, file_snapshot=config.file_snapshot
+    )
 
 
 @cache
-def own_files() -> FileSnapshot:
+def local_file_snapshot() -> FileSnapshot:
     """Returns the hashes of this process's script, modules and small files, as they were at the first call."""
-    return take_snapshot(Script(Path(sys.argv[0]).resolve(), tuple(sys.argv[1:]))).without_contents()
+    return take_file_snapshot(Script(Path(sys.argv[0]).resolve(), tuple(sys.argv[1:]))).without_contents()
 
 
-def _read_report(
-    process: subprocess.Popen[bytes], readable: int, pass_on: Callable[[str, str], None]
+def _read_startup_reports(
+    process: subprocess.Popen[bytes], readable: int, forward_report: Callable[[str, str], None]
 ) -> TorchrunCoordinator:
-    """Waits until all proxies listen. Raises HostError if the coordinator has ended before. ``pass_on`` gets the first
-    word and the rest of each line that is meant for the other ranks."""
+    """Waits until all proxies listen. Raises HostError if the coordinator has ended before. ``forward_report`` gets the
+    first word and the rest of each line that is meant for the other ranks."""
     directory = ""
     with os.fdopen(readable) as lines:
-        while (first := lines.readline()).startswith((COPIES, FETCHING)):
-            pass_on(*first.split(" ", 1))
-        found = msgspec.json.decode(first, type=TorchrunCoordinator) if first else TorchrunCoordinator()
-        missing = {str(rank) for rank in range(len(found.ports))}
-        missing |= {f"s{server}" for server, port in enumerate(found.server_ports) if port}
+        while (first_line := lines.readline()).startswith((REPLICATION_REPORT, FETCHING_REPORT)):
+            forward_report(*first_line.split(" ", 1))
+        coordinator = msgspec.json.decode(first_line, type=TorchrunCoordinator) if first_line else TorchrunCoordinator()
+        missing = {str(rank) for rank in range(len(coordinator.worker_ports))}
+        missing |= {f"s{server}" for server, port in enumerate(coordinator.server_ports) if port}
         while not directory or missing:
             line = lines.readline()
             if not line:
                 code = process.wait()
                 raise HostError(f"the run's coordinator ended with exit code {code}", why="see its error above")
-            who, _, what = line.strip().partition(" ")
-            if who == STARTED:
-                directory = what
-            elif what == WAITS:
-                missing.discard(who)
-    return msgspec.structs.replace(found, directory=directory)
+            sender, _, status = line.strip().partition(" ")
+            if sender == STARTED_REPORT:
+                directory = status
+            elif status == STATE_WAITING:
+                missing.discard(sender)
+    return msgspec.structs.replace(coordinator, run_directory=directory)
 
 
-def _address(master: str) -> str:
+def _resolve_master_addr(master: str) -> str:
     """Resolves MASTER_ADDR to an address of this host, on which rank 0 runs. Raises HostError."""
     try:
         address = str(socket.getaddrinfo(master, None, type=socket.SOCK_STREAM)[0][4][0])
@@ -433,7 +450,7 @@ def _address(master: str) -> str:
             fix="torchrun --master-addr ADDRESS, with an address of the machine of rank 0",
         ) from None
     if address != master and ip_address(address).is_loopback:
-        address = own_address(None).address  # on many hosts the host's own name resolves to a loopback address
+        address = detect_local_address(None).address  # on many hosts the host's own name resolves to a loopback address
     if ip_address(address).is_loopback:
         raise HostError(
             f"MASTER_ADDR is {master}, which is {address} here: other machines cannot reach it",

@@ -1,7 +1,7 @@
 """Keeps copies of the run on a node other than the coordinator's, and sends them back when the job is started again.
 
 A thread in the node's first rank answers the coordinator (``torchrun_replication.py``). The node decides where copies
-go: into the folder in which it would look for runs as rank 0.
+go: into the directory in which it would look for runs as rank 0.
 """
 
 from __future__ import annotations
@@ -23,113 +23,128 @@ from paceline import config_file
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.run_lock import is_locked, still_running
+from paceline.run_lock import is_locked, still_running_error
 from paceline.starters.copies import run_transfer
-from paceline.starters.copies.received_run import Place, RunContents
-from paceline.starters.copies.run_transfer import FetchRun, Has, NodeLost, ProbeDirectory, RunLink, Sees, WhichRuns
-from paceline.starters.copies.saved_runs import SavedRun, newest_run
+from paceline.starters.copies.received_run import RunLocation, RunManifest
+from paceline.starters.copies.run_transfer import (
+    FetchRun,
+    GetLatestRun,
+    LatestRunResponse,
+    NodeLostError,
+    ProbeSharedDirectory,
+    RunTransferLink,
+    SharedDirectoryResponse,
+)
+from paceline.starters.copies.saved_runs import SavedRun, latest_saved_run
 
-_SPARE = 0.5  # the fraction of the free disk space that a copy must leave free, as for automatic checkpoints
-_LAST_COPY_S = 60.0  # how long a process whose script has ended waits for the last copy to begin
-_LOOK_S = 0.5
+# The fraction of the free disk space that a copy must leave free, as for automatic checkpoints.
+_DISK_HEADROOM_FRACTION = 0.5
+_LAST_COPY_TIMEOUT_S = 60.0  # how long a process whose script has ended waits for the last copy to begin
+_POLL_INTERVAL_S = 0.5
 
 
-class CopiesAddress(msgspec.Struct, frozen=True):
+class ReplicationAddress(msgspec.Struct, frozen=True):
     """Where the coordinator listens for checkpoint copies.
 
-    ``ranks``: the lowest rank of each other node; they connect.
+    ``first_rank_per_node``: the lowest rank of each other node; they connect.
     """
 
-    job: str
+    job_id: str
     host: str
     port: int
-    ranks: list[int] = []
+    first_rank_per_node: list[int] = []
 
 
-class Node:
+class ReplicaNode:
     """Answers the coordinator at ``address`` in a new thread, until the coordinator closes the link or is lost."""
 
-    def __init__(self, rank: int, address: CopiesAddress, key: JobKey | None, place: Place) -> None:
-        self._address, self._place, self._pid = address, place, os.getpid()
-        self._connected = SimpleQueue[RunLink]()
-        self._settings = run_transfer.link_settings(rank, address.job, key, self._connected.put)
-        self._named: SavedRun | None = None  # the saved run that this node has reported to the coordinator
-        self._link: RunLink | None = None
-        self._is_busy = self._is_leaving = False
+    def __init__(self, rank: int, address: ReplicationAddress, key: JobKey | None, location: RunLocation) -> None:
+        self._coordinator_address, self._run_location, self._pid = address, location, os.getpid()
+        self._new_links = SimpleQueue[RunTransferLink]()
+        self._link_settings = run_transfer.transfer_link_settings(rank, address.job_id, key, self._new_links.put)
+        self._reported_run: SavedRun | None = None  # the saved run that this node has reported to the coordinator
+        self._link: RunTransferLink | None = None
+        self._is_busy = self._is_exiting = False
         self._thread = threading.Thread(target=self._serve, name="paceline-copies", daemon=True)
         self._thread.start()
 
-    def await_last_copy(self) -> None:
-        """Waits until the coordinator has closed the link, or has sent nothing for _LAST_COPY_S. The last checkpoint is
-        written after the workers have ended, and the scheduler may end a node as soon as its processes have exited."""
+    def wait_for_last_copy(self) -> None:
+        """Waits until the coordinator has closed the link, or has sent nothing for _LAST_COPY_TIMEOUT_S. The last
+        checkpoint is written after the workers have ended, and the scheduler may end a node as soon as its processes
+        have exited."""
         if os.getpid() != self._pid:
             return  # a child process that the script has forked
-        self._is_leaving, until_s = True, time.monotonic() + _LAST_COPY_S
+        self._is_exiting, deadline_s = True, time.monotonic() + _LAST_COPY_TIMEOUT_S
         with suppress(KeyboardInterrupt):
-            while self._link is not None and time.monotonic() < until_s:
-                self._thread.join(_LOOK_S)
+            while self._link is not None and time.monotonic() < deadline_s:
+                self._thread.join(_POLL_INTERVAL_S)
                 if self._is_busy:
-                    until_s = time.monotonic() + _LAST_COPY_S
+                    deadline_s = time.monotonic() + _LAST_COPY_TIMEOUT_S
 
     def _serve(self) -> None:
-        while not self._is_leaving:
+        while not self._is_exiting:
             try:
-                connect(self._settings, (self._address.host, self._address.port))
+                connect(self._link_settings, (self._coordinator_address.host, self._coordinator_address.port))
             except (HostError, RuntimeError):  # RuntimeError: Python exits, and starts no more threads
                 return  # gives up silently: if the coordinator is alive, it warns that this node is missing
-            link = self._link = self._connected.get()
+            link = self._link = self._new_links.get()
             try:
                 while True:
-                    self._answer(link)
-            except NodeLost:
-                if link.link.peer_left:
+                    self._handle_next_request(link)
+            except NodeLostError:
+                if link.link.closed_by_peer:
                     return
             finally:
                 self._link = None
-                link.link.end("this node keeps no more copies")
-            time.sleep(_LOOK_S)
+                link.link.abort("this node keeps no more copies")
+            time.sleep(_POLL_INTERVAL_S)
 
-    def _answer(self, link: RunLink) -> None:
+    def _handle_next_request(self, link: RunTransferLink) -> None:
         try:
-            message = link.next(WhichRuns | FetchRun | ProbeDirectory | RunContents, None).message
+            message = link.receive_event(GetLatestRun | FetchRun | ProbeSharedDirectory | RunManifest, None).message
             self._is_busy = True
             match message:
-                case WhichRuns(args=args):
-                    self._named = newest_run(self._place.directory, self._place.script, args)
-                    link.send(Has(self._named))
+                case GetLatestRun(args=args):
+                    self._reported_run = latest_saved_run(
+                        self._run_location.runs_directory, self._run_location.script_path, args
+                    )
+                    link.send(LatestRunResponse(self._reported_run))
                 case FetchRun(checkpoint=checkpoint):
-                    self._send(link, checkpoint)
-                case ProbeDirectory(name=name, marker=marker):
-                    link.send(Sees(os.path.lexists(self._place.directory / name / marker)))
-                case RunContents():
-                    run_transfer.receive_run(link, message, self._place, spare=_SPARE)
-        except NodeLost:
+                    self._send_saved_run(link, checkpoint)
+                case ProbeSharedDirectory(run_name=name, marker_file=marker):
+                    link.send(
+                        SharedDirectoryResponse(os.path.lexists(self._run_location.runs_directory / name / marker))
+                    )
+                case RunManifest():
+                    run_transfer.receive_run(link, message, self._run_location, headroom=_DISK_HEADROOM_FRACTION)
+        except NodeLostError:
             raise
         except PacelineError:
             pass  # the coordinator knows the error, and tells the user
         finally:
             self._is_busy = False
 
-    def _send(self, link: RunLink, checkpoint: str) -> None:
-        if self._named is None:
-            link.refuse(ConfigError("this node has no run of the script"))
-        elif is_locked(directory := self._place.directory / self._named.name):
-            link.refuse(still_running(directory))
+    def _send_saved_run(self, link: RunTransferLink, checkpoint: str) -> None:
+        if self._reported_run is None:
+            link.send_refusal(ConfigError("this node has no run of the script"))
+        elif is_locked(directory := self._run_location.runs_directory / self._reported_run.name):
+            link.send_refusal(still_running_error(directory))
         else:
             run_transfer.send_run(link, directory, checkpoint)
 
 
-def take_part(rank: int, address: CopiesAddress, key: JobKey | None, options: Mapping[str, Any]) -> None:
+def start_replica_node(rank: int, address: ReplicationAddress, key: JobKey | None, options: Mapping[str, Any]) -> None:
     """On a node's first rank, starts sending and receiving checkpoints. ``options``: those of ``paceline.init``."""
-    if rank in address.ranks:
-        place = Place(run_directory(options, os.environ).absolute(), Path(sys.argv[0]).resolve())
-        atexit.register(Node(rank, address, key, place).await_last_copy)  # runs after the worker has left the run
+    if rank in address.first_rank_per_node:
+        location = RunLocation(local_runs_directory(options, os.environ).absolute(), Path(sys.argv[0]).resolve())
+        # Runs after the worker has left the run.
+        atexit.register(ReplicaNode(rank, address, key, location).wait_for_last_copy)
 
 
-def run_directory(options: Mapping[str, Any], environment: Mapping[str, str]) -> Path:
-    """Returns the folder in which this node would have its runs if it had rank 0."""
-    chosen = options.get("run_dir") or environment.get("PACELINE_RUN_DIR")
-    if not chosen and (config := environment.get("PACELINE_CONFIG")):
+def local_runs_directory(options: Mapping[str, Any], environment: Mapping[str, str]) -> Path:
+    """Returns the directory in which this node would have its runs if it had rank 0."""
+    run_dir = options.get("run_dir") or environment.get("PACELINE_RUN_DIR")
+    if not run_dir and (config := environment.get("PACELINE_CONFIG")):
         with suppress(PacelineError):  # ignores an unreadable config file, which only rank 0 needs
-            chosen = config_file.load(Path(config)).get("run_dir")
-    return Path(str(chosen or "runs"))
+            run_dir = config_file.load_config(Path(config)).get("run_dir")
+    return Path(str(run_dir or "runs"))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
 from tests.support.jobs.driver import run_job
@@ -20,15 +20,15 @@ STEPS = 3
 
 
 @pytest.mark.parametrize("reads", ["a loader", "no loader", "a list of a loader's batches"])
-def test_kept_values_are_those_of_the_last_step(reads: str, tmp_path: Path) -> None:
+def test_checkpoint_has_script_state_of_last_step(reads: str, tmp_path: Path) -> None:
     """Worker 0 stands for the lost machine: it does not take the step in which the standby's worker waits."""
     runtimes, is_in_next = dict[int, Any](), Event()
-    mine, its = socket.socketpair()
+    local_socket, peer_socket = socket.socketpair()
 
     def body(run: Any) -> None:
         runtime = runtimes[run.rank] = run.worker.runtime
         if run.rank == 1:
-            runtime.last_step = StandbyCheckpointer(runtime, its, FileSnapshot())
+            runtime.standby_checkpointer = StandbyCheckpointer(runtime, peer_socket, FileSnapshot())
         weight, kept = torch.nn.Parameter(torch.zeros(2)), run.keep(steps=0)
         optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
         batches: Any = torch.ones(STEPS + 2, 2)
@@ -42,13 +42,13 @@ def test_kept_values_are_those_of_the_last_step(reads: str, tmp_path: Path) -> N
                 is_in_next.set()
             elif step == STEPS:
                 is_in_next.wait()
-                while not runtimes[1].line.awaits:
+                while not runtimes[1].channel.is_response_pending:
                     pass
-                runtimes[1].last_step.write(tmp_path)
-                saved = Checkpoints(tmp_path).load()
-                assert (saved.step, saved.documents["worker-0"]["values"]) == (STEPS, {"steps": STEPS})
+                runtimes[1].standby_checkpointer.write(tmp_path)
+                saved = CheckpointStore(tmp_path).load()
+                assert (saved.step, saved.json_documents["worker-0"]["values"]) == (STEPS, {"steps": STEPS})
             optimizer.step()
             kept.steps += 1
 
-    with mine, its:
+    with local_socket, peer_socket:
         run_job(body, elsewhere=True, hosts=("", "b"))

@@ -11,7 +11,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.core.params.flat_layout import tabulate
+from paceline.core.params.flat_layout import build_layout
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce import gradient_buckets
 from paceline.network import wire
@@ -21,15 +21,15 @@ from paceline.protocol.effects import MessageReceived
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.remote_training import (
     EPOCHS,
-    MAKES,
+    OPTIMIZER_FACTORIES,
     SAMPLES,
     count,
     data,
-    embed,
-    in_turn,
     model,
-    several,
     train,
+    train_alternating_tables,
+    train_embedding,
+    train_irregular_steps,
 )
 
 # Where two workers are: both beside the coordinator, so that they map its memory; the second on a host of its own, so
@@ -39,35 +39,35 @@ PLACES: dict[str, tuple[str, ...]] = {"beside": ("", ""), "mirror": ("", "b"), "
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-@pytest.mark.parametrize("make", MAKES.values(), ids=MAKES)
+@pytest.mark.parametrize("make", OPTIMIZER_FACTORIES.values(), ids=OPTIMIZER_FACTORIES)
 @pytest.mark.parametrize("options", [{}, {"servers": 1}, {"pace": "local:3"}], ids=str)
-def test_workers_elsewhere_are_local_workers_to_the_bit(
+def test_remote_workers_match_local_bitwise(
     make: Callable[[Any], optim.Optimizer], options: dict[str, Any], hosts: tuple[str, ...]
 ) -> None:
-    told = _plain(options)
-    assert run_job(lambda run: train(run, make), elsewhere=True, hosts=hosts, **told) == run_job(
-        lambda run: train(run, make), elsewhere=False, **told
+    job_options = _plain(options)
+    assert run_job(lambda run: train(run, make), elsewhere=True, hosts=hosts, **job_options) == run_job(
+        lambda run: train(run, make), elsewhere=False, **job_options
     )
 
 
 @pytest.mark.parametrize("hosts", [("a", "a"), ("a", "b")], ids="".join)
-def test_workers_away_from_servers_send_gradients_while_backward_goes_on(hosts: tuple[str, str]) -> None:
+def test_remote_workers_overlap_sending_with_backward(hosts: tuple[str, str]) -> None:
     """This includes workers that are all on one host, which is not the coordinator's."""
 
-    def tells(run: Any) -> tuple[list[float], bool]:
-        return train(run, MAKES["adam"]), run.worker.dist_optimizers[0].early is not None
+    def train_and_report(run: Any) -> tuple[list[float], bool]:
+        return train(run, OPTIMIZER_FACTORIES["adam"]), run.worker.dist_optimizers[0].bucket_hooks is not None
 
-    apart = run_job(tells, elsewhere=True, hosts=hosts, servers=2, engine="torchrun", servers_apart=True)
-    here = run_job(lambda run: train(run, MAKES["adam"]), elsewhere=False, servers=2)
+    apart = run_job(train_and_report, elsewhere=True, hosts=hosts, servers=2, engine="torchrun", servers_apart=True)
+    here = run_job(lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), elsewhere=False, servers=2)
     assert apart == [(values, True) for values in here]
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("how", [{"norm": True}, {"clip": True}], ids=str)
-def test_so_they_are_with_batch_norm_and_with_clipping(how: dict[str, bool], hosts: tuple[str, ...]) -> None:
-    there = run_job(lambda run: train(run, MAKES["adam"], **how), elsewhere=True, hosts=hosts)
-    here = run_job(lambda run: train(run, MAKES["adam"], **how), elsewhere=False)
+def test_remote_workers_match_with_batch_norm_and_clipping(how: dict[str, bool], hosts: tuple[str, ...]) -> None:
+    there = run_job(lambda run: train(run, OPTIMIZER_FACTORIES["adam"], **how), elsewhere=True, hosts=hosts)
+    here = run_job(lambda run: train(run, OPTIMIZER_FACTORIES["adam"], **how), elsewhere=False)
     if "clip" in how and len(set(hosts)) > 1:  # the average is multiplied, in place of the gradients that have gone
         assert there[0] == there[1]
         assert there[0] == pytest.approx(here[0], rel=1e-12, abs=1e-12)
@@ -78,23 +78,25 @@ def test_so_they_are_with_batch_norm_and_with_clipping(how: dict[str, bool], hos
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
-def test_what_goes_early_does_not_count_before_the_step(
+def test_overlapped_gradients_do_not_count_before_step(
     hosts: tuple[str, ...], bucket_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", bucket_bytes)
-    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
-    assert run_job(several, elsewhere=True, hosts=hosts) == run_job(several, elsewhere=False)
+    monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
+    assert run_job(train_irregular_steps, elsewhere=True, hosts=hosts) == run_job(
+        train_irregular_steps, elsewhere=False
+    )
 
 
 @pytest.mark.parametrize("least", [1, 200, 10**6])
-def test_buckets_are_all_of_a_vector_from_its_end(least: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buckets_cover_vector_in_reverse_order(least: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", least)
-    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
     tensors = [torch.zeros(size) for size in (40, 7, 300, 5, 64)]
-    table = tabulate((f"p{n}", 0, tensor) for n, tensor in enumerate(tensors))
-    made = gradient_buckets.buckets(table)
-    assert [param for bucket in made for param in bucket.params] == [4, 3, 2, 1, 0]
-    assert [bucket.stop for bucket in made] == [table.sizes["float32"], *(bucket.start for bucket in made[:-1])]
+    table = build_layout((f"p{n}", 0, tensor) for n, tensor in enumerate(tensors))
+    made = gradient_buckets.make_buckets(table)
+    assert [param for bucket in made for param in bucket.param_indices] == [4, 3, 2, 1, 0]
+    assert [bucket.stop for bucket in made] == [table.vector_sizes["float32"], *(bucket.start for bucket in made[:-1])]
     assert made[-1].start == 0
     assert all(4 * (bucket.stop - bucket.start) >= least for bucket in made[:-1])
 
@@ -104,14 +106,14 @@ def test_buckets_are_all_of_a_vector_from_its_end(least: int, monkeypatch: pytes
 @pytest.mark.parametrize("pace", ["sync", "quorum:1", "quorum:2", "bounded:0", "bounded:2", "async"])
 @pytest.mark.parametrize("assign", ["lease", "round_robin"])
 @pytest.mark.parametrize("kind", ["plain", "stream"])
-def test_each_sample_counts_once_an_epoch_at_every_pace(pace: str, assign: str, kind: str) -> None:
-    told = _plain({"pace": pace, "assign": assign})
-    for counts in run_job(lambda run: count(run, kind), workers=3, elsewhere=True, **told):
+def test_each_sample_counts_once_per_epoch_at_every_pace(pace: str, assign: str, kind: str) -> None:
+    job_options = _plain({"pace": pace, "assign": assign})
+    for counts in run_job(lambda run: count(run, kind), workers=3, elsewhere=True, **job_options):
         assert counts == [float(EPOCHS)] * SAMPLES
 
 
 @pytest.mark.parametrize("pace", ["async:2", "async:5", "local:2", "local:2:nesterov"])
-def test_paces_with_local_steps_end_as_with_local_workers(pace: str) -> None:
+def test_local_step_paces_match_local_workers(pace: str) -> None:
     def final(run: Any) -> float:
         weight = nn.Parameter(torch.zeros(3, dtype=torch.float64))
         optimizer = run.wrap(optim.SGD([weight], lr=0.01))
@@ -121,27 +123,29 @@ def test_paces_with_local_steps_end_as_with_local_workers(pace: str) -> None:
         run.barrier()
         return float(weight.detach().sum())
 
-    told = _plain({"pace": pace, "workers": 1, "clip": 0.5})
-    assert run_job(final, elsewhere=True, **told) == run_job(final, elsewhere=False, **told)
+    job_options = _plain({"pace": pace, "workers": 1, "clip": 0.5})
+    assert run_job(final, elsewhere=True, **job_options) == run_job(final, elsewhere=False, **job_options)
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("kind", [optim.SGD, optim.SparseAdam, optim.Adagrad])
-def test_rows_travel_as_rows_and_give_the_same_bits(
+def test_sparse_rows_are_sent_sparse_and_match_bitwise(
     kind: Callable[..., optim.Optimizer], hosts: tuple[str, ...]
 ) -> None:
-    there = run_job(lambda run: embed(run, lambda p: kind(p, lr=0.1)), elsewhere=True, hosts=hosts)
-    assert there == run_job(lambda run: embed(run, lambda p: kind(p, lr=0.1)), elsewhere=False)
+    there = run_job(lambda run: train_embedding(run, lambda p: kind(p, lr=0.1)), elsewhere=True, hosts=hosts)
+    assert there == run_job(lambda run: train_embedding(run, lambda p: kind(p, lr=0.1)), elsewhere=False)
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_rows_of_an_earlier_step_do_not_count_again(hosts: tuple[str, ...]) -> None:
-    assert run_job(in_turn, elsewhere=True, hosts=hosts) == run_job(in_turn, elsewhere=False)
+def test_rows_of_earlier_step_do_not_count_again(hosts: tuple[str, ...]) -> None:
+    assert run_job(train_alternating_tables, elsewhere=True, hosts=hosts) == run_job(
+        train_alternating_tables, elsewhere=False
+    )
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_a_model_wrapped_after_an_epoch_keeps_its_buffers(hosts: tuple[str, ...]) -> None:
+def test_model_wrapped_after_epoch_keeps_buffers(hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> list[float]:
         first = model()
         first, optimizer, loader = run.wrap(
@@ -159,14 +163,16 @@ def test_a_model_wrapped_after_an_epoch_keeps_its_buffers(hosts: tuple[str, ...]
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_buffers_are_alike_when_training_has_ended_within_an_epoch(hosts: tuple[str, ...]) -> None:
-    first, second = run_job(lambda run: train(run, MAKES["momentum"], norm=True), elsewhere=True, hosts=hosts, steps=3)
+def test_buffers_are_identical_after_mid_epoch_stop(hosts: tuple[str, ...]) -> None:
+    first, second = run_job(
+        lambda run: train(run, OPTIMIZER_FACTORIES["momentum"], norm=True), elsewhere=True, hosts=hosts, steps=3
+    )
     assert first == second
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("loads", [0, 1])
-def test_what_one_worker_loads_counts_for_all(loads: int, hosts: tuple[str, ...]) -> None:
+def test_state_loaded_by_one_worker_reaches_all(loads: int, hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> list[float]:
         net = nn.Linear(2, 1, bias=False)
         net, optimizer = run.wrap(net, optim.SGD(net.parameters(), lr=1.0))
@@ -183,7 +189,7 @@ def test_what_one_worker_loads_counts_for_all(loads: int, hosts: tuple[str, ...]
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_clamped_parameters_are_alike_after_an_epoch(hosts: tuple[str, ...]) -> None:
+def test_clamped_parameters_are_identical_after_epoch(hosts: tuple[str, ...]) -> None:
     """Worker 0 has a batch more than worker 1, which misses its step."""
 
     def body(run: Any) -> list[list[float]]:
@@ -206,7 +212,7 @@ def test_clamped_parameters_are_alike_after_an_epoch(hosts: tuple[str, ...]) -> 
 
 
 @pytest.fixture
-def heard(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+def launcher_events(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """What the launcher hears from the workers of a job."""
     come, handle = list[Any](), Coordinator.handle
 
@@ -219,12 +225,14 @@ def heard(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return come
 
 
-def told(heard: list[Any]) -> list[str]:
+def user_notices(heard: list[Any]) -> list[str]:
     """What the user is told: the first line of each message, up to a comma."""
-    return [one.text.partition("\n")[0].partition(",")[0] for one in heard if isinstance(one, messages.UserNotice)]
+    return [
+        event.text.partition("\n")[0].partition(",")[0] for event in heard if isinstance(event, messages.UserNotice)
+    ]
 
 
-def test_warnings_of_worker_0_are_shown(heard: list[Any]) -> None:
+def test_warnings_of_worker_0_are_shown(launcher_events: list[Any]) -> None:
     def body(run: Any) -> None:
         rows = run.wrap(range(8), count=lambda _: 1)
         torch.randperm(8)
@@ -232,22 +240,22 @@ def test_warnings_of_worker_0_are_shown(heard: list[Any]) -> None:
             pass
 
     run_job(body, elsewhere=True, hosts=PLACES["away"])
-    assert told(heard) == [
+    assert user_notices(launcher_events) == [
         "warning: the script draws random numbers between run.wrap and its loop over a range",
         "warning: each worker evaluated only its own part of the data",
     ]
 
 
-def test_no_worker_is_told_to_add_up_what_it_has_added_up(heard: list[Any]) -> None:
+def test_reduced_evaluation_does_not_warn(launcher_events: list[Any]) -> None:
     def body(run: Any) -> float:
         loader = run.wrap(DataLoader(TensorDataset(torch.arange(8.0))))
         return float(run.sum(sum(float(value) for (value,) in loader)))
 
     assert run_job(body, elsewhere=True, hosts=PLACES["away"]) == [28.0, 28.0]
-    assert told(heard) == []
+    assert user_notices(launcher_events) == []
 
 
-def test_gradients_are_looked_at_before_and_after_a_step(heard: list[Any]) -> None:
+def test_gradients_are_checked_before_and_after_step(launcher_events: list[Any]) -> None:
     """Before it, to find workers that compute the same; after it, since each worker has only its own."""
 
     def body(run: Any) -> None:
@@ -259,13 +267,13 @@ def test_gradients_are_looked_at_before_and_after_a_step(heard: list[Any]) -> No
             assert weight.grad.sum() == 3
 
     run_job(body, elsewhere=True, hosts=PLACES["away"], data="own")
-    first, second = (one for one in heard if isinstance(one, messages.GradientFingerprint))
+    first, second = (event for event in launcher_events if isinstance(event, messages.GradientFingerprint))
     assert first == second
-    assert told(heard) == ["warning: the script reads gradients after optimizer.step()"]
+    assert user_notices(launcher_events) == ["warning: the script reads gradients after optimizer.step()"]
 
 
 @pytest.mark.parametrize("kind", ["shared", "own"])
-def test_only_workers_that_share_their_data_are_told_to_wrap_a_loader(kind: str, heard: list[Any]) -> None:
+def test_unwrapped_loader_warns_only_with_shared_data(kind: str, launcher_events: list[Any]) -> None:
     def body(run: Any) -> None:
         net = model()
         net, optimizer = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
@@ -274,13 +282,13 @@ def test_only_workers_that_share_their_data_are_told_to_wrap_a_loader(kind: str,
             optimizer.step()
 
     run_job(body, elsewhere=True, hosts=PLACES["away"], data=kind)
-    assert ("warning: no data loader is wrapped" in told(heard)) is (kind == "shared")
+    assert ("warning: no data loader is wrapped" in user_notices(launcher_events)) is (kind == "shared")
 
 
 @pytest.mark.long
-def test_an_evaluation_may_have_any_number_of_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evaluation_can_have_any_number_of_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each batch is reported to the coordinator, with the next call or before."""
-    monkeypatch.setattr(wire, "MAX_BODY", 2**16)
+    monkeypatch.setattr(wire, "MAX_BODY_BYTES", 2**16)
 
     def body(run: Any) -> int:
         return sum(1 for _ in run.wrap(range(20_000), count=lambda _: 1))
@@ -288,7 +296,7 @@ def test_an_evaluation_may_have_any_number_of_batches(monkeypatch: pytest.Monkey
     assert run_job(body, elsewhere=True, hosts=("", "b")) == [10_000] * 2
 
 
-def test_parameters_stay_between_forward_and_backward() -> None:
+def test_parameters_are_stable_between_forward_and_backward() -> None:
     """Also if the script logs very often there, or reads another loader."""
 
     def body(run: Any) -> bool:
@@ -310,7 +318,7 @@ def test_parameters_stay_between_forward_and_backward() -> None:
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_an_evaluation_within_an_epoch_has_no_weight(hosts: tuple[str, ...]) -> None:
+def test_mid_epoch_evaluation_has_no_weight(hosts: tuple[str, ...]) -> None:
     """It has one batch, which the script still has when it trains on, and it computes gradients nobody asks for."""
 
     def body(run: Any) -> list[float]:
@@ -334,7 +342,7 @@ def test_an_evaluation_within_an_epoch_has_no_weight(hosts: tuple[str, ...]) -> 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_the_optimizers_state_is_shown_and_loaded(hosts: tuple[str, ...]) -> None:
+def test_optimizer_state_is_exposed_and_loaded(hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> tuple[float, float]:
         weight = nn.Parameter(torch.zeros(3))
         optimizer = run.wrap(optim.Adam([weight], lr=0.1))
@@ -353,7 +361,7 @@ def test_the_optimizers_state_is_shown_and_loaded(hosts: tuple[str, ...]) -> Non
 
 
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
-def test_what_a_script_loads_into_its_model_counts_for_all(hosts: tuple[str, ...]) -> None:
+def test_loaded_model_state_reaches_all(hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> float:
         net = nn.Linear(2, 1, bias=False)
         net, optimizer = run.wrap(net, optim.SGD(net.parameters(), lr=1.0))
@@ -365,24 +373,26 @@ def test_what_a_script_loads_into_its_model_counts_for_all(hosts: tuple[str, ...
     assert run_job(body, elsewhere=True, hosts=hosts) == [4.0] * 2
 
 
-def test_the_next_worker_is_main_if_worker_0_is_lost_for_good() -> None:
+def test_next_worker_becomes_main_if_worker_0_is_lost() -> None:
     """Else no worker would save the model."""
 
     def body(run: Any) -> tuple[bool, bool]:
         before = run.is_main
         run.barrier()
         if run.rank == 0:
-            run.worker.runtime.context.run_state.given_up[0] = 1
+            run.worker.runtime.context.run_state.permanently_lost[0] = 1
         run.barrier()
         return before, run.is_main
 
     assert run_job(body, elsewhere=True, hosts=("", "b")) == [(True, True), (False, True)]
 
 
-def test_training_ends_after_the_same_step() -> None:
+def test_training_stops_after_same_step() -> None:
     for pace in ("sync", "bounded:1", "local:4"):
-        told = _plain({"pace": pace, "steps": 10})
-        steps = run_job(lambda run: train(run, MAKES["momentum"]) and run.step, elsewhere=True, **told)
+        job_options = _plain({"pace": pace, "steps": 10})
+        steps = run_job(
+            lambda run: train(run, OPTIMIZER_FACTORIES["momentum"]) and run.step, elsewhere=True, **job_options
+        )
         assert min(steps) >= 10, pace
 
 
@@ -394,7 +404,7 @@ class Keeping(optim.SGD):
         self.seen = 0
 
 
-def test_an_error_says_which_optimizer_coordinator_cannot_rebuild() -> None:
+def test_error_names_optimizer_that_coordinator_cannot_rebuild() -> None:
     with pytest.raises(ConfigError, match="has an attribute 'seen'"):
         run_job(lambda run: run.wrap(Keeping([nn.Parameter(torch.zeros(2))])), elsewhere=True)
 

@@ -13,13 +13,13 @@ from torch import distributed
 from paceline.hosts.allreduce import reducers
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
 from paceline.hosts.remote import host_aggregation
-from tests.support.jobs.host_traffic import Seen, both
+from tests.support.jobs.host_traffic import TrafficCounts, run_remote_and_local
 from tests.support.jobs.host_traffic import seen as seen
-from tests.support.jobs.remote_training import MAKES, train
+from tests.support.jobs.remote_training import OPTIMIZER_FACTORIES, train
 
 
 class TorchReduce:
-    """Averages dense gradients with gloo on loopback. Made and used like ``Reducers``."""
+    """Averages dense gradients with gloo on loopback. Made and used like ``InterHostAllReduce``."""
 
     store: distributed.Store
     rounds = 0  # that the first host has averaged
@@ -31,22 +31,22 @@ class TorchReduce:
         options._timeout = timedelta(seconds=60)
         store = distributed.PrefixStore(f"{index}", self.store)
         self._group = distributed.ProcessGroupGloo(store, leads.index(peers.rank), len(leads), options)
-        self._vectors, self._averages, self._own_workers = list(table.dense_sizes), averages, hosts[peers.rank]
+        self._vectors, self._averages, self._own_workers = list(table.dense_vector_sizes), averages, hosts[peers.rank]
         self.workers: Sequence[int] = sorted(worker for lead in leads for worker in hosts[lead])
-        self.is_on = self.has_ended = False
+        self.is_enabled = self.has_ended = False
         self._finished = 0
 
     def use(self, own: Mapping[str, torch.Tensor], own_rows: Any, to: Any) -> None:
         self._own, self._to = own, to
 
-    def begin_average(self, number: int, *, is_on: bool) -> None:
-        self.is_on = is_on
+    def start_average(self, step: int, *, is_enabled: bool) -> None:
+        self.is_enabled = is_enabled
 
-    def reduce(self, buckets: Iterable[int], *, is_all: bool = False) -> None:
+    def reduce_buckets(self, buckets: Iterable[int], *, is_final: bool = False) -> None:
         """Does nothing yet: a collective must begin in the same order on all hosts."""
 
-    def finish_average(self, number: int, weights: Mapping[int, float]) -> bool:
-        if not weights or number == self._finished:
+    def finish_average(self, step: int, weights: Mapping[int, float]) -> bool:
+        if not weights or step == self._finished:
             return bool(weights)
         share = sum(weights[worker] for worker in self._own_workers) / sum(weights.values())
         for vector in self._vectors:
@@ -55,26 +55,26 @@ class TorchReduce:
             for slot in (self._averages, self._to):
                 if slot is not None:
                     slot.gradient[vector].copy_(average)
-        self._finished = number
+        self._finished = step
         TorchReduce.rounds += 0 in self._own_workers
         return True
 
-    def off(self) -> None: ...
+    def cancel_step(self) -> None: ...
 
     def flush(self) -> None: ...
 
     def stop(self) -> None:
-        self.is_on, self.has_ended = False, True
+        self.is_enabled, self.has_ended = False, True
 
 
 @pytest.mark.parametrize("places", [("", "b", "c"), ("", "b", "", "b", "c", "c")], ids=["3", "2+2+2"])
-def test_gloo_averages_like_the_reducers(places: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, seen: Seen) -> None:
+def test_gloo_matches_reducers(places: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts) -> None:
     made: type[AllReduce] = TorchReduce
-    monkeypatch.setattr(host_aggregation, "Reducers", made)
-    monkeypatch.setattr(reducers, "FOR_ALL_BYTES", 0)  # all hosts are asked for the average at once
+    monkeypatch.setattr(host_aggregation, "InterHostAllReduce", made)
+    monkeypatch.setattr(reducers, "MAX_ALL_GATHER_BYTES", 0)  # all hosts are asked for the average at once
     monkeypatch.setattr(TorchReduce, "store", distributed.HashStore(), raising=False)
     monkeypatch.setattr(TorchReduce, "rounds", 0)
-    apart, one = both(lambda run: train(run, MAKES["adam"]), places)
+    apart, one = run_remote_and_local(lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), places)
     assert apart == pytest.approx(one, rel=1e-12, abs=1e-12)
-    assert TorchReduce.rounds == seen.as_one > 0
+    assert TorchReduce.rounds == seen.aggregated_pushes > 0
     assert not seen.left

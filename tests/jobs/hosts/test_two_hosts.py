@@ -14,54 +14,63 @@ from torch.utils.data import DataLoader
 
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce import gradient_buckets, mirror, send_buffer
-from paceline.hosts.allreduce.mirror import HostMirror, Undecided
+from paceline.hosts.allreduce.mirror import CallPendingError, HostMirror
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.network import tensor_inbox
 from tests.support.jobs.driver import run_job
-from tests.support.jobs.host_traffic import Seen, both
+from tests.support.jobs.host_traffic import TrafficCounts, run_remote_and_local
 from tests.support.jobs.host_traffic import seen as seen
-from tests.support.jobs.remote_training import EPOCHS, MAKES, SAMPLES, count, data, drawn, several, train
-from tests.support.jobs.script_habits import (
-    CLIPS,
+from tests.support.jobs.remote_training import (
+    EPOCHS,
+    OPTIMIZER_FACTORIES,
+    SAMPLES,
+    count,
+    data,
+    train,
+    train_irregular_steps,
+    with_fixed_weights,
+)
+from tests.support.jobs.training_loops import (
+    CLIPPING_STYLES,
     _clips,
-    clipping,
-    evaluating,
-    leaving_out,
-    loading,
+    load_weights_and_step,
+    train_and_evaluate,
+    train_skipping_steps,
+    train_with_clipping,
 )
 
 # Who is where; "" is the coordinator's host.
-PLACES = {"2+2": ("", "", "b", "b"), "1+3": ("", "b", "b", "b"), "2+1": ("", "", "b"), "mixed": ("", "b", "", "b")}
+PLACEMENTS = {"2+2": ("", "", "b", "b"), "1+3": ("", "b", "b", "b"), "2+1": ("", "", "b"), "mixed": ("", "b", "", "b")}
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
-@pytest.mark.parametrize("make", MAKES.values(), ids=MAKES)
-def test_two_hosts_train_as_one_to_the_same_bits(
-    make: Callable[[Any], optim.Optimizer], places: tuple[str, ...], seen: Seen
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+@pytest.mark.parametrize("make", OPTIMIZER_FACTORIES.values(), ids=OPTIMIZER_FACTORIES)
+def test_two_hosts_match_single_host_bitwise(
+    make: Callable[[Any], optim.Optimizer], places: tuple[str, ...], seen: TrafficCounts
 ) -> None:
-    two, one = both(lambda run: train(run, make), places)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
-    assert (seen.as_one, seen.left) == (EPOCHS * SAMPLES // 4 // len(places), 0)
+    two_hosts, single_host = run_remote_and_local(lambda run: train(run, make), places)
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
+    assert (seen.aggregated_pushes, seen.left) == (EPOCHS * SAMPLES // 4 // len(places), 0)
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
-def test_passes_may_be_uneven_and_gradients_missing_or_changed(
-    places: tuple[str, ...], bucket_bytes: int, monkeypatch: pytest.MonkeyPatch, seen: Seen
+def test_uneven_epochs_and_missing_or_modified_gradients_work(
+    places: tuple[str, ...], bucket_bytes: int, monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
     monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", bucket_bytes)
-    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
-    monkeypatch.setattr(send_buffer, "_FIRST_BYTES", 16)
-    two, one = both(several, places)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
-    assert seen.as_one
+    monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
+    monkeypatch.setattr(send_buffer, "_FIRST_SLICE_BYTES", 16)
+    two_hosts, single_host = run_remote_and_local(train_irregular_steps, places)
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
+    assert seen.aggregated_pushes
     assert not seen.left
 
 
-def test_who_waits_in_a_mirror_asks_coordinator_when_that_can_answer(
-    monkeypatch: pytest.MonkeyPatch, seen: Seen
+def test_mirror_waiter_polls_coordinator_only_when_responsive(
+    monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
     """All waits end at once. So the worker would ask whether the others are alive while the coordinator is still busy
     with the round."""
@@ -71,55 +80,65 @@ def test_who_waits_in_a_mirror_asks_coordinator_when_that_can_answer(
         nonlocal undecided
         try:
             before(self, *args)
-        except Undecided:
+        except CallPendingError:
             undecided += 1
             raise
 
-    before = HostMirror.follow
-    monkeypatch.setattr(HostMirror, "follow", follow)
-    monkeypatch.setattr(mirror, "_LOOK_S", 0.0)
-    two, one = both(lambda run: train(run, MAKES["momentum"]), PLACES["1+3"])
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
+    before = HostMirror.apply_step
+    monkeypatch.setattr(HostMirror, "apply_step", follow)
+    monkeypatch.setattr(mirror, "_POLL_INTERVAL_S", 0.0)
+    two_hosts, single_host = run_remote_and_local(
+        lambda run: train(run, OPTIMIZER_FACTORIES["momentum"]), PLACEMENTS["1+3"]
+    )
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
     assert undecided
     assert not seen.left
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("assign", ["lease", "round_robin"])
 @pytest.mark.parametrize("kind", ["plain", "stream"])
-def test_each_sample_counts_once_an_epoch(places: tuple[str, ...], assign: str, kind: str) -> None:
+def test_each_sample_counts_once_per_epoch(places: tuple[str, ...], assign: str, kind: str) -> None:
     there = run_job(lambda run: count(run, kind), workers=len(places), elsewhere=True, hosts=places, assign=assign)
     assert there == [[float(EPOCHS)] * SAMPLES] * len(places)
 
 
 @pytest.mark.parametrize("how", [{"norm": True}, {"clip": True}], ids=str)
-def test_two_hosts_train_as_one_with_batch_norm_and_with_clipping(how: dict[str, bool], seen: Seen) -> None:
+def test_batch_norm_and_clipping_match_single_host(how: dict[str, bool], seen: TrafficCounts) -> None:
     # Not Adam: a bias before batch norm has a gradient of nothing but rounding, and Adam makes a step of it.
-    two, one = both(lambda run: train(run, MAKES["momentum"], **how), PLACES["2+2"])
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
+    two_hosts, single_host = run_remote_and_local(
+        lambda run: train(run, OPTIMIZER_FACTORIES["momentum"], **how), PLACEMENTS["2+2"]
+    )
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
     assert not seen.left
     steps = EPOCHS * SAMPLES // 4 // 4
-    assert (seen.as_one, seen.norms, seen.averages) == (steps, steps if "clip" in how else 0, steps)
+    assert (seen.aggregated_pushes, seen.norms, seen.averages) == (steps, steps if "clip" in how else 0, steps)
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("bad", [None, 0, 1, 2], ids="worker {}".format)
-def test_evaluations_and_gradients_that_are_not_finite(places: tuple[str, ...], bad: int | None, seen: Seen) -> None:
-    two, one = both(lambda run: evaluating(run, bad=bad), places)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
-    assert seen.as_one
+def test_evaluations_and_nonfinite_gradients_work(
+    places: tuple[str, ...], bad: int | None, seen: TrafficCounts
+) -> None:
+    two_hosts, single_host = run_remote_and_local(lambda run: train_and_evaluate(run, bad=bad), places)
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
+    assert seen.aggregated_pushes
     assert not seen.left
 
 
-def test_an_average_in_transit_does_not_overwrite_a_gradient_that_is_not_finite(
-    monkeypatch: pytest.MonkeyPatch, seen: Seen
+def test_average_in_transit_does_not_overwrite_nonfinite_gradient(
+    monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
     """The first worker of a host has begun to send its gradient when its script makes it infinite."""
-    add, finish, put = tensor_inbox.CoalescingSender.add, send_buffer.SendBuffer.finish_average, RemoteOptimizer._put
+    add, finish, put = (
+        tensor_inbox.CoalescingSender.send_range,
+        send_buffer.AveragingSender.finish_average,
+        RemoteOptimizer._send_buckets,
+    )
     is_on, is_made, may_go = threading.Event(), threading.Event(), threading.Event()
 
     def adds(self: Any, name: str, tensor: Any, start: int, stop: int) -> int:
@@ -139,10 +158,10 @@ def test_an_average_in_transit_does_not_overwrite_a_gradient_that_is_not_finite(
         if is_made.is_set():
             may_go.set()
 
-    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
-    monkeypatch.setattr(tensor_inbox.CoalescingSender, "add", adds)
-    monkeypatch.setattr(send_buffer.SendBuffer, "finish_average", finishes)
-    monkeypatch.setattr(RemoteOptimizer, "_put", puts)
+    monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
+    monkeypatch.setattr(tensor_inbox.CoalescingSender, "send_range", adds)
+    monkeypatch.setattr(send_buffer.AveragingSender, "finish_average", finishes)
+    monkeypatch.setattr(RemoteOptimizer, "_send_buckets", puts)
 
     def body(run: Any) -> float:
         net = nn.Linear(1, 1, bias=False)
@@ -160,31 +179,33 @@ def test_an_average_in_transit_does_not_overwrite_a_gradient_that_is_not_finite(
             optimizer.step()
         return float(net.weight.detach())
 
-    assert run_job(body, workers=4, elsewhere=True, hosts=PLACES["2+2"]) == [-10.0] * 4
-    assert (may_go.is_set(), seen.as_one) == (True, 2)
+    assert run_job(body, workers=4, elsewhere=True, hosts=PLACEMENTS["2+2"]) == [-10.0] * 4
+    assert (may_go.is_set(), seen.aggregated_pushes) == (True, 2)
 
 
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
-def test_what_scripts_load_counts_for_all(places: tuple[str, ...], seen: Seen) -> None:
-    assert run_job(loading, workers=len(places), elsewhere=True, hosts=places) == [(pytest.approx(6.0), 4.0)] * len(
-        places
-    )
-    assert (seen.as_one, seen.left) == (4, 0)
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+def test_state_loaded_by_scripts_reaches_all(places: tuple[str, ...], seen: TrafficCounts) -> None:
+    assert run_job(load_weights_and_step, workers=len(places), elsewhere=True, hosts=places) == [
+        (pytest.approx(6.0), 4.0)
+    ] * len(places)
+    assert (seen.aggregated_pushes, seen.left) == (4, 0)
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("clips", [False, True])
-@pytest.mark.parametrize("places", [PLACES["2+2"], PLACES["mixed"], PLACES["1+3"]], ids=["2+2", "mixed", "1+3"])
-def test_half_precision_is_averaged_too(
-    places: tuple[str, ...], clips: bool, dtype: torch.dtype, seen: Seen, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "places", [PLACEMENTS["2+2"], PLACEMENTS["mixed"], PLACEMENTS["1+3"]], ids=["2+2", "mixed", "1+3"]
+)
+def test_half_precision_is_averaged(
+    places: tuple[str, ...], clips: bool, dtype: torch.dtype, seen: TrafficCounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", 64)
-    monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
+    monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
 
     def body(run: Any) -> list[float]:
-        net = drawn(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(dtype))
+        net = with_fixed_weights(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(dtype))
         net, optimizer, loader = run.wrap(net, optim.SGD(net.parameters(), lr=0.1), DataLoader(data(), batch_size=4))
         for _ in range(EPOCHS):
             for inputs, wanted in loader:
@@ -196,83 +217,90 @@ def test_half_precision_is_averaged_too(
         run.barrier()
         return [value for parameter in net.parameters() for value in parameter.flatten().tolist()]
 
-    two, one = both(body, places)
-    assert two == pytest.approx(one, rel=0.05, abs=0.02)
-    assert (seen.as_one, seen.averages, seen.left) == (EPOCHS * 3, EPOCHS * 3, 0)
+    two_hosts, single_host = run_remote_and_local(body, places)
+    assert two_hosts == pytest.approx(single_host, rel=0.05, abs=0.02)
+    assert (seen.aggregated_pushes, seen.averages, seen.left) == (EPOCHS * 3, EPOCHS * 3, 0)
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize(("how", "apart"), CLIPS.values(), ids=CLIPS)
-def test_a_norm_is_that_of_all_and_the_average_is_clipped(
-    how: Callable[..., list[float]], apart: int, seen: Seen
+@pytest.mark.parametrize(("how", "apart"), CLIPPING_STYLES.values(), ids=CLIPPING_STYLES)
+def test_norm_is_global_and_average_is_clipped(
+    how: Callable[..., list[float]], apart: int, seen: TrafficCounts
 ) -> None:
-    there = run_job(lambda run: clipping(run, how), workers=4, elsewhere=True, hosts=PLACES["2+2"])
-    here = run_job(lambda run: clipping(run, how), workers=4, elsewhere=False)
-    assert all(one == there[0] for one in there)
+    there = run_job(lambda run: train_with_clipping(run, how), workers=4, elsewhere=True, hosts=PLACEMENTS["2+2"])
+    here = run_job(lambda run: train_with_clipping(run, how), workers=4, elsewhere=False)
+    assert all(result == there[0] for result in there)
     for found, wanted in zip(there[0], here[0], strict=True):
         assert found == pytest.approx(wanted, rel=1e-12, abs=1e-12)
     assert any(norm > 0.5 for norm in there[0][0])
-    assert (seen.as_one, seen.left) == (EPOCHS * 3 - apart, 0)
+    assert (seen.aggregated_pushes, seen.left) == (EPOCHS * 3 - apart, 0)
     assert seen.norms
 
 
-def test_what_was_sent_for_a_norm_is_not_sent_again(seen: Seen) -> None:
-    run_job(lambda run: clipping(run, _clips(lambda rank: 0.5)), workers=4, elsewhere=True, hosts=PLACES["2+2"])
-    assert (seen.norms, seen.averages, seen.as_one, seen.alone) == (9, 9, 9, 0)
+def test_gradients_sent_for_norm_are_not_resent(seen: TrafficCounts) -> None:
+    run_job(
+        lambda run: train_with_clipping(run, _clips(lambda rank: 0.5)),
+        workers=4,
+        elsewhere=True,
+        hosts=PLACEMENTS["2+2"],
+    )
+    assert (seen.norms, seen.averages, seen.aggregated_pushes, seen.alone) == (9, 9, 9, 0)
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
-def test_the_option_clips_likewise(places: tuple[str, ...], seen: Seen) -> None:
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+def test_clip_option_matches_clipping_in_script(places: tuple[str, ...], seen: TrafficCounts) -> None:
     """The option ``clip`` gives the same result as clipping in the script."""
-    two, one = both(several, places, clip=0.2)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
+    two_hosts, single_host = run_remote_and_local(train_irregular_steps, places, clip=0.2)
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
     assert seen.norms
     assert not seen.left
-    assert two != pytest.approx(run_job(several, workers=len(places))[0], rel=1e-3)
+    assert two_hosts != pytest.approx(run_job(train_irregular_steps, workers=len(places))[0], rel=1e-3)
 
 
 @pytest.mark.parametrize("bad", [0, 2, 3])
-def test_a_norm_leaves_out_gradients_that_are_not_finite(bad: int, seen: Seen) -> None:
-    two, one = both(lambda run: evaluating(run, bad=bad), PLACES["2+2"], clip=0.2)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
-    assert seen.as_one == seen.norms > 0
+def test_norm_excludes_nonfinite_gradients(bad: int, seen: TrafficCounts) -> None:
+    two_hosts, single_host = run_remote_and_local(
+        lambda run: train_and_evaluate(run, bad=bad), PLACEMENTS["2+2"], clip=0.2
+    )
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
+    assert seen.aggregated_pushes == seen.norms > 0
     assert not seen.left
 
 
 @pytest.mark.parametrize("without", range(4))
-def test_clipping_on_some_workers_only_is_an_error(without: int) -> None:
+def test_clipping_on_only_some_workers_raises(without: int) -> None:
     how = _clips(lambda rank: 0.5)
     with pytest.raises(ConfigError, match=rf"called clip_grad_norm_ before optimizer step 1, worker {without} did not"):
         run_job(
-            lambda run: clipping(run, (lambda *_: []) if run.rank == without else how),
+            lambda run: train_with_clipping(run, (lambda *_: []) if run.rank == without else how),
             workers=4,
             elsewhere=True,
-            hosts=PLACES["2+2"],
+            hosts=PLACEMENTS["2+2"],
         )
 
 
-def test_a_step_may_be_left_out_after_its_norm(seen: Seen) -> None:
-    two, one = both(leaving_out, PLACES["2+2"])
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
+def test_step_can_be_skipped_after_norm(seen: TrafficCounts) -> None:
+    two_hosts, single_host = run_remote_and_local(train_skipping_steps, PLACEMENTS["2+2"])
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
     assert not seen.left
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
-def test_clipping_after_the_end_hangs_nobody(places: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+def test_clipping_after_stop_does_not_hang(places: tuple[str, ...]) -> None:
     how = _clips(lambda rank: 0.5)
-    two, one = both(lambda run: clipping(run, how)[1], places, steps=2)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
+    two_hosts, single_host = run_remote_and_local(lambda run: train_with_clipping(run, how)[1], places, steps=2)
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
-def test_two_optimizers_are_clipped_by_one_norm(places: tuple[str, ...], seen: Seen) -> None:
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+def test_two_optimizers_are_clipped_by_one_norm(places: tuple[str, ...], seen: TrafficCounts) -> None:
     def body(run: Any) -> list[float]:
-        net = drawn(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(torch.float64))
+        net = with_fixed_weights(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(torch.float64))
         first, second = optim.SGD(net[0].parameters(), lr=0.05), optim.Adam(net[2].parameters(), lr=0.01)
         net, first, second, loader = run.wrap(net, first, second, DataLoader(data(), batch_size=4))
         norms = []
@@ -285,7 +313,7 @@ def test_two_optimizers_are_clipped_by_one_norm(places: tuple[str, ...], seen: S
         run.barrier()
         return [*norms, *(value for parameter in net.parameters() for value in parameter.flatten().tolist())]
 
-    two, one = both(body, places)
-    assert two == pytest.approx(one, rel=1e-12, abs=1e-12)
-    assert seen.as_one == seen.norms == seen.averages > 0
+    two_hosts, single_host = run_remote_and_local(body, places)
+    assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
+    assert seen.aggregated_pushes == seen.norms == seen.averages > 0
     assert (seen.left, seen.alone) == (0, 0)

@@ -6,58 +6,60 @@ import re
 
 import pytest
 
-from tests.support.embeddings.scripts import HABITS
-from tests.support.processes.runner import Ended, Runner
+from tests.support.embeddings.scripts import RATINGS_SCRIPT
+from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = pytest.mark.long
 
 
-def result(ended: Ended) -> str:
+def result(ended: CommandResult) -> str:
     assert ended.code == 0, ended.out + ended.err
     return re.findall(r"result: (\S+)", ended.out)[0]
 
 
-def test_several_norms_in_a_step_and_reused_buffers_train_as_one_process(runner: Runner) -> None:
-    ended = runner.paceline("run", "--workers", "2", HABITS, "three-norms", "buffers")
-    assert result(ended) == result(runner.python(HABITS, "three-norms"))
+def test_repeated_norms_and_reused_buffers_match_single_process(runner: Runner) -> None:
+    ended = runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "three-norms", "buffers")
+    assert result(ended) == result(runner.python(RATINGS_SCRIPT, "three-norms"))
     assert "warning" not in ended.out + ended.err
 
 
-def test_rows_that_are_loaded_by_id_train_as_in_one_process(runner: Runner) -> None:
-    ended = runner.paceline("run", "--workers", "2", HABITS, "pretrained")
-    assert result(ended) == result(runner.python(HABITS, "pretrained"))
+def test_rows_loaded_by_id_match_single_process(runner: Runner) -> None:
+    ended = runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "pretrained")
+    assert result(ended) == result(runner.python(RATINGS_SCRIPT, "pretrained"))
 
 
-def test_a_run_begins_with_the_rows_that_another_has_left(runner: Runner) -> None:
-    left = runner.paceline("run", "--workers", "2", "--save-weights", "last.safetensors", HABITS)
-    begin = "run", "--workers", "2", "--init-weights", "last.safetensors", HABITS
+def test_run_starts_from_rows_of_earlier_run(runner: Runner) -> None:
+    left = runner.paceline("run", "--workers", "2", "--save-weights", "last.safetensors", RATINGS_SCRIPT)
+    begin = "run", "--workers", "2", "--init-weights", "last.safetensors", RATINGS_SCRIPT
     assert result(runner.paceline(*begin, "untrained")) == result(left)
     assert "worker 1 has other rows in films.weight than worker 0" in runner.paceline(*begin, "frozen").error
 
 
-def test_state_that_is_loaded_after_wrap_is_refused(runner: Runner) -> None:
-    ended = runner.paceline("run", "--workers", "2", HABITS, "loads-state")
+def test_loading_state_after_wrap_is_rejected(runner: Runner) -> None:
+    ended = runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "loads-state")
     assert "call optimizer.load_state_dict(...) before run.wrap" in ended.error
 
 
-def test_a_nan_in_rows_drops_the_gradient_of_that_worker_only(runner: Runner) -> None:
-    ended = runner.paceline("run", "--workers", "2", HABITS, "only-rows", "nan", "clips")
+def test_nan_in_rows_drops_only_affected_workers_gradient(runner: Runner) -> None:
+    ended = runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "only-rows", "nan", "clips")
     assert result(ended) != "nan"
-    told = re.findall(
+    reported = re.findall(
         r"worker (\d): the gradient of step \d+ is NaN or infinite in users.weight", ended.out + ended.err
     )
-    assert len(set(told)) == 1
+    assert len(set(reported)) == 1
 
 
-def test_a_model_of_only_embeddings_can_diverge(runner: Runner) -> None:
-    assert "training diverged" in runner.paceline("run", "--workers", "2", HABITS, "only-rows", "diverges").error
+def test_embedding_only_model_can_diverge(runner: Runner) -> None:
+    assert (
+        "training diverged" in runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "only-rows", "diverges").error
+    )
 
 
 @pytest.mark.parametrize("habit", ["exports", "forgets"])
-def test_the_last_checkpoint_stays_only_if_the_script_has_not_saved_its_rows(runner: Runner, habit: str) -> None:
-    assert runner.paceline("run", "--workers", "2", HABITS, "stops", habit).code != 0
+def test_last_checkpoint_is_kept_only_if_rows_are_unsaved(runner: Runner, habit: str) -> None:
+    assert runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "stops", habit).code != 0
     done = runner.paceline("resume")
     assert done.code == 0, done.out + done.err
-    is_told = "has not saved the rows" in done.out + done.err
+    is_reported = "has not saved the rows" in done.out + done.err
     is_kept = runner.paceline("rows", "--output", "model.safetensors").code == 0
-    assert is_told == is_kept == (habit == "forgets")
+    assert is_reported == is_kept == (habit == "forgets")

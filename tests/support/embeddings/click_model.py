@@ -10,10 +10,10 @@ from torch import Tensor, nn
 import paceline
 
 IDS = torch.cat([torch.tensor([0, -1, -(2**63), 2**63 - 1]), torch.arange(1, 200) * 0x1234_5678_9ABC_DE])
-TRAINED = IDS[:151]  # the others never occur
+TRAINED_IDS = IDS[:151]  # the others never occur
 
 
-class Clicks(nn.Module):
+class ClickModel(nn.Module):
     def __init__(self, width: int = 3) -> None:
         super().__init__()
         self.users = paceline.Embedding(width, padding_idx=-1)
@@ -27,10 +27,10 @@ class Clicks(nn.Module):
         return scores
 
 
-def trained(module: Any, steps: int = 6) -> Any:
+def train_click_model(module: Any, steps: int = 6) -> Any:
     optimizer, generator = torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.5), torch.Generator().manual_seed(0)
     for _ in range(steps):
-        ids = TRAINED[torch.randint(len(TRAINED), (60,), generator=generator)]
+        ids = TRAINED_IDS[torch.randint(len(TRAINED_IDS), (60,), generator=generator)]
         optimizer.zero_grad()
         (module(ids.view(-1, 2) if isinstance(module, paceline.EmbeddingBag) else ids) - 1).square().mean().backward()
         optimizer.step()

@@ -19,4 +19,4 @@ for batch in loader:
     if run.step == stop and run.rank == 1:
         os.kill(json.loads((run.directory / "run.json").read_text())["processes"][0]["pid"], signal.SIGINT)
 if run.is_main:
-    Path("result.json").write_text(json.dumps([len(table.window.rows) for table in model.tables]))
+    Path("result.json").write_text(json.dumps([len(table.window.row_source) for table in model.tables]))

@@ -14,11 +14,11 @@ IDS, SAMPLES, BATCH = 60, 150, 8  # the last batches are shorter
 run = paceline.init()
 torch.set_default_dtype(torch.float64)
 torch.manual_seed(0)
-EVERY = torch.cat([torch.tensor([0, -1, -(2**63)]), paceline.ids([f"user {n}" for n in range(IDS - 3)])])
-PLACES, WANTED = torch.randint(IDS, (SAMPLES, 6)), torch.randn(SAMPLES)
+ALL_IDS = torch.cat([torch.tensor([0, -1, -(2**63)]), paceline.ids([f"user {n}" for n in range(IDS - 3)])])
+ID_INDICES, TARGETS = torch.randint(IDS, (SAMPLES, 6)), torch.randn(SAMPLES)
 
 
-class Clicks(nn.Module):
+class ClickModel(nn.Module):
     def __init__(self, users, films):
         super().__init__()
         torch.manual_seed(1)
@@ -29,7 +29,7 @@ class Clicks(nn.Module):
         return self.top(torch.cat([friends, self.users(ids[:, 0]), self.films(ids[:, 2:])], 1)).squeeze(1)
 
 
-def optimizers_of(model, name):
+def make_optimizers(model, name):
     tables = [model.users.weight, model.films.weight]
     if name == "SparseAdam":  # has no dense parameter
         return [optim.SparseAdam(tables, lr=0.05), optim.Adam(model.top.parameters(), lr=0.05)]
@@ -40,9 +40,9 @@ def optimizers_of(model, name):
 def train(model, optimizers, loader, *, clips, every=1):
     schedule = optim.lr_scheduler.ExponentialLR(optimizers[0], 0.5)
     for _ in range(2):
-        for number, (ids, wanted) in enumerate(loader, 1):
-            nn.functional.mse_loss(model(ids), wanted).backward()
-            if number % every:
+        for batch_number, (ids, targets) in enumerate(loader, 1):
+            nn.functional.mse_loss(model(ids), targets).backward()
+            if batch_number % every:
                 continue
             if clips:
                 clip(model)
@@ -58,38 +58,43 @@ def clip(model):
     if isinstance(model.users, paceline.Embedding):
         nn.utils.clip_grad_norm_(model.parameters(), 0.3)
         return
-    gradients = [one.grad.to_dense() for one in model.parameters()]  # torch cannot clip sparse gradients
+    gradients = [tensor.grad.to_dense() for tensor in model.parameters()]  # torch cannot clip sparse gradients
     factor = min(0.3 / (nn.utils.get_total_norm(gradients).item() + 1e-6), 1.0)
-    for one in model.parameters():
-        one.grad *= factor
+    for tensor in model.parameters():
+        tensor.grad *= factor
 
 
-def difference(name, *, clips=False, every=1):
+def max_difference(name, *, clips=False, every=1):
     samples = SAMPLES if every == 1 else SAMPLES - SAMPLES % (every * BATCH * run.num_workers)
-    model = Clicks(paceline.Embedding(4, scale=1.0), paceline.EmbeddingBag(4, scale=1.0))
+    model = ClickModel(paceline.Embedding(4, scale=1.0), paceline.EmbeddingBag(4, scale=1.0))
     if name == "AdamW":  # torch's has no sparse gradients: compares with paceline's table in one process
-        plain = Clicks(paceline.Embedding(4, scale=1.0), paceline.EmbeddingBag(4, scale=1.0))
-        plain.load_state_dict(model.state_dict())
-        theirs = EVERY
+        reference = ClickModel(paceline.Embedding(4, scale=1.0), paceline.EmbeddingBag(4, scale=1.0))
+        reference.load_state_dict(model.state_dict())
+        reference_ids = ALL_IDS
     else:
         with torch.no_grad():
-            users = nn.Embedding.from_pretrained(model.users(EVERY), freeze=False, sparse=True)
-            films = nn.EmbeddingBag.from_pretrained(model.films(EVERY[:, None]), freeze=False, sparse=True)
-        plain, theirs = Clicks(users, films), torch.arange(IDS)
-    loader = DataLoader(TensorDataset(EVERY[PLACES][:samples], WANTED[:samples]), BATCH)
-    model, *optimizers, loader = run.wrap(model, *optimizers_of(model, name), loader)
+            users = nn.Embedding.from_pretrained(model.users(ALL_IDS), freeze=False, sparse=True)
+            films = nn.EmbeddingBag.from_pretrained(model.films(ALL_IDS[:, None]), freeze=False, sparse=True)
+        reference, reference_ids = ClickModel(users, films), torch.arange(IDS)
+    loader = DataLoader(TensorDataset(ALL_IDS[ID_INDICES][:samples], TARGETS[:samples]), BATCH)
+    model, *optimizers, loader = run.wrap(model, *make_optimizers(model, name), loader)
     train(model, optimizers, loader, clips=clips, every=every)
-    whole = DataLoader(TensorDataset(theirs[PLACES][:samples], WANTED[:samples]), BATCH * run.num_workers)
-    train(plain, optimizers_of(plain, name), whole, clips=clips, every=every)
+    global_loader = DataLoader(
+        TensorDataset(reference_ids[ID_INDICES][:samples], TARGETS[:samples]), BATCH * run.num_workers
+    )
+    train(reference, make_optimizers(reference, name), global_loader, clips=clips, every=every)
     with torch.no_grad():
-        assert len(model.users.state_dict()["ids"]) == len(PLACES[:samples, :2].unique())
-        pairs = (model.users(EVERY), plain.users(theirs)), (model(EVERY[PLACES]), plain(theirs[PLACES]))
-        return max((one - other).abs().max().item() for one, other in pairs)
+        assert len(model.users.state_dict()["ids"]) == len(ID_INDICES[:samples, :2].unique())
+        pairs = (
+            (model.users(ALL_IDS), reference.users(reference_ids)),
+            (model(ALL_IDS[ID_INDICES]), reference(reference_ids[ID_INDICES])),
+        )
+        return max((tensor - other).abs().max().item() for tensor, other in pairs)
 
 
-found = {name: difference(name) for name in ("SGD", "Adagrad", "SparseAdam", "RowAdagrad", "AdamW")}
-found |= {f"{name}, clipped": difference(name, clips=True) for name in ("SGD", "SparseAdam")}
-found |= {"accumulated": difference("Adagrad", every=2), "both": difference("SGD", every=2, clips=True)}
+differences = {name: max_difference(name) for name in ("SGD", "Adagrad", "SparseAdam", "RowAdagrad", "AdamW")}
+differences |= {f"{name}, clipped": max_difference(name, clips=True) for name in ("SGD", "SparseAdam")}
+differences |= {"accumulated": max_difference("Adagrad", every=2), "both": max_difference("SGD", every=2, clips=True)}
 if run.is_main:
     with open(sys.argv[1], "w") as file:
-        json.dump(found, file)
+        json.dump(differences, file)

@@ -1,4 +1,4 @@
-"""Sends a request to a row server."""
+"""Sends a request to an embedding server."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from typing import Any
 
 import msgspec
 
-from paceline.extensions.embeddings.servers import embedding_messages as said
-from paceline.extensions.embeddings.servers.embedding_server import RowServer
+from paceline.extensions.embeddings.servers import embedding_messages
+from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
 from paceline.protocol.applied_steps import AppliedStep
-from tests.fuzz.row_messages import request
+from tests.fuzz.embedding_conversations import request
 
 
-def ask(server: RowServer, order: said.RowOrder | None, *steps: AppliedStep) -> Any:
-    answer = server.answer(bytearray(msgspec.msgpack.encode(request(order, *steps))), {})
-    return msgspec.msgpack.decode(answer, type=said.RowAnswer)
+def send_request(
+    server: EmbeddingServer, command: embedding_messages.EmbeddingCommand | None, *steps: AppliedStep
+) -> Any:
+    response = server.handle_request(bytearray(msgspec.msgpack.encode(request(command, *steps))), {})
+    return msgspec.msgpack.decode(response, type=embedding_messages.EmbeddingResponse)

@@ -9,56 +9,70 @@ import numpy as np
 import torch
 from torch import Tensor, optim
 
-from paceline.core.params.flat_layout import DTYPES
-from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizer, RowSnapshot, RowStore, decode_records
-from paceline.extensions.embeddings.table_spec import TableSpec, owners
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.extensions.embeddings.row_store import (
+    RowGradient,
+    RowOptimizerSpec,
+    RowSnapshot,
+    RowStore,
+    decode_records,
+)
+from paceline.extensions.embeddings.table_spec import TableSpec, ids_to_servers
 
-SPEC = TableSpec(5, "float32", seed=7, scale=0.05)
-ADAGRAD = RowOptimizer(optim.Adagrad, {"lr": 0.1, "initial_accumulator_value": 0.1})
-SPARSE_ADAM = RowOptimizer(optim.SparseAdam, {"lr": 0.01})
+SPEC = TableSpec(5, "float32", seed=7, init_scale=0.05)
+ADAGRAD = RowOptimizerSpec(optim.Adagrad, {"lr": 0.1, "initial_accumulator_value": 0.1})
+SPARSE_ADAM = RowOptimizerSpec(optim.SparseAdam, {"lr": 0.01})
 _RANDOM = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 20_000)
-POOL = torch.cat([torch.tensor([0, -1, -(2**63), 2**63 - 1]), torch.from_numpy(_RANDOM)])
+ID_POOL = torch.cat([torch.tensor([0, -1, -(2**63), 2**63 - 1]), torch.from_numpy(_RANDOM)])
 
 
-def gradient_of(ids: Tensor, spec: TableSpec = SPEC, seed: int = 0) -> RowGradient:
+def random_gradient(ids: Tensor, spec: TableSpec = SPEC, seed: int = 0) -> RowGradient:
     """Returns a random gradient of these ids, which may occur several times."""
     used, counts = ids.unique(return_counts=True)
-    values = torch.from_numpy(np.random.default_rng(seed).standard_normal((len(used), spec.width)))
-    return RowGradient(used, values.to(DTYPES[spec.dtype]), used, counts)
+    values = torch.from_numpy(np.random.default_rng(seed).standard_normal((len(used), spec.embedding_dim)))
+    return RowGradient(used, values.to(DTYPES_BY_NAME[spec.dtype]), used, counts)
 
 
-def batch(number: int, size: int = 200, pool: int = 500) -> Tensor:
-    return POOL[np.random.default_rng(number).integers(pool, size=size)]
+def random_ids(number: int, size: int = 200, pool: int = 500) -> Tensor:
+    return ID_POOL[np.random.default_rng(number).integers(pool, size=size)]
 
 
-def train(stores: Sequence[RowStore], numbers: Sequence[int], optimizer: RowOptimizer = ADAGRAD, **how: int) -> None:
+def train(
+    stores: Sequence[RowStore], numbers: Sequence[int], optimizer: RowOptimizerSpec = ADAGRAD, **how: int
+) -> None:
     """Steps each store with the ids that it owns. As in a lookup, only admitted ids have a gradient."""
-    for number in numbers:
-        whole = gradient_of(batch(number, **how), stores[0].spec, number)
-        for place, store in enumerate(stores):
-            own = torch.from_numpy(owners(whole.used.numpy(), len(stores)) == place)
-            used, values, is_rare = whole.used[own], whole.values[own], store.read(whole.used[own])[1]
+    for step in numbers:
+        gradient = random_gradient(random_ids(step, **how), stores[0].spec, step)
+        for server, store in enumerate(stores):
+            is_owned = torch.from_numpy(ids_to_servers(gradient.lookup_ids.numpy(), len(stores)) == server)
+            used, values, is_rare = (
+                gradient.lookup_ids[is_owned],
+                gradient.values[is_owned],
+                store.read(gradient.lookup_ids[is_owned])[1],
+            )
             admitted = slice(None) if is_rare is None else ~is_rare
-            store.step(number, RowGradient(used[admitted], values[admitted], used, whole.counts[own]), optimizer)
+            store.apply_step(
+                step, RowGradient(used[admitted], values[admitted], used, gradient.lookup_counts[is_owned]), optimizer
+            )
 
 
-def saved(snapshot: RowSnapshot) -> tuple[bytes, Any]:
-    return snapshot.head, snapshot.take(snapshot.rows)
+def snapshot_records(snapshot: RowSnapshot) -> tuple[bytes, Any]:
+    return snapshot.encoded_metadata, snapshot.read_next_records(snapshot.num_rows)
 
 
-def contents(*stores: RowStore) -> dict[str, bytes]:
+def live_row_bytes(*stores: RowStore) -> dict[str, bytes]:
     """Returns the bits of all live rows, sorted by id, without the times."""
-    parts = [decode_records(*saved(store.snapshot())) for store in stores]
+    parts = [decode_records(*snapshot_records(store.snapshot())) for store in stores]
     columns = {name: torch.cat([part[name] for part in parts]) for name in parts[0] if name != "last_time"}
     order = columns["ids"].argsort()
     return {name: values[order].view(torch.uint8).numpy().tobytes() for name, values in columns.items()}
 
 
-def restored(old: Sequence[RowStore], new: Sequence[RowStore]) -> Sequence[RowStore]:
-    for head, records in [saved(store.snapshot()) for store in old]:
-        owner = owners(records.view(np.int64)[:, 0], len(new))
-        for place, store in enumerate(new):
+def restore_stores(old: Sequence[RowStore], new: Sequence[RowStore]) -> Sequence[RowStore]:
+    for head, records in [snapshot_records(store.snapshot()) for store in old]:
+        owner = ids_to_servers(records.view(np.int64)[:, 0], len(new))
+        for server, store in enumerate(new):
             store.restore(head, records[:0])
-            for piece in np.array_split(records[owner == place], 2):
+            for piece in np.array_split(records[owner == server], 2):
                 store.restore(head, piece)
     return new

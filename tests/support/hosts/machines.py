@@ -17,12 +17,12 @@ from pathlib import Path
 from paceline.system.system_calls import pidfd_open
 from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.hosts.ssh_server import processes_on, ssh_server, trust
-from tests.support.processes.runner import Runner, Running, await_death
+from tests.support.processes.runner import Runner, RunningCommand, await_death
 
 WAIT_S = 150.0
 # Adam without averages moves each parameter that has a gradient by 1, however many workers share the step. The script
 # ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter.
-COUNTS = """
+COUNTING_SCRIPT = """
 import itertools, json, os, sys, time
 import torch, paceline
 
@@ -61,28 +61,35 @@ _ON_DISK = 'mount --bind "$0" "$1" && cd "$1" && shift && if [ -n "$UNREAD" ]; t
 
 
 class Machines:
-    """All machines have their disk at the same path. ``run_state``: a folder that all share with the test."""
+    """All machines have their disk at the same path. ``shared_directory``: a directory that all share with the test."""
 
     def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
-        self.hosts, self.disks, self.run_state, self._runner = hosts, disks, directory / "board", runner
+        self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
         self._path = f"{directory / 'bin'}:{os.environ['PATH']}"
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
-    def paceline(self, machine: int, *arguments: str) -> Running:
-        place = (*self.hosts[machine].inside, "sh", "-c", _ON_DISK, str(self.disks[machine]), str(self._runner.folder))
+    def paceline(self, machine: int, *arguments: str) -> RunningCommand:
+        prefix = (
+            *self.hosts[machine].exec_prefix,
+            "sh",
+            "-c",
+            _ON_DISK,
+            str(self.disks[machine]),
+            str(self._runner.cwd),
+        )
         keys = {"PATH": self._path} if machine == 0 else {}
         keys["UNREAD"] = "" if self.reads_output else "1"
-        return self._runner.start_in(place, "-m", "paceline", *arguments, **keys)
+        return self._runner.start_in(prefix, "-m", "paceline", *arguments, **keys)
 
-    def run(self, *options: str, every: str = "3s", each: int = 1) -> Running:
+    def run(self, *options: str, every: str = "3s", each: int = 1) -> RunningCommand:
         """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the
         standby has a checkpoint if one is due ``every`` few seconds."""
         names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
-        words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.run_state}")
+        words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.shared_directory}")
         running = self.paceline(0, "run", *words)
         self.await_steps(*range(len(self.hosts)))
         if "none" not in options and every.endswith("s"):
-            self.await_copy(1)
+            self.await_checkpoint_copy(1)
         return running
 
     # --- faults ---
@@ -113,22 +120,22 @@ class Machines:
             await_death(opened)
 
     def _pids(self, machine: int) -> list[int]:
-        told = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
-        found = []
-        for pid in map(int, told.split()):
+        output = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
+        pids_alive = []
+        for pid in map(int, output.split()):
             with suppress(OSError):
-                found += [] if b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes() else [pid]
-        return found
+                pids_alive += [] if b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes() else [pid]
+        return pids_alive
 
     # --- what the machines do ---
 
     def steps(self, machine: int) -> list[tuple[float, int]]:
         """Returns the time of each step of a machine's worker, and how many samples its model had counted then."""
-        path = self.run_state / f"steps-{machine}"
+        path = self.shared_directory / f"steps-{machine}"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [(float(at), int(counted)) for at, counted in map(str.split, lines)]
 
-    def repeated(self, machine: int) -> int:
+    def max_rollback(self, machine: int) -> int:
         """Returns by how many samples the model of a machine's worker has ever gone back."""
         counted = [counted for _, counted in self.steps(machine)]
         return max(before - after for before, after in pairwise(counted))
@@ -137,40 +144,43 @@ class Machines:
         return "".join(path.read_text() for path in self.disks[machine].glob("runs/*/events.jsonl"))
 
     def coordinator(self, machine: int) -> int | None:
-        """Returns the machine whose coordinator this machine's hand obeys."""
+        """Returns the machine whose coordinator this machine's agent follows."""
         names = [path.read_text() for path in self.disks[machine].glob(f"runs/*/hands/{machine}/coordinator")]
         return next((number for number, host in enumerate(self.hosts) if host.address in names), None)
 
     def await_steps(self, *machines: int, count: int = 10) -> None:
         before = {machine: len(self.steps(machine)) for machine in machines}
-        self.wait(lambda: all(len(self.steps(one)) >= before[one] + count for one in machines), f"steps of {machines}")
+        self.wait(
+            lambda: all(len(self.steps(machine_index)) >= before[machine_index] + count for machine_index in machines),
+            f"steps of {machines}",
+        )
 
     def await_coordinator(self, leader: int, *others: int) -> None:
         """Waits until these machines train with the coordinator of ``leader``."""
         machines = (leader, *others)
-        self.wait(lambda: all(self.coordinator(one) == leader for one in machines), f"coordinator {leader}")
+        self.wait(lambda: all(self.coordinator(machine) == leader for machine in machines), f"coordinator {leader}")
         self.await_steps(*machines)
 
-    def await_copy(self, machine: int) -> None:
+    def await_checkpoint_copy(self, machine: int) -> None:
         """Waits until a machine has got another checkpoint."""
         before = set(self.disks[machine].glob("runs/*/checkpoints/step-*"))
         self.wait(lambda: bool({*self.disks[machine].glob("runs/*/checkpoints/step-*")} - before), "a copy")
 
-    def await_quiet(self) -> None:
+    def await_all_exited(self) -> None:
         self.wait(lambda: not any(map(self._pids, range(len(self.hosts)))), "the end of all processes")
 
     def finish(self) -> dict:
         """Lets the script end. Checks that one model has counted each sample once per epoch, and no process is left."""
-        (self.run_state / "end").touch()
-        self.await_quiet()
-        results = [json.loads(path.read_text()) for path in self.run_state.glob("result-*")]
+        (self.shared_directory / "end").touch()
+        self.await_all_exited()
+        results = [json.loads(path.read_text()) for path in self.shared_directory.glob("result-*")]
         assert len(results) == 1, self.report()
         assert results[0]["counts"] == [results[0]["epochs"]], self.report()
         return results[0]
 
-    def wait(self, is_there: Callable[[], bool], what: str) -> None:
+    def wait(self, condition: Callable[[], bool], what: str) -> None:
         until_s = time.monotonic() + WAIT_S
-        while not is_there():
+        while not condition():
             assert time.monotonic() < until_s, f"waited in vain for {what}\n{self.report()}"
             time.sleep(0.1)
 
@@ -179,12 +189,17 @@ class Machines:
         for machine, host in enumerate(self.hosts):
             events = [line for line in self.events(machine).splitlines() if '"notice"' in line and "saved" not in line]
             logs = [path.read_text()[-1500:] for path in self.disks[machine].glob("runs/*/hands/*/*.log")]
-            lines += [f"--- machine {machine}", *events[-15:], *logs, *(one[:100] for one in processes_on(host))]
+            lines += [
+                f"--- machine {machine}",
+                *events[-15:],
+                *logs,
+                *(command[:100] for command in processes_on(host)),
+            ]
         return "\n".join(lines)
 
 
 @contextmanager
-def some_machines(
+def start_machines(
     count: int, directory: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes."""
@@ -200,13 +215,13 @@ def some_machines(
             keys = directory / f"keys-{machine}"
             disk.mkdir()
             keys.mkdir()
-            (disk / "train.py").write_text(COUNTS)
+            (disk / "train.py").write_text(COUNTING_SCRIPT)
             (disk / "machine").write_text(str(machine))
             if shares:
                 (directory / "runs").mkdir(exist_ok=True)
                 (disk / "runs").symlink_to(directory / "runs")
             if machine:
-                opened.enter_context(ssh_server(host, keys, own=runner.folder, settings=accepted, disk=disk))
+                opened.enter_context(ssh_server(host, keys, private_directory=runner.cwd, settings=accepted, disk=disk))
                 trust(host, keys)
                 settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]
                 settings += [f"UserKnownHostsFile {keys}/known_hosts", "GlobalKnownHostsFile none"]

@@ -32,12 +32,12 @@ class Host:
     interface: str
 
     @property
-    def inside(self) -> tuple[str, ...]:
+    def exec_prefix(self) -> tuple[str, ...]:
         """Before a command, to have it run on this host."""
         return ("ip", "netns", "exec", self.namespace)
 
     @property
-    def outer(self) -> str:
+    def bridge_interface(self) -> str:
         """The interface's other end, at the bridge."""
         return self.interface + "o"
 
@@ -46,7 +46,7 @@ class Host:
         number = rate.rstrip("kmgbit")
         slower = f"{float(number) / stretch:g}{rate.removeprefix(number)}"
         shape = ("root", "tbf", "rate", slower, "burst", "64kb", "latency", f"{100 * stretch:g}ms")
-        for where, interface in ((self.inside, self.interface), ((), self.outer)):
+        for where, interface in ((self.exec_prefix, self.interface), ((), self.bridge_interface)):
             subprocess.run([*where, "tc", "qdisc", "replace", "dev", interface, *shape], check=True)
             # What TCP hands over in one piece a network card cuts into frames. Here the shaper does, on the processor,
             # if it is larger than the burst: that alone kept two cores busy.
@@ -56,22 +56,22 @@ class Host:
         """Nothing goes from here to that one any more; nobody is told."""
         _ip("-n", self.namespace, "route", "add", "blackhole", f"{other.address}/32")
 
-    def mend(self, other: Host) -> None:
+    def reconnect_to(self, other: Host) -> None:
         """Undoes ``cut_from``."""
         _ip("-n", self.namespace, "route", "del", "blackhole", f"{other.address}/32")
 
     def unplug(self) -> None:
         """Everything that goes to and fro is lost until ``plug``; the interface does not notice."""
-        _ip("link", "set", self.outer, "nomaster")
+        _ip("link", "set", self.bridge_interface, "nomaster")
 
     def plug(self) -> None:
-        _ip("link", "set", self.outer, "master", _bridge_of(self.namespace.split("-")[1]))
+        _ip("link", "set", self.bridge_interface, "master", _bridge_name(self.namespace.split("-")[1]))
 
-    def timeouts(self) -> int:
+    def count_tcp_timeouts(self) -> int:
         """How often TCP has sent something once more here, as nobody had confirmed it."""
-        command = [*self.inside, "cat", "/proc/self/net/netstat"]
-        told = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-        names, values = (line.split() for line in told.splitlines()[:2])
+        command = [*self.exec_prefix, "cat", "/proc/self/net/netstat"]
+        output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+        names, values = (line.split() for line in output.splitlines()[:2])
         return int(values[names.index("TCPTimeouts")])
 
     def cut(self) -> None:
@@ -79,7 +79,7 @@ class Host:
         _ip("-n", self.namespace, "link", "set", self.interface, "down")
 
 
-def _bridge_of(mark: str) -> str:
+def _bridge_name(mark: str) -> str:
     return "pcb" + mark
 
 
@@ -93,15 +93,26 @@ def two_hosts() -> Iterator[tuple[Host, Host]]:
 def some_hosts(count: int) -> Iterator[tuple[Host, ...]]:
     """So many that reach each other."""
     mark = os.getpid()
-    bridge = _bridge_of(str(mark))
+    bridge = _bridge_name(str(mark))
     hosts = tuple(Host(f"paceline-{mark}-{n}", f"10.77.0.{n}", f"pc{mark}n{n}") for n in range(1, count + 1))
     try:
         _ip(*_bridge(bridge))
         _ip("link", "set", bridge, "up")
         for host in hosts:
             _ip("netns", "add", host.namespace)
-            _ip("link", "add", host.outer, "type", "veth", "peer", "name", host.interface, "netns", host.namespace)
-            _ip("link", "set", host.outer, "master", bridge, "up")
+            _ip(
+                "link",
+                "add",
+                host.bridge_interface,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                host.interface,
+                "netns",
+                host.namespace,
+            )
+            _ip("link", "set", host.bridge_interface, "master", bridge, "up")
             _ip("-n", host.namespace, "addr", "add", f"{host.address}/24", "dev", host.interface)
             for interface in ("lo", host.interface):
                 _ip("-n", host.namespace, "link", "set", interface, "up")
@@ -111,12 +122,13 @@ def some_hosts(count: int) -> Iterator[tuple[Host, ...]]:
         yield hosts
     finally:
         for host in hosts:
-            _ip("link", "del", host.outer, must=False)  # a namespace lives on for a moment, and its interfaces with it
+            # A namespace lives on for a moment, and its interfaces with it.
+            _ip("link", "del", host.bridge_interface, must=False)
             _ip("netns", "del", host.namespace, must=False)
         _ip("link", "del", bridge, must=False)
 
 
-def missing() -> str:
+def unavailable_reason() -> str:
     """Why there can be no namespaces here, or nothing."""
     if os.geteuid() != 0:
         return "network namespaces need root"

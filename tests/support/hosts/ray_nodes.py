@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.hosts.scripts import TRAIN
-from tests.support.processes.runner import Running
+from tests.support.hosts.scripts import TRAIN_SCRIPT
+from tests.support.processes.runner import RunningCommand
 
 # Writes how often each sample was counted, and what the schedule has come to. In its third step of epoch 1 each worker
 # reads a byte from a pipe: it waits until the test has taken a node away.
-COUNT = """
+RAY_COUNT_SCRIPT = """
 import json
 
 import torch
@@ -75,27 +75,27 @@ def cluster(offline_ray: None, request: pytest.FixtureRequest) -> Iterator[Any]:
         warnings.simplefilter("ignore")
         from ray.cluster_utils import Cluster
 
-        made = Cluster(initialize_head=True, head_node_args=node(request.module.HEAD_CPUS))
+        made = Cluster(initialize_head=True, head_node_args=node_options(request.module.HEAD_CPUS))
         yield made
         made.shutdown()
 
 
-def node(cpus: int) -> dict[str, Any]:
+def node_options(cpus: int) -> dict[str, Any]:
     return {"num_cpus": cpus, "include_dashboard": False, "object_store_memory": 80 * 2**20}
 
 
-def a_third_worker_joins(running: Running, cluster: Any) -> None:
+def assert_third_worker_joins(running: RunningCommand, cluster: Any) -> None:
     """On a node that comes; then Ctrl-C ends all."""
-    cluster.add_node(**node(1))
-    running.until("3 workers instead of 2")
-    running.until("joining: worker 2")
+    cluster.add_node(**node_options(1))
+    running.wait_for_output("3 workers instead of 2")
+    running.wait_for_output("joining: worker 2")
     running.signal(signal.SIGINT)
     ended = running.end()
     assert (ended.code, ended.summary["status"], ended.summary["workers"]) == (130, "interrupted", 3)
 
 
 # Without clipping, whose norm is of gradients that have crossed. Each worker leaves word of its node.
-TRAINS = TRAIN.replace("nn.utils.clip_grad_norm_(model.parameters(), 1.0)", "pass").replace(
+RAY_TRAIN_SCRIPT = TRAIN_SCRIPT.replace("nn.utils.clip_grad_norm_(model.parameters(), 1.0)", "pass").replace(
     "run = paceline.init()",
     "run = paceline.init()\nimport os\nopen(f'node-{run.rank}', 'w').write(os.environ['RAY_RAYLET_PID'])",
 )

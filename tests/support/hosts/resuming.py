@@ -5,27 +5,29 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 
-from tests.support.processes import standing
-from tests.support.processes.runner import Ended, Runner, Running
-from tests.support.processes.training import numbers
+from tests.support.processes import pause_points
+from tests.support.processes.runner import CommandResult, Runner, RunningCommand
+from tests.support.processes.training import final_values
 
 
-def is_resumed_to_the_bit(runner: Runner, script: str, start: Callable[..., list[Running]], *, every: int = 5) -> None:
+def assert_resume_is_bitwise_equal(
+    runner: Runner, script: str, start: Callable[..., list[RunningCommand]], *, every: int = 5
+) -> None:
     """From the second of the checkpoints made every so many steps. ``start(name, **variables)``: workers, by rank."""
-    standing.prepare(runner, [])
+    pause_points.prepare(runner, [])
     runner.write("train.py", script)
-    whole = _ended(start("train.py", PACELINE_CHECKPOINT_EVERY=str(every), PACELINE_KEEP_CHECKPOINTS="9"))
-    expected = numbers(whole)
+    whole = _wait_for_ranks(start("train.py", PACELINE_CHECKPOINT_EVERY=str(every), PACELINE_KEEP_CHECKPOINTS="9"))
+    expected = final_values(whole)
     (whole.directory / "numbers.json").unlink()
     for late in sorted((whole.directory / "checkpoints").iterdir())[2:]:
         shutil.rmtree(late)
     # By its name: ``last`` begins a new run where the newest is done.
-    resumed = _ended(start("train.py", PACELINE_RESUME=whole.directory.name, PACELINE_JSON="1"))
+    resumed = _wait_for_ranks(start("train.py", PACELINE_RESUME=whole.directory.name, PACELINE_JSON="1"))
     assert f"continues after step {2 * every}" in resumed.err
-    assert numbers(resumed) == expected
+    assert final_values(resumed) == expected
 
 
-def _ended(all_: list[Running]) -> Ended:
+def _wait_for_ranks(all_: list[RunningCommand]) -> CommandResult:
     """Rank 0's, when all have ended well."""
     *_, first = [running.end() for running in reversed(all_)]
     assert first.code == 0, first.err

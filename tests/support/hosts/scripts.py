@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
-from tests.support.processes.runner import Ended
+from tests.support.processes.runner import CommandResult
 
 # A step of two workers is one of a plain loop on their two batches, or on one that is twice as large.
-TRAIN = """
+TRAIN_SCRIPT = """
 import json
 import sys
 
@@ -42,7 +42,7 @@ if run.is_main:
 
 # Writes how often each sample was counted. With a second argument worker 1 dies in its third step of epoch 1, or does
 # nothing any more, or has killed the process of the coordinator that guards it; once.
-COUNT = """
+COUNT_SCRIPT = """
 import json
 import os
 import shutil
@@ -78,7 +78,7 @@ if run.is_main:
         json.dump(counts.detach().tolist(), file)
 """
 
-FOREVER = """
+ENDLESS_TRAIN_SCRIPT = """
 import torch
 import paceline
 
@@ -93,5 +93,5 @@ for step in range(10**9):
 """
 
 
-def counts(ended: Ended) -> list[float]:
-    return list(json.loads((ended.folder / "counts.json").read_text()))
+def counts(ended: CommandResult) -> list[float]:
+    return list(json.loads((ended.cwd / "counts.json").read_text()))

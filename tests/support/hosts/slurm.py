@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.hosts.machines import COUNTS, Machines
+from tests.support.hosts.machines import COUNTING_SCRIPT, Machines
 from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner
@@ -42,7 +42,7 @@ _ON_NODE = (
 )
 
 
-class Nodes(Machines):
+class SlurmNodes(Machines):
     """Machines without SSH, named node0, node1 and so on. ``names``: the file that resolves their names."""
 
     def __init__(self, hosts: Sequence[Host], directory: Path) -> None:
@@ -58,13 +58,15 @@ class Nodes(Machines):
 
     def command(self, node: int, *words: str) -> str:
         """Runs a command on a node, and returns its output."""
-        return subprocess.check_output(self._on(node, words), env=self._environment, text=True)
+        return subprocess.check_output(self._node_command(node, words), env=self._environment, text=True)
 
     def start(self, node: int, *words: str, **variables: str) -> subprocess.Popen[bytes]:
         """Starts a command on a node. Its output is appended to a file on the node's disk."""
         with (self.disks[node] / "daemons.log").open("ab") as log:
             environment = self._environment | variables
-            self._started.append(subprocess.Popen(self._on(node, words), env=environment, stdout=log, stderr=log))
+            self._started.append(
+                subprocess.Popen(self._node_command(node, words), env=environment, stdout=log, stderr=log)
+            )
         return self._started[-1]
 
     def logs(self, node: int) -> str:
@@ -80,34 +82,34 @@ class Nodes(Machines):
         for node in range(len(self.hosts)):
             self.kill(node)
 
-    def _on(self, node: int, words: Sequence[str]) -> list[str]:
+    def _node_command(self, node: int, words: Sequence[str]) -> list[str]:
         place = (f"node{node}", str(self.directory), str(self.disks[node]))
-        return [*self.hosts[node].inside, "unshare", "--uts", "sh", "-c", _ON_NODE, *place, *words]
+        return [*self.hosts[node].exec_prefix, "unshare", "--uts", "sh", "-c", _ON_NODE, *place, *words]
 
 
 @contextmanager
-def some_nodes(count: int, directory: Path) -> Iterator[Nodes]:
+def make_slurm_nodes(count: int, directory: Path) -> Iterator[SlurmNodes]:
     """Each node has ``train.py`` at the same path, on its own disk."""
     for name in ("work", "board"):
         (directory / name).mkdir()
     with some_hosts(count) as hosts, ExitStack() as opened:
-        nodes = Nodes(hosts, directory)
+        nodes = SlurmNodes(hosts, directory)
         opened.callback(nodes.close)
         lines = [f"{host.address} node{node}\n" for node, host in enumerate(hosts)]
         nodes.names.write_text("".join(["127.0.0.1 localhost\n", *lines]))
         for node, disk in enumerate(nodes.disks):
             disk.mkdir()
-            (disk / "train.py").write_text(COUNTS)
+            (disk / "train.py").write_text(COUNTING_SCRIPT)
             (disk / "machine").write_text(str(node))
         yield nodes
 
 
-def missing() -> str:
+def slurm_unavailable_reason() -> str:
     """Returns why SLURM cannot run here, or an empty string."""
     return next((f"{program} is not installed" for program in PROGRAMS if shutil.which(program) is None), "")
 
 
-def start_slurm(nodes: Nodes, *, silence_s: int = 20) -> None:
+def start_slurm(nodes: SlurmNodes, *, silence_s: int = 20) -> None:
     """Starts the controller on the last node and slurmd on the others, and waits until these are idle.
 
     ``silence_s``: SLURM marks a node as down after this time without an answer (300 s by default).

@@ -20,26 +20,31 @@ mount -t tmpfs none /run && mkdir /run/sshd && mkdir -p "$2" &&
 if [ -z "$4" ]; then mount -t tmpfs none "$2"; else mount --bind "$4" "$2"; fi &&
 { [ -z "$3" ] || mount --bind "$3" /etc/passwd; } && exec "$0" -D -e -f "$1"
 """
-FRIEND = "friend"  # a user whom only the second host has
-_FRIEND_ID = 4242
+REMOTE_USER = "friend"  # a user whom only the second host has
+_REMOTE_USER_ID = 4242
 
 
 @contextmanager
-def home_of_friend() -> Iterator[Path]:
+def remote_user_home() -> Iterator[Path]:
     """Yields a home that belongs to the second host's own user, who cannot read the files of this one."""
     with tempfile.TemporaryDirectory(prefix="home of a friend, ") as name:
-        os.chown(name, _FRIEND_ID, _FRIEND_ID)
+        os.chown(name, _REMOTE_USER_ID, _REMOTE_USER_ID)
         yield Path(name)
 
 
 @contextmanager
 def ssh_server(
-    host: Host, directory: Path, own: Path, home: Path | None = None, settings: str = "", disk: Path | None = None
+    host: Host,
+    directory: Path,
+    private_directory: Path,
+    home: Path | None = None,
+    settings: str = "",
+    disk: Path | None = None,
 ) -> Iterator[str]:
     """Yields a PATH whose ``ssh`` has a key for ``host``, and knows only the host keys in ``folder/known_hosts``, which
-    is empty at first. ``own``: a folder that ``host`` does not share with this machine, and that is empty there.
-    ``home``: the home of the user FRIEND, who then is the only one to log in. ``settings``: lines of sshd_config.
-    ``disk``: a folder that ``host`` has in place of ``own``."""
+    is empty at first. ``private_directory``: a folder that ``host`` does not share with this machine, and that is empty
+    there. ``home``: the home of REMOTE_USER, who then is the only one to log in. ``settings``: lines of sshd_config.
+    ``disk``: a folder that ``host`` has in place of ``private_directory``."""
     assert SERVER is not None
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / name], check=True)
@@ -48,8 +53,8 @@ def ssh_server(
     if home is not None:
         keys, users = home / "keys", str(directory / "passwd")
         shutil.copy(directory / "user.pub", keys)
-        friend = f"{FRIEND}:*:{_FRIEND_ID}:{_FRIEND_ID}::{home}:/bin/sh\n"
-        Path(users).write_text(Path("/etc/passwd").read_text() + friend)
+        passwd_line = f"{REMOTE_USER}:*:{_REMOTE_USER_ID}:{_REMOTE_USER_ID}::{home}:/bin/sh\n"
+        Path(users).write_text(Path("/etc/passwd").read_text() + passwd_line)
     (directory / "sshd_config").write_text(f"""\
 ListenAddress {host.address}
 HostKey {directory}/host
@@ -74,24 +79,24 @@ GlobalKnownHostsFile none
     client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
     client.chmod(0o755)
     command = [
-        *host.inside,
+        *host.exec_prefix,
         "sh",
         "-c",
         _START,
         SERVER,
         str(directory / "sshd_config"),
-        str(own),
+        str(private_directory),
         users,
         str(disk or ""),
     ]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         try:
-            told = ""
-            while "Server listening" not in told:
+            output = ""
+            while "Server listening" not in output:
                 line = server.stderr.readline()
-                assert line, told
-                told += line
+                assert line, output
+                output += line
             yield f"{directory}/bin:{os.environ['PATH']}"
         finally:
             server.terminate()
@@ -106,10 +111,10 @@ def trust(host: Host, directory: Path) -> None:
 def processes_on(host: Host) -> list[str]:
     """Returns the command lines of all processes on a host."""
     pids = subprocess.run(["ip", "netns", "pids", host.namespace], check=True, capture_output=True, text=True).stdout
-    found = []
+    command_lines = []
     for pid in pids.split():
         try:
-            found.append(Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode())
+            command_lines.append(Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode())
         except OSError:
             continue
-    return found
+    return command_lines

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 
-from tests.support.hosts.scripts import TRAIN
+from tests.support.hosts.scripts import TRAIN_SCRIPT
 from tests.support.processes.runner import Runner
 
-SCRIPT = TRAIN.replace("sys.argv[1]", '"parameters.json"')
+SCRIPT = TRAIN_SCRIPT.replace("sys.argv[1]", '"parameters.json"')
 # Worker 0 kills its stage after 12 steps, once.
-KILLING = (
+STAGE_KILLING_SCRIPT = (
     SCRIPT.replace("model = nn", 'Path("pids").open("a").write(f"{os.getpid()} ")\nmodel = nn', 1)
     .replace(
         "        schedule.step()",
@@ -24,4 +24,4 @@ KILLING = (
 
 
 def parameters(runner: Runner) -> list[list[float]]:
-    return list(json.loads((runner.folder / "parameters.json").read_text()))
+    return list(json.loads((runner.cwd / "parameters.json").read_text()))

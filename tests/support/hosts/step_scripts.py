@@ -6,7 +6,7 @@ STEPS = 24
 
 # Worker DIES kills itself: in the midst of a backward pass, when its gradient is on the way already, or up to 20 ms
 # after one, in its step or where it waits; where it clips, in that too, or between its norm and its step.
-DIES = """
+DYING_WORKER_SCRIPT = """
 import json
 import os
 import random

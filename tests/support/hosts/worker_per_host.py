@@ -6,15 +6,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from paceline.network.job_key import new_job_key
-from tests.support.hosts.namespaces import Host, missing, some_hosts
-from tests.support.processes.runner import Runner, Running
+from paceline.network.job_key import create_job_key_file
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
+from tests.support.processes.runner import Runner, RunningCommand
 
 MASTER_PORT = "29515"
 
 # All samples an epoch, by number, in passes that are not equally long; the last batches are smaller than the others.
 # Workers wait in step 3 for what the test does meanwhile.
-COUNTS = """
+PAUSING_COUNT_SCRIPT = """
 import json
 import sys
 
@@ -44,23 +44,25 @@ with open(f"counts{run.rank}.json", "w") as file:
 @pytest.fixture(params=[4])
 def several(request: pytest.FixtureRequest) -> Iterator[tuple[Host, ...]]:
     """So many hosts that reach each other."""
-    why = missing()
+    why = unavailable_reason()
     if why:
         pytest.skip(why)
     with some_hosts(request.param) as hosts:
         yield hosts
 
 
-def start(runner: Runner, hosts: tuple[Host, ...], *script: str, **variables: str) -> list[Running]:
+def start(runner: Runner, hosts: tuple[Host, ...], *script: str, **variables: str) -> list[RunningCommand]:
     """A worker on each host, by rank."""
-    if not (runner.folder / "job.key").exists():
-        new_job_key(runner.folder / "job.key")
-    place = {
+    if not (runner.cwd / "job.key").exists():
+        create_job_key_file(runner.cwd / "job.key")
+    environment = {
         "WORLD_SIZE": str(len(hosts)),
         "LOCAL_WORLD_SIZE": "1",
         "MASTER_ADDR": hosts[0].address,
         "MASTER_PORT": MASTER_PORT,
         "PACELINE_JOB_KEY_FILE": "job.key",
     }
-    place |= variables
-    return [runner.start_in(host.inside, *script, RANK=str(rank), **place) for rank, host in enumerate(hosts)]
+    environment |= variables
+    return [
+        runner.start_in(host.exec_prefix, *script, RANK=str(rank), **environment) for rank, host in enumerate(hosts)
+    ]

@@ -11,7 +11,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 
-def ahead(by: int) -> Callable[[Any], Iterator[Any]]:
+def prefetching(by: int) -> Callable[[Any], Iterator[Any]]:
     """Returns a generator function that has read ``by`` more batches than it has yielded."""
 
     def read(loader: Any) -> Iterator[Any]:
@@ -26,11 +26,11 @@ def ahead(by: int) -> Callable[[Any], Iterator[Any]]:
     return read
 
 
-def kept(loader: Any) -> Iterator[Any]:
+def read_all_first(loader: Any) -> Iterator[Any]:
     yield from list(loader)
 
 
-def skipping(loader: Any) -> Iterator[Any]:
+def skip_first_batch(loader: Any) -> Iterator[Any]:
     for number, batch in enumerate(loader):
         if number:
             yield batch
@@ -39,8 +39,8 @@ def skipping(loader: Any) -> Iterator[Any]:
 def train(
     run: Any, read: Callable[[Any], Iterator[Any]], samples: int, batch: int, steps: int = 1, adds_up: str = ""
 ) -> list[float]:
-    made = torch.Generator().manual_seed(3)
-    inputs = torch.randn(samples, 3, generator=made, dtype=torch.float64)
+    generator = torch.Generator().manual_seed(3)
+    inputs = torch.randn(samples, 3, generator=generator, dtype=torch.float64)
     net: Any = nn.Linear(3, 1).to(torch.float64)
     nn.init.constant_(net.weight, 0.1)
     nn.init.constant_(net.bias, 0.2)

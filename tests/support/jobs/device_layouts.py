@@ -11,22 +11,22 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.extensions.layouts.device_stages import DeviceStages
+from paceline.extensions.layouts.multi_gpu_pipeline import MultiGpuPipeline
 from tests.support.layouts.models import Loop, steps, text_loss, texts
 
 
 @contextmanager
 def on_devices(model: nn.Module, devices: Sequence[str]) -> Iterator[list[str]]:
     """Spreads the model over the devices, in 3 micro-batches. Gives what the user is told."""
-    told: list[str] = []
-    its = DeviceStages(model, [torch.device(name) for name in devices], 3, told.append, lambda: None)
+    notices: list[str] = []
+    stages = MultiGpuPipeline(model, [torch.device(name) for name in devices], 3, notices.append, lambda: None)
     try:
-        yield told
+        yield notices
     finally:
-        its.close()
+        stages.close()
 
 
-def moved(model: nn.Module, device: str) -> nn.Module:
+def move_model(model: nn.Module, device: str) -> nn.Module:
     """Moves the model, and keeps tied weights tied: without the switch, an imitated device gets two copies."""
     torch.__future__.set_swap_module_params_on_conversion(True)
     try:
@@ -35,15 +35,15 @@ def moved(model: nn.Module, device: str) -> nn.Module:
         torch.__future__.set_swap_module_params_on_conversion(False)
 
 
-def differs(model: nn.Module, loop: Loop, devices: Sequence[str]) -> tuple[float, list[str]]:
+def compare_with_one_device(model: nn.Module, loop: Loop, devices: Sequence[str]) -> tuple[float, list[str]]:
     """Returns by how much the parameters and buffers after the loop differ from those on one device."""
     model = model.double()
     plain = copy.deepcopy(model)
     expected = loop(plain)
-    with on_devices(moved(model, devices[0]), devices) as told:
+    with on_devices(move_model(model, devices[0]), devices) as notices:
         assert loop(model) == pytest.approx(expected, abs=1e-10)
     pairs = zip(plain.state_dict().values(), model.state_dict().values(), strict=True)
-    return max((one - other.cpu()).abs().max().item() for one, other in pairs), told
+    return max((tensor - other.cpu()).abs().max().item() for tensor, other in pairs), notices
 
 
 def train_text(model: Any) -> list[float]:

@@ -15,5 +15,5 @@ def small_or_large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     """Small gradients are sent in one message with the step, large ones before it, in messages of their own. The name
     of a test decides which it is, so it is always the same; another name may change it."""
     if crc32(request.node.name.encode()) % 2:
-        monkeypatch.setattr(gradient_buckets, "LEAST_BYTES", 0)
-        monkeypatch.setattr(tensor_inbox, "LETTER_BYTES", 0)
+        monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
+        monkeypatch.setattr(tensor_inbox, "MAX_COALESCED_BYTES", 0)

@@ -20,55 +20,61 @@ def averaging(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     """These models are so small that each host averages everything. In half of the settings each averages a share, as
     with larger models. The name of a test decides which it is."""
     if crc32(request.node.name.encode()) % 2:
-        monkeypatch.setattr(reducers, "FOR_ALL_BYTES", 0)
+        monkeypatch.setattr(reducers, "MAX_ALL_GATHER_BYTES", 0)
 
 
-def kinds_in(message: reduce_scatter.ReducerMessage) -> set[str]:
+def message_types(message: reduce_scatter.ReducerMessage) -> set[str]:
     """Returns the types of the message and of everything enclosed in it."""
-    enclosed = message.enclosed if isinstance(message, reduce_scatter.ReducerLetter) else []
-    return {type(said).__name__ for said in (message, *(one.said for one in enclosed))}
+    enclosed = message.messages if isinstance(message, reduce_scatter.CoalescedMessages) else []
+    return {type(inner).__name__ for inner in (message, *(entry.message for entry in enclosed))}
 
 
-class Seen:
+class TrafficCounts:
     """Counts what was done in a job: rounds that a host pushed as one, norms that it asked for as one, averages that
     were sent, gradients that were sent alone, and workers that left their host's mirror."""
 
     def __init__(self) -> None:
-        self.as_one = self.norms = self.averages = self.alone = self.left = 0
+        self.aggregated_pushes = self.norms = self.averages = self.alone = self.left = 0
 
 
 @pytest.fixture
-def seen(monkeypatch: pytest.MonkeyPatch) -> Seen:
-    told, bring, leave = Seen(), host_aggregation_proxy.HostPush._push_average, host_aggregation.RemoteHost.leave
-    heed = host_aggregation.RemoteHost.handle_gradient_request
+def seen(monkeypatch: pytest.MonkeyPatch) -> TrafficCounts:
+    counts, push_average, leave = (
+        TrafficCounts(),
+        host_aggregation_proxy.AggregatingPusher._publish_average,
+        host_aggregation.HostAggregator.leave_allreduce,
+    )
+    handle_request = host_aggregation.HostAggregator.handle_gradient_request
 
-    def brought(self: Any, number: int, norm: int | None) -> None:
+    def counting_push(self: Any, number: int, norm: int | None) -> None:
         if norm is None:
-            told.as_one += 1
+            counts.aggregated_pushes += 1
         else:
-            told.norms += 1
-        bring(self, number, norm)
+            counts.norms += 1
+        push_average(self, number, norm)
 
-    def asked_for(self: Any, asked: Any, one: Any) -> int | None:
-        if isinstance(asked, mirror_messages.SendOwn):
-            told.alone += 1
-        elif not one.is_in_server_group:
-            told.averages += 1
-        return heed(self, asked, one)
+    def counting_request(self: Any, request: Any, optimizer: Any) -> int | None:
+        if isinstance(request, mirror_messages.SendLocalGradient):
+            counts.alone += 1
+        elif not optimizer.is_in_allreduce:
+            counts.averages += 1
+        return handle_request(self, request, optimizer)
 
-    def left(self: Any, one: Any) -> None:
-        told.left += 1
-        leave(self, one)
+    def counting_leave(self: Any, optimizer: Any) -> None:
+        counts.left += 1
+        leave(self, optimizer)
 
-    monkeypatch.setattr(host_aggregation_proxy.HostPush, "_push_average", brought)
-    monkeypatch.setattr(host_aggregation.RemoteHost, "handle_gradient_request", asked_for)
-    monkeypatch.setattr(host_aggregation.RemoteHost, "leave", left)
-    return told
+    monkeypatch.setattr(host_aggregation_proxy.AggregatingPusher, "_publish_average", counting_push)
+    monkeypatch.setattr(host_aggregation.HostAggregator, "handle_gradient_request", counting_request)
+    monkeypatch.setattr(host_aggregation.HostAggregator, "leave_allreduce", counting_leave)
+    return counts
 
 
-def both(body: Callable[[Any], Any], places: tuple[str, ...], **options: Any) -> tuple[list[float], list[float]]:
+def run_remote_and_local(
+    body: Callable[[Any], Any], places: tuple[str, ...], **options: Any
+) -> tuple[list[float], list[float]]:
     """Returns the result of a job of two hosts, and of the same job with local workers. Checks that all workers of the
     two hosts have the same bits."""
-    there = run_job(body, workers=len(places), elsewhere=True, hosts=places, **options)
-    assert all(one == there[0] for one in there)
-    return there[0], run_job(body, workers=len(places), elsewhere=False, **options)[0]
+    remote_results = run_job(body, workers=len(places), elsewhere=True, hosts=places, **options)
+    assert all(result == remote_results[0] for result in remote_results)
+    return remote_results[0], run_job(body, workers=len(places), elsewhere=False, **options)[0]

@@ -113,15 +113,18 @@ def _call(func: Any, *args: Any, **kwargs: Any) -> Any:
     if name in _READING:
         _stream.wait(name)
     is_each = name.startswith("_foreach")  # the same operator for each item of the lists
-    devices = [to] if to is not None else [_device_of(name, given) for given in _items(args, kwargs, is_each=is_each)]
+    devices = (
+        [to] if to is not None else [_device_of(name, operands) for operands in _items(args, kwargs, is_each=is_each)]
+    )
     on_cpu = tree_map(_on_cpu, (args, kwargs))
     result = func(*on_cpu[0], **on_cpu[1])
-    given = {id(value.plain): value for value in (*args, *kwargs.values()) if isinstance(value, OnDevice)}
+    operands = {id(value.plain): value for value in (*args, *kwargs.values()) if isinstance(value, OnDevice)}
 
     def on_device(value: Any, device: torch.device) -> Any:
         if not isinstance(value, torch.Tensor) or device.type == "cpu":
             return value
-        return given[id(value)] if id(value) in given else OnDevice(value, device.index or 0)  # given: it was changed
+        # given: it was changed.
+        return operands[id(value)] if id(value) in operands else OnDevice(value, device.index or 0)
 
     if is_each and result is not None:
         return [on_device(value, device) for value, device in zip(result, devices, strict=True)]
@@ -133,9 +136,9 @@ def _items(args: Any, kwargs: Any, *, is_each: bool) -> Any:
     return zip(*(arg for arg in args if isinstance(arg, list | tuple)), strict=True) if is_each else [(args, kwargs)]
 
 
-def _device_of(name: str, given: Any) -> torch.device:
+def _device_of(name: str, operands: Any) -> torch.device:
     """Returns the device that computes with these tensors. As with CUDA, all must be on one; a number may be on any."""
-    tensors = [leaf for leaf in tree_leaves(given) if isinstance(leaf, torch.Tensor)]
+    tensors = [leaf for leaf in tree_leaves(operands) if isinstance(leaf, torch.Tensor)]
     numbers = {tensor.device for tensor in tensors if isinstance(tensor, OnDevice)} or {torch.device("cpu")}
     devices = {tensor.device for tensor in tensors if tensor.dim()} or numbers
     if len(devices) > 1:
@@ -160,11 +163,11 @@ def _copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False
         _stream.queued.append(lambda: _check_unchanged(source, values))
     else:
         target.fill_(torch.nan if target.is_floating_point() else 0)
-        _stream.queued.append(lambda: _arrive(target, values))
+        _stream.queued.append(lambda: _finish_copy(target, values))
     return target
 
 
-def _arrive(target: torch.Tensor, values: torch.Tensor) -> None:
+def _finish_copy(target: torch.Tensor, values: torch.Tensor) -> None:
     with torch.no_grad():
         target.copy_(values)
 

@@ -14,45 +14,45 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.core.exchange import spec
+from paceline.core.exchange import optimizer_spec
 from paceline.protocol.sync_steps import Waiting
-from paceline.protocol.update_log import STEP, Entry
+from paceline.protocol.update_log import STEP, LogEntry
 from tests.support.jobs.driver import local_runtime, run_job
 
 Tensors = list[torch.Tensor]
-Make = Callable[[Any], optim.Optimizer]
+OptimizerFactory = Callable[[Any], optim.Optimizer]
 _HANG_S = 60
 
 
-class WholeSGD(optim.SGD):
+class UnshardedSGD(optim.SGD):
     """An optimizer class that paceline does not know, so it never cuts a parameter into parts."""
 
 
 # As they are stepped: fused where the engine chooses it, so that a plain loop is equal in every bit.
-OPTIMIZERS: dict[str, Make] = {
+OPTIMIZERS: dict[str, OptimizerFactory] = {
     "sgd": lambda p: optim.SGD(p, lr=0.1, fused=True),
     "momentum": lambda p: optim.SGD(p, lr=0.05, momentum=0.9, weight_decay=0.01, fused=True),
     "adamw": lambda p: optim.AdamW(p, lr=0.01, amsgrad=True, fused=True),
     "adagrad": lambda p: optim.Adagrad(p, lr=0.05, initial_accumulator_value=0.1, fused=True),
     "nadam": lambda p: optim.NAdam(p, lr=0.01),
     "adafactor": lambda p: optim.Adafactor(p),
-    "whole": lambda p: WholeSGD(p, lr=0.05, momentum=0.9),
+    "whole": lambda p: UnshardedSGD(p, lr=0.05, momentum=0.9),
 }
 
 
-def served(name: str, servers: int) -> bool:
+def servers_can_step(name: str, servers: int) -> bool:
     """True if servers can step it. They cannot import a class that is defined in a test."""
     return not servers or name != "whole"
 
 
-CASES = [(name, servers) for name in OPTIMIZERS for servers in (0, 2) if served(name, servers)]
+CASES = [(name, servers) for name in OPTIMIZERS for servers in (0, 2) if servers_can_step(name, servers)]
 
 
 @contextmanager
 def small_parts(values: int = 64) -> Iterator[None]:
     """Cuts even small models into several parts if there are no servers."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(spec, "_VALUES_PER_PART", values)
+        patch.setattr(optimizer_spec, "_MIN_SHARD_NUMEL", values)
         yield
 
 
@@ -82,7 +82,7 @@ def gradient(model: nn.Module, optimizer: optim.Optimizer, batch: Sequence[torch
     return float(loss.detach())
 
 
-def plain(common: nn.Module, make: Make, batches: Sequence[Any], epochs: int = 1) -> Tensors:
+def train_single_process(common: nn.Module, make: OptimizerFactory, batches: Sequence[Any], epochs: int = 1) -> Tensors:
     """The loop of one process."""
     model = copy.deepcopy(common)
     optimizer = make(model.parameters())
@@ -93,19 +93,19 @@ def plain(common: nn.Module, make: Make, batches: Sequence[Any], epochs: int = 1
     return parameters(model)
 
 
-def batches_of(data: TensorDataset, size: int) -> list[Any]:
+def make_batches(data: TensorDataset, size: int) -> list[Any]:
     return list(DataLoader(data, batch_size=size))
 
 
 def train(
     common: nn.Module,
-    make: Make,
+    make: OptimizerFactory,
     data: TensorDataset,
     *,
     batch: int = 4,
     epochs: int = 1,
-    turns: Turns | None = None,
-    entries: list[Entry] | None = None,
+    turns: StepScheduler | None = None,
+    entries: list[LogEntry] | None = None,
 ) -> Callable[[Any], Tensors]:
     """Returns a training script that returns its parameters. ``entries`` gets the entries that are applied, in
     order."""
@@ -116,11 +116,11 @@ def train(
         loader: Any
         model, optimizer, loader = run.wrap(model, optimizer, DataLoader(data, batch_size=batch))
         if entries is not None:
-            note_entries(run, entries)
+            record_log_entries(run, entries)
         with scheduled(run, turns):
             for _ in range(epochs):
-                for one in loader:
-                    gradient(model, optimizer, one)
+                for minibatch in loader:
+                    gradient(model, optimizer, minibatch)
                     if turns is not None:
                         turns.take(run.rank)
                     optimizer.step()
@@ -129,34 +129,34 @@ def train(
     return body
 
 
-def note_entries(run: Any, entries: list[Entry]) -> None:
+def record_log_entries(run: Any, entries: list[LogEntry]) -> None:
     """Adds the STEPs to ``entries`` that this worker appends to its first exchange's log from now on. It happens under
     the run's lock, so they are in the log's order."""
-    arrivals = local_runtime(run).dist_optimizers[0]._arrivals
-    close = arrivals._close
+    arrivals = local_runtime(run).dist_optimizers[0]._async_synchronizer
+    close = arrivals._on_step_entry
 
-    def noted(entry: Entry) -> None:
+    def noted(entry: LogEntry) -> None:
         assert entry.kind == STEP
         entries.append(entry)
         close(entry)
 
-    arrivals._close = noted
+    arrivals._on_step_entry = noted
 
 
-def note_uses(run: Any, uses: list[bool]) -> None:
+def record_push_outcomes(run: Any, uses: list[bool]) -> None:
     """Adds to ``uses``, for every push of this worker through its first exchange, whether the push was used."""
     dist_optimizer = local_runtime(run).dist_optimizers[0]
     step = dist_optimizer.push_and_pull
 
     def noted(push: Any) -> Any:
         round_ = step(push)
-        uses.append(round_.counted)
+        uses.append(round_.is_applied)
         return round_
 
     dist_optimizer.push_and_pull = noted
 
 
-class Turns:
+class StepScheduler:
     """Lets workers begin their steps one by one, in an order that ``choose`` decides.
 
     ``choose`` is called when every worker is ready to begin a step, waits for another within one, or has left. It gets
@@ -174,7 +174,7 @@ class Turns:
         with self._changed:
             self._running.discard(rank)
             self._ready.add(rank)
-            self._look()
+            self._choose_next()
             assert self._changed.wait_for(lambda: self._chosen == rank, _HANG_S), f"worker {rank} has no turn"
             self._chosen = None
             self._ready.discard(rank)
@@ -184,13 +184,13 @@ class Turns:
         """Notes that the worker waits for another, or has left."""
         with self._changed:
             self._running.discard(rank)
-            self._look()
+            self._choose_next()
 
-    def come_on(self, rank: int) -> None:
+    def unpause(self, rank: int) -> None:
         with self._changed:
             self._running.add(rank)
 
-    def _look(self) -> None:
+    def _choose_next(self) -> None:
         if self._running or not self._ready or self._chosen is not None:
             return
         self._chosen = self._choose(sorted(self._ready))
@@ -209,40 +209,40 @@ def in_order(*ranks: int) -> Callable[[list[int]], int | None]:
     return choose
 
 
-def drawn(numbers: Sequence[int]) -> Callable[[list[int]], int]:
+def choose_by_indices(numbers: Sequence[int]) -> Callable[[list[int]], int]:
     """Chooses among the workers that are ready by these numbers, over and over."""
     again = itertools.cycle(numbers)
     return lambda ready: ready[next(again) % len(ready)]
 
 
 @contextmanager
-def scheduled(run: Any, turns: Turns | None) -> Iterator[None]:
+def scheduled(run: Any, turns: StepScheduler | None) -> Iterator[None]:
     """Tells ``turns`` whenever this worker waits for another."""
     if turns is None:
         yield
         return
     run_state, rank = local_runtime(run).context.run_state, run.rank
-    wait = run_state.wait
+    wait = run_state.wait_until
 
-    def told(ask: Callable[[], Any]) -> Any:
-        answer = ask()
-        if not isinstance(answer, Waiting):
-            return answer
+    def pausing_wait(check: Callable[[], Any]) -> Any:
+        outcome = check()
+        if not isinstance(outcome, Waiting):
+            return outcome
         turns.pause(rank)
         try:
-            return wait(ask)
+            return wait(check)
         finally:
-            turns.come_on(rank)
+            turns.unpause(rank)
 
-    run_state.wait = told
+    run_state.wait_until = pausing_wait
     try:
         yield
     finally:
-        run_state.wait = wait
+        run_state.wait_until = wait
         turns.pause(rank)
 
 
-class Counts:
+class PushCounter:
     """A vector with one value for each worker. SGD steps it at rate 1, and the gradient is 1 in the worker's own place.
     So its negated values are how many pushes of each worker have been applied to it."""
 
@@ -251,7 +251,7 @@ class Counts:
         self.optimizer = optim.SGD([self.values], lr=1.0)
         self._scale = scale
 
-    def bring(self, rank: int) -> None:
+    def set_gradient(self, rank: int) -> None:
         self.values.grad = torch.zeros_like(self.values)
         self.values.grad[rank] = self._scale
 
@@ -266,10 +266,10 @@ def on_workers(body: Callable[[Any], Any], **options: Any) -> list[Any]:
     return run_job(body, assign="round_robin", **options)
 
 
-def assert_close(mine: Tensors, other: Tensors, tolerance: float) -> None:
-    for a, b in zip(mine, other, strict=True):
+def assert_close(actual: Tensors, expected: Tensors, tolerance: float) -> None:
+    for a, b in zip(actual, expected, strict=True):
         torch.testing.assert_close(a, b, rtol=tolerance, atol=tolerance)
 
 
-def assert_same_bits(mine: Tensors, other: Tensors) -> None:
-    assert all(torch.equal(a, b) for a, b in zip(mine, other, strict=True))
+def assert_same_bits(actual: Tensors, expected: Tensors) -> None:
+    assert all(torch.equal(a, b) for a, b in zip(actual, expected, strict=True))

@@ -18,8 +18,8 @@ import torch
 from paceline.core.data import indexed_batches, seeds
 from paceline.core.worker import step_claims
 
-_TURN = threading.RLock()
-_DRAWS: list[tuple[Any, str]] = [
+_RNG_LOCK = threading.RLock()
+_RNG_FUNCTIONS: list[tuple[Any, str]] = [
     (torch, "manual_seed"),
     *((module, "seed_draws") for module in (indexed_batches, step_claims)),
     *((torch, name) for name in ("rand", "randn", "randint", "randperm")),
@@ -27,35 +27,36 @@ _DRAWS: list[tuple[Any, str]] = [
 ]
 
 
-def take_turns() -> None:
+def serialize_rng_access() -> None:
     """Holds from now on, for the whole process. Call it once."""
-    kept = seeds._kept
+    original = seeds._preserve_rng_states
 
     @contextmanager
-    def kept_alone(generators: Sequence[torch.Generator]) -> Iterator[None]:
-        with _TURN, kept(generators):
+    def locked(generators: Sequence[torch.Generator]) -> Iterator[None]:
+        with _RNG_LOCK, original(generators):
             yield
 
-    seeds._kept = kept_alone
-    seeds.OwnSeeds.draw = _once(seeds.OwnSeeds.draw)  # each thread would take the seed of another for its script's
-    for owner, name in _DRAWS:
-        setattr(owner, name, _in_turn(getattr(owner, name)))
-    os.register_at_fork(before=_TURN.acquire, after_in_parent=_TURN.release, after_in_child=_TURN.release)
+    seeds._preserve_rng_states = locked
+    # Each thread would take the seed of another for its script's.
+    seeds.PerRankSeeder.reseed = _once(seeds.PerRankSeeder.reseed)
+    for owner, name in _RNG_FUNCTIONS:
+        setattr(owner, name, _with_rng_lock(getattr(owner, name)))
+    os.register_at_fork(before=_RNG_LOCK.acquire, after_in_parent=_RNG_LOCK.release, after_in_child=_RNG_LOCK.release)
 
 
-def _once(look: Callable[[seeds.OwnSeeds], None]) -> Callable[[seeds.OwnSeeds], None]:
-    def looked(own: seeds.OwnSeeds) -> None:
-        with _TURN:
-            if own._seed is None or threading.current_thread() is threading.main_thread():
-                look(own)
+def _once(draw: Callable[[seeds.PerRankSeeder], None]) -> Callable[[seeds.PerRankSeeder], None]:
+    def draw_once(user_seeds: seeds.PerRankSeeder) -> None:
+        with _RNG_LOCK:
+            if user_seeds._last_seed is None or threading.current_thread() is threading.main_thread():
+                draw(user_seeds)
 
-    return looked
+    return draw_once
 
 
-def _in_turn(draw: Callable[..., Any]) -> Callable[..., Any]:
+def _with_rng_lock(draw: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(draw)
-    def drawn(*args: Any, **options: Any) -> Any:
-        with _TURN:
+    def locked(*args: Any, **options: Any) -> Any:
+        with _RNG_LOCK:
             return draw(*args, **options)
 
-    return drawn
+    return locked

@@ -22,6 +22,6 @@ def loss_of(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
     return (model(x) - y).pow(2).mean()
 
 
-def assert_close(mine: list[torch.Tensor], other: list[torch.Tensor], tolerance: float) -> None:
-    for a, b in zip(mine, other, strict=True):
+def assert_close(actual: list[torch.Tensor], expected: list[torch.Tensor], tolerance: float) -> None:
+    for a, b in zip(actual, expected, strict=True):
         torch.testing.assert_close(a, b, rtol=tolerance, atol=tolerance)

@@ -13,22 +13,22 @@ SAMPLES, EPOCHS = 48, 3
 
 
 def data() -> TensorDataset:
-    made = torch.Generator().manual_seed(3)
-    inputs = torch.randn(SAMPLES, 6, generator=made, dtype=torch.float64)
+    generator = torch.Generator().manual_seed(3)
+    inputs = torch.randn(SAMPLES, 6, generator=generator, dtype=torch.float64)
     return TensorDataset(inputs, inputs.sum(1, keepdim=True))
 
 
 def model(*, norm: bool = False) -> nn.Sequential:
     layers = [nn.Linear(6, 8), nn.BatchNorm1d(8) if norm else nn.Tanh(), nn.Linear(8, 1)]
-    return drawn(nn.Sequential(*layers).to(torch.float64))
+    return with_fixed_weights(nn.Sequential(*layers).to(torch.float64))
 
 
-def drawn(net: Any) -> Any:
+def with_fixed_weights(net: Any) -> Any:
     """Draws the same parameters every time, whatever random numbers other threads draw."""
-    own = torch.Generator().manual_seed(5)
+    generator = torch.Generator().manual_seed(5)
     with torch.no_grad():
         for parameter in net.parameters():
-            parameter.copy_(torch.rand(parameter.shape, generator=own, dtype=parameter.dtype) - 0.5)
+            parameter.copy_(torch.rand(parameter.shape, generator=generator, dtype=parameter.dtype) - 0.5)
     return net
 
 
@@ -39,9 +39,9 @@ def train(run: Any, make: Callable[[Any], optim.Optimizer], *, norm: bool = Fals
     schedule = optim.lr_scheduler.StepLR(optimizer, 4, 0.5)
     net, optimizer, schedule, loader = run.wrap(net, optimizer, schedule, DataLoader(data(), batch_size=4))
     for _ in range(EPOCHS):
-        for inputs, wanted in loader:
+        for inputs, targets in loader:
             optimizer.zero_grad()
-            loss = ((net(inputs) - wanted) ** 2).mean()
+            loss = ((net(inputs) - targets) ** 2).mean()
             loss.backward()
             if clip:
                 nn.utils.clip_grad_norm_(net.parameters(), 0.5)
@@ -51,23 +51,25 @@ def train(run: Any, make: Callable[[Any], optim.Optimizer], *, norm: bool = Fals
     return [value for tensor in net.state_dict().values() for value in tensor.flatten().tolist()]
 
 
-MAKES: dict[str, Callable[[Any], optim.Optimizer]] = {
+OPTIMIZER_FACTORIES: dict[str, Callable[[Any], optim.Optimizer]] = {
     "adam": lambda p: optim.Adam(p, lr=0.01),
     "adagrad": lambda p: optim.Adagrad(p, lr=0.05, initial_accumulator_value=0.1),
     "momentum": lambda p: optim.SGD(p, lr=0.01, momentum=0.9),
 }
 
 
-def several(run: Any) -> list[float]:
-    """Has uneven passes. One step is over two batches, one gradient is changed after backward, and one is set to
+def train_irregular_steps(run: Any) -> list[float]:
+    """Has uneven epochs. One step is over two batches, one gradient is changed after backward, and one is set to
     None."""
-    net = drawn(nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3), nn.Linear(3, 1)).to(torch.float64))
+    net = with_fixed_weights(
+        nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3), nn.Linear(3, 1)).to(torch.float64)
+    )
     optimizer = optim.Adam(net.parameters(), lr=0.01)
     few = TensorDataset(*(tensor[:44] for tensor in data().tensors))
     net, optimizer, loader = run.wrap(net, optimizer, DataLoader(few, batch_size=4))
     for _ in range(EPOCHS):
-        for number, (inputs, wanted) in enumerate(loader):
-            ((net(inputs) - wanted) ** 2).mean().backward()
+        for number, (inputs, targets) in enumerate(loader):
+            ((net(inputs) - targets) ** 2).mean().backward()
             if number == 1:
                 continue
             if number == 3:
@@ -80,7 +82,7 @@ def several(run: Any) -> list[float]:
     return [value for parameter in net.parameters() for value in parameter.flatten().tolist()]
 
 
-class Counting(optim.Optimizer):
+class CountingOptimizer(optim.Optimizer):
     """An optimizer that adds one wherever the gradient is not zero, whatever the gradient was divided by."""
 
     def __init__(self, params: Any) -> None:
@@ -95,7 +97,7 @@ class Counting(optim.Optimizer):
 
 def count(run: Any, kind: str = "plain") -> list[float]:
     counts = nn.Parameter(torch.zeros(SAMPLES, dtype=torch.float64))
-    optimizer = Counting([counts])
+    optimizer = CountingOptimizer([counts])
     batches: Any = DataLoader(TensorDataset(torch.arange(SAMPLES)), batch_size=4, shuffle=True)
     if kind == "stream":
         batches = [(torch.arange(first, first + 4),) for first in range(0, SAMPLES, 4)]
@@ -110,8 +112,8 @@ def count(run: Any, kind: str = "plain") -> list[float]:
     return list(counts.tolist())
 
 
-def embed(run: Any, make: Callable[[Any], optim.Optimizer]) -> list[float]:
-    table = drawn(nn.Embedding(20, 3, sparse=True, dtype=torch.float64))
+def train_embedding(run: Any, make: Callable[[Any], optim.Optimizer]) -> list[float]:
+    table = with_fixed_weights(nn.Embedding(20, 3, sparse=True, dtype=torch.float64))
     optimizer = make(table.parameters())
     loader = DataLoader(TensorDataset(torch.arange(SAMPLES) % 17), batch_size=4)
     table, optimizer, loader = run.wrap(table, optimizer, loader)
@@ -124,9 +126,9 @@ def embed(run: Any, make: Callable[[Any], optim.Optimizer]) -> list[float]:
     return list(table.weight.flatten().tolist())
 
 
-def in_turn(run: Any) -> list[float]:
+def train_alternating_tables(run: Any) -> list[float]:
     """Has two tables, of which each worker uses one in a step, and the other one in the next."""
-    tables = drawn(nn.ModuleList([nn.Embedding(8, 3, sparse=True, dtype=torch.float64) for _ in range(2)]))
+    tables = with_fixed_weights(nn.ModuleList([nn.Embedding(8, 3, sparse=True, dtype=torch.float64) for _ in range(2)]))
     tables, optimizer = run.wrap(tables, optim.SGD(tables.parameters(), lr=0.1))
     for step in range(6):
         optimizer.zero_grad()

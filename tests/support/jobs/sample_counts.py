@@ -48,9 +48,9 @@ def count(make: Callable[[], Any], samples: int, *, every: int = 1, epochs: int 
         optimizer, loader = run.wrap(optimizer, make())
         for _ in range(epochs):
             for number, batch in enumerate(loader, 1):
-                found = batch[0] if isinstance(batch, list) else batch
+                samples_in_batch = batch[0] if isinstance(batch, list) else batch
                 gradient = torch.zeros_like(weight)
-                gradient[found.long().reshape(-1)] = -1.0
+                gradient[samples_in_batch.long().reshape(-1)] = -1.0
                 weight.grad = gradient if weight.grad is None else weight.grad + gradient
                 if number % every == 0:
                     optimizer.step()
@@ -61,7 +61,7 @@ def count(make: Callable[[], Any], samples: int, *, every: int = 1, epochs: int 
         if every > 1:  # a step behind the end of the last epoch may be anybody's
             run.barrier()
             dist_optimizer = local_runtime(run).dist_optimizers[0]
-            dist_optimizer.refresh()
+            dist_optimizer.refresh_parameters()
             (weight,) = dist_optimizer.parameters
         return weight.detach().clone()
 

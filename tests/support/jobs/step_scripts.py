@@ -1,4 +1,5 @@
-"""A training script for tests of ``--batches-per-step``, and its oracle: one process that averages V batches itself."""
+"""A training script for tests of ``--batches-per-step``, and its oracle: one process that averages the batches of a
+step."""
 
 from __future__ import annotations
 
@@ -17,25 +18,25 @@ from paceline.protocol.effects import MessageReceived
 from paceline.protocol.messages import UserNotice
 from tests.support.jobs.driver import run_job
 
-V = 4
-_LUCK = torch.Generator().manual_seed(0)
-DATA = TensorDataset(*torch.randn(2, 48, 3, generator=_LUCK))
+BATCHES_PER_STEP = 4
+_GENERATOR = torch.Generator().manual_seed(0)
+DATA = TensorDataset(*torch.randn(2, 48, 3, generator=_GENERATOR))
 BATCHES = [DATA[start : start + 4] for start in range(0, 48, 4)]
 
 
-def filled(model: nn.Module) -> nn.Module:
+def with_seeded_weights(model: nn.Module) -> nn.Module:
     """Gives the model weights that do not depend on the process's random numbers."""
-    luck = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1)
     with torch.no_grad():
         for parameter in model.parameters():
-            parameter.copy_(torch.randn(parameter.shape, generator=luck))
+            parameter.copy_(torch.randn(parameter.shape, generator=generator))
     return model
 
 
 class Script:
     """Trains for two epochs of 12 batches. Subclasses change one part each."""
 
-    original: Any = filled(nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 3)))
+    original: Any = with_seeded_weights(nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 3)))
     epochs = 2
 
     def __init__(self, run: Any = None) -> None:
@@ -84,9 +85,9 @@ class Script:
         return self.result()
 
     def result(self) -> Any:
-        return values_of(self.model)
+        return flat_values(self.model)
 
-    def alone(self, per_step: int = V) -> Any:
+    def train_reference(self, per_step: int = BATCHES_PER_STEP) -> Any:
         """The oracle: averages the finite losses of ``per_step`` batches by their samples, and steps."""
         for epoch in range(self.epochs):
             self.epoch = epoch
@@ -102,34 +103,36 @@ class Script:
         return self.result()
 
 
-def values_of(model: nn.Module) -> list[float]:
+def flat_values(model: nn.Module) -> list[float]:
     return [value for tensor in model.state_dict().values() for value in tensor.flatten().tolist()]
 
 
-def trained(script: type[Script], workers: int, **options: Any) -> Any:
+def train_on_workers(script: type[Script], workers: int, **options: Any) -> Any:
     """Returns the script's result, which must be the same on all workers."""
-    first, *others = run_job(lambda run: script(run).train(), workers=workers, **{"batches_per_step": V} | options)
+    first, *others = run_job(
+        lambda run: script(run).train(), workers=workers, **{"batches_per_step": BATCHES_PER_STEP} | options
+    )
     assert others == [first] * len(others), "the workers of one run end with different results"
     return first
 
 
-def one_result(script: type[Script], workers: Iterable[int] = (1, 3), **options: Any) -> Any:
+def reproducible_result(script: type[Script], workers: Iterable[int] = (1, 3), **options: Any) -> Any:
     """Returns the script's result, which must have the same bits with each number of ``workers``."""
-    first, *others = (trained(script, count, **options) for count in workers)
+    first, *others = (train_on_workers(script, count, **options) for count in workers)
     assert others == [first] * len(others), "the result depends on the number of workers"
     return first
 
 
 @contextmanager
-def warnings_told() -> Iterator[list[str]]:
+def capture_notices() -> Iterator[list[str]]:
     """Collects the warnings and notes that reach the coordinator."""
-    told: list[str] = []
+    notices: list[str] = []
     handle = Coordinator.handle
 
     def listening(coordinator: Coordinator, event: Any) -> Any:
         if isinstance(event, MessageReceived) and isinstance(event.message, UserNotice):
-            told.append(event.message.text)
+            notices.append(event.message.text)
         return handle(coordinator, event)
 
     with patch.object(Coordinator, "handle", listening):
-        yield told
+        yield notices

@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from paceline.extensions.layouts.pipelined_model import spread
+from paceline.extensions.layouts.pipelined_model import pipeline_model
 
 WORDS, LENGTH, WIDTH = 20, 6, 8
 
@@ -74,28 +74,28 @@ def texts(*sizes: int) -> list[Tensor]:
 
 
 @contextmanager
-def over(model: nn.Module, stages: int, parts: int = 3) -> Iterator[list[str]]:
-    """Has the model spread meanwhile. Gives what the user is told."""
-    told: list[str] = []
-    its = spread(model, stages, parts, told.append)
+def pipelined(model: nn.Module, stages: int, parts: int = 3) -> Iterator[list[str]]:
+    """Splits the model into stages within the block. Yields the notices to the user."""
+    notices: list[str] = []
+    pipeline = pipeline_model(model, stages, parts, notices.append)
     try:
-        yield told
+        yield notices
     finally:
-        its.close()
+        pipeline.close()
 
 
 Loop = Callable[[nn.Module], Any]
 
 
-def differs(model: nn.Module, loop: Loop, stages: int = 2) -> tuple[float, list[str]]:
+def compare_with_one_process(model: nn.Module, loop: Loop, stages: int = 2) -> tuple[float, list[str]]:
     """Returns by how much the parameters and buffers after the loop differ from those of one process."""
     model = model.double()
     plain = copy.deepcopy(model)
     expected = loop(plain)
-    with over(model, stages) as told:
+    with pipelined(model, stages) as notices:
         assert loop(model) == pytest.approx(expected, abs=1e-10)
     pairs = zip(plain.state_dict().values(), model.state_dict().values(), strict=True)
-    return max((one - other).abs().max().item() for one, other in pairs), told
+    return max((tensor - other).abs().max().item() for tensor, other in pairs), notices
 
 
 def steps(batches: Sequence[Tensor], loss_of: Callable[[Any, Tensor], Tensor]) -> Loop:
@@ -136,5 +136,5 @@ def accumulate(model: Any) -> list[float]:
     return seen
 
 
-def square(output: Tensor, x: Tensor) -> Tensor:
+def square_loss(output: Tensor, x: Tensor) -> Tensor:
     return output.square().mean()

@@ -4,29 +4,29 @@ from __future__ import annotations
 
 import torch
 
-from paceline.core.params.undo import HEADER_WORDS, Undo
+from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
 
 
-class Killed(Exception):
+class KilledError(Exception):
     pass
 
 
-class Dying(Undo):
+class DyingUndo(UndoBuffer):
     """An undo area whose process dies at its n-th word of progress: before it is stored, or right after."""
 
     def __init__(self, words: memoryview, area: torch.Tensor, left: int) -> None:
         super().__init__(words, area)
-        self._left = left
+        self._remaining = left
 
-    def advance(self, progress: int) -> None:
-        self._left -= 1
-        if self._left == 0:
-            raise Killed
-        super().advance(progress)
-        self._left -= 1
-        if self._left == 0:
-            raise Killed
+    def set_progress(self, progress: int) -> None:
+        self._remaining -= 1
+        if self._remaining == 0:
+            raise KilledError
+        super().set_progress(progress)
+        self._remaining -= 1
+        if self._remaining == 0:
+            raise KilledError
 
 
-def area_of(size: int) -> tuple[memoryview, torch.Tensor]:
+def make_undo_area(size: int) -> tuple[memoryview, torch.Tensor]:
     return memoryview(bytearray(8 * HEADER_WORDS)).cast("Q"), torch.zeros(size, dtype=torch.uint8)

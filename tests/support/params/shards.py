@@ -11,11 +11,11 @@ import torch
 from torch import optim
 
 from paceline.core.params import optimizer_probe, optimizers
-from paceline.core.params.chunk import Target
-from paceline.core.params.flat_layout import DTYPES, FlatLayout, tabulate
-from paceline.core.params.shard import Shard
-from paceline.core.params.state import State, StatePlan
-from paceline.protocol.partition import deal, grid
+from paceline.core.params.dense_chunk import UpdateTarget
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, build_layout
+from paceline.core.params.optimizer_state import OptimizerStateLayout, SharedOptimizerState
+from paceline.core.params.param_shard import ParamShard
+from paceline.protocol.partition import group_into_shards, split_into_blocks
 
 Vectors = dict[str, torch.Tensor]
 
@@ -41,11 +41,11 @@ SHAPES: list[tuple[int, ...]] = [(70, 3), (5,), (), (0,), (130,), (64,)]
 NO_EMPTY = [(70, 3), (5,), (), (1,), (130,), (64,)]  # torch's Adafactor divides by the number of values
 
 
-def start(name: str, dtype: torch.dtype = torch.float64, seed: int = 0) -> list[torch.Tensor]:
+def initial_tensors(name: str, dtype: torch.dtype = torch.float64, seed: int = 0) -> list[torch.Tensor]:
     return tensors(dtype, seed, NO_EMPTY if name == "adafactor" else SHAPES)
 
 
-class Job:
+class ShardedJob:
     """Sharded parameters and optimizer state in ordinary tensors. The torch ``optimizer`` is also the reference."""
 
     def __init__(
@@ -62,10 +62,12 @@ class Job:
         kind = type(self.optimizer)
         groups = self.optimizer.param_groups
         index = {id(p): g for g, group in enumerate(groups) for p in group["params"]}
-        self.table = tabulate((f"p{i}", index[id(p)], p.detach()) for i, p in enumerate(self.parameters))
+        self.table = build_layout((f"p{i}", index[id(p)], p.detach()) for i, p in enumerate(self.parameters))
         self.whole = not optimizers.is_elementwise(kind)
-        self.groups = optimizers.decode(optimizers.encode(optimizers.settings(self.optimizer)))
-        self.make = lambda asked: optimizers.clone(vars(self.optimizer), kind, asked)
+        self.groups = optimizers.decode_hyperparameters(
+            optimizers.encode_hyperparameters(optimizers.get_hyperparameters(self.optimizer))
+        )
+        self.make = lambda groups_to_clone: optimizers.clone_optimizer(vars(self.optimizer), kind, groups_to_clone)
         items = optimizer_probe.describe_state(
             self.table,
             self.groups,
@@ -73,35 +75,40 @@ class Job:
             [self.optimizer.state.get(p) or {} for p in self.parameters],
             elementwise=not self.whole,
         )
-        sizes = [entry.size for entry in self.table.entries]
-        self.blocks, self.chunk_bytes = grid(sizes, cut_into, most=block, whole=self.whole), chunk_bytes
-        plan = StatePlan(self.table, items, self.blocks)
+        sizes = [entry.numel for entry in self.table.entries]
+        self.blocks, self.chunk_bytes = (
+            split_into_blocks(sizes, cut_into, max_block_size=block, keep_whole=self.whole),
+            chunk_bytes,
+        )
+        plan = OptimizerStateLayout(self.table, items, self.blocks)
         memory = torch.zeros(max(plan.size_bytes, 1), dtype=torch.uint8)
-        self.state = State(self.table, plan, lambda dtype, at, n: memory[at : at + n * dtype.itemsize].view(dtype))
-        self.vectors = vectors_of(self.table, [p.detach() for p in self.parameters])
+        self.state = SharedOptimizerState(
+            self.table, plan, lambda dtype, at, n: memory[at : at + n * dtype.itemsize].view(dtype)
+        )
+        self.vectors = flat_vectors(self.table, [p.detach() for p in self.parameters])
         for number, parameter in enumerate(self.parameters):
-            own = self.optimizer.state.get(parameter)
-            if own:
-                self.state.fill(number, dict(own))
+            param_state = self.optimizer.state.get(parameter)
+            if param_state:
+                self.state.load_param_state(number, dict(param_state))
 
-    def shards(self, parts: int) -> list[Shard]:
+    def shards(self, parts: int) -> list[ParamShard]:
         """One a part, with the state as it is."""
         groups = copy.deepcopy(self.groups)
-        target = Target(self.table, self.vectors, self.state, self.make, groups, whole=self.whole)
-        made = [Shard(target, share, self.chunk_bytes) for share in deal(self.blocks, parts)]
+        target = UpdateTarget(self.table, self.vectors, self.state, self.make, groups, keep_shapes=self.whole)
+        made = [ParamShard(target, share, self.chunk_bytes) for share in group_into_shards(self.blocks, parts)]
         for shard in made:
-            shard.resume()
+            shard.reload_state()
         return made
 
     def values(self) -> list[torch.Tensor]:
-        return [self.table.view(entry, self.vectors[entry.dtype]).clone() for entry in self.table.entries]
+        return [self.table.param_view(entry, self.vectors[entry.dtype]).clone() for entry in self.table.entries]
 
 
-def vectors_of(table: FlatLayout, tensors: Sequence[torch.Tensor]) -> Vectors:
+def flat_vectors(table: FlatLayout, tensors: Sequence[torch.Tensor]) -> Vectors:
     """Flat vectors, by dtype, that hold these tensors."""
-    vectors = {dtype: torch.zeros(size, dtype=DTYPES[dtype]) for dtype, size in table.sizes.items()}
+    vectors = {dtype: torch.zeros(size, dtype=DTYPES_BY_NAME[dtype]) for dtype, size in table.vector_sizes.items()}
     for entry, tensor in zip(table.entries, tensors, strict=True):
-        table.view(entry, vectors[entry.dtype]).copy_(tensor)
+        table.param_view(entry, vectors[entry.dtype]).copy_(tensor)
     return vectors
 
 
@@ -113,24 +120,24 @@ def tensors(
 
 
 @dataclass
-class Given:
+class PushedGradient:
     """What a worker has pushed."""
 
     gradient: Vectors
-    rows: dict[int, torch.Tensor] = field(default_factory=dict)
+    sparse_indices: dict[int, torch.Tensor] = field(default_factory=dict)
 
 
-def assert_same_bits(mine: Sequence[torch.Tensor], other: Sequence[torch.Tensor]) -> None:
-    for number, (a, b) in enumerate(zip(mine, other, strict=True)):
+def assert_same_bits(actual: Sequence[torch.Tensor], expected: Sequence[torch.Tensor]) -> None:
+    for number, (a, b) in enumerate(zip(actual, expected, strict=True)):
         assert torch.equal(a, b), f"parameter {number} differs"
 
 
-def all_state(job: Job) -> list[dict[str, Any]]:
-    return [copy.deepcopy(job.state.view(param)) for param in range(len(job.parameters))]
+def all_state(job: ShardedJob) -> list[dict[str, Any]]:
+    return [copy.deepcopy(job.state.param_state(param)) for param in range(len(job.parameters))]
 
 
-def assert_same_state(mine: list[dict[str, Any]], other: list[dict[str, Any]]) -> None:
-    for a, b in zip(mine, other, strict=True):
+def assert_same_state(actual: list[dict[str, Any]], expected: list[dict[str, Any]]) -> None:
+    for a, b in zip(actual, expected, strict=True):
         assert a.keys() == b.keys()
         for key in a:
             assert torch.equal(torch.as_tensor(a[key]), torch.as_tensor(b[key])), key

@@ -38,7 +38,7 @@ if run.is_main:
 
 
 def write_project(runner: Runner) -> None:
-    (runner.folder / "src").mkdir()
+    (runner.cwd / "src").mkdir()
     runner.write("train.py", SCRIPT)
     runner.write("src/common.py", "FACTOR = 1\n")
     runner.write("settings.json", '{"FACTOR": 1}\n')

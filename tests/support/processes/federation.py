@@ -25,7 +25,7 @@ from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
 
-class Direct(Grid):  # type: ignore[misc]  # mypy reads no types of Flower (pyproject.toml)
+class InProcessGrid(Grid):  # type: ignore[misc]  # mypy reads no types of Flower (pyproject.toml)
     """Calls the client app of each node in turn."""
 
     def __init__(self, app: ClientApp, nodes: int, settings: dict[str, Any]) -> None:
@@ -78,8 +78,12 @@ def federation(directory: Path, clients: int, variables: dict[str, str]) -> Iter
     """Starts a SuperLink and SuperNodes that talk over TLS. Yields a function that runs an app with settings, and
     returns what it prints. The scripts find the process id of their SuperNode in ``NODE``."""
     programs = Path(sys.executable).parent
-    own = {"FLWR_HOME": str(directory), "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1", "PYTHONWARNINGS": "ignore"}
-    environment = {**os.environ, **own, **variables, "PATH": f"{programs}:{os.environ['PATH']}"}
+    flower_variables = {
+        "FLWR_HOME": str(directory),
+        "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
+        "PYTHONWARNINGS": "ignore",
+    }
+    environment = {**os.environ, **flower_variables, **variables, "PATH": f"{programs}:{os.environ['PATH']}"}
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(clients + 1)]
         port, *ports = (listening.getsockname()[1] for listening in sockets)
@@ -93,10 +97,10 @@ def federation(directory: Path, clients: int, variables: dict[str, str]) -> Iter
     )
     tls = [f"--ssl-ca-certfile={certificate}", f"--ssl-certfile={certificate}", f"--ssl-keyfile={key}"]
     lines = [["flower-superlink", "--host=127.0.0.1", f"--port={port}", *tls]]
-    for client, its in enumerate(ports):
+    for client, node_port in enumerate(ports):
         data = f"--node-config=partition-id={client} num-partitions={clients}"
         node = ["flower-supernode", f"--superlink=localhost:{port}", f"--root-certificates={certificate}"]
-        lines.append(["sh", "-c", 'NODE=$$ exec "$@"', "sh", *node, f"--port={its}", data])
+        lines.append(["sh", "-c", 'NODE=$$ exec "$@"', "sh", *node, f"--port={node_port}", data])
 
     def run(app: Path, settings: str) -> str:
         line = ["flwr", "run", str(app), "here", "--stream", "--run-config", settings]

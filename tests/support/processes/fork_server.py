@@ -3,7 +3,8 @@ seconds of CPU time.
 
 ``install`` makes ``subprocess.Popen`` do so. The fork is a child of the caller, with the descriptors, environment,
 session and command line that ``exec`` would give it, so signals, ``wait`` and ``PR_SET_PDEATHSIG`` work as usual. It
-gets a fork server of its own, which is why the zygote of ``paceline run`` and the workers of torchrun are forks, too.
+gets a fork server of its own, which is why the forkserver of ``paceline run`` and the workers of torchrun are forks,
+too.
 
 Scripts, ``python -m`` and paceline's own ``python -P -c`` are forked. A new interpreter starts for plain ``python -c``
 and other options, if an environment variable that is read at start-up differs from the server's, or if a forked program
@@ -29,7 +30,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
-from paceline.system.prctl import die_with
+from paceline.system.prctl import die_with_parent
 from paceline.system.system_calls import libc
 from tests.support.processes import forked_program
 
@@ -108,17 +109,17 @@ def bypassed() -> Iterator[None]:
 
 
 def _execute_child(process: subprocess.Popen[Any], *arguments: Any) -> None:
-    given = inspect.signature(_exec_child).bind(process, *arguments).arguments
-    request = _request_for(given)
+    popen_arguments = inspect.signature(_exec_child).bind(process, *arguments).arguments
+    request = _request_for(popen_arguments)
     server = _current_server() if request is not None else None
     if server is None or not server.can_start(request.environment):
         return _exec_child(process, *arguments)
-    streams = [given[name] for name in ("p2cread", "c2pwrite", "errwrite")]
+    streams = [popen_arguments[name] for name in ("p2cread", "c2pwrite", "errwrite")]
     descriptors = [number if stream == -1 else stream for number, stream in enumerate(streams)]
-    process.pid = server.fork(request, [*descriptors, *given["pass_fds"]])
+    process.pid = server.fork(request, [*descriptors, *popen_arguments["pass_fds"]])
     process._child_created = True
     pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
-    process._close_pipe_fds(*(given[name] for name in pipes))
+    process._close_pipe_fds(*(popen_arguments[name] for name in pipes))
 
 
 def _current_server() -> ForkServer | None:
@@ -129,27 +130,31 @@ def _current_server() -> ForkServer | None:
     return _servers.get(state)
 
 
-def _request_for(given: Mapping[str, Any]) -> Request | None:
+def _request_for(popen_arguments: Mapping[str, Any]) -> Request | None:
     """Translates the arguments of ``Popen``. Returns None if they ask for something that a fork cannot do."""
     unusual = ("executable", "preexec_fn", "shell", "gid", "gids", "uid")
-    if any(given[name] for name in unusual) or given["umask"] != -1 or given["process_group"] != -1:
+    if (
+        any(popen_arguments[name] for name in unusual)
+        or popen_arguments["umask"] != -1
+        or popen_arguments["process_group"] != -1
+    ):
         return None
-    if not given["close_fds"] or not isinstance(given["args"], list | tuple):
+    if not popen_arguments["close_fds"] or not isinstance(popen_arguments["args"], list | tuple):
         return None
-    command, network = [os.fsdecode(word) for word in given["args"]], ""
+    command, network = [os.fsdecode(word) for word in popen_arguments["args"]], ""
     if command[:3] == ["ip", "netns", "exec"]:
         network, command = command[3], command[4:]
     words = [word for word in command[1:4] if word != "-u"]
     is_program = words[:1] == ["-m"] or words[:2] == ["-P", "-c"] or any(word.endswith(".py") for word in words[:1])
     if command[0] != sys.executable or not is_program:
         return None
-    variables = os.environ if given["env"] is None else given["env"]
+    variables = os.environ if popen_arguments["env"] is None else popen_arguments["env"]
     environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
-    directory = os.path.abspath(given["cwd"] or ".")
+    directory = os.path.abspath(popen_arguments["cwd"] or ".")
     if not os.path.isdir(directory) or not os.path.exists(f"/run/netns/{network}" if network else directory):
         return None
-    group = None if given["start_new_session"] else os.getpgrp()
-    return Request(command, environment, directory, [0, 1, 2, *given["pass_fds"]], group, network)
+    group = None if popen_arguments["start_new_session"] else os.getpgrp()
+    return Request(command, environment, directory, [0, 1, 2, *popen_arguments["pass_fds"]], group, network)
 
 
 def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
@@ -167,17 +172,17 @@ def _inherited_state() -> str:
 
 
 def _start_server() -> ForkServer:
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    code = f"from {__name__} import main; main({theirs.fileno()}, {os.getpid()})"
+    client_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    code = f"from {__name__} import main; main({server_end.fileno()}, {os.getpid()})"
     padding = "x" * _PADDING_BYTES
-    with theirs:
+    with server_end:
         process = subprocess.Popen(
             [sys.executable, "-P", "-c", code, padding],
             env=_start_variables | {"PYTHONHASHSEED": _HASH_SEED, "PADDING": padding},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            pass_fds=(theirs.fileno(),),
+            pass_fds=(server_end.fileno(),),
             process_group=0,
         )
 
@@ -185,39 +190,39 @@ def _start_server() -> ForkServer:
         if os.getpid() == owner:
             process.kill()
             process.wait()  # so that the CPU time of the imports counts as this process's
-        ours.close()
+        client_end.close()
 
     owner = os.getpid()
     atexit.register(stop)
-    return ForkServer(ours, _start_variables)
+    return ForkServer(client_end, _start_variables)
 
 
 # --- in the server and its forks ---
 
 
 def main(descriptor: int, parent: int) -> NoReturn:
-    die_with(parent)
+    die_with_parent(parent)
     _preload()
     variables, connection = dict(os.environ), socket.socket(fileno=descriptor)
     while True:
         request, descriptors = _serve(connection)
         _enter(request)
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        client_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         program = os.getpid()
         if os.fork():
             break
         # This child becomes the fork server for the program's subprocesses. The program has not run yet.
         os.setpgid(0, 0)
-        die_with(program)
-        for number in (*descriptors, connection.detach(), ours.detach()):
+        die_with_parent(program)
+        for number in (*descriptors, connection.detach(), client_end.detach()):
             os.close(number)
-        connection = theirs
-    theirs.close()
+        connection = server_end
+    server_end.close()
     forked_program.set_argv_and_environ(request.command, request.environment)
     connection.send(str(os.getpid()).encode())
     connection.close()
     server_fd = forked_program.renumber_descriptors(
-        dict(zip(request.descriptors, descriptors, strict=True)), ours.detach()
+        dict(zip(request.descriptors, descriptors, strict=True)), client_end.detach()
     )
     _servers[_inherited_state()] = ForkServer(socket.socket(fileno=server_fd), variables)
     subprocess.Popen._execute_child = _execute_child
@@ -228,7 +233,7 @@ def _preload() -> None:
     gc.disable()
     from paceline.core.process import lazy_dynamo
 
-    lazy_dynamo.put_off()
+    lazy_dynamo.defer_dynamo_import()
     for name in _PRELOADED:
         importlib.import_module(name)
     gc.freeze()

@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 # Has what depends on the worker without the option: dropout, augmentations, batch norm, clipping, schedules.
 SCRIPT = """
@@ -110,11 +110,11 @@ if run.is_main or has_trained:  # a worker may be added too late
 """
 PER_STEP = ("--batches-per-step", "4", "--check-first-step", "off")
 # What may differ, since a warning says so: all workers were lost before the schedule had shown how it steps.
-_TOLD = "the result may differ from that of an undisturbed run"
+_MAY_DIFFER_WARNING = "the result may differ from that of an undisturbed run"
 
 
 @dataclass(frozen=True)
-class Disturbed:
+class Disturbance:
     """``kind``: words that the script looks for. ``kills``, ``scales``: at most so many."""
 
     kind: tuple[str, ...] = ()
@@ -124,37 +124,37 @@ class Disturbed:
     seed: int = 0
 
     @staticmethod
-    def drawn(seed: int) -> Disturbed:
-        luck = random.Random(seed)
-        kind = [word for word in ("epochs", "evaluates", "all", "front") if luck.random() < 0.5]
-        kind += ["processes"] * (luck.random() < 0.15)
-        workers = luck.randint(1, 5)
-        options = ["--workers", str(workers), "--checkpoint-every", "7"] + ["--servers", "2"] * (luck.random() < 0.2)
-        options += ["--audit", "0.2"] * (workers > 1 and luck.random() < 0.3)
-        if workers > 2 and luck.random() < 0.2 and "--servers" not in options:  # workers are lost for good
+    def from_seed(seed: int) -> Disturbance:
+        rng = random.Random(seed)
+        kind = [word for word in ("epochs", "evaluates", "all", "front") if rng.random() < 0.5]
+        kind += ["processes"] * (rng.random() < 0.15)
+        workers = rng.randint(1, 5)
+        options = ["--workers", str(workers), "--checkpoint-every", "7"] + ["--servers", "2"] * (rng.random() < 0.2)
+        options += ["--audit", "0.2"] * (workers > 1 and rng.random() < 0.3)
+        if workers > 2 and rng.random() < 0.2 and "--servers" not in options:  # workers are lost for good
             kind = [word for word in kind if word not in ("all", "front")]
-            return Disturbed(tuple(kind), (*options, "--restarts", "0", "--min-workers", "1"), workers - 1, 0, seed)
-        return Disturbed(tuple(kind), (*options, "--restarts", "1000"), luck.randint(1, 6), luck.randint(0, 2), seed)
+            return Disturbance(tuple(kind), (*options, "--restarts", "0", "--min-workers", "1"), workers - 1, 0, seed)
+        return Disturbance(tuple(kind), (*options, "--restarts", "1000"), rng.randint(1, 6), rng.randint(0, 2), seed)
 
     @property
-    def undisturbed(self) -> Disturbed:
-        return Disturbed(("epochs",) * ("epochs" in self.kind))
+    def undisturbed(self) -> Disturbance:
+        return Disturbance(("epochs",) * ("epochs" in self.kind))
 
 
-def train(directory: Path, way: Disturbed) -> tuple[set[str], Counter[str]]:
+def train(directory: Path, disturbance: Disturbance) -> tuple[set[str], Counter[str]]:
     """Returns the hashes with which workers have ended, and how often what has happened."""
     directory.mkdir(parents=True, exist_ok=True)
-    runner, luck, happened = Runner(directory), random.Random(way.seed), Counter[str]()
+    runner, rng, happened = Runner(directory), random.Random(disturbance.seed), Counter[str]()
     try:
-        arguments = ["+".join(way.kind), str(way.kills), str(way.scales), str(way.seed)]
-        ended: Ended = runner.run(SCRIPT, *PER_STEP, *way.options, args=arguments)
+        arguments = ["+".join(disturbance.kind), str(disturbance.kills), str(disturbance.scales), str(disturbance.seed)]
+        ended: CommandResult = runner.run(SCRIPT, *PER_STEP, *disturbance.options, args=arguments)
         while ended.code == -signal.SIGKILL:
             happened["resumed"] += 1
             (ended.directory / "hashes").unlink(missing_ok=True)
-            ended = runner.paceline("resume", "--json", "--workers", str(luck.randint(2, 5)), str(ended.directory))
+            ended = runner.paceline("resume", "--json", "--workers", str(rng.randint(2, 5)), str(ended.directory))
     finally:
         runner.close()
     assert ended.code == 0, ended.err[-2000:]
     happened.update(str(event["kind"]) for event in ended.events if event.get("kind") in ("died", "join"))
-    happened["told"] = int(any(_TOLD in str(event.get("text")) for event in ended.events))
+    happened["told"] = int(any(_MAY_DIFFER_WARNING in str(event.get("text")) for event in ended.events))
     return set((ended.directory / "hashes").read_text().split()), happened

@@ -5,10 +5,10 @@ What it is worth: whoever dies, whenever, every sample counts exactly once an ep
 
 from __future__ import annotations
 
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes.runner import CommandResult, Runner
 
 # Where servers can import it.
-COUNTING = """
+COUNTING_MODULE = """
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -40,7 +40,7 @@ def mark(counts, numbers):
 """
 
 # Counts on and on.
-FOREVER = """
+ENDLESS_COUNT_SCRIPT = """
 from counting import job, mark
 
 import paceline
@@ -147,11 +147,11 @@ def run(
     chance: float,
     seed: int,
     launcher: bool = False,
-    wishes: bool = False,
-) -> Ended:
-    """``launcher``: it may die too once there is a checkpoint, and then the run; ``wishes``: servers come and leave all
-    the time, up to four."""
-    runner.write("counting.py", COUNTING)
+    scale_servers: bool = False,
+) -> CommandResult:
+    """``launcher``: it may die too once there is a checkpoint, and then the run; ``scale_servers``: servers come and
+    leave all the time, up to four."""
+    runner.write("counting.py", COUNTING_MODULE)
     arguments = [str(samples), str(epochs), str(kills), str(chance), str(seed)]
-    arguments += ["launcher"] * launcher + ["wishes"] * wishes
+    arguments += ["launcher"] * launcher + ["wishes"] * scale_servers
     return runner.run(SCRIPT, "--restarts", "1000", *options, args=arguments)

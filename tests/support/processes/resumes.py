@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import signal
 
-from tests.support.processes import standing
-from tests.support.processes.runner import Ended, Runner
+from tests.support.processes import pause_points
+from tests.support.processes.runner import CommandResult, Runner
 
 
-def interrupted(runner: Runner, script: str, *options: str, args: list[str], place: int) -> Ended:
+def interrupt_run(runner: Runner, script: str, *options: str, args: list[str], place: int) -> CommandResult:
     """Ctrl-C while worker 0 stands there: a checkpoint is saved."""
-    standing.prepare(runner, [place])
+    pause_points.prepare(runner, [place])
     running = runner.start_run(script, *options, args=args)
-    with standing.at(runner, running, place) as events:
+    with pause_points.paused_at(runner, running, place) as events:
         running.signal(signal.SIGINT)
-        events.until("stopping after this step")
+        events.wait_for_output("stopping after this step")
     ended = running.end()
     assert ended.code == 130, ended.err
     (saved,) = [event["text"] for event in ended.events if event.get("kind") == "checkpoint"]
@@ -23,5 +23,5 @@ def interrupted(runner: Runner, script: str, *options: str, args: list[str], pla
     return ended
 
 
-def resumed(runner: Runner, ended: Ended, *options: str) -> Ended:
+def resume_run(runner: Runner, ended: CommandResult, *options: str) -> CommandResult:
     return runner.paceline("resume", "--json", *options, str(ended.directory))

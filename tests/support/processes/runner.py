@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.system.system_calls import pidfd_open
-from tests.support.patience import patience
+from tests.support.timeouts import scaled_timeout
 
 TIMEOUT_S = 60.0
 _MARK = "STARTED_BY_A_TEST"
@@ -30,25 +30,25 @@ _CHUNK = 1 << 16
 
 
 @dataclass(frozen=True)
-class Ended:
+class CommandResult:
     """How a command ended: its exit code (minus the signal) and what it wrote."""
 
     code: int
     out: str
     err: str
-    folder: Path
+    cwd: Path
 
     @property
-    def answer(self) -> dict[str, Any]:
+    def json_output(self) -> dict[str, Any]:
         """The object that --json promises as the last line."""
         return dict(json.loads(self.out.splitlines()[-1]))
 
     @property
     def directory(self) -> Path:
         """The run directory, the only one of this folder or the one that the answer names."""
-        found = sorted((self.folder / "runs").iterdir())
+        found = sorted((self.cwd / "runs").iterdir())
         if len(found) > 1:
-            return self.folder / str(self.answer["run"])
+            return self.cwd / str(self.json_output["run"])
         return found[0]
 
     @property
@@ -61,11 +61,11 @@ class Ended:
 
     @property
     def metrics(self) -> list[dict[str, Any]]:
-        return _lines(self.directory / "metrics.jsonl")
+        return _read_jsonl(self.directory / "metrics.jsonl")
 
     @property
     def events(self) -> list[dict[str, Any]]:
-        return _lines(self.directory / "events.jsonl")
+        return _read_jsonl(self.directory / "events.jsonl")
 
     @property
     def error(self) -> str:
@@ -84,7 +84,7 @@ class Ended:
         return (self.directory / "logs" / f"{role}-{rank}.log").read_text()
 
 
-class Running:
+class RunningCommand:
     """A started command. Its stdout and stderr are read here, by the thread that asks."""
 
     def __init__(
@@ -117,7 +117,7 @@ class Running:
         assert self._process.stderr is not None
         return self._texts[self._process.stderr].decode(errors="replace")
 
-    def until(self, text: str) -> None:
+    def wait_for_output(self, text: str) -> None:
         """Read until the command has written ``text``."""
         while text not in self.out + self.err:
             assert self._read(), f"it ended without {text!r}:\n{self.out}\n{self.err}"
@@ -125,27 +125,27 @@ class Running:
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
 
-    def others(self) -> list[int]:
+    def descendant_pids(self) -> list[int]:
         """The pids of all processes that come from this one, itself left out."""
-        return [pid for pid in marked(self._mark) if pid != self.pid]
+        return [pid for pid in marked_pids(self._mark) if pid != self.pid]
 
-    def end(self) -> Ended:
+    def end(self) -> CommandResult:
         """Read to the end, see the process and all that came from it end, and close everything."""
         try:
             while self._read():
                 pass
-            code = self._process.wait(self._left_s())
-            await_death(open_pids(marked(self._mark)), self._left_s())
+            code = self._process.wait(self._remaining_s())
+            await_death(open_pids(marked_pids(self._mark)), self._remaining_s())
         except (subprocess.TimeoutExpired, TimeoutError) as error:
             raise AssertionError(f"it hangs: {error}\n{self.out}\n{self.err}") from None
         finally:
             self.close()
-        return Ended(code, self.out, self.err, self._directory)
+        return CommandResult(code, self.out, self.err, self._directory)
 
     def close(self) -> None:
         """Leave nothing behind, whatever the test came to."""
         self._process.kill()  # one that has just been started does not show its mark yet
-        for pid in marked(self._mark):
+        for pid in marked_pids(self._mark):
             try:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
@@ -161,9 +161,9 @@ class Running:
         poll = select.poll()  # select() knows no descriptor above 1023
         for stream in self._open:
             poll.register(stream, select.POLLIN)
-        while not (ready := {fd for fd, _ in poll.poll(self._left_s() * 1000)}):
-            if not self._left_s():  # the machine may have become busier meanwhile
-                raise TimeoutError(f"nothing came for the rest of {patience(self._timeout_s):.0f} s")
+        while not (ready := {fd for fd, _ in poll.poll(self._remaining_s() * 1000)}):
+            if not self._remaining_s():  # the machine may have become busier meanwhile
+                raise TimeoutError(f"nothing came for the rest of {scaled_timeout(self._timeout_s):.0f} s")
         for stream in [stream for stream in self._open if stream.fileno() in ready]:
             data = os.read(stream.fileno(), _CHUNK)
             self._texts[stream] += data
@@ -171,55 +171,55 @@ class Running:
                 self._open.discard(stream)
         return True
 
-    def _left_s(self) -> float:
-        return max(self._started_s + patience(self._timeout_s) - time.monotonic(), 0.0)
+    def _remaining_s(self) -> float:
+        return max(self._started_s + scaled_timeout(self._timeout_s) - time.monotonic(), 0.0)
 
 
 class Runner:
-    """Starts Python in ``folder``, with paceline importable there."""
+    """Starts Python in ``cwd``, with paceline importable there."""
 
     def __init__(self, directory: Path, timeout_s: float = TIMEOUT_S) -> None:
-        self.folder, self._timeout_s = directory, timeout_s
-        self._started: list[Running] = []
-        self.kept: dict[str, RawIOBase] = {}
+        self.cwd, self._timeout_s = directory, timeout_s
+        self._started: list[RunningCommand] = []
+        self.open_pipes: dict[str, RawIOBase] = {}
 
     def write(self, name: str, text: str) -> Path:
-        path = self.folder / name
+        path = self.cwd / name
         path.write_text(text)
         return path
 
     def keep(self, pipe: str) -> None:
-        """Have this pipe open at both ends, as ``kept``: so no write waits for somebody who may have died."""
-        self.kept[pipe] = (self.folder / pipe).open("r+b", buffering=0)
+        """Have this pipe open at both ends, as ``open_pipes``: so no write waits for somebody who may have died."""
+        self.open_pipes[pipe] = (self.cwd / pipe).open("r+b", buffering=0)
 
-    def start(self, *arguments: str, **variables: str) -> Running:
+    def start(self, *arguments: str, **variables: str) -> RunningCommand:
         """``python ARGUMENTS`` with these environment variables."""
         return self.start_in((), *arguments, **variables)
 
-    def start_in(self, place: Sequence[str], *arguments: str, **variables: str) -> Running:
+    def start_in(self, prefix: Sequence[str], *arguments: str, **variables: str) -> RunningCommand:
         """The same behind a command that starts it elsewhere: ``ip netns exec NAME``."""
-        running = Running([*place, sys.executable, *arguments], self.folder, variables, self._timeout_s)
+        running = RunningCommand([*prefix, sys.executable, *arguments], self.cwd, variables, self._timeout_s)
         self._started.append(running)
         return running
 
-    def python(self, *arguments: str, **variables: str) -> Ended:
+    def python(self, *arguments: str, **variables: str) -> CommandResult:
         return self.start(*arguments, **variables).end()
 
-    def paceline(self, *arguments: str) -> Ended:
+    def paceline(self, *arguments: str) -> CommandResult:
         return self.python("-m", "paceline", *arguments)
 
-    def run(self, script: str, *options: str, args: Iterable[str] = ()) -> Ended:
+    def run(self, script: str, *options: str, args: Iterable[str] = ()) -> CommandResult:
         """``paceline run --json OPTIONS SCRIPT ARGS`` with a script of this text (or of this name, if it ends so)."""
         return self.start_run(script, *options, args=args).end()
 
-    def start_run(self, script: str, *options: str, args: Iterable[str] = (), **variables: str) -> Running:
+    def start_run(self, script: str, *options: str, args: Iterable[str] = (), **variables: str) -> RunningCommand:
         name = script if script.endswith(".py") else str(self.write("train.py", script).name)
         return self.start("-m", "paceline", "run", "--json", *options, name, *args, **variables)
 
     @contextmanager
-    def follow(self, path: Path) -> Iterator[Running]:
+    def follow(self, path: Path) -> Iterator[RunningCommand]:
         """What a file has, and gets while this lasts."""
-        following = Running(["tail", "-n", "+1", "-f", str(path)], self.folder, {}, self._timeout_s)
+        following = RunningCommand(["tail", "-n", "+1", "-f", str(path)], self.cwd, {}, self._timeout_s)
         try:
             yield following
         finally:
@@ -228,23 +228,23 @@ class Runner:
     def close(self) -> None:
         for running in self._started:
             running.close()
-        for pipe in self.kept.values():
+        for pipe in self.open_pipes.values():
             pipe.close()
 
 
-def marked(mark: str) -> list[int]:
+def marked_pids(mark: str) -> list[int]:
     """The pids of all living processes that carry this mark."""
-    wanted = f"{_MARK}={mark}".encode()
-    found = []
+    marker = f"{_MARK}={mark}".encode()
+    pids = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
         try:
-            if wanted in (entry / "environ").read_bytes().split(b"\0"):
-                found.append(int(entry.name))
+            if marker in (entry / "environ").read_bytes().split(b"\0"):
+                pids.append(int(entry.name))
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue
-    return found
+    return pids
 
 
 def open_pids(pids: Iterable[int]) -> dict[int, int]:
@@ -278,5 +278,5 @@ def _command(pid: int) -> str:
         return "gone by now"
 
 
-def _lines(path: Path) -> list[dict[str, Any]]:
+def _read_jsonl(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]

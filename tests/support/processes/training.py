@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.support.processes.runner import Ended
+from tests.support.processes.runner import CommandResult
 
 # Random numbers in the data set and in dropout, buffers, a scheduler by step, one by epoch, a thing of its own,
 # and an evaluation after every pass. Worker 0 leaves all of it as numbers.
@@ -76,6 +76,6 @@ if run.is_main:
 """
 
 
-def numbers(ended: Ended) -> dict[str, float]:
+def final_values(ended: CommandResult) -> dict[str, float]:
     assert ended.code == 0, ended.err
     return dict(json.loads((ended.directory / "numbers.json").read_text()))

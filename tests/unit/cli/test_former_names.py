@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from paceline import Job, config_file
-from paceline.cli.parsing.command_line import parse
-from paceline.cli.parsing.options import notes_of_variables, resolve
+from paceline.cli.parsing.command_line import parse_command_line
+from paceline.cli.parsing.options import resolve_options, unknown_env_var_warnings
 
 OPTIONS = [
     ("begin_with", "init_weights", "first.safetensors"),
@@ -22,24 +22,28 @@ OPTIONS = [
 def test_both_names_give_same_job(former: str, current: str, value: object, tmp_path: Path) -> None:
     expected = Job(name="train", **{former: value})
     assert getattr(expected, former) == getattr(expected, current) == value
-    assert f"\n{former} = " in config_file.dump(expected, "train.py", ())
+    assert f"\n{former} = " in config_file.dump_config(expected, "train.py", ())
     for name in (former, current):
-        flags = parse(["run", "--" + name.replace("_", "-"), str(value), "train.py"])[2]
+        flags = parse_command_line(["run", "--" + name.replace("_", "-"), str(value), "train.py"])[2]
         variables = {"PACELINE_" + name.upper(): str(value)}
         (tmp_path / "config.toml").write_text(f"{name} = {value!r}")
-        assert resolve(flags, {}).job("train") == expected
-        assert resolve({}, variables).job("train") == expected
-        assert notes_of_variables(variables) == []
-        assert resolve({}, {}, str(tmp_path / "config.toml")).job("train") == expected
+        assert resolve_options(flags, {}).to_job("train") == expected
+        assert resolve_options({}, variables).to_job("train") == expected
+        assert unknown_env_var_warnings(variables) == []
+        assert resolve_options({}, {}, str(tmp_path / "config.toml")).to_job("train") == expected
         assert replace(Job(name="train"), **{name: value}) == expected
 
 
 def test_only_former_timeout_flag_is_taken_from_behind_script(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("")
-    assert parse(["run", str(script), "--return-timeout", "5"]) == ("run", [str(script)], {"return_timeout": "5"})
-    assert parse(["run", str(script), "--reconnect-timeout", "5"])[2] == {}
+    assert parse_command_line(["run", str(script), "--return-timeout", "5"]) == (
+        "run",
+        [str(script)],
+        {"return_timeout": "5"},
+    )
+    assert parse_command_line(["run", str(script), "--reconnect-timeout", "5"])[2] == {}
 
 
 def test_rows_is_embeddings() -> None:
-    assert parse(["rows", "clicks", "--json"]) == ("embeddings", ["clicks"], {"json": True})
+    assert parse_command_line(["rows", "clicks", "--json"]) == ("embeddings", ["clicks"], {"json": True})

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import paceline
-from paceline.cli.main import answer, main
+from paceline.cli.main import main, run_command_line
 from paceline.cli.parsing.command_table import subcommands
-from paceline.cli.parsing.options import OPTIONS, SWITCHES, flag
+from paceline.cli.parsing.options import OPTION_FIELDS, OUTPUT_SWITCHES, flag_name
 from paceline.errors import ConfigError
 from paceline.network.job_key import read_job_key
 
@@ -39,65 +39,64 @@ ROOT = Path(paceline.__file__).parent.parent
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_has_help(capsys: pytest.CaptureFixture[str], command: str) -> None:
-    assert answer([*command.split(), "--help"]) == 0
+    assert run_command_line([*command.split(), "--help"]) == 0
     out = capsys.readouterr().out
     assert f"paceline {command}" in out
     assert command in ("runs", "config", "export") or "Examples:\n" in out
 
 
-def test_help_names_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
-    assert answer(["--help"]) == 0
+def test_help_lists_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["--help"]) == 0
     out = capsys.readouterr().out
     assert all(command in out for command in ("run", "resume", "demo", "doctor", "runs", "config"))
 
 
-def test_commands_are_in_the_order_in_which_people_need_them(capsys: pytest.CaptureFixture[str]) -> None:
-    assert answer(["--help"]) == 0
+def test_help_lists_common_commands_first(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["--help"]) == 0
     listed = re.findall(r"^  ([a-z][\w-]+) {2,}\S", capsys.readouterr().out, re.MULTILINE)
     assert listed[:5] == ["run", "resume", "runs", "plan", "demo"]
     assert sorted(listed) == sorted(subcommands(""))
 
 
 @pytest.mark.parametrize("command", ["run", "demo"])
-def test_help_explains_the_common_options_and_help_all_the_rest(
-    capsys: pytest.CaptureFixture[str], command: str
-) -> None:
+def test_help_shows_common_options_and_help_all_shows_all(capsys: pytest.CaptureFixture[str], command: str) -> None:
     explained = []
     for help in ("--help", "--help-all"):
-        assert answer([command, help]) == 0
+        assert run_command_line([command, help]) == 0
         explained.append(set(re.findall(r"^  (--[\w-]+)", capsys.readouterr().out, re.MULTILINE)))
     common, everything = explained
     assert {"--workers", "--pace", "--steps"} < common < everything
-    assert {flag(name) for name in (*OPTIONS, *SWITCHES)} - everything == {"--servers-apart"}  # the older name
+    # The older name.
+    assert {flag_name(name) for name in (*OPTION_FIELDS, *OUTPUT_SWITCHES)} - everything == {"--servers-apart"}
     assert len(common) == (4 if command == "demo" else 12)
 
 
-def test_help_of_resume_shows_no_defaults_since_a_run_keeps_its_options(capsys: pytest.CaptureFixture[str]) -> None:
-    assert answer(["resume", "--help-all"]) == 0
+def test_resume_help_shows_no_option_defaults(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["resume", "--help-all"]) == 0
     assert re.findall(r"\[default: .*?\]", capsys.readouterr().out) == ["[default: the newest]"]
 
 
-def test_a_script_may_have_help_all_of_its_own(capsys: pytest.CaptureFixture[str]) -> None:
-    assert answer(["run", "absent.py", "--help-all"]) == 2
+def test_help_all_after_script_is_passed_to_script(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["run", "absent.py", "--help-all"]) == 2
     assert "absent.py" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("line", "same"), [("runs", "runs list"), ("config", "config show")])
-def test_some_commands_have_a_usual_part(capsys: pytest.CaptureFixture[str], line: str, same: str) -> None:
-    told = []
+def test_command_groups_have_default_subcommand(capsys: pytest.CaptureFixture[str], line: str, same: str) -> None:
+    outputs = []
     for each in (line, same):
-        assert answer([*each.split(), "--json"]) == 0
-        told.append(capsys.readouterr().out)
-    assert told[0] == told[1] != ""
+        assert run_command_line([*each.split(), "--json"]) == 0
+        outputs.append(capsys.readouterr().out)
+    assert outputs[0] == outputs[1] != ""
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
-    assert answer(["--version"]) == 0
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["--version"]) == 0
     assert capsys.readouterr().out.strip() == f"paceline {paceline.__version__}"
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "messages"),
     [
         ("rum", ["unknown command 'rum'", "fix:   paceline run\n"]),
         ("runs lsit", ["unknown command 'lsit'", "fix:   paceline runs list\n"]),
@@ -155,56 +154,54 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
         ),
     ],
 )
-def test_a_wrong_command_line_is_one_block_and_exit_code_2(
+def test_usage_error_prints_one_block_and_exits_with_2(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     line: str,
-    says: list[str],
+    messages: list[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("import argparse")
-    assert answer(line.split()) == 2
+    assert run_command_line(line.split()) == 2
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith("error: ")
-    assert all(text in err for text in says), err
+    assert all(text in err for text in messages), err
     assert list(tmp_path.iterdir()) == [tmp_path / "train.py"]
 
 
 @pytest.mark.parametrize("line", ["run --json --pace synk train.py", "run --json --bad train.py"])
-def test_json_is_kept_as_promised_where_a_run_is_refused(
+def test_json_is_printed_when_run_is_rejected(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
-    assert answer(line.split()) == 2
+    assert run_command_line(line.split()) == 2
     refused = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (refused["status"], refused["run"], refused["exit_code"]) == ("failed", None, 2)
     assert {"steps", "samples_per_s", "loss"} < set(refused)
 
 
-def test_a_key_is_made_once_and_not_shown(
+def test_key_is_created_once_and_not_printed(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert answer(["key"]) == 0
+    assert run_command_line(["key"]) == 0
     made, out = (tmp_path / "job.key").read_text(), capsys.readouterr().out
     assert read_job_key("job.key").fingerprint in out
     assert made.strip() not in out
-    assert answer(["key"]) == ConfigError.exit_code
+    assert run_command_line(["key"]) == ConfigError.exit_code
     assert "job.key exists already" in capsys.readouterr().err
     assert (tmp_path / "job.key").read_text() == made
 
 
 @pytest.mark.parametrize("option", ["--port=1", "--interface=lo", "--insecure", "--ray-address=auto"])
-def test_where_workers_come_to_is_asked_for_runs_that_they_come_to(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, option: str
-) -> None:
+def test_network_options_need_multi_host_run(capsys: pytest.CaptureFixture[str], tmp_path: Path, option: str) -> None:
     (tmp_path / "train.py").touch()
-    assert answer(["run", option, "--dry-run", str(tmp_path / "train.py")]) == 2
+    assert run_command_line(["run", option, "--dry-run", str(tmp_path / "train.py")]) == 2
     assert f"{option.partition('=')[0]} is for runs on several machines" in capsys.readouterr().err
-    assert answer(["run", "--engine", "ray", option, "--dry-run", str(tmp_path / "train.py")]) == 0
+    assert run_command_line(["run", "--engine", "ray", option, "--dry-run", str(tmp_path / "train.py")]) == 0
 
 
 def test_config_show_names_each_source(
@@ -213,7 +210,7 @@ def test_config_show_names_each_source(
     file = tmp_path / "mine.toml"
     file.write_text("epochs = 3\nworkers = 9\n")
     monkeypatch.setenv("PACELINE_SEED", "7")
-    assert answer(["config", "show", "--workers", "4", "--config", str(file), "--json"]) == 0
+    assert run_command_line(["config", "show", "--workers", "4", "--config", str(file), "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
     assert shown["workers"] == {"value": 4, "source": "--workers"}
     assert shown["seed"] == {"value": 7, "source": "PACELINE_SEED"}
@@ -221,17 +218,17 @@ def test_config_show_names_each_source(
     assert shown["pace"] == {"value": "sync", "source": "default"}
 
 
-def test_main_ends_the_process_with_the_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+def test_main_exits_with_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["rum"])
     assert ended.value.code == 2
 
 
 @pytest.mark.parametrize("line", ["--help", "run --help", "config show", "runs list"])
-def test_what_trains_nothing_imports_nothing_heavy(line: str, tmp_path: Path) -> None:
+def test_non_training_commands_skip_heavy_imports(line: str, tmp_path: Path) -> None:
     code = (
         f"import sys; sys.path.insert(0, {str(ROOT)!r})\n"
-        "from paceline.cli.main import answer\n"
+        "from paceline.cli.main import run_command_line\n"
         "answer(sys.argv[1:])\n"
         "print(sorted({'torch', 'numpy', 'matplotlib'} & set(sys.modules)), file=sys.stderr)\n"
     )
@@ -240,7 +237,7 @@ def test_what_trains_nothing_imports_nothing_heavy(line: str, tmp_path: Path) ->
     assert (done.returncode, done.stderr) == (0, "[]\n")
 
 
-def test_a_reader_that_has_enough_is_no_traceback() -> None:
+def test_broken_pipe_prints_no_traceback() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     command = [sys.executable, "-m", "paceline", "runs", "--help"]

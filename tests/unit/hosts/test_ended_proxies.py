@@ -13,17 +13,17 @@ import pytest
 
 from paceline.config import Job
 from paceline.core.memory.channel import Channel
-from paceline.core.memory.lock import Lock
-from paceline.core.memory.run_state import Aborted, RunState
-from paceline.core.process.context import Context
+from paceline.core.memory.process_lock import InterProcessLock
+from paceline.core.memory.run_state import RunAbortedError, RunState
+from paceline.core.process.process_context import ProcessContext
 from paceline.errors import WorkersLost
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
-from paceline.hosts.links.worker_link import STOPPED, ProxyChannel, RankInUseError
-from paceline.hosts.proxy.remote_worker_proxy import run_proxy
+from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel, RankInUseError
+from paceline.hosts.proxy.remote_worker_proxy import proxy_remote_worker
 from paceline.network.connect import connect
 from paceline.network.link import LinkClosed, LinkSettings
-from paceline.network.listener import hold
-from paceline.network.tensor_inbox import PATIENCE
+from paceline.network.listener import reserve_port
+from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import Peer
 from paceline.system import segment
@@ -34,21 +34,21 @@ class Proxy:
 
     def __init__(self, directory: Path) -> None:
         job = Job(name="test", workers=1)
-        self._descriptor = RunState.create(1, 0, places=(job.places, job.server_places))
+        self._descriptor = RunState.create(1, 0, capacity=(job.worker_limit, job.server_limit))
         self.run_state = RunState(segment.attach(self._descriptor))
-        self._channels = _, its = Channel.pair()
-        lock = Lock(self._descriptor, self.run_state.journal)
-        context = Context(job, "worker", 0, directory, its, self.run_state, lock)
-        self._held = hold("127.0.0.1")
+        self._channels = _, proxy_end = Channel.pair()
+        lock = InterProcessLock(self._descriptor, self.run_state.journal)
+        context = ProcessContext(job, "worker", 0, directory, proxy_end, self.run_state, lock)
+        self._held = reserve_port("127.0.0.1")
         self.address = self._held.getsockname()
         readable, self._report = os.pipe()
         self._lines = os.fdopen(readable)
         endpoint = ProxyEndpoints("127.0.0.1", [self.address[1]], "job", os.getpid(), insecure=True)
         self._thread = ThreadPoolExecutor(1)
-        self.ended = self._thread.submit(run_proxy, context, endpoint, self._report, None, lambda _: None)
-        assert self.says() == "0 waits"
+        self.ended = self._thread.submit(proxy_remote_worker, context, endpoint, self._report, None, lambda _: None)
+        assert self.sent_to_starter() == "0 waits"
 
-    def says(self) -> str:
+    def sent_to_starter(self) -> str:
         """Returns what it has told the process that starts workers."""
         return self._lines.readline().strip()
 
@@ -56,13 +56,13 @@ class Proxy:
         """Connects a process that wants to be worker ``rank``."""
         line = ProxyChannel(rank)
         end = LinkSettings(
-            me=Peer(rank, "worker"),
-            job="job",
-            messages=remote_messages.Any_,
-            sink=line.sink,
-            place=line.inbox.get_buffer,
+            identity=Peer(rank, "worker"),
+            job_name="job",
+            message_types=remote_messages.AnyRemoteMessage,
+            on_event=line.on_event,
+            get_buffer=line.inbox.get_buffer,
             insecure=True,
-            patience=PATIENCE,
+            limits=TENSOR_LINK_LIMITS,
         )
         connect(end, self.address)
         return line
@@ -83,38 +83,36 @@ def proxy(tmp_path: Path) -> Iterator[Proxy]:
     made.close()
 
 
-def test_a_process_whose_proxy_ends_before_it_serves_it_is_not_left_waiting(proxy: Proxy) -> None:
+def test_worker_does_not_hang_if_proxy_exits_before_serving(proxy: Proxy) -> None:
     proxy.connect()
-    assert proxy.says() == "0 came"
+    assert proxy.sent_to_starter() == "0 came"
     line = proxy.connect(rank=1)
     with pytest.raises(WorkersLost):
         proxy.ended.result()
     with pytest.raises(RankInUseError, match="has closed the connection"):
-        line.answer(lambda asked: None)
+        line.wait_for_response(lambda asked: None)
 
 
-def test_a_worker_that_asks_when_the_run_is_stopped_is_told_so(proxy: Proxy) -> None:
+def test_request_after_run_stop_reports_stop(proxy: Proxy) -> None:
     line = proxy.connect()
-    assert proxy.says() == "0 came"
+    assert proxy.sent_to_starter() == "0 came"
     proxy.run_state.set_abort()
     with pytest.raises(SystemExit):
-        line.answer(lambda asked: None)
-    with pytest.raises(Aborted):
+        line.wait_for_response(lambda asked: None)
+    with pytest.raises(RunAbortedError):
         proxy.ended.result()
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-def test_a_worker_whose_output_nobody_reads_any_more_still_ends(
-    monkeypatch: pytest.MonkeyPatch, *, is_there: bool
-) -> None:
+def test_worker_exits_when_output_has_no_reader(monkeypatch: pytest.MonkeyPatch, *, is_there: bool) -> None:
     readable, writable = os.pipe()
     os.close(readable)
     with io.TextIOWrapper(io.FileIO(writable, "w"), write_through=True) as nobody_reads:
         monkeypatch.setattr(sys, "stderr", nobody_reads if is_there else None)
         line = ProxyChannel(0)
-        line.is_in = True
-        line.sink(LinkClosed(None, "the coordinator has ended"))  # type: ignore[arg-type]
+        line.is_accepted = True
+        line.on_event(LinkClosed(None, "the coordinator has ended"))  # type: ignore[arg-type]
         with pytest.raises(SystemExit) as ended:
-            line.answer(lambda asked: None)
+            line.wait_for_response(lambda asked: None)
         monkeypatch.undo()
-    assert ended.value.code == STOPPED
+    assert ended.value.code == STOPPED_EXIT_CODE

@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from paceline.errors import HostError
-from paceline.network.advertised_address import Interface, advertised, default_route, of_this_machine
+from paceline.network.advertised_address import (
+    Interface,
+    choose_address,
+    default_route_interface,
+    list_local_interfaces,
+)
 
 LO = Interface("lo", ("127.0.0.1", "::1"))
 ETH = Interface("eth0", ("fe80::1", "2001:db8::5", "10.0.0.5"), speed_mbit=1000)
@@ -32,10 +37,10 @@ DOWN = Interface("eth9", ("10.9.0.1",), is_up=False, speed_mbit=400_000)
         ([LO, Interface("a", ("fe80::7",))], None, None, "127.0.0.1", "only this machine"),
     ],
 )
-def test_the_address_and_its_reason(
+def test_address_is_chosen_with_reason(
     interfaces: list[Interface], wanted: str | None, route: str | None, address: str, reason: str
 ) -> None:
-    found = advertised(interfaces, wanted, route)
+    found = choose_address(interfaces, wanted, route)
     assert found.address == address
     assert reason in found.reason
 
@@ -48,22 +53,22 @@ def test_the_address_and_its_reason(
         ("eth9", "network interface eth9 is down"),
     ],
 )
-def test_what_is_not_there_is_told_with_what_is(wanted: str, says: str) -> None:
+def test_missing_interface_error_lists_available(wanted: str, says: str) -> None:
     with pytest.raises(HostError) as caught:
-        advertised([LO, ETH, DOWN], wanted)
+        choose_address([LO, ETH, DOWN], wanted)
     assert says in str(caught.value)
 
 
-def test_the_default_route_is_the_one_with_the_lowest_metric() -> None:
+def test_default_route_has_lowest_metric() -> None:
     routes = (
         "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n"
         "wlan0\t00000000\t0100A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n"
         "eth0\t00000000\t0100000A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n"
         "ib0\t0000A8C0\t00000000\t0001\t0\t0\t50\t00FFFFFF\t0\t0\t0\n"
     )
-    assert default_route(routes) == "eth0"
-    assert default_route(routes.splitlines()[0]) is None
+    assert default_route_interface(routes) == "eth0"
+    assert default_route_interface(routes.splitlines()[0]) is None
 
 
-def test_this_machine_has_an_address() -> None:
-    assert advertised(of_this_machine()).address
+def test_local_host_has_address() -> None:
+    assert choose_address(list_local_interfaces()).address

@@ -6,40 +6,40 @@ import pytest
 import torch
 
 from paceline.network import tensor_inbox
-from paceline.network.link import Received
+from paceline.network.link import PeerMessage
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_inbox import CoalescingSender, TensorInbox
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.rpc_methods import calling
-from tests.support.hosts.ends import WAIT_S, Pair
+from paceline.protocol.hosts.rpc_methods import make_rpc_stub
+from tests.support.hosts.link_pair import WAIT_S, LinkPair
 
 
 @pytest.mark.parametrize("most", [0, 20, 128 * 1024])
-def test_small_arrays_come_together_and_in_order(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tensor_inbox, "LETTER_BYTES", most)
+def test_small_arrays_are_coalesced_in_order(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tensor_inbox, "MAX_COALESCED_BYTES", most)
     come = TensorInbox()
     first, large, numbers = torch.arange(10.0), torch.rand(100_000), torch.tensor([3, 1])
-    with Pair(messages=remote_messages.Any_, place=come.get_buffer) as pair:
+    with LinkPair(messages=remote_messages.AnyRemoteMessage, place=come.get_buffer) as pair:
         letters = CoalescingSender(pair.join())
         sizes = [
-            letters.add("first", first, 2, 6),
-            letters.add("large", large, 0, 100_000),
-            letters.add("none", torch.zeros(0), 0, 0),
-            letters.add("numbers", numbers, 0, 2),
-            letters.add("first", first, 6, 10),
+            letters.send_range("first", first, 2, 6),
+            letters.send_range("large", large, 0, 100_000),
+            letters.send_range("none", torch.zeros(0), 0, 0),
+            letters.send_range("numbers", numbers, 0, 2),
+            letters.send_range("first", first, 6, 10),
         ]
-        pair.near.send(remote_messages.RpcRequest([], calling(lambda call: call).barrier(), letters.take()))
+        pair.near.send(remote_messages.RpcRequest([], make_rpc_stub(lambda call: call).barrier(), letters.take_items()))
         if most:
             numbers.zero_()  # what is enclosed was copied
         pair.near.flush(WAIT_S)
         assert sizes == [16, 400_000, 0, 16, 16]
-        said = []
-        while not said or not isinstance(said[-1], remote_messages.RpcRequest):
+        sent = []
+        while not sent or not isinstance(sent[-1], remote_messages.RpcRequest):
             event = pair.server.events.get(timeout=WAIT_S)
-            if isinstance(event, Received):
-                come.unpack(event.message)
-                said.append(event.message)
-    kinds = [type(message).__name__ for message in said]
+            if isinstance(event, PeerMessage):
+                come.store_inline_tensors(event.message)
+                sent.append(event.message)
+    kinds = [type(message).__name__ for message in sent]
     expected = {
         0: ["TensorPiece"] * 4 + ["Ask"],
         20: ["Letter", "TensorPiece", "Letter", "Ask"],
@@ -51,6 +51,6 @@ def test_small_arrays_come_together_and_in_order(most: int, monkeypatch: pytest.
     assert come.take("numbers", torch.int64).tolist() == [3, 1]
 
 
-def test_a_single_number_may_have_any_stride() -> None:
+def test_single_element_may_have_any_stride() -> None:
     """As the row's number has in a sparse gradient of one row."""
     assert bytes(as_bytes(torch.tensor(3).expand(1))) == bytes([3, 0, 0, 0, 0, 0, 0, 0])

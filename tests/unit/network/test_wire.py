@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from paceline.network.wire import summed
+from paceline.network.wire import compute_checksum
 
-ROW = 8 * 509  # bytes; see ``summed``
+ROW = 8 * 509  # bytes; see ``compute_checksum``
 SIZES = (1, 7, 8, ROW - 1, ROW, ROW + 3, 9 * ROW, 70_000, 400_001)
 
 
@@ -21,17 +21,17 @@ def flipped(data: bytes, *bits: int) -> memoryview:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_flipped_bit_changes_the_sum(size: int) -> None:
+def test_checksum_detects_bit_flip(size: int) -> None:
     chance = random.Random(size)
     data = chance.randbytes(size)
-    total = summed(memoryview(data))
+    total = compute_checksum(memoryview(data))
     for bit in {0, 8 * size - 1, *(chance.randrange(8 * size) for _ in range(200))}:
-        assert summed(flipped(data, bit)) != total, bit
+        assert compute_checksum(flipped(data, bit)) != total, bit
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [size for size in SIZES if size > 70])
-def test_two_bits_that_are_flipped_in_opposite_directions_change_the_sum(size: int) -> None:
+def test_checksum_detects_opposite_bit_flips(size: int) -> None:
     """Bits of one place in their words: the sum of all words is as it was."""
     chance = random.Random(size)
     words = size // 8
@@ -43,12 +43,12 @@ def test_two_bits_that_are_flipped_in_opposite_directions_change_the_sum(size: i
         low, high = 64 * first + place, 64 * (first + apart) + place
         data[low // 8] |= 1 << low % 8
         data[high // 8] &= ~(1 << high % 8)
-        assert summed(flipped(data, low, high)) != summed(memoryview(data)), (place, apart)
+        assert compute_checksum(flipped(data, low, high)) != compute_checksum(memoryview(data)), (place, apart)
 
 
-def test_bytes_that_lie_elsewhere_change_the_sum() -> None:
+def test_checksum_detects_moved_bytes() -> None:
     """As where a packet is lost and another repeated."""
     data = random.Random(1).randbytes(20 * ROW)
-    total = summed(memoryview(data))
-    assert summed(memoryview(data[8:] + data[:8])) != total
-    assert summed(memoryview(data[1400:] + data[:1400])) != total
+    total = compute_checksum(memoryview(data))
+    assert compute_checksum(memoryview(data[8:] + data[:8])) != total
+    assert compute_checksum(memoryview(data[1400:] + data[:1400])) != total

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paceline.protocol import frame, messages
-from paceline.protocol.frame import MAGIC, MAX_LENGTH, VERSION, Decoder, FrameError, encode
+from paceline.protocol.frame import MAGIC, MAX_BODY_BYTES, PROTOCOL_VERSION, FrameDecoder, FrameError, encode
 from tests.support.example_messages import EXAMPLES, WIRE
 
 HEADER = struct.Struct("<4sHHI")
@@ -22,25 +22,27 @@ NUMBER = st.integers(0, 2**40)
 FLOAT = st.floats(allow_nan=False)
 DATA = st.binary(max_size=200)
 MESSAGES: st.SearchStrategy[Any] = st.one_of(
-    st.builds(messages.Wrap, NUMBER, TEXT, DATA, NUMBER, TEXT),
-    st.builds(messages.Memory, NUMBER, NUMBER, TEXT, DATA),
-    st.builds(messages.Steps, DATA),
-    st.builds(messages.Logged, NUMBER, st.dictionaries(TEXT, FLOAT, max_size=4)),
-    st.builds(messages.LoggedBehind, NUMBER, st.none() | FLOAT, NUMBER, st.dictionaries(TEXT, FLOAT, max_size=4)),
-    st.builds(messages.Pass, NUMBER, NUMBER, st.none() | NUMBER),
-    st.builds(messages.Ended, TEXT),
-    st.builds(messages.Failed, TEXT, TEXT, TEXT, TEXT, TEXT),
-    st.builds(messages.Finished),
-    st.builds(messages.Stop, TEXT),
-    st.builds(messages.Fork, TEXT, NUMBER, DATA),
-    st.builds(messages.Forked, TEXT, NUMBER, NUMBER),
-    st.builds(messages.Exited, TEXT, NUMBER, NUMBER, st.integers(-64, 255)),
+    st.builds(messages.RequestMemory, NUMBER, TEXT, DATA, NUMBER, TEXT),
+    st.builds(messages.MemoryGranted, NUMBER, NUMBER, TEXT, DATA),
+    st.builds(messages.StepMetrics, DATA),
+    st.builds(messages.ValuesLogged, NUMBER, st.dictionaries(TEXT, FLOAT, max_size=4)),
+    st.builds(messages.EpochValuesLogged, NUMBER, st.none() | FLOAT, NUMBER, st.dictionaries(TEXT, FLOAT, max_size=4)),
+    st.builds(messages.EpochStarted, NUMBER, NUMBER, st.none() | NUMBER),
+    st.builds(messages.TrainingEnded, TEXT),
+    st.builds(messages.ProcessFailed, TEXT, TEXT, TEXT, TEXT, TEXT),
+    st.builds(messages.ScriptFinished),
+    st.builds(messages.StopProcess, TEXT),
+    st.builds(messages.ForkProcess, TEXT, NUMBER, DATA),
+    st.builds(messages.ProcessForked, TEXT, NUMBER, NUMBER),
+    st.builds(messages.ProcessExited, TEXT, NUMBER, NUMBER, st.integers(-64, 255)),
     st.builds(messages.ForkserverReady, st.dictionaries(TEXT, TEXT, max_size=3)),
 )
 STREAMS = st.lists(st.tuples(MESSAGES, st.integers(0, 16)), max_size=8)
 
 
-def framed(body: bytes, *, magic: bytes = MAGIC, version: int = VERSION, length: int | None = None) -> bytes:
+def make_frame(
+    body: bytes, *, magic: bytes = MAGIC, version: int = PROTOCOL_VERSION, length: int | None = None
+) -> bytes:
     return HEADER.pack(magic, version, 0, len(body) if length is None else length) + body
 
 
@@ -49,52 +51,52 @@ def chunks(data: bytes, cuts: list[int]) -> list[bytes]:
     return [data[start:stop] for start, stop in itertools.pairwise(places)]
 
 
-def fed(decoder: Decoder, parts: list[bytes]) -> list[tuple[Any, int]]:
+def feed_chunks(decoder: FrameDecoder, parts: list[bytes]) -> list[tuple[Any, int]]:
     return [message for part in parts for message in decoder.feed(part)]
 
 
-def assert_harmless(decoder: Decoder, data: bytes) -> None:
+def assert_harmless(decoder: FrameDecoder, data: bytes) -> None:
     """It may be refused or be a message of ours; anything else is a defect."""
     try:
         for message, _ in decoder.feed(data):
             assert isinstance(message, messages.Message)
     except FrameError:
         return
-    assert len(decoder._pending) < HEADER.size + MAX_LENGTH
+    assert len(decoder._buffer) < HEADER.size + MAX_BODY_BYTES
 
 
 @settings(max_examples=75)
 @given(STREAMS, st.lists(st.integers(0, 10**6), max_size=20))
 def test_messages_survive_any_chunking(stream: list[tuple[Any, int]], cuts: list[int]) -> None:
     data = b"".join(encode(message, descriptors) for message, descriptors in stream)
-    assert fed(Decoder(), chunks(data, cuts)) == stream
+    assert feed_chunks(FrameDecoder(), chunks(data, cuts)) == stream
 
 
 def test_messages_survive_byte_by_byte() -> None:
-    stream = [(messages.Stop("now"), 0), (messages.Memory(1, 2, "copy", b"\0" * 99), 1)]
+    stream = [(messages.StopProcess("now"), 0), (messages.MemoryGranted(1, 2, "copy", b"\0" * 99), 1)]
     data = b"".join(encode(*pair) for pair in stream)
-    assert fed(Decoder(), [data[place : place + 1] for place in range(len(data))]) == stream
+    assert feed_chunks(FrameDecoder(), [data[place : place + 1] for place in range(len(data))]) == stream
 
 
 @given(MESSAGES, st.integers(0, 10**6))
-def test_only_the_part_of_a_frame_that_is_not_whole_is_kept(message: Any, cut: int) -> None:
+def test_decoder_buffers_only_incomplete_frame(message: Any, cut: int) -> None:
     data = encode(message)
-    decoder = Decoder()
+    decoder = FrameDecoder()
     part = data[: cut % len(data)]
     assert decoder.feed(data + part) == [(message, 0)]
-    assert bytes(decoder._pending) == part
+    assert bytes(decoder._buffer) == part
     assert decoder.feed(data[len(part) :]) == [(message, 0)]
-    assert not decoder._pending
+    assert not decoder._buffer
 
 
-def test_every_message_has_a_number_of_its_own() -> None:
+def test_message_tags_are_unique() -> None:
     kinds = messages.AnyMessage.__args__
     tags = [kind.__struct_config__.tag for kind in kinds]
     assert len(set(tags)) == len(tags)
 
 
 @pytest.mark.parametrize(("message", "body"), WIRE, ids=lambda value: type(value).__name__)
-def test_numbers_and_fields_on_the_wire_are_fixed(message: Any, body: list[Any]) -> None:
+def test_wire_tags_and_fields_are_stable(message: Any, body: list[Any]) -> None:
     assert encode(message, 3) == HEADER.pack(b"PCLN", 1, 3, len(msgspec.msgpack.encode(body))) + msgspec.msgpack.encode(
         body
     )
@@ -104,31 +106,31 @@ def test_numbers_and_fields_on_the_wire_are_fixed(message: Any, body: list[Any])
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
-def test_any_one_flipped_bit_is_refused_or_harmless(message: Any) -> None:
+def test_single_bit_flip_is_refused_or_harmless(message: Any) -> None:
     data = encode(message)
     for place, bit in itertools.product(range(len(data)), range(8)):
         flipped = bytearray(data)
         flipped[place] ^= 1 << bit
-        assert_harmless(Decoder(), bytes(flipped))
+        assert_harmless(FrameDecoder(), bytes(flipped))
 
 
 @settings(max_examples=50)
 @given(STREAMS.filter(bool), st.lists(st.tuples(st.integers(0, 10**9), st.integers(1, 255)), min_size=1, max_size=5))
-def test_flipped_bits_in_a_stream_are_refused_or_harmless(
+def test_bit_flips_in_stream_are_refused_or_harmless(
     stream: list[tuple[Any, int]], flips: list[tuple[int, int]]
 ) -> None:
     data = bytearray(b"".join(encode(*pair) for pair in stream))
     for place, bits in flips:
         data[place % len(data)] ^= bits
-    assert_harmless(Decoder(), bytes(data))
+    assert_harmless(FrameDecoder(), bytes(data))
 
 
 @settings(max_examples=100)
 @given(STREAMS.filter(bool), st.integers(0, 10**9))
-def test_a_truncated_stream_gives_the_whole_frames_and_waits(stream: list[tuple[Any, int]], cut: int) -> None:
+def test_truncated_stream_yields_complete_frames_and_waits(stream: list[tuple[Any, int]], cut: int) -> None:
     data = b"".join(encode(*pair) for pair in stream)
     part = data[: cut % len(data)]
-    whole = fed(Decoder(), [part])
+    whole = feed_chunks(FrameDecoder(), [part])
     assert whole == stream[: len(whole)]
     assert len(b"".join(encode(*pair) for pair in stream[: len(whole) + 1])) > len(part)
 
@@ -136,13 +138,13 @@ def test_a_truncated_stream_gives_the_whole_frames_and_waits(stream: list[tuple[
 @settings(max_examples=250)
 @given(st.binary(max_size=100))
 def test_noise_is_refused_or_waits_for_more(data: bytes) -> None:
-    assert_harmless(Decoder(), data)
+    assert_harmless(FrameDecoder(), data)
 
 
 @settings(max_examples=500)
 @given(st.binary(max_size=60))
-def test_noise_in_a_proper_frame_is_refused_or_a_message(body: bytes) -> None:
-    assert_harmless(Decoder(), framed(body))
+def test_noise_in_valid_frame_is_refused_or_decoded(body: bytes) -> None:
+    assert_harmless(FrameDecoder(), make_frame(body))
 
 
 VALUES = st.recursive(
@@ -160,8 +162,8 @@ VALUES = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=125)
 @given(st.integers(-1, 15), st.lists(VALUES, max_size=6))
-def test_other_msgpack_in_a_proper_frame_is_refused_or_a_message(tag: int, fields: list[Any]) -> None:
-    assert_harmless(Decoder(), framed(msgspec.msgpack.encode([tag, *fields])))
+def test_foreign_msgpack_in_valid_frame_is_refused_or_decoded(tag: int, fields: list[Any]) -> None:
+    assert_harmless(FrameDecoder(), make_frame(msgspec.msgpack.encode([tag, *fields])))
 
 
 @pytest.mark.parametrize(
@@ -180,46 +182,49 @@ def test_other_msgpack_in_a_proper_frame_is_refused_or_a_message(tag: int, field
         pytest.param(b"\x91\x08" + b"\x91\x08", id="something behind the message"),
     ],
 )
-def test_a_body_that_is_no_message_is_a_frame_error(body: bytes) -> None:
+def test_invalid_body_raises_frame_error(body: bytes) -> None:
     with pytest.raises(FrameError):
-        Decoder().feed(framed(body))
+        FrameDecoder().feed(make_frame(body))
 
 
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        (framed(b"", magic=b"HTTP"), "b'HTTP', not b'PCLN'"),
-        (framed(b"", version=2), "version 2 of the protocol, this is 1"),
-        (framed(b"", length=MAX_LENGTH + 1), f"claims {MAX_LENGTH + 1} bytes; the limit is {MAX_LENGTH}"),
-        (framed(b"", length=2**32 - 1), f"claims {2**32 - 1} bytes"),
+        (make_frame(b"", magic=b"HTTP"), "b'HTTP', not b'PCLN'"),
+        (make_frame(b"", version=2), "version 2 of the protocol, this is 1"),
+        (
+            make_frame(b"", length=MAX_BODY_BYTES + 1),
+            f"claims {MAX_BODY_BYTES + 1} bytes; the limit is {MAX_BODY_BYTES}",
+        ),
+        (make_frame(b"", length=2**32 - 1), f"claims {2**32 - 1} bytes"),
     ],
 )
-def test_a_bad_header_is_refused_before_any_body(data: bytes, says: str) -> None:
-    decoder = Decoder()
+def test_bad_header_is_refused_before_body(data: bytes, says: str) -> None:
+    decoder = FrameDecoder()
     assert decoder.feed(data[:-1]) == []
     with pytest.raises(FrameError) as caught:
         decoder.feed(data[-1:])
     assert says in str(caught.value)
-    assert len(decoder._pending) <= HEADER.size
+    assert len(decoder._buffer) <= HEADER.size
 
 
-def test_a_length_at_the_limit_is_waited_for() -> None:
-    decoder = Decoder()
-    assert decoder.feed(framed(b"", length=MAX_LENGTH)) == []
+def test_length_at_limit_is_accepted() -> None:
+    decoder = FrameDecoder()
+    assert decoder.feed(make_frame(b"", length=MAX_BODY_BYTES)) == []
 
 
-def test_a_message_over_the_limit_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frame, "MAX_LENGTH", 100)
-    assert encode(messages.Steps(bytes(90)))
+def test_oversized_message_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frame, "MAX_BODY_BYTES", 100)
+    assert encode(messages.StepMetrics(bytes(90)))
     with pytest.raises(FrameError, match="a Steps of 104 bytes is over the limit of 100"):
-        encode(messages.Steps(bytes(100)))
+        encode(messages.StepMetrics(bytes(100)))
 
 
-def test_a_long_stream_does_not_grow_the_decoder() -> None:
-    decoder, random_ = Decoder(), random.Random(1)
-    data = encode(messages.Steps(random_.randbytes(300))) * 500
+def test_long_stream_does_not_grow_decoder() -> None:
+    decoder, random_ = FrameDecoder(), random.Random(1)
+    data = encode(messages.StepMetrics(random_.randbytes(300))) * 500
     taken = 0
     for part in chunks(data, [random_.randrange(len(data)) for _ in range(1500)]):
         taken += len(decoder.feed(part))
-        assert len(decoder._pending) < 400
+        assert len(decoder._buffer) < 400
     assert taken == 500

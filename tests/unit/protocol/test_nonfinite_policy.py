@@ -4,36 +4,45 @@ from __future__ import annotations
 
 import pytest
 
-from paceline.protocol.nonfinite_policy import RECENT, Verdict, in_a_row, judge, marked
+from paceline.protocol.nonfinite_policy import (
+    HISTORY_LENGTH,
+    NonfiniteAction,
+    append_to_history,
+    choose_action,
+    num_consecutive,
+)
 
 
-def marks(text: str) -> int:
+def history_from(text: str) -> int:
     """Of gradients, the newest last: x for a strike."""
     found = 0
-    for one in text:
-        found = marked(found, strike=one == "x")
+    for symbol in text:
+        found = append_to_history(found, is_nonfinite=symbol == "x")
     return found
 
 
 @pytest.mark.parametrize(("text", "row"), [("", 0), (".", 0), ("x", 1), ("x.xx", 2), ("xxx", 3), ("xxx.", 0)])
-def test_strikes_in_a_row_end_with_a_good_gradient(text: str, row: int) -> None:
-    assert in_a_row(marks(text)) == row
+def test_finite_gradient_resets_consecutive_count(text: str, row: int) -> None:
+    assert num_consecutive(history_from(text)) == row
 
 
-def test_what_lies_far_behind_is_forgotten() -> None:
-    assert marks("x" + "." * RECENT) == 0
+def test_old_nonfinite_gradients_are_forgotten() -> None:
+    assert history_from("x" + "." * HISTORY_LENGTH) == 0
 
 
 @pytest.mark.parametrize("text", ["x", "xx", "xx.x", "xx.xx", "x." * 8 + "x", ".x" * 40])
-def test_few_strikes_are_forgiven(text: str) -> None:
-    assert judge(marks(text), []) is Verdict.GO_ON
+def test_few_nonfinite_gradients_are_tolerated(text: str) -> None:
+    assert choose_action(history_from(text), []) is NonfiniteAction.CONTINUE
 
 
 @pytest.mark.parametrize("text", ["xxx", "....xxx", "xx." * 5 + "xx"])
 @pytest.mark.parametrize("others", [["...."], ["x..."], ["..x", "..."], ["...", "...", "xxx"]])
-def test_one_with_too_many_is_out_while_most_gradients_are_good(text: str, others: list[str]) -> None:
-    assert judge(marks(text), [marks(other) for other in others]) in {Verdict.OUT, Verdict.GO_ON}
-    assert judge(marks(text), [0]) is Verdict.OUT
+def test_worker_is_excluded_if_most_gradients_are_finite(text: str, others: list[str]) -> None:
+    assert choose_action(history_from(text), [history_from(other) for other in others]) in {
+        NonfiniteAction.REPLACE_WORKER,
+        NonfiniteAction.CONTINUE,
+    }
+    assert choose_action(history_from(text), [0]) is NonfiniteAction.REPLACE_WORKER
 
 
 @pytest.mark.parametrize(
@@ -46,5 +55,5 @@ def test_one_with_too_many_is_out_while_most_gradients_are_good(text: str, other
         ("xx." * 5 + "xx", ["x.x" * 5 + "x"]),
     ],
 )
-def test_if_most_gradients_are_strikes_nobody_is_to_blame(text: str, others: list[str]) -> None:
-    assert judge(marks(text), [marks(other) for other in others]) is Verdict.DIVERGED
+def test_no_worker_is_blamed_if_most_gradients_are_nonfinite(text: str, others: list[str]) -> None:
+    assert choose_action(history_from(text), [history_from(other) for other in others]) is NonfiniteAction.DIVERGED

@@ -10,30 +10,38 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paceline.protocol.exclusion import excluded_workers
-from paceline.protocol.step_completion import Abandoned, Rescue, all_stepped, at_work, is_over, reached, steppers
+from paceline.protocol.step_completion import (
+    AbandonedStep,
+    TakeOverUpdate,
+    active_servers,
+    check_all_reached,
+    check_shards_updated,
+    choose_updaters,
+    is_step_complete,
+)
 from paceline.protocol.sync_steps import (
-    APART,
-    AWAY,
-    CLOSING,
-    EMPTY,
-    IN_QUORUM,
-    NEVER,
-    NORMS,
-    TAIL,
+    AWAITS_FINAL_AVERAGE,
+    AWAITS_LEASES,
+    AWAITS_QUORUM,
+    GOT_NO_BATCH,
+    NEVER_STEP,
+    NORM_IDS_PER_STEP,
+    RESTARTING,
+    UNSYNCED,
     WaitDone,
     Waiting,
-    barrier_open,
-    close_round,
-    closes_first,
-    holding,
-    is_drained,
-    may_continue,
-    more_at_tail,
-    next_to_act,
-    quorum_met,
-    within_bound,
+    can_pass_barrier,
+    check_final_average_turn,
+    check_quorum,
+    check_staleness,
+    find_barrier_blocker,
+    find_contributors,
+    has_returned_batches,
+    is_barrier_open,
+    is_epoch_drained,
+    next_awaited_worker,
 )
-from tests.support.list_board import Lists, run_state
+from tests.support.list_run_state import ListRunState, run_state
 
 NONE = [0] * 4  # nobody has come later than the first round, or asked for a norm
 
@@ -56,8 +64,8 @@ NONE = [0] * 4  # nobody has come later than the first round, or asked for a nor
         pytest.param("343", run_state("000", "000"), (0, 1, 2), id="a push is never taken back"),
     ],
 )
-def test_a_round_closes_with_those_who_pushed_it(pushed: str, where: Lists, contributors: tuple[int, ...]) -> None:
-    assert close_round(3, [int(d) for d in pushed], where, NONE, NONE) == WaitDone(contributors)
+def test_step_closes_with_workers_that_pushed(pushed: str, where: ListRunState, contributors: tuple[int, ...]) -> None:
+    assert find_contributors(3, [int(d) for d in pushed], where, NONE, NONE) == WaitDone(contributors)
 
 
 @pytest.mark.parametrize(
@@ -73,8 +81,8 @@ def test_a_round_closes_with_those_who_pushed_it(pushed: str, where: Lists, cont
         pytest.param("322", run_state("000", "012", loader0="010", loader1="111"), 2, id="only one of two is held"),
     ],
 )
-def test_a_round_waits_for_whoever_can_still_push_it(pushed: str, where: Lists, on: int) -> None:
-    answer = close_round(3, [int(d) for d in pushed], where, NONE, NONE)
+def test_step_waits_for_workers_that_can_still_push(pushed: str, where: ListRunState, on: int) -> None:
+    answer = find_contributors(3, [int(d) for d in pushed], where, NONE, NONE)
     assert answer == Waiting(on, f"worker {on} has not pushed round 3")
 
 
@@ -89,26 +97,26 @@ def test_a_round_waits_for_whoever_can_still_push_it(pushed: str, where: Lists, 
         pytest.param(0, run_state("000", "000"), None, id="nothing to wait for"),
     ],
 )
-def test_the_end_of_a_pass_opens_when_all_that_are_left_finished_it(number: int, where: Lists, on: int | None) -> None:
-    answer = holding(0, number, where)
-    assert (answer.on if answer else None) == on
-    assert barrier_open(0, number, where) is (on is None)
+def test_epoch_barrier_opens_when_remaining_workers_finish(number: int, where: ListRunState, on: int | None) -> None:
+    answer = find_barrier_blocker(0, number, where)
+    assert (answer.awaited_rank if answer else None) == on
+    assert is_barrier_open(0, number, where) is (on is None)
 
 
 @pytest.mark.parametrize(
     ("contributors", "mirrored", "agents"),
     [((0, 1, 3), "000", (0, 1, 3)), ((0, 1, 3), "011", (0,)), ((1, 3), "11", (1, 3)), ((0, 2, 3), "010", (0, 3))],
 )
-def test_only_those_step_at_coordinator_whose_hosts_have_no_mirror(
+def test_only_workers_without_mirror_step_at_coordinator(
     contributors: tuple[int, ...], mirrored: str, agents: tuple[int, ...]
 ) -> None:
-    assert steppers(contributors, [mark == "1" for mark in mirrored]) == agents
+    assert choose_updaters(contributors, [mark == "1" for mark in mirrored]) == agents
 
 
-def test_passes_over_other_loaders_do_not_count() -> None:
+def test_epochs_of_other_loaders_do_not_count() -> None:
     where = run_state("00", "00", loader0="11", loader1="10")
-    assert barrier_open(0, 1, where)
-    assert not barrier_open(1, 1, where)
+    assert is_barrier_open(0, 1, where)
+    assert not is_barrier_open(1, 1, where)
 
 
 @pytest.mark.parametrize(
@@ -120,11 +128,11 @@ def test_passes_over_other_loaders_do_not_count() -> None:
         ((), WaitDone(())),
     ],
 )
-def test_reached_looks_at_the_members_alone(members: tuple[int, ...], answer: WaitDone | Waiting) -> None:
-    assert reached(5, [5, 4, 6, 0], members) == answer
+def test_reached_checks_only_members(members: tuple[int, ...], answer: WaitDone | Waiting) -> None:
+    assert check_all_reached(5, [5, 4, 6, 0], members) == answer
 
 
-class WhileRead(list[int]):
+class RacingColumn(list[int]):
     """A column of which cell ``at`` changes others behind the reader's back, just after it was read."""
 
     def __init__(self, values: list[int], at: int, then: Callable[[], None]) -> None:
@@ -138,79 +146,85 @@ class WhileRead(list[int]):
         return value
 
 
-def test_a_quorum_does_not_wait_for_one_that_waits_for_another_optimizers() -> None:
+def test_quorum_ignores_worker_waiting_for_other_optimizer() -> None:
     where = run_state("000", "000", loader0="001")
-    where.parked = [IN_QUORUM + 1, IN_QUORUM, 1]
-    assert quorum_met(2, [1], where) == WaitDone((1,))
-    where.parked[0] = IN_QUORUM
-    assert quorum_met(2, [1], where) == Waiting(0, "1 of 2 pushes are there, worker 0's is not")
+    where.parked = [AWAITS_QUORUM + 1, AWAITS_QUORUM, 1]
+    assert check_quorum(2, [1], where) == WaitDone((1,))
+    where.parked[0] = AWAITS_QUORUM
+    assert check_quorum(2, [1], where) == Waiting(0, "1 of 2 pushes are there, worker 0's is not")
 
 
 @pytest.mark.parametrize(
     ("parked", "first"),
     [
-        pytest.param([CLOSING, CLOSING, CLOSING], 0, id="the lowest of all"),
-        pytest.param([1, CLOSING, CLOSING], 1, id="one is out of data"),
-        pytest.param([CLOSING, CLOSING, 0], 2, id="one still trains"),
+        pytest.param([AWAITS_FINAL_AVERAGE, AWAITS_FINAL_AVERAGE, AWAITS_FINAL_AVERAGE], 0, id="the lowest of all"),
+        pytest.param([1, AWAITS_FINAL_AVERAGE, AWAITS_FINAL_AVERAGE], 1, id="one is out of data"),
+        pytest.param([AWAITS_FINAL_AVERAGE, AWAITS_FINAL_AVERAGE, 0], 2, id="one still trains"),
     ],
 )
-def test_one_begins_the_round_that_brings_last_local_steps(parked: list[int], first: int) -> None:
+def test_single_worker_starts_final_local_sgd_sync(parked: list[int], first: int) -> None:
     where = run_state("000", "000", loader0="100")
     where.parked = parked
-    may = [worker for worker in range(3) if parked[worker] == CLOSING and closes_first(worker, where) is None]
-    assert may == ([first] if parked[first] == CLOSING else [])
+    may = [
+        worker
+        for worker in range(3)
+        if parked[worker] == AWAITS_FINAL_AVERAGE and check_final_average_turn(worker, where) is None
+    ]
+    assert may == ([first] if parked[first] == AWAITS_FINAL_AVERAGE else [])
 
 
-def test_who_goes_on_while_another_is_looked_at_can_still_push() -> None:
+def test_worker_resuming_during_scan_can_still_push() -> None:
     """Worker 0 is seen at the tail; then worker 2 gives a batch back, worker 0 goes on with it, and worker 2 parks."""
     where = run_state("000", "000")
 
     def give_back_and_park() -> None:
         where.written, where.exits[0] = [0, 0, 1], 1
 
-    where.written = WhileRead([1, 0, 0], at=0, then=give_back_and_park)
-    assert close_round(3, [2, 3, 2], where, NONE, NONE) == Waiting(0, "worker 0 has not pushed round 3")
+    where.written = RacingColumn([1, 0, 0], at=0, then=give_back_and_park)
+    assert find_contributors(3, [2, 3, 2], where, NONE, NONE) == Waiting(0, "worker 0 has not pushed round 3")
 
 
-def test_who_had_nothing_to_read_is_excused_until_somebody_evaluates_there() -> None:
+def test_empty_shard_worker_is_exempt_until_peer_evaluates() -> None:
     where = run_state("000", "010", loader0="010")
-    where.parked[1] += EMPTY
-    assert close_round(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
-    assert may_continue(1, where) == Waiting(where.common, "other workers have not finished their parts of the data")
+    where.parked[1] += GOT_NO_BATCH
+    assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
+    assert can_pass_barrier(1, where) == Waiting(
+        where.common, "other workers have not finished their parts of the data"
+    )
     where.evaluated = [0, 1]
-    assert close_round(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
+    assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
     where.evaluated = [1, 0]
-    assert close_round(3, [3, 2, 3], where, NONE, NONE) == Waiting(1, "worker 1 has not pushed round 3")
-    assert may_continue(1, where) is True
+    assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == Waiting(1, "worker 1 has not pushed round 3")
+    assert can_pass_barrier(1, where) is True
 
 
-def test_who_had_nothing_to_read_goes_on_when_all_stand_and_nobody_else_can() -> None:
+def test_empty_shard_worker_continues_when_all_are_blocked() -> None:
     where = run_state("000", "012", loader0="010", loader1="001")
-    where.parked[1] += EMPTY
-    assert isinstance(may_continue(1, where), Waiting)
+    where.parked[1] += GOT_NO_BATCH
+    assert isinstance(can_pass_barrier(1, where), Waiting)
     where.gone[0] = 1
-    assert may_continue(1, where) is True
-    assert isinstance(may_continue(2, where), Waiting)
+    assert can_pass_barrier(1, where) is True
+    assert isinstance(can_pass_barrier(2, where), Waiting)
 
 
-def test_of_those_who_had_nothing_to_read_one_at_a_loader_that_is_trained_on_goes_on_last() -> None:
+def test_empty_shard_worker_at_training_loader_continues_last() -> None:
     """Worker 1 evaluates within the pass at whose end worker 0 stands."""
     where = run_state("00", "12", loader0="10", loader1="01")
-    where.parked = [place + EMPTY for place in where.parked]
-    assert may_continue(0, where) is True
+    where.parked = [place + GOT_NO_BATCH for place in where.parked]
+    assert can_pass_barrier(0, where) is True
     where.trained[0] = 1
-    assert isinstance(may_continue(0, where), Waiting)
-    assert may_continue(1, where) is True
+    assert isinstance(can_pass_barrier(0, where), Waiting)
+    assert can_pass_barrier(1, where) is True
 
 
-def test_a_worker_that_finishes_and_leaves_while_it_is_looked_at_counts_as_done() -> None:
+def test_worker_exiting_during_scan_counts_as_done() -> None:
     where = run_state("00", "00", loader0="01")
 
     def finish_and_leave() -> None:
         where.gone[0] = 1
 
-    where.finished[0] = WhileRead(where.finished[0], at=0, then=finish_and_leave)
-    assert holding(0, 1, where) is None
+    where.finished[0] = RacingColumn(where.finished[0], at=0, then=finish_and_leave)
+    assert find_barrier_blocker(0, 1, where) is None
 
 
 @pytest.mark.parametrize(
@@ -224,15 +238,15 @@ def test_a_worker_that_finishes_and_leaves_while_it_is_looked_at_counts_as_done(
         pytest.param(run_state("111", "000"), None, id="all are gone"),
     ],
 )
-def test_a_server_with_nothing_to_do_looks_to_one_that_can_act(where: Lists, worker: int | None) -> None:
-    assert next_to_act(where) == worker
+def test_idle_server_watches_worker_that_can_act(where: ListRunState, worker: int | None) -> None:
+    assert next_awaited_worker(where) == worker
 
 
 # --- deaths ---
 
 
-def since(digits: str) -> list[int]:
-    return [NEVER if digit == "-" else int(digit) for digit in digits]
+def parse_start_steps(digits: str) -> list[int]:
+    return [NEVER_STEP if digit == "-" else int(digit) for digit in digits]
 
 
 @pytest.mark.parametrize(
@@ -244,47 +258,51 @@ def since(digits: str) -> list[int]:
         pytest.param("32", "03", Waiting(1, "worker 1 has not pushed round 3"), id="a newcomer counts from this one"),
     ],
 )
-def test_a_round_and_the_dead(pushed: str, begun: str, answer: WaitDone | Waiting) -> None:
+def test_step_closing_with_dead_workers(pushed: str, begun: str, answer: WaitDone | Waiting) -> None:
     where = run_state("02" if begun == "0-" else "00", "00")
-    assert close_round(3, [int(d) for d in pushed], where, since(begun), NONE) == answer
+    assert find_contributors(3, [int(d) for d in pushed], where, parse_start_steps(begun), NONE) == answer
 
 
-def test_who_is_dying_holds_the_round_until_the_consequences_are_drawn() -> None:
+def test_dying_worker_holds_step_until_reconciled() -> None:
     where = run_state("00", "00")
-    assert close_round(3, [3, 2], where, since("0-"), NONE) == Waiting(1, "worker 1 has not pushed round 3")
-    where.gone[1] = AWAY
-    assert close_round(3, [3, 2], where, since("0-"), NONE) == WaitDone((0,))
+    assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), NONE) == Waiting(
+        1, "worker 1 has not pushed round 3"
+    )
+    where.gone[1] = RESTARTING
+    assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), NONE) == WaitDone((0,))
 
 
-def test_who_dies_in_a_round_before_it_has_pushed_does_not_hold_it() -> None:
+def test_worker_dying_before_push_does_not_hold_step() -> None:
     """It has asked for a norm there: the consequences of its death free nobody before that round is over. The next
     round it holds open."""
-    where, asked = run_state("00", "00"), [3 * NORMS + 1, 3 * NORMS + 1]
-    assert close_round(3, [3, 2], where, since("0-"), asked) == WaitDone((0,))
-    assert close_round(4, [4, 2], where, since("0-"), asked) == Waiting(1, "worker 1 has not pushed round 4")
-    another = [3 * NORMS + 2, 3 * NORMS + 1]
-    assert close_round(another[0], another, where, since("0-"), another, 3) == WaitDone((0,))
-    later = [4 * NORMS + 1, 3 * NORMS + 1]
-    assert isinstance(close_round(later[0], later, where, since("0-"), later, 4), Waiting)
+    where, asked = run_state("00", "00"), [3 * NORM_IDS_PER_STEP + 1, 3 * NORM_IDS_PER_STEP + 1]
+    assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), asked) == WaitDone((0,))
+    assert find_contributors(4, [4, 2], where, parse_start_steps("0-"), asked) == Waiting(
+        1, "worker 1 has not pushed round 4"
+    )
+    another = [3 * NORM_IDS_PER_STEP + 2, 3 * NORM_IDS_PER_STEP + 1]
+    assert find_contributors(another[0], another, where, parse_start_steps("0-"), another, 3) == WaitDone((0,))
+    later = [4 * NORM_IDS_PER_STEP + 1, 3 * NORM_IDS_PER_STEP + 1]
+    assert isinstance(find_contributors(later[0], later, where, parse_start_steps("0-"), later, 4), Waiting)
 
 
-def test_a_round_that_only_the_dead_have_asked_a_norm_in_is_over_before_their_batches_go_back() -> None:
+def test_norm_only_step_of_dead_ends_before_batches_return() -> None:
     """Worker 0 waits at the tail of its pass; worker 1 has its norm of round 3, alone, and dies."""
-    where, asked = run_state("00", "00", loader0="00"), [0, 3 * NORMS + 1]
-    where.parked[0] = 1 + TAIL
-    assert is_over(3, [2, 2], [2, 2], (), since("0-"), asked, where) == Abandoned(())
-    assert isinstance(is_over(3, [2, 2], [2, 2], (), since("0-"), NONE, where), Waiting)
+    where, asked = run_state("00", "00", loader0="00"), [0, 3 * NORM_IDS_PER_STEP + 1]
+    where.parked[0] = 1 + AWAITS_LEASES
+    assert is_step_complete(3, [2, 2], [2, 2], (), parse_start_steps("0-"), asked, where) == AbandonedStep(())
+    assert isinstance(is_step_complete(3, [2, 2], [2, 2], (), parse_start_steps("0-"), NONE, where), Waiting)
 
 
-def test_who_pushes_and_dies_while_it_is_looked_at_is_in_the_round() -> None:
+def test_worker_pushing_and_dying_during_scan_is_member() -> None:
     """Worker 0 asks. Worker 1 is seen not to have pushed; before it is seen gone it pushes and dies."""
     where, pushed = run_state("00", "00"), [3, 2]
 
     def push_and_die() -> None:
         pushed[1] = 3
 
-    where.written = WhileRead([0, 1], at=1, then=push_and_die)
-    assert close_round(3, pushed, where, since("0-"), NONE) == WaitDone((0, 1))
+    where.written = RacingColumn([0, 1], at=1, then=push_and_die)
+    assert find_contributors(3, pushed, where, parse_start_steps("0-"), NONE) == WaitDone((0, 1))
 
 
 @pytest.mark.parametrize(
@@ -292,17 +310,17 @@ def test_who_pushes_and_dies_while_it_is_looked_at_is_in_the_round() -> None:
     [
         pytest.param("333", "000", 0, WaitDone((0, 1, 2)), id="all are done"),
         pytest.param("323", "000", 0, Waiting(1, "worker 1 has not stepped its share of round 3"), id="one is not"),
-        pytest.param("323", "0-0", 0, Rescue(1), id="the first alive does it"),
+        pytest.param("323", "0-0", 0, TakeOverUpdate(1), id="the first alive does it"),
         pytest.param("323", "0-0", 2, Waiting(0, "the share of worker 1, which died, is not stepped"), id="not others"),
-        pytest.param("223", "--0", 2, Rescue(0), id="the last that is left does it"),
+        pytest.param("223", "--0", 2, TakeOverUpdate(0), id="the last that is left does it"),
         pytest.param("333", "-00", 1, WaitDone((0, 1, 2)), id="dead, but done"),
-        pytest.param("323", "040", 0, Rescue(1), id="a newcomer in its place does not"),
+        pytest.param("323", "040", 0, TakeOverUpdate(1), id="a newcomer in its place does not"),
     ],
 )
-def test_the_share_of_the_dead_is_stepped_by_one(
-    stepped: str, begun: str, me: int, answer: WaitDone | Waiting | Rescue
+def test_dead_workers_shard_is_stepped_by_one_rescuer(
+    stepped: str, begun: str, me: int, answer: WaitDone | Waiting | TakeOverUpdate
 ) -> None:
-    assert all_stepped(3, [int(d) for d in stepped], (0, 1, 2), since(begun), me) == answer
+    assert check_shards_updated(3, [int(d) for d in stepped], (0, 1, 2), parse_start_steps(begun), me) == answer
 
 
 @pytest.mark.parametrize(
@@ -320,10 +338,12 @@ def test_the_share_of_the_dead_is_stepped_by_one(
         pytest.param(
             "23", "22", "0-", run_state("02", "00"), Waiting(0, "worker 0 has not pushed round 3"), id="awaited"
         ),
-        pytest.param("23", "22", "0-", run_state("02", "10", loader0="10"), Abandoned((1,)), id="the other is parked"),
-        pytest.param("23", "22", "0-", run_state("12", "00"), Abandoned((1,)), id="the other has left"),
-        pytest.param("33", "32", "--", run_state("22", "00"), Abandoned((0, 1)), id="all are dead"),
-        pytest.param("22", "22", "--", run_state("22", "00"), Abandoned(()), id="all are dead before they pushed"),
+        pytest.param(
+            "23", "22", "0-", run_state("02", "10", loader0="10"), AbandonedStep((1,)), id="the other is parked"
+        ),
+        pytest.param("23", "22", "0-", run_state("12", "00"), AbandonedStep((1,)), id="the other has left"),
+        pytest.param("33", "32", "--", run_state("22", "00"), AbandonedStep((0, 1)), id="all are dead"),
+        pytest.param("22", "22", "--", run_state("22", "00"), AbandonedStep(()), id="all are dead before they pushed"),
         pytest.param("22", "33", "--", run_state("22", "00"), True, id="and that was closed"),
         pytest.param(
             "23",
@@ -335,59 +355,63 @@ def test_the_share_of_the_dead_is_stepped_by_one(
         ),
     ],
 )
-def test_a_newcomer_waits_until_the_last_round_is_over(
-    pushed: str, stepped: str, begun: str, where: Lists, answer: bool | Abandoned | Waiting
+def test_joining_worker_waits_for_last_step_to_finish(
+    pushed: str, stepped: str, begun: str, where: ListRunState, answer: bool | AbandonedStep | Waiting
 ) -> None:
     number = 0 if pushed == "00" else 3
     columns = [int(d) for d in pushed], [int(d) for d in stepped]
-    assert is_over(number, *columns, (), since(begun), NONE, where) == answer
+    assert is_step_complete(number, *columns, (), parse_start_steps(begun), NONE, where) == answer
 
 
-def test_a_round_that_another_pushes_while_it_is_looked_at_is_not_over() -> None:
+def test_step_pushed_during_scan_is_not_finished() -> None:
     """Worker 1 has pushed round 3 and stepped its share; worker 0 pushes it only while that is looked at."""
     where, pushed = run_state("002", "00"), [2, 3, 2]
 
     def push() -> None:
         pushed[0] = 3
 
-    stepped = WhileRead([2, 3, 2], at=1, then=push)
-    assert is_over(3, pushed, stepped, (), since("00-"), NONE, where) == Waiting(0, "member 0 is not done with round 3")
+    stepped = RacingColumn([2, 3, 2], at=1, then=push)
+    assert is_step_complete(3, pushed, stepped, (), parse_start_steps("00-"), NONE, where) == Waiting(
+        0, "member 0 is not done with round 3"
+    )
 
 
-def test_a_round_that_one_alive_pushes_while_it_is_looked_at_is_not_abandoned() -> None:
+def test_step_pushed_by_live_worker_during_scan_is_not_abandoned() -> None:
     """Worker 1 has pushed round 3 and died. Worker 0 pushes it, and parks, while it is looked for who may."""
     where, pushed = run_state("02", "00", loader0="10"), [2, 3]
 
     def push_and_park() -> None:
         pushed[0] = 3
 
-    where.written = WhileRead([1, 1], at=0, then=push_and_park)
-    assert is_over(3, pushed, [2, 2], (), since("0-"), NONE, where) == Waiting(0, "member 0 is not done with round 3")
+    where.written = RacingColumn([1, 1], at=0, then=push_and_park)
+    assert is_step_complete(3, pushed, [2, 2], (), parse_start_steps("0-"), NONE, where) == Waiting(
+        0, "member 0 is not done with round 3"
+    )
 
 
-def test_what_servers_step_is_never_abandoned_once_it_is_pushed() -> None:
+def test_pushed_server_step_is_never_abandoned() -> None:
     where = run_state("22", "00")
     waiting = Waiting(2, "member 2 is not done with round 3")
-    assert is_over(3, [3, 2], [0, 0, 2], (2,), since("--"), NONE, where) == waiting
-    assert is_over(3, [3, 2], [0, 0, 3], (2,), since("--"), NONE, where) is True
+    assert is_step_complete(3, [3, 2], [0, 0, 2], (2,), parse_start_steps("--"), NONE, where) == waiting
+    assert is_step_complete(3, [3, 2], [0, 0, 3], (2,), parse_start_steps("--"), NONE, where) is True
 
 
-def test_the_first_server_tells_how_many_step_a_round_when_it_has_stepped_it() -> None:
+def test_first_server_publishes_group_size_after_stepping() -> None:
     servers = (2, 3, 4)
-    assert at_work(5, [0, 0, 4, 4, 0], servers, [3]) == (2,)
-    assert at_work(5, [0, 0, 5, 4, 0], servers, [2]) == (2, 3)
-    assert at_work(5, [0, 0, 5, 4, 0], servers, [1]) == (2,)
-    assert at_work(5, [5, 5], (), [0]) == ()
+    assert active_servers(5, [0, 0, 4, 4, 0], servers, [3]) == (2,)
+    assert active_servers(5, [0, 0, 5, 4, 0], servers, [2]) == (2, 3)
+    assert active_servers(5, [0, 0, 5, 4, 0], servers, [1]) == (2,)
+    assert active_servers(5, [5, 5], (), [0]) == ()
 
 
-def test_the_end_of_a_pass_waits_for_a_newcomer_and_nobody_stands_before_it() -> None:
+def test_epoch_barrier_waits_for_joining_worker() -> None:
     where = run_state("20", "01", loader0="01")
-    assert holding(0, 1, where) == Waiting(0, "worker 0 has not finished its part of the data")
-    where.parked[1] += EMPTY
-    assert where.gone[0] == AWAY
-    assert isinstance(may_continue(1, where), Waiting)
+    assert find_barrier_blocker(0, 1, where) == Waiting(0, "worker 0 has not finished its part of the data")
+    where.parked[1] += GOT_NO_BATCH
+    assert where.gone[0] == RESTARTING
+    assert isinstance(can_pass_barrier(1, where), Waiting)
     where.gone[0] = 1
-    assert may_continue(1, where) is True
+    assert can_pass_barrier(1, where) is True
 
 
 # --- quorum ---
@@ -405,10 +429,8 @@ def test_the_end_of_a_pass_waits_for_a_newcomer_and_nobody_stands_before_it() ->
         pytest.param(2, (1,), run_state("101", "000"), id="one is left"),
     ],
 )
-def test_a_quorum_is_met_with_as_many_as_asked_for_or_as_have_data(
-    count: int, offered: tuple[int, ...], where: Lists
-) -> None:
-    assert quorum_met(count, offered, where) == WaitDone(offered)
+def test_quorum_is_capped_by_workers_with_data(count: int, offered: tuple[int, ...], where: ListRunState) -> None:
+    assert check_quorum(count, offered, where) == WaitDone(offered)
 
 
 @pytest.mark.parametrize(
@@ -421,10 +443,10 @@ def test_a_quorum_is_met_with_as_many_as_asked_for_or_as_have_data(
         pytest.param(1, (), run_state("00", "00"), 0, id="nobody has offered"),
     ],
 )
-def test_a_quorum_waits_for_who_may_still_come(
-    count: int, offered: tuple[int, ...], where: Lists, on: int | None
+def test_quorum_waits_for_workers_that_may_still_push(
+    count: int, offered: tuple[int, ...], where: ListRunState, on: int | None
 ) -> None:
-    answer = quorum_met(count, offered, where)
+    answer = check_quorum(count, offered, where)
     if on is None:
         assert answer == WaitDone(offered)
     else:
@@ -450,82 +472,82 @@ def test_a_quorum_waits_for_who_may_still_come(
         pytest.param(0, 0, "9", run_state("0", "0"), None, id="alone"),
     ],
 )
-def test_a_step_begins_within_the_bound_of_the_slowest_with_data(
-    worker: int, staleness: int, clocks: str, where: Lists, on: int | None
+def test_step_starts_within_bound_of_slowest_with_data(
+    worker: int, staleness: int, clocks: str, where: ListRunState, on: int | None
 ) -> None:
     column = [int(digit) for digit in clocks]
-    answer = within_bound(worker, staleness, column, where)
+    answer = check_staleness(worker, staleness, column, where)
     behind = None if on is None else Waiting(on, f"worker {on} is {column[worker] - column[on]} steps behind")
     assert answer == behind
 
 
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=6), st.integers(0, 4))
-def test_the_slowest_never_waits_and_the_others_as_arithmetic_says(clocks: list[int], staleness: int) -> None:
-    where = Lists([0] * len(clocks), [0] * len(clocks))
+def test_staleness_bound_blocks_only_workers_too_far_ahead(clocks: list[int], staleness: int) -> None:
+    where = ListRunState([0] * len(clocks), [0] * len(clocks))
     for worker, clock in enumerate(clocks):
-        admitted = within_bound(worker, staleness, clocks, where) is None
+        admitted = check_staleness(worker, staleness, clocks, where) is None
         assert admitted == (clock - min(clocks) <= staleness)
-    assert within_bound(clocks.index(min(clocks)), staleness, clocks, where) is None
+    assert check_staleness(clocks.index(min(clocks)), staleness, clocks, where) is None
 
 
-def at_tail(empty: bool) -> Lists:
+def at_end_of_shard(empty: bool) -> ListRunState:
     """Worker 1 is at the tail of its first pass over loader 0, worker 0 is in that pass."""
     where = run_state("00", "01", loader0="00")
-    where.parked[1] += TAIL + (EMPTY if empty else 0)
+    where.parked[1] += AWAITS_LEASES + (GOT_NO_BATCH if empty else 0)
     return where
 
 
 @pytest.mark.parametrize("empty", [False, True])
-def test_who_is_at_the_tail_goes_on_with_what_comes_back_or_when_the_pass_is_drained(empty: bool) -> None:
-    where = at_tail(empty)
-    assert more_at_tail(1, where) == Waiting(9, "other workers may still return unused batches")
+def test_end_of_shard_wait_ends_on_returned_batches_or_drain(empty: bool) -> None:
+    where = at_end_of_shard(empty)
+    assert has_returned_batches(1, where) == Waiting(9, "other workers may still return unused batches")
     where.returned[0] = 1
-    assert more_at_tail(1, where) is True
+    assert has_returned_batches(1, where) is True
     where.returned[0] = 0
-    assert not is_drained(0, 1, where)
-    assert is_drained(0, 1, replace(where, parked=[1 + TAIL, where.parked[1]]))
-    assert is_drained(0, 1, replace(where, gone=[1, 0]))
-    assert not is_drained(0, 1, replace(where, gone=[1, 1]))
+    assert not is_epoch_drained(0, 1, where)
+    assert is_epoch_drained(0, 1, replace(where, parked=[1 + AWAITS_LEASES, where.parked[1]]))
+    assert is_epoch_drained(0, 1, replace(where, gone=[1, 0]))
+    assert not is_epoch_drained(0, 1, replace(where, gone=[1, 1]))
     where.drained[0] = 1
-    assert more_at_tail(1, where) is False
+    assert has_returned_batches(1, where) is False
 
 
-def test_who_had_nothing_goes_on_from_the_tail_when_another_evaluates_there() -> None:
-    where = at_tail(empty=True)
+def test_empty_shard_wait_ends_when_peer_evaluates() -> None:
+    where = at_end_of_shard(empty=True)
     where.evaluated[0] = 1
-    assert more_at_tail(1, where) is False
-    assert isinstance(close_round(3, [3, 2], where, [1, 1], NONE), Waiting)
-    where = at_tail(empty=False)
+    assert has_returned_batches(1, where) is False
+    assert isinstance(find_contributors(3, [3, 2], where, [1, 1], NONE), Waiting)
+    where = at_end_of_shard(empty=False)
     where.evaluated[0] = 1
-    assert isinstance(more_at_tail(1, where), Waiting)
-    assert close_round(3, [3, 2], where, [1, 1], NONE) == WaitDone((0,))
+    assert isinstance(has_returned_batches(1, where), Waiting)
+    assert find_contributors(3, [3, 2], where, [1, 1], NONE) == WaitDone((0,))
 
 
-def test_who_had_nothing_goes_on_from_the_tail_as_the_first_where_all_stand() -> None:
-    where = at_tail(empty=True)
+def test_empty_shard_wait_ends_first_when_all_are_blocked() -> None:
+    where = at_end_of_shard(empty=True)
     where.parked[0], where.finished[1] = 2, [1, 0]
-    assert more_at_tail(1, where) is False
-    where.gone[0] = AWAY
-    assert isinstance(more_at_tail(1, where), Waiting)
+    assert has_returned_batches(1, where) is False
+    where.gone[0] = RESTARTING
+    assert isinstance(has_returned_batches(1, where), Waiting)
 
 
-def test_what_came_back_is_taken_also_where_another_evaluates() -> None:
-    where = at_tail(empty=True)
+def test_returned_batches_are_taken_while_peer_evaluates() -> None:
+    where = at_end_of_shard(empty=True)
     where.evaluated[0] = where.returned[0] = 1
-    assert more_at_tail(1, where) is True
+    assert has_returned_batches(1, where) is True
 
 
 @pytest.mark.parametrize("column", ["returned", "drained"])
-def test_steps_wait_for_a_worker_at_the_tail_as_soon_as_it_may_continue(column: str) -> None:
-    where = at_tail(empty=False)
+def test_steps_wait_for_end_of_shard_worker_that_may_continue(column: str) -> None:
+    where = at_end_of_shard(empty=False)
     assert excluded_workers(where) == [False, True]
     getattr(where, column)[0] = 1
     assert excluded_workers(where) == [False, False]
 
 
-def test_no_worker_is_held_at_the_tail_of_a_loader_that_each_reads_by_itself() -> None:
-    where = at_tail(empty=False)
-    where.evaluated[0] = APART
+def test_unsynced_loader_holds_no_worker_at_end_of_shard() -> None:
+    where = at_end_of_shard(empty=False)
+    where.evaluated[0] = UNSYNCED
     assert excluded_workers(where) == [False, False]
     where.trained[0] = 1
     assert excluded_workers(where) == [False, True]

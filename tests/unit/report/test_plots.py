@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from paceline.events import Metric, Notice
-from paceline.report.plots import final_loss_in_words, gradient_plot, loss_plot
-from paceline.report.series import read_series
-from tests.support.reports import size, written
+from paceline.report.metric_series import read_metric_series
+from paceline.report.plots import describe_final_loss, plot_gradient_norms, plot_loss
+from tests.support.reports import png_size, write_metrics
 
 
 @pytest.mark.sampled
@@ -26,53 +26,54 @@ from tests.support.reports import size, written
     ],
     ids=["two", "gaps", "nan", "logarithmic", "flat", "negative", "binned"],
 )
-def test_a_run_with_losses_gets_a_picture(tmp_path: Path, losses: list[float | None]) -> None:
-    written(tmp_path, losses)
-    path = loss_plot(tmp_path)
+def test_loss_plot_is_written(tmp_path: Path, losses: list[float | None]) -> None:
+    write_metrics(tmp_path, losses)
+    path = plot_loss(tmp_path)
     assert path == tmp_path / "plots" / "loss.png"
-    assert size(path) == (1152, 720)
+    assert png_size(path) == (1152, 720)
 
 
 @pytest.mark.parametrize("losses", [[], [3.0], [None, None, None]])
-def test_a_run_without_losses_gets_none(tmp_path: Path, losses: list[float | None]) -> None:
-    written(tmp_path, losses)
-    assert loss_plot(tmp_path) is None
+def test_loss_plot_is_skipped_with_too_few_losses(tmp_path: Path, losses: list[float | None]) -> None:
+    write_metrics(tmp_path, losses)
+    assert plot_loss(tmp_path) is None
     assert not (tmp_path / "plots").exists()
 
 
-def test_no_metrics_no_picture(tmp_path: Path) -> None:
-    assert loss_plot(tmp_path) is None
+def test_loss_plot_is_skipped_without_metrics(tmp_path: Path) -> None:
+    assert plot_loss(tmp_path) is None
 
 
-def test_gradient_norms_get_a_picture_if_there_are_any(tmp_path: Path) -> None:
-    written(tmp_path, [3.0, 2.0])
-    assert gradient_plot(tmp_path) is None
-    looks: list[dict[str, float | None]] = [
+def test_gradient_plot_is_written_only_with_norms(tmp_path: Path) -> None:
+    write_metrics(tmp_path, [3.0, 2.0])
+    assert plot_gradient_norms(tmp_path) is None
+    layer_norms: list[dict[str, float | None]] = [
         {f"layers.{n}": 0.5**n for n in range(40)},
         {"layers.0": 0.0, "layers.1": None},
     ]
     lines = [
-        Metric(step, 1, 0.1, 2.0, 8, 0.1, 0.0, 0.0, gradients=norms) for step, norms in enumerate([*looks, *looks])
+        Metric(step, 1, 0.1, 2.0, 8, 0.1, 0.0, 0.0, gradients=norms)
+        for step, norms in enumerate([*layer_norms, *layer_norms])
     ]
     (tmp_path / "metrics.jsonl").write_bytes(b"\n".join(map(msgspec.json.encode, lines)))
-    path = gradient_plot(tmp_path)
+    path = plot_gradient_norms(tmp_path)
     assert path == tmp_path / "plots" / "gradients.png"
-    assert size(path) == (1152, 720)
+    assert png_size(path) == (1152, 720)
 
 
-def test_the_heading_claims_no_mean_of_losses_that_are_not_finite(tmp_path: Path) -> None:
-    steps = read_series(written(tmp_path, [2.0] * 100))
-    assert final_loss_in_words(steps) == "2.00: mean of the last 5 % of 100 steps"
-    steps = read_series(written(tmp_path, [*[2.0] * 40, *[math.nan] * 60]))
-    assert final_loss_in_words(steps) == "no finite loss after step 40 of 100"
-    steps = read_series(written(tmp_path, [2.0 if step % 30 == 0 else None for step in range(100)]))
-    assert final_loss_in_words(steps) == "2.00: the last loss, at step 91 of 100"
+def test_plot_heading_claims_no_mean_of_nonfinite_losses(tmp_path: Path) -> None:
+    steps = read_metric_series(write_metrics(tmp_path, [2.0] * 100))
+    assert describe_final_loss(steps) == "2.00: mean of the last 5 % of 100 steps"
+    steps = read_metric_series(write_metrics(tmp_path, [*[2.0] * 40, *[math.nan] * 60]))
+    assert describe_final_loss(steps) == "no finite loss after step 40 of 100"
+    steps = read_metric_series(write_metrics(tmp_path, [2.0 if step % 30 == 0 else None for step in range(100)]))
+    assert describe_final_loss(steps) == "2.00: the last loss, at step 91 of 100"
 
 
-def test_a_name_with_dollars_is_no_formula_and_deaths_are_marked(tmp_path: Path) -> None:
+def test_loss_plot_handles_dollar_signs_and_worker_deaths(tmp_path: Path) -> None:
     run = tmp_path / r"costs $\frac$"
     run.mkdir()
-    written(run, [3.0, 2.0, 1.0])
-    told = [Notice(1.5, "died", "worker 1 was killed"), Notice(2.5, "resume", "continues")]
-    (run / "events.jsonl").write_bytes(b"\n".join(map(msgspec.json.encode, told)))
-    assert loss_plot(run) is not None
+    write_metrics(run, [3.0, 2.0, 1.0])
+    notices = [Notice(1.5, "died", "worker 1 was killed"), Notice(2.5, "resume", "continues")]
+    (run / "events.jsonl").write_bytes(b"\n".join(map(msgspec.json.encode, notices)))
+    assert plot_loss(run) is not None

@@ -14,7 +14,7 @@ from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.events import Metric, Notice, Record, Started, Summary
 from paceline.report import trackers
-from paceline.report.trackers import tracked
+from paceline.report.trackers import add_trackers
 
 TRACKER = """
 import json, os
@@ -32,7 +32,7 @@ class Run:
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A current folder. What the trackers would send to other machines is off."""
     local = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_SILENT": "true"}
     local |= {"MLFLOW_TRACKING_URI": f"sqlite:///{tmp_path}/mlflow.db", "MLFLOW_DISABLE_TELEMETRY": "true"}
@@ -46,18 +46,18 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-class Played:
-    """A run. ``shown``: the records that the user's terminal gets."""
+class FakeRun:
+    """A run. ``records``: the records that the user's terminal gets."""
 
     def __init__(self, names: str) -> None:
-        self.shown: list[Record] = []
-        self._watch = tracked(Job("train", track=names), self.shown.append, ["paceline", "run", "train.py"])
+        self.records: list[Record] = []
+        self._watch = add_trackers(Job("train", track=names), self.records.append, ["paceline", "run", "train.py"])
         self._watch(Started("run", []))
         self._steps = 0
 
     @property
     def warnings(self) -> list[str]:
-        return [record.text for record in self.shown if isinstance(record, Notice)]
+        return [record.text for record in self.records if isinstance(record, Notice)]
 
     def step(self) -> None:
         self._steps += 1
@@ -70,9 +70,9 @@ class Played:
         self._watch(msgspec.convert({"type": "summary", **end}, Summary))
 
 
-def play(names: str) -> Played:
+def run_two_steps(names: str) -> FakeRun:
     """Plays a run of two steps."""
-    run = Played(names)
+    run = FakeRun(names)
     run.step()
     run.step()
     run.end()
@@ -80,9 +80,9 @@ def play(names: str) -> Played:
 
 
 @pytest.fixture
-def made(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def fake_tracker(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Installs a tracker that fails from step 2 on while there is a file with the name "full"."""
-    path = folder / "trackio.py"
+    path = workdir / "trackio.py"
     path.write_text(TRACKER)
     spec = spec_from_file_location("trackio", path)
     assert spec is not None
@@ -92,41 +92,41 @@ def made(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "trackio", module)
 
 
-def sent(directory: Path) -> list[Any]:
+def read_sent_steps(directory: Path) -> list[Any]:
     return [msgspec.json.decode(line) for line in (directory / "sent.jsonl").read_bytes().splitlines()]
 
 
-@pytest.mark.usefixtures("made")
-def test_every_step_reaches_the_tracker(folder: Path) -> None:
-    assert len(play("trackio").shown) == 4
+@pytest.mark.usefixtures("fake_tracker")
+def test_tracker_receives_every_step(workdir: Path) -> None:
+    assert len(run_two_steps("trackio").records) == 4
     values = {"loss": 2.0, "epoch": 1, "top-1 (%)": 0.5, "../lr//": 0.5, "samples_per_s": 320.0}
-    assert sent(folder) == [[1, values], [2, values]]
-    assert (folder / "finished").exists()
+    assert read_sent_steps(workdir) == [[1, values], [2, values]]
+    assert (workdir / "finished").exists()
 
 
-@pytest.mark.usefixtures("made")
-@pytest.mark.parametrize("is_mended", [True, False])
-def test_steps_that_a_tracker_refuses_are_sent_again(folder: Path, is_mended: bool) -> None:
-    (folder / "full").touch()
-    run, steps = Played("trackio"), 0
+@pytest.mark.usefixtures("fake_tracker")
+@pytest.mark.parametrize("recovers", [True, False])
+def test_tracker_retries_failed_steps(workdir: Path, recovers: bool) -> None:
+    (workdir / "full").touch()
+    run, steps = FakeRun("trackio"), 0
     while not run.warnings:
         run.step()
         steps += 1
     assert run.warnings[0].startswith("warning: trackio fails; it gets this run's figures as soon as it works again")
-    if is_mended:
-        (folder / "full").unlink()
+    if recovers:
+        (workdir / "full").unlink()
     run.end()
-    assert [step for step, _ in sent(folder)] == list(range(1, steps + 1 if is_mended else 2))
+    assert [step for step, _ in read_sent_steps(workdir)] == list(range(1, steps + 1 if recovers else 2))
     assert [text.splitlines() for text in run.warnings[1:]] == (
         []
-        if is_mended
+        if recovers
         else [["warning: trackio does not get all figures of this run", "why:     OSError: no space left on device"]]
     )
-    assert (folder / "finished").exists()
+    assert (workdir / "finished").exists()
 
 
-@pytest.mark.usefixtures("made")
-def test_a_slow_tracker_is_not_said_to_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("fake_tracker")
+def test_slow_tracker_is_not_reported_as_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     is_busy, may_return = Event(), Event()
 
     def log(self: object, values: object, step: int) -> None:
@@ -134,8 +134,8 @@ def test_a_slow_tracker_is_not_said_to_have_failed(monkeypatch: pytest.MonkeyPat
         may_return.wait()
 
     monkeypatch.setattr(sys.modules["trackio"].Run, "log", log)
-    monkeypatch.setattr(trackers, "_MAX_STEPS", 3)
-    run = Played("trackio")
+    monkeypatch.setattr(trackers, "_MAX_BUFFERED_STEPS", 3)
+    run = FakeRun("trackio")
     run.step()
     is_busy.wait()
     for _ in range(4):
@@ -147,17 +147,17 @@ def test_a_slow_tracker_is_not_said_to_have_failed(monkeypatch: pytest.MonkeyPat
     ]
 
 
-def test_a_missing_tracker_is_named_with_its_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tracker_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(UsageError) as raised:
-        tracked(Job("train", track="wandb"), print, [])
+        add_trackers(Job("train", track="wandb"), print, [])
     assert raised.value.fix == "pip install wandb"
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
-    ("name", "left"),
+    ("name", "pattern"),
     [
         ("tensorboard", "run/events.out.tfevents.*"),
         ("wandb", "wandb/offline-run-*/*.wandb"),
@@ -165,7 +165,7 @@ def test_a_missing_tracker_is_named_with_its_install_command(monkeypatch: pytest
         ("trackio", "trackio/train.db"),
     ],
 )
-def test_real_trackers_write_local_files(name: str, left: str) -> None:
+def test_real_trackers_write_local_files(name: str, pattern: str) -> None:
     pytest.importorskip(name, reason=f"{name} is not installed (make long installs it)")
-    assert not play(name).warnings
-    assert len(glob.glob(left)) == 1
+    assert not run_two_steps(name).warnings
+    assert len(glob.glob(pattern)) == 1

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from paceline.run.ignored_options import warn_alone
-from paceline.run.initialization import is_rank, warn_of_copies
+from paceline.run.ignored_options import warn_if_ignored_standalone
+from paceline.run.initialization import is_distributed_rank, warn_of_independent_copies
 
 BATCH = {"SLURM_NTASKS": "4", "SLURM_PROCID": "0", "SLURM_JOB_ID": "7"}
 
 
 @pytest.mark.parametrize(
-    ("environment", "told"),
+    ("environment", "expected"),
     [
         ({}, ""),
         (BATCH, ""),  # a batch script that trains in one process
@@ -21,13 +21,13 @@ BATCH = {"SLURM_NTASKS": "4", "SLURM_PROCID": "0", "SLURM_JOB_ID": "7"}
         ({"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, "mpirun started 2 copies of this script"),
     ],
 )
-def test_the_first_of_several_copies_says_so(
-    environment: dict[str, str], told: str, capsys: pytest.CaptureFixture[str]
+def test_first_of_independent_copies_warns(
+    environment: dict[str, str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    warn_of_copies(environment)
-    said = capsys.readouterr().err
-    assert told in said
-    assert bool(said) == bool(told)
+    warn_of_independent_copies(environment)
+    stderr = capsys.readouterr().err
+    assert expected in stderr
+    assert bool(stderr) == bool(expected)
 
 
 @pytest.mark.parametrize(
@@ -39,22 +39,22 @@ def test_the_first_of_several_copies_says_so(
         ({"WORLD_SIZE": "2"}, True),
     ],
 )
-def test_one_process_of_torchrun_has_a_run_too(environment: dict[str, str], is_one: bool) -> None:
-    assert is_rank(environment) == is_one
+def test_single_torchrun_process_counts_as_rank(environment: dict[str, str], is_one: bool) -> None:
+    assert is_distributed_rank(environment) == is_one
 
 
 @pytest.mark.parametrize(
-    ("options", "environment", "told"),
+    ("options", "environment", "expected"),
     [
         ({"pace": "async"}, {"PACELINE_PACE": "async", "PACELINE_JOB_KEY_FILE": "job.key"}, ""),  # same result alone
         ({"steps": 5}, {}, "without steps\n"),
         ({"clip": 1.0}, {"PACELINE_EPOCHS": "3"}, "without epochs and clip\n"),
     ],
 )
-def test_a_script_alone_names_the_options_that_it_misses(
-    options: dict[str, object], environment: dict[str, str], told: str, capsys: pytest.CaptureFixture[str]
+def test_standalone_script_names_ignored_options(
+    options: dict[str, object], environment: dict[str, str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    warn_alone(options, environment)
-    said = capsys.readouterr().err
-    assert told in said
-    assert bool(said) == bool(told)
+    warn_if_ignored_standalone(options, environment)
+    stderr = capsys.readouterr().err
+    assert expected in stderr
+    assert bool(stderr) == bool(expected)

@@ -14,9 +14,9 @@ import pytest
 from numpy.random import mtrand
 
 from paceline.errors import ConfigError
-from paceline.starters.ssh.file_sync import Copies, Project
-from paceline.starters.ssh.file_sync_manifest import Environment
-from paceline.starters.ssh.file_sync_progress import CopyProgress
+from paceline.starters.ssh.file_sync import FileSyncer, ProjectFiles
+from paceline.starters.ssh.file_sync_manifest import PythonEnvironment
+from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.ssh.ssh_paths import _check_imports
 
 
@@ -36,26 +36,26 @@ def on_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, b
 
 
 @pytest.mark.parametrize(
-    ("libc", "said"),
+    ("libc", "expected"),
     [
         (("", ""), "node7 has another C library than glibc"),
         (("musl", "1.2.5"), "node7 has another C library than glibc"),
         (("glibc", "2.17"), "node7 has glibc 2.17, and this machine's Python needs 2.28"),
     ],
 )
-def test_nothing_is_copied_to_a_host_that_cannot_run_this_python(
-    libc: tuple[str, str], said: str, on_host: Callable[[str, bytes], object]
+def test_nothing_is_copied_to_host_with_incompatible_libc(
+    libc: tuple[str, str], expected: str, on_host: Callable[[str, bytes], object]
 ) -> None:
     on_host("sitecustomize.py", f"import platform\nplatform.libc_ver = lambda: {libc}".encode())
-    environment = Environment([], "python", [], "", libc="2.28")
-    copies = Copies(Project(["train.py"], []), environment, CopyProgress(lambda text: None))
-    with pytest.raises(ConfigError, match=said):
-        copies.copy("node7")
+    environment = PythonEnvironment([], "python", [], "", min_glibc_version="2.28")
+    copies = FileSyncer(ProjectFiles(["train.py"], []), environment, FileSyncProgress(lambda text: None))
+    with pytest.raises(ConfigError, match=expected):
+        copies.sync_host("node7")
     assert not list(Path("cache").rglob("train.py"))
 
 
 @pytest.mark.long
-def test_package_that_needs_a_newer_glibc_is_named(on_host: Callable[[str, bytes], object]) -> None:
+def test_package_needing_newer_glibc_is_named(on_host: Callable[[str, bytes], object]) -> None:
     library = Path(mtrand.__file__).read_bytes()
     if b"GLIBC_2.2.5\0" not in library:
         pytest.skip("needs x86-64 with glibc")

@@ -19,7 +19,7 @@ def functions(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
             monkeypatch.delattr(module, name, raising=False)  # conda's Python has none of them
 
 
-def test_a_sealed_file_in_memory_keeps_its_size() -> None:
+def test_sealed_memfd_keeps_size() -> None:
     memfd = system_calls.memfd_create("paceline-test")
     try:
         assert Path(f"/proc/self/fd/{memfd}").readlink().name.startswith("memfd:paceline-test")
@@ -34,7 +34,7 @@ def test_a_sealed_file_in_memory_keeps_its_size() -> None:
         os.close(memfd)
 
 
-def test_a_process_is_killed_and_its_end_noticed_by_its_descriptor() -> None:
+def test_pidfd_kills_process_and_signals_exit() -> None:
     pid = os.fork()
     if pid == 0:
         signal.pause()

@@ -45,17 +45,17 @@ class Scaling(dict[str, list[Any]]):
         the weights outside a run. If the file has several scalings, ``names`` selects the one with these columns.
         Raises ConfigError."""
         try:
-            there = [one for scalings in read_scalings(Path(path)).values() for one in scalings]
+            saved_scalings = [scaling for scalings in read_scalings(Path(path)).values() for scaling in scalings]
         except (OSError, safetensors.InvalidFileError) as error:
             raise ConfigError(f"{path} cannot be read: {error}") from None
-        found = [one for one in there if set(names) <= set(one)]
-        if len(found) != 1:
+        matches = [scaling for scaling in saved_scalings if set(names) <= set(scaling)]
+        if len(matches) != 1:
             raise ConfigError(
-                f"{path} has {len(found) or 'no'} scalings{' of ' if names else ''}{', '.join(names)}",
-                why="; ".join(", ".join(one) for one in there),
-                fix=f"paceline.Scaling.load({str(path)!r}, {next(iter(found[0]))!r})" if found else "",
+                f"{path} has {len(matches) or 'no'} scalings{' of ' if names else ''}{', '.join(names)}",
+                why="; ".join(", ".join(scaling) for scaling in saved_scalings),
+                fix=f"paceline.Scaling.load({str(path)!r}, {next(iter(matches[0]))!r})" if matches else "",
             )
-        return cls(found[0])
+        return cls(matches[0])
 
     def __call__(self, table: ColumnSource) -> NDArray[np.float32]:
         """Returns the model inputs as float32 [rows, inputs]: standardized numbers, one-hot categories, then 0/1 flags
@@ -64,31 +64,33 @@ class Scaling(dict[str, list[Any]]):
         A missing number becomes 0, the mean. Warns of categories and missing values that ``fit`` had not seen.
         """
         inputs: list[NDArray[Any]] = []
-        absent: list[NDArray[Any]] = []
-        for name, how in self.items():
-            if not how or isinstance(how[0], str):
-                places = self.places(table, name)
-                inputs += [places == place for place in range(1, len(how) + 1)]
+        missing_flags: list[NDArray[Any]] = []
+        for name, column_scaling in self.items():
+            if not column_scaling or isinstance(column_scaling[0], str):
+                codes = self.places(table, name)
+                inputs += [codes == code for code in range(1, len(column_scaling) + 1)]
                 continue
-            mean, deviation, tells_missing = how
+            mean, deviation, has_missing_flag = column_scaling
             values = table.floats(name)
             missing = ~np.isfinite(values)
             inputs.append(np.where(missing, 0, (values - mean) / deviation))
-            if tells_missing:
-                absent.append(missing)
+            if has_missing_flag:
+                missing_flags.append(missing)
             elif missing.any():
                 warnings.warn(f"{missing.sum():,} values of {name!r} are missing, none was at fit()", stacklevel=2)
-        return np.stack([*inputs, *absent], axis=1).astype(np.float32)
+        return np.stack([*inputs, *missing_flags], axis=1).astype(np.float32)
 
     def places(self, table: ColumnSource, name: str) -> NDArray[np.int64]:
         """Returns each row's category index in column ``name``, for ``nn.Embedding``. Known categories count from 1; a
         missing or unknown category is 0."""
-        known = {text: place for place, text in enumerate(self[name], 1)}
-        texts, places = table.texts(name, known=known)
-        new = [text for text in texts if text not in known]
-        if new:
-            warnings.warn(f"column {name!r} has {len(new):,} categories that fit() had not: {new[0]!r}", stacklevel=2)
-        return np.array([*(known.get(text, 0) for text in texts), 0])[places]
+        code_by_category = {text: code for code, text in enumerate(self[name], 1)}
+        texts, codes = table.texts(name, known=code_by_category)
+        unseen = [text for text in texts if text not in code_by_category]
+        if unseen:
+            warnings.warn(
+                f"column {name!r} has {len(unseen):,} categories that fit() had not: {unseen[0]!r}", stacklevel=2
+            )
+        return np.array([*(code_by_category.get(text, 0) for text in texts), 0])[codes]
 
 
 def fit(
@@ -96,25 +98,33 @@ def fit(
 ) -> Scaling:
     """Returns the normalization of the columns: the one saved with the run's initial weights, if there is one.
     Otherwise computes it from the rows where ``rows`` is True."""
-    chosen = np.ones(len(table), bool) if rows is None else np.asarray(rows)
-    if chosen.dtype != bool or chosen.shape != (len(table),):
+    row_mask = np.ones(len(table), bool) if rows is None else np.asarray(rows)
+    if row_mask.dtype != bool or row_mask.shape != (len(table),):
         raise ConfigError(f"fit is no mask of the table's {len(table):,} rows", fix="give a boolean for each row")
     if not names and not categories:
         raise ConfigError("no column is named", fix=f"name one, such as {table.names[0]!r}")
-    return Scaling(table_scalings.keep([*names, *categories], lambda: _find(table, names, categories, chosen)))
+    return Scaling(
+        table_scalings.load_or_fit_scaling(
+            [*names, *categories], lambda: _compute_scaling(table, names, categories, row_mask)
+        )
+    )
 
 
-def _find(table: ColumnSource, names: Sequence[str], categories: Sequence[str], chosen: NDArray[np.bool_]) -> Scaling:
+def _compute_scaling(
+    table: ColumnSource, names: Sequence[str], categories: Sequence[str], row_mask: NDArray[np.bool_]
+) -> Scaling:
     scaling = Scaling()
     for name in names:
         values = table.floats(name)
-        is_known = np.isfinite(values)
-        seen = values[chosen & is_known]
-        if not len(seen):
+        is_finite = np.isfinite(values)
+        fitted_values = values[row_mask & is_finite]
+        if not len(fitted_values):
             warnings.warn(f"column {name!r} has no values in the fitted rows: all its inputs are 0", stacklevel=6)
-        mean, deviation = (float(seen.mean()), float(seen.std())) if len(seen) else (0.0, 1.0)
-        scaling[name] = [mean, deviation or 1.0, bool(not is_known.all())]
+        mean, deviation = (
+            (float(fitted_values.mean()), float(fitted_values.std())) if len(fitted_values) else (0.0, 1.0)
+        )
+        scaling[name] = [mean, deviation or 1.0, bool(not is_finite.all())]
     for name in categories:
-        texts, places = table.texts(name)
-        scaling[name] = sorted({texts[place] for place in np.unique(places[chosen]).tolist() if place >= 0})
+        texts, codes = table.texts(name)
+        scaling[name] = sorted({texts[code] for code in np.unique(codes[row_mask]).tolist() if code >= 0})
     return scaling

@@ -16,41 +16,47 @@ import numpy as np
 import pandas as pd
 
 from paceline.errors import ConfigError
-from paceline.extensions.columns.tables.non_data_rows import no_data
-from paceline.extensions.columns.tables.type_inference import differ_by_last_zeros
+from paceline.extensions.columns.tables.non_data_rows import find_non_data_rows
+from paceline.extensions.columns.tables.type_inference import differ_by_trailing_zeros
 
-_SURPLUS = "\0"  # name prefix of the temporary columns that catch fields beyond the header's last column
+_EXTRA_COLUMN_PREFIX = "\0"  # name prefix of the temporary columns that catch fields beyond the header's last column
 # Regular expressions for codes that pandas would read as numbers: 007, 12E5 and +4930123456. Searching for one
 # expression that covers all three takes several times as long.
-_CODES = (rb'0(?<=[\s",;|]0)\d[\d.]*[\s",;|]', rb'E\d+[\s",;|]', rb'\+\d{7,}[\s",;|]')
-_NOTHING = rb'[\s",;|](NA|NULL|null|None|NaN|nan)[\s",;|]'  # matches cells that may be a missing value or a real word
+_NUMERIC_CODE_PATTERNS = (rb'0(?<=[\s",;|]0)\d[\d.]*[\s",;|]', rb'E\d+[\s",;|]', rb'\+\d{7,}[\s",;|]')
+# Matches cells that may be a missing value or a real word.
+_NA_WORD_PATTERN = rb'[\s",;|](NA|NULL|null|None|NaN|nan)[\s",;|]'
 
 
 @dataclass(frozen=True)
-class TextRows:
+class CsvSource:
     text: bytes
     sep: str
-    names: list[str]
-    above: int  # the number of rows above the header
-    how: dict[str, Any]  # options for ``pandas.read_csv``
-    source: str
-    surplus: int = 1  # how many more fields than the header a row may have
+    column_names: list[str]
+    num_rows_above_header: int
+    read_csv_options: dict[str, Any]
+    file_name: str
+    max_extra_fields: int = 1  # how many more fields than the header a row may have
 
-    def typed(self) -> set[str]:
-        """Returns the columns whose type the user has chosen."""
-        dtype = self.how.get("dtype")
-        return set() if dtype is None else set(dtype) if isinstance(dtype, dict) else set(self.names)
+    def user_typed_columns(self) -> set[str]:
+        dtype = self.read_csv_options.get("dtype")
+        return set() if dtype is None else set(dtype) if isinstance(dtype, dict) else set(self.column_names)
 
-    def read(self, *, without: Sequence[int] = (), **more: Any) -> Any:
-        """Reads the rows below the header. The data frame's index has the rows' positions in the file. ``without``:
+    def read(self, *, skip_rows: Sequence[int] = (), **extra_options: Any) -> Any:
+        """Reads the rows below the header. The data frame's index has the rows' positions in the file. ``skip_rows``:
         positions of rows to leave out. Raises ConfigError."""
-        first = self.above + 1
-        names = [*self.names, *(f"{_SURPLUS}{at}" for at in range(self.surplus))]
+        first_row = self.num_rows_above_header + 1
+        names = [*self.column_names, *(f"{_EXTRA_COLUMN_PREFIX}{index}" for index in range(self.max_extra_fields))]
         options = {"sep": self.sep, "names": names, "header": None, "index_col": False}
-        options |= {"skipinitialspace": True, "skip_blank_lines": False, "low_memory": False, **self.how, **more}
+        options |= {
+            "skipinitialspace": True,
+            "skip_blank_lines": False,
+            "low_memory": False,
+            **self.read_csv_options,
+            **extra_options,
+        }
         if pd.__version__.startswith("3.0."):
             options["float_precision"] = "round_trip"  # pandas after 3.0 reads floats exactly without this option
-        skipped = [*range(first), *(first + place for place in without)]
+        skipped = [*range(first_row), *(first_row + position for position in skip_rows)]
         try:
             # Raises an error if pandas would drop the extra fields of a row.
             with warnings.catch_warnings(action="error", category=pd.errors.ParserWarning):
@@ -58,91 +64,100 @@ class TextRows:
         except pd.errors.EmptyDataError:
             return pd.DataFrame(columns=options["names"], dtype=object)
         except (pd.errors.ParserError, pd.errors.ParserWarning):
-            surplus = self.check_lengths()
-            if surplus <= self.surplus:
+            num_extra_fields = self.check_row_lengths()
+            if num_extra_fields <= self.max_extra_fields:
                 raise
-            return replace(self, surplus=surplus).read(without=without, **more)
-        if without:
-            frame.index = np.delete(np.arange(len(frame) + len(without)), without)
+            return replace(self, max_extra_fields=num_extra_fields).read(skip_rows=skip_rows, **extra_options)
+        if skip_rows:
+            frame.index = np.delete(np.arange(len(frame) + len(skip_rows)), skip_rows)
         return frame
 
-    def read_texts(self, names: list[str], *, without: Sequence[int]) -> Any:
+    def read_as_text(self, names: list[str], *, skip_rows: Sequence[int]) -> Any:
         """Reads the columns ``names`` as unparsed text. Only empty cells and the user's ``na_values`` count as
         missing."""
-        width = len(self.names) + self.surplus
+        num_fields = len(self.column_names) + self.max_extra_fields
         # A dummy row of full width: with ``usecols``, pandas refuses more column names than the longest row has fields.
-        last = self.sep.join(['""'] * width) + "\n"
-        rows = replace(self, text=self.text + last.encode())
-        return rows.read(without=without, usecols=names, dtype=str, keep_default_na=False).iloc[:-1]
+        dummy_row = self.sep.join(['""'] * num_fields) + "\n"
+        rows = replace(self, text=self.text + dummy_row.encode())
+        return rows.read(skip_rows=skip_rows, usecols=names, dtype=str, keep_default_na=False).iloc[:-1]
 
-    def check_lengths(self) -> int:
+    def check_row_lengths(self) -> int:
         """Raises ConfigError if a row has more fields than the header. Additional empty fields are allowed: returns
         their number."""
-        rows, surplus = csv.reader(io.StringIO(self.text.decode(errors="replace"), newline=""), delimiter=self.sep), 0
-        for row in islice(rows, self.above + 1, None):
-            if any(row[len(self.names) :]):
-                has = f"has {len(row)} fields, and the header has {len(self.names)}"
-                raise ConfigError(f"line {rows.line_num:,} of {self.source} {has}")
-            surplus = max(surplus, len(row) - len(self.names))
-        return surplus
+        rows, num_extra_fields = (
+            csv.reader(io.StringIO(self.text.decode(errors="replace"), newline=""), delimiter=self.sep),
+            0,
+        )
+        for row in islice(rows, self.num_rows_above_header + 1, None):
+            if any(row[len(self.column_names) :]):
+                has = f"has {len(row)} fields, and the header has {len(self.column_names)}"
+                raise ConfigError(f"line {rows.line_num:,} of {self.file_name} {has}")
+            num_extra_fields = max(num_extra_fields, len(row) - len(self.column_names))
+        return num_extra_fields
 
 
-def read_gaps(rows: TextRows, frame: Any, names: list[str], *, without: Sequence[int]) -> Any:
+def reread_missing_cells(source: CsvSource, frame: Any, names: list[str], *, skip_rows: Sequence[int]) -> Any:
     """Rereads the columns ``names`` as unparsed text. The result covers at least the rows in which ``frame`` has a
     missing value in these columns."""
-    if b'"' in rows.text:  # a quoted cell may span lines, so rows cannot be picked by line number
-        return rows.read_texts(names, without=without)
-    places, lines = frame.index[frame[names].isna().any(axis=1)], rows.text.splitlines(keepends=True)
-    few = b"".join(lines[rows.above + 1 + place] for place in places)
-    return replace(rows, text=few, above=-1).read_texts(names, without=()).set_index(places)
+    if b'"' in source.text:  # a quoted cell may span lines, so rows cannot be picked by line number
+        return source.read_as_text(names, skip_rows=skip_rows)
+    positions, lines = frame.index[frame[names].isna().any(axis=1)], source.text.splitlines(keepends=True)
+    selected_lines = b"".join(lines[source.num_rows_above_header + 1 + position] for position in positions)
+    return (
+        replace(source, text=selected_lines, num_rows_above_header=-1)
+        .read_as_text(names, skip_rows=())
+        .set_index(positions)
+    )
 
 
-def read_frame(rows: TextRows, decimal: str, told: list[str]) -> Any:
+def read_frame(source: CsvSource, decimal: str, notices: list[str]) -> Any:
     """Reads the rows into a data frame. A column stays text if pandas could misread it as numbers.
 
     ``decimal``: the decimal mark, "" if unknown. If rows of units, totals or notes are left out, a warning is appended
-    to ``told``.
+    to ``notices``.
     """
-    frame, empty = rows.read(), np.array([], np.int64)
+    frame, empty = source.read(), np.array([], np.int64)
     if len(frame) and frame.isna().all(axis=1).any():
-        cells = rows.read(dtype=str, na_filter=False)  # reads NA as text, to find only the rows that are empty
+        cells = source.read(dtype=str, na_filter=False)  # reads NA as text, to find only the rows that are empty
         empty = np.flatnonzero((cells == "").all(axis=1))
-    others = no_data(frame, empty, decimal)
-    without = sorted([*empty.tolist(), *others])
-    if without:
-        frame = rows.read(without=without)  # rereads: empty and non-data rows had turned integers into floats or text
-    surplus = [name for name in frame if name.startswith(_SURPLUS)]
-    if frame[surplus].notna().any(axis=None):
-        rows.check_lengths()
-    unused = [name for name in rows.names if name.startswith("Unnamed: ") and frame[name].isna().all()]
-    frame = frame.drop(columns=surplus + unused)
-    typed = rows.typed()
-    has_codes = any(re.search(code, rows.text) for code in _CODES)
-    with_gaps = [name for name, column in frame.items() if column.dtype in ("str", "object") and column.hasnans]
-    if with_gaps and re.search(_NOTHING, rows.text):  # pandas may have taken a word for a missing value: NA for Namibia
-        texts = read_gaps(rows, frame, with_gaps, without=without)
-        frame.loc[texts.index, with_gaps] = texts
-    doubtful = [
+    non_data_rows = find_non_data_rows(frame, empty, decimal)
+    skip_rows = sorted([*empty.tolist(), *non_data_rows])
+    if skip_rows:
+        # rereads: empty and non-data rows had turned integers into floats or text.
+        frame = source.read(skip_rows=skip_rows)
+    extra_columns = [name for name in frame if name.startswith(_EXTRA_COLUMN_PREFIX)]
+    if frame[extra_columns].notna().any(axis=None):
+        source.check_row_lengths()
+    unused = [name for name in source.column_names if name.startswith("Unnamed: ") and frame[name].isna().all()]
+    frame = frame.drop(columns=extra_columns + unused)
+    typed = source.user_typed_columns()
+    has_codes = any(re.search(code, source.text) for code in _NUMERIC_CODE_PATTERNS)
+    columns_with_nan = [name for name, column in frame.items() if column.dtype in ("str", "object") and column.hasnans]
+    # Pandas may have taken a word for a missing value: NA for Namibia.
+    if columns_with_nan and re.search(_NA_WORD_PATTERN, source.text):
+        texts = reread_missing_cells(source, frame, columns_with_nan, skip_rows=skip_rows)
+        frame.loc[texts.index, columns_with_nan] = texts
+    lossy_columns = [
         name
         for name, column in frame.items()
         if name not in typed and _may_lose_digits(column, has_codes, decimal == ".")
     ]
-    if doubtful:  # rereads the columns that may have lost digits, as unparsed text
-        frame[doubtful] = rows.read_texts(doubtful, without=without)
-    fractions = [name for name, column in frame.items() if name not in typed and column.dtype.kind == "f"]
-    if fractions and re.search(rb'\.\d+0[\s",;|]', rows.text):
-        for name, column in rows.read_texts(fractions, without=without).items():
-            if differ_by_last_zeros("\n".join(column.dropna().unique())):
+    if lossy_columns:  # rereads the columns that may have lost digits, as unparsed text
+        frame[lossy_columns] = source.read_as_text(lossy_columns, skip_rows=skip_rows)
+    float_columns = [name for name, column in frame.items() if name not in typed and column.dtype.kind == "f"]
+    if float_columns and re.search(rb'\.\d+0[\s",;|]', source.text):
+        for name, column in source.read_as_text(float_columns, skip_rows=skip_rows).items():
+            if differ_by_trailing_zeros("\n".join(column.dropna().unique())):
                 frame[name] = column
-    if others:
-        what = "a row that is" if len(others) == 1 else f"{len(others)} rows that are"
-        told.append(f"{rows.source} is read without {what} no data: {_listed(others.values())}")
+    if non_data_rows:
+        what = "a row that is" if len(non_data_rows) == 1 else f"{len(non_data_rows)} rows that are"
+        notices.append(f"{source.file_name} is read without {what} no data: {_format_examples(non_data_rows.values())}")
     return frame
 
 
-def _listed(texts: Iterable[str]) -> str:
-    shown = [repr(text[:40]) for text in texts]
-    return ", ".join(shown[:3]) + ", ..." * (len(shown) > 3)
+def _format_examples(texts: Iterable[str]) -> str:
+    quoted = [repr(text[:40]) for text in texts]
+    return ", ".join(quoted[:3]) + ", ..." * (len(quoted) > 3)
 
 
 def _may_lose_digits(column: Any, has_codes: bool, has_point: bool) -> bool:

@@ -5,58 +5,64 @@ from __future__ import annotations
 import re
 from itertools import zip_longest
 
-# Patterns of numbers that reveal the decimal mark. _BOTH_MARKS matches 1.234,5 and 1,234.5. _ONE_MARK matches 1.5,
+# Patterns of numbers that reveal the decimal mark. The first matches 1.234,5 and 1,234.5. The third matches 1.5,
 # 0.123 and 1234.567, but not the ambiguous 1.234.
-_BOTH_MARKS = re.compile(r"[+-]?\d{1,3}(?:(?:,\d{3})+(?=\.)|(?:\.\d{3})+(?=,))([.,])\d*")
-_UNCLEAR = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}")
-_ONE_MARK = re.compile(r"(?![+-]?[1-9]\d{0,2}[.,]\d{3}$)[+-]?\d+([.,])\d+")
-_CLOCK = re.compile(r"([01]?\d|2[0-4])\.[0-5]\d")  # even a file with decimal commas can have the time 10.15
+_BOTH_MARKS_PATTERN = re.compile(r"[+-]?\d{1,3}(?:(?:,\d{3})+(?=\.)|(?:\.\d{3})+(?=,))([.,])\d*")
+_AMBIGUOUS_NUMBER_PATTERN = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}")
+_CLEAR_DECIMAL_PATTERN = re.compile(r"(?![+-]?[1-9]\d{0,2}[.,]\d{3}$)[+-]?\d+([.,])\d+")
+# Even a file with decimal commas can have the time 10.15.
+_CLOCK_TIME_PATTERN = re.compile(r"([01]?\d|2[0-4])\.[0-5]\d")
 
 
-def decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
+def detect_decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
     """Returns (mark, warning). The mark is "" if it must be detected for each column separately. The warning for the
     user is "" unless the mark is a guess."""
     cells = [cell.strip() for row in rows for cell in row]
-    for pattern in (_BOTH_MARKS, _ONE_MARK):
-        shown = {found[1]: cell for cell in cells if (found := pattern.fullmatch(cell))}
-        if shown.keys() == {","} and sep == "," and pattern is _ONE_MARK:  # "1,5" may be a decimal or two values
-            what = f"numbers such as {shown[',']!r} are read with decimal commas"
+    for pattern in (_BOTH_MARKS_PATTERN, _CLEAR_DECIMAL_PATTERN):
+        example_by_mark = {match[1]: cell for cell in cells if (match := pattern.fullmatch(cell))}
+        # "1,5" may be a decimal or two values.
+        if example_by_mark.keys() == {","} and sep == "," and pattern is _CLEAR_DECIMAL_PATTERN:
+            what = f"numbers such as {example_by_mark[',']!r} are read with decimal commas"
             return "", f"{what}. If these are no decimals: read_table(..., decimal='.')"
-        if shown:
-            return shown.popitem()[0] if len(shown) == 1 else "." if sep == "," else "", ""
+        if example_by_mark:
+            return example_by_mark.popitem()[0] if len(example_by_mark) == 1 else "." if sep == "," else "", ""
     return "." if sep == "," else "", ""
 
 
-def unclear_columns(sep: str, rows: list[list[str]], mark: str) -> tuple[list[int], list[int]]:
-    """Returns the indices of the columns with a number such as 1.234 that the file's decimal ``mark`` does not settle,
-    in two lists. In the first, only a column's own cells can settle it. In the second, nothing but the commas between
-    the fields suggests fractions."""
+def find_ambiguous_columns(sep: str, rows: list[list[str]], decimal: str) -> tuple[list[int], list[int]]:
+    """Returns the indices of the columns with a number such as 1.234 that the file's decimal ``decimal`` does not
+    settle, in two lists. In the first, only a column's own cells can settle it. In the second, nothing but the commas
+    between the fields suggests fractions."""
     columns = [[cell.strip() for cell in column] for column in zip_longest(*rows, fillvalue="")]
     cells = [cell for column in columns for cell in column]
-    if any(map(_BOTH_MARKS.fullmatch, cells)):
+    if any(map(_BOTH_MARKS_PATTERN.fullmatch, cells)):
         return [], []
-    is_shown = any(mark in cell and _ONE_MARK.fullmatch(cell) and not _CLOCK.fullmatch(cell) for cell in cells)
-    unclear, guessed = [], []
-    for at, column in enumerate(columns):
-        signs = {found[1] for cell in column if (found := _UNCLEAR.fullmatch(cell))}
-        if not signs or any(map(_ONE_MARK.fullmatch, column)):
+    has_clear_example = any(
+        decimal in cell and _CLEAR_DECIMAL_PATTERN.fullmatch(cell) and not _CLOCK_TIME_PATTERN.fullmatch(cell)
+        for cell in cells
+    )
+    ambiguous, guessed = [], []
+    for index, column in enumerate(columns):
+        marks_in_column = {match[1] for cell in column if (match := _AMBIGUOUS_NUMBER_PATTERN.fullmatch(cell))}
+        if not marks_in_column or any(map(_CLEAR_DECIMAL_PATTERN.fullmatch, column)):
             continue
-        has_whole = any(re.fullmatch(r"[+-]?[1-9]\d{0,2}", cell) for cell in column)  # 987 suggests thousands
-        if signs != {mark}:
-            is_settled = is_shown and has_whole
-        elif mark == "." and sep == ";":  # semicolons suggest decimal commas
-            is_settled = False
-        elif sep == "," and not (is_shown or has_whole):  # refusing it would refuse pandas' float_format="%.3f"
-            guessed.append(at)
+        has_integer = any(re.fullmatch(r"[+-]?[1-9]\d{0,2}", cell) for cell in column)  # 987 suggests thousands
+        if marks_in_column != {decimal}:
+            is_resolved = has_clear_example and has_integer
+        elif decimal == "." and sep == ";":  # semicolons suggest decimal commas
+            is_resolved = False
+        # Refusing it would refuse pandas' float_format="%.3f".
+        elif sep == "," and not (has_clear_example or has_integer):
+            guessed.append(index)
             continue
         else:
-            is_settled = is_shown
-        if not is_settled:
-            unclear.append(at)
-    return unclear, guessed
+            is_resolved = has_clear_example
+        if not is_resolved:
+            ambiguous.append(index)
+    return ambiguous, guessed
 
 
-def fractions_warning(names: list[str], file: str) -> str:
+def guessed_decimal_warning(names: list[str], file: str) -> str:
     """Returns the warning for columns whose numbers such as 1.234 are read as fractions by a guess."""
     columns = f"column {names[0]!r}" + (f" and {len(names) - 1} more" if names[1:] else "")
     what = f"{file}: numbers such as 1.234 in {columns} can be read in two ways, and are read as fractions"

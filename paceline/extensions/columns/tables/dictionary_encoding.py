@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from paceline.errors import ConfigError
 
-KINDS = ("whole numbers", "fractions", "text", "times")
+COLUMN_KINDS = ("whole numbers", "fractions", "text", "times")
 
 
 @dataclass(frozen=True)
@@ -25,40 +25,45 @@ class Distinct:
     places: NDArray[np.int64]  # for each row, the index of its value in ``values``; -1 if the row has no value
 
     @classmethod
-    def of(cls, column: Any, name: str) -> Distinct:
+    def from_column(cls, column: Any, name: str) -> Distinct:
         """Accepts a list, a numpy array, a tensor, or a column of pandas, polars or arrow."""
-        if _is_typed_time(column):
-            moments, places = number_off(np.asarray(column, dtype="datetime64[us]").view(np.int64).tolist())
-            never = int(np.datetime64("NaT", "us").view(np.int64))
-            return cls("times", *_merged([None if moment == never else moment for moment in moments], places))
-        distinct, places = number_off(_listed(column))
-        plain = [None if _is_missing(value) else _plain(value) for value in distinct]
-        known = [value for value in plain if value is not None]
+        if _has_datetime_dtype(column):
+            timestamps, codes = factorize(np.asarray(column, dtype="datetime64[us]").view(np.int64).tolist())
+            nat = int(np.datetime64("NaT", "us").view(np.int64))
+            return cls(
+                "times",
+                *_deduplicate_values([None if timestamp == nat else timestamp for timestamp in timestamps], codes),
+            )
+        distinct, codes = factorize(_to_python_list(column))
+        plain = [None if _is_missing(value) else _to_python_scalar(value) for value in distinct]
+        present = [value for value in plain if value is not None]
         values: list[Any]
-        if all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in known):
-            kind, values = "whole numbers", [int(value) for value in known]  # converts True to 1
-        elif all(isinstance(value, int | float) for value in known) and any(isinstance(one, float) for one in known):
-            kind, values = "fractions", [float(value) for value in known]
-        elif all(isinstance(value, date) for value in known):
-            kind, values = "times", microseconds(known)
+        if all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in present):
+            kind, values = "whole numbers", [int(value) for value in present]  # converts True to 1
+        elif all(isinstance(value, int | float) for value in present) and any(
+            isinstance(value, float) for value in present
+        ):
+            kind, values = "fractions", [float(value) for value in present]
+        elif all(isinstance(value, date) for value in present):
+            kind, values = "times", to_epoch_microseconds(present)
         else:
-            kind, values = "text", [_text(value, name) for value in known]
-        rest = iter(values)
-        return cls(kind, *_merged([None if value is None else next(rest) for value in plain], places))
+            kind, values = "text", [_key_value_to_text(value, name) for value in present]
+        remaining = iter(values)
+        return cls(kind, *_deduplicate_values([None if value is None else next(remaining) for value in plain], codes))
 
 
-def number_off(values: Iterable[Any]) -> tuple[list[Any], NDArray[np.int64]]:
+def factorize(values: Iterable[Any]) -> tuple[list[Any], NDArray[np.int64]]:
     """Returns the distinct values in order of appearance, and for each item of ``values`` its index among them."""
-    seen = numbering()
-    places = np.fromiter(map(seen.__getitem__, values), np.int64)
-    return list(seen), places
+    code_by_value = auto_increment_dict()
+    codes = np.fromiter(map(code_by_value.__getitem__, values), np.int64)
+    return list(code_by_value), codes
 
 
-def numbering() -> defaultdict[Any, int]:
+def auto_increment_dict() -> defaultdict[Any, int]:
     """Returns a dictionary that gives each new key the next number, from 0 on."""
-    seen: defaultdict[Any, int] = defaultdict()
-    seen.default_factory = seen.__len__
-    return seen
+    code_by_value: defaultdict[Any, int] = defaultdict()
+    code_by_value.default_factory = code_by_value.__len__
+    return code_by_value
 
 
 def format_number(value: float | str) -> str:
@@ -66,27 +71,27 @@ def format_number(value: float | str) -> str:
     return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
 
 
-def microseconds(moments: Sequence[date]) -> list[int]:
+def to_epoch_microseconds(timestamps: Sequence[date]) -> list[int]:
     """Returns microseconds since 1970 in UTC; a time without a zone is taken as UTC."""
-    plain = [in_utc(moment) if isinstance(moment, datetime) else moment for moment in moments]
+    plain = [to_naive_utc(timestamp) if isinstance(timestamp, datetime) else timestamp for timestamp in timestamps]
     return [int(value) for value in np.array(plain, "datetime64[us]").view(np.int64)]
 
 
-def in_utc(moment: datetime) -> datetime:
+def to_naive_utc(timestamp: datetime) -> datetime:
     """Converts a time to UTC, and removes the time zone. A time without a time zone is taken as UTC."""
     try:
-        return moment.astimezone(UTC).replace(tzinfo=None) if moment.tzinfo else moment
+        return timestamp.astimezone(UTC).replace(tzinfo=None) if timestamp.tzinfo else timestamp
     except OverflowError:  # the time is out of range in UTC, such as 9999-12-31 23:59:59-05 ("no end date")
-        return moment.replace(tzinfo=None)
+        return timestamp.replace(tzinfo=None)
 
 
-def _is_typed_time(column: Any) -> bool:
+def _has_datetime_dtype(column: Any) -> bool:
     """True if the column has a datetime or timestamp dtype. numpy converts such a column faster than a Python loop."""
     kind = getattr(column, "dtype", getattr(column, "type", ""))
     return str(kind).lower().startswith(("datetime", "timestamp"))
 
 
-def _listed(column: Any) -> list[Any]:
+def _to_python_list(column: Any) -> list[Any]:
     """Converts a column to a list of Python objects. Avoids numpy, which turns integers into floats if a value is
     missing."""
     for method in ("to_pylist", "to_list", "tolist"):  # methods of arrow, of pandas and polars, of numpy and torch
@@ -101,13 +106,13 @@ def _is_missing(value: Any) -> bool:
     return bool(value != value)  # True for NaN and NaT
 
 
-def _plain(value: Any) -> Any:
+def _to_python_scalar(value: Any) -> Any:
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]")  # item() would convert nanoseconds to a plain int
     return value.item() if isinstance(value, np.generic) else value
 
 
-def _text(value: Any, name: str) -> str:
+def _key_value_to_text(value: Any, name: str) -> str:
     if isinstance(value, bytes):
         value = value.decode(errors="replace")
     if isinstance(value, str | int | float | date | time | Decimal | UUID):
@@ -118,9 +123,9 @@ def _text(value: Any, name: str) -> str:
     )
 
 
-def _merged(values: list[Any], places: NDArray[np.int64]) -> tuple[list[Any], NDArray[np.int64]]:
-    """Removes None and duplicates from ``values``. ``places`` has each row's index into ``values``. Returns the
+def _deduplicate_values(values: list[Any], codes: NDArray[np.int64]) -> tuple[list[Any], NDArray[np.int64]]:
+    """Removes None and duplicates from ``values``. ``codes`` has each row's index into ``values``. Returns the
     remaining values, and each row's index into them: -1 if the row's value was None."""
-    seen = numbering()
-    moved = np.array([*(-1 if value is None else seen[value] for value in values), -1], np.int64)
-    return list(seen), moved[places]
+    code_by_value = auto_increment_dict()
+    new_codes = np.array([*(-1 if value is None else code_by_value[value] for value in values), -1], np.int64)
+    return list(code_by_value), new_codes[codes]

@@ -21,16 +21,17 @@ import numpy as np
 import pandas as pd
 
 from paceline.errors import ConfigError, HostError, UsageError
-from paceline.extensions.columns.tables.text_encoding import encoding_of
-from paceline.extensions.columns.tables.workbooks import sheet_text
+from paceline.extensions.columns.tables.text_encoding import detect_encoding
+from paceline.extensions.columns.tables.workbooks import sheet_to_tsv
 
-MAX_BYTES = 2**30  # size limit of a table's uncompressed text; larger files are refused
+MAX_TEXT_BYTES = 2**30  # size limit of a table's uncompressed text; larger files are refused
 MAX_CELLS = 200_000_000
-_LONG_NUMBERS = ("decimal", "hugeint", "uhugeint")  # DuckDB types that would lose digits as floats
-_NESTED = ("array", "blob", "list", "map", "struct", "union", "variant")  # DuckDB types that a table cannot have
+_HIGH_PRECISION_TYPES = ("decimal", "hugeint", "uhugeint")  # DuckDB types that would lose digits as floats
+# DuckDB types that a table cannot have.
+_UNSUPPORTED_TYPES = ("array", "blob", "list", "map", "struct", "union", "variant")
 
 
-def too_large(source: str) -> ConfigError:
+def too_large_error(source: str) -> ConfigError:
     return ConfigError(
         f"{source} is too large to be read into memory: more than 1 GiB of text, or 200 million cells",
         fix="save only the columns and rows that you need, as Parquet",
@@ -38,102 +39,110 @@ def too_large(source: str) -> ConfigError:
 
 
 @dataclass(frozen=True)
-class FileText:
+class CsvText:
     text: bytes  # CSV in UTF-8
     sep: str = ""  # the separator; "" if unknown
-    unread: dict[str, str] = field(default_factory=dict)  # name -> type of each column left out as unsupported
-    told: str = ""  # a message to the user, or ""
+    skipped_columns: dict[str, str] = field(default_factory=dict)  # name -> type of each column left out as unsupported
+    notice: str = ""
 
 
-def text_of(path: Path, start: bytes, table: str, encoding: str) -> FileText:
-    """Returns the table as CSV text. ``start``: the file's first bytes."""
-    if start == b"SQLite format 3\0":
-        return _sqlite(path, table)
-    if path.stat().st_size > MAX_BYTES:
-        raise too_large(path.name)
-    data = _unpacked(path, start)
+def read_as_csv_text(path: Path, magic_bytes: bytes, table: str, encoding: str) -> CsvText:
+    """Returns the table as CSV text. ``magic_bytes``: the file's first bytes."""
+    if magic_bytes == b"SQLite format 3\0":
+        return _sqlite_to_csv(path, table)
+    if path.stat().st_size > MAX_TEXT_BYTES:
+        raise too_large_error(path.name)
+    data = _read_decompressed(path, magic_bytes)
     if data.startswith((b"PK\3\4", b"\xd0\xcf\x11\xe0")):
-        text, told = sheet_text(data, table, path.name)
-        return FileText(text, "\t", told=told)
+        text, notice = sheet_to_tsv(data, table, path.name)
+        return CsvText(text, "\t", notice=notice)
     if table:
         raise UsageError(f"table={table!r} is for SQLite files and workbooks, and {path.name} is none")
     if re.match(rb"\s*<(!doctype|html|table|\?xml)", data[:200], re.IGNORECASE):
         raise ConfigError(f"{path.name} is a web page, not a table", fix="open it in Excel, and save it as CSV UTF-8")
     if re.match(rb'\s*[\[{]\s*["\[{]', data[:200]):
         raise ConfigError(f"{path.name} is JSON, not a table", fix="paceline.Table(pandas.read_json(...))")
-    encoding = encoding or encoding_of(data, path.name)
+    encoding = encoding or detect_encoding(data, path.name)
     text = data if encoding == "utf-8" else data.decode(encoding).encode()
     is_from_spark = b'\\"' in text and re.search(rb'\\"[^",;|\t\r\n]', text)
-    return FileText(text.replace(b'\\"', b'""') if is_from_spark else text)
+    return CsvText(text.replace(b'\\"', b'""') if is_from_spark else text)
 
 
-def _unpacked(path: Path, start: bytes) -> bytes:
+def _read_decompressed(path: Path, magic_bytes: bytes) -> bytes:
     """Returns the file's content. Decompresses .zip, .gz and .bz2 files, but not workbooks."""
-    if not start.startswith((b"PK\3\4", b"\x1f\x8b", b"BZh")):
+    if not magic_bytes.startswith((b"PK\3\4", b"\x1f\x8b", b"BZh")):
         return path.read_bytes()
     try:
-        if not start.startswith(b"PK\3\4"):
-            with cast(IO[bytes], (gzip if start[0] == 0x1F else bz2).open(path)) as packed:
-                return _all_of(packed, path.name)
+        if not magic_bytes.startswith(b"PK\3\4"):
+            with cast(IO[bytes], (gzip if magic_bytes[0] == 0x1F else bz2).open(path)) as stream:
+                return _read_with_size_limit(stream, path.name)
         with zipfile.ZipFile(path) as archive:
-            files = [one for one in archive.infolist() if not one.is_dir() and not one.filename.startswith("__MACOSX")]
+            files = [
+                entry
+                for entry in archive.infolist()
+                if not entry.is_dir() and not entry.filename.startswith("__MACOSX")
+            ]
             # These entries identify an Excel or LibreOffice workbook.
-            if any(one.filename in ("[Content_Types].xml", "mimetype") for one in files):
-                if sum(one.file_size for one in files) > MAX_BYTES:
-                    raise too_large(path.name)
+            if any(entry.filename in ("[Content_Types].xml", "mimetype") for entry in files):
+                if sum(entry.file_size for entry in files) > MAX_TEXT_BYTES:
+                    raise too_large_error(path.name)
                 return path.read_bytes()
-            if any(one.filename.endswith(".iwa") for one in files):
+            if any(entry.filename.endswith(".iwa") for entry in files):
                 raise ConfigError(f"{path.name} is of Apple Numbers", fix="export it as CSV or Excel")
             if len(files) != 1:
                 raise ConfigError(f"{path.name} holds {len(files)} files", fix="unpack it, and read one of them")
-            with archive.open(files[0]) as packed:
-                return _all_of(packed, path.name)
+            with archive.open(files[0]) as stream:
+                return _read_with_size_limit(stream, path.name)
     except (EOFError, OSError, zipfile.BadZipFile, zlib.error) as error:
         raise ConfigError(f"{path.name} is damaged: {error}", fix="copy or download it again") from error
     except (RuntimeError, NotImplementedError) as error:  # the file needs a password, or has an unknown compression
         raise ConfigError(f"{path.name} cannot be unpacked: {error}", fix="unpack it, and read the file") from error
 
 
-def _all_of(packed: IO[bytes], source: str) -> bytes:
-    data = packed.read(MAX_BYTES + 1)
-    if len(data) > MAX_BYTES:
-        raise too_large(source)
+def _read_with_size_limit(stream: IO[bytes], source: str) -> bytes:
+    data = stream.read(MAX_TEXT_BYTES + 1)
+    if len(data) > MAX_TEXT_BYTES:
+        raise too_large_error(source)
     return data
 
 
-def _quoted(name: str) -> str:
+def _quote_sql_identifier(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def _sqlite(path: Path, table: str) -> FileText:
+def _sqlite_to_csv(path: Path, table: str) -> CsvText:
     """Returns one table of a SQLite file, without columns that have blobs. Does not change the file."""
     with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as database:
         try:
-            found = database.execute("select name from sqlite_master where type in ('table', 'view') order by name")
-            names = [name for (name,) in found if not name.startswith("sqlite_")]
+            schema_rows = database.execute(
+                "select name from sqlite_master where type in ('table', 'view') order by name"
+            )
+            names = [name for (name,) in schema_rows if not name.startswith("sqlite_")]
             if table not in names and (table or len(names) != 1):
                 raise ConfigError(
                     f"{path.name} has no table {table!r}" if table else f"{path.name} holds {len(names)} tables",
                     why=f"its tables are {', '.join(names[:30])}" if names else "",
                     fix=f"read_table({path.name!r}, table={names[0]!r})" if names else "",
                 )
-            quoted = _quoted(table or names[0])
+            quoted = _quote_sql_identifier(table or names[0])
             columns = [column[0] for column in database.execute(f"select * from {quoted} limit 0").description]
-            are_blobs = ", ".join(f"max(typeof({_quoted(name)}) = 'blob')" for name in columns)
+            are_blobs = ", ".join(f"max(typeof({_quote_sql_identifier(name)}) = 'blob')" for name in columns)
             blobs = next(database.execute(f"select {are_blobs} from {quoted}"))
-            unread = {name: "BLOB" for name, is_blob in zip(columns, blobs, strict=True) if is_blob}
-            flat = [name for name in columns if name not in unread]
-            if not flat:
+            skipped_columns = {name: "BLOB" for name, is_blob in zip(columns, blobs, strict=True) if is_blob}
+            supported_columns = [name for name in columns if name not in skipped_columns]
+            if not supported_columns:
                 raise ConfigError(f"{path.name} has only blobs, not numbers, texts or times")
-            cursor = database.execute(f"select {', '.join(map(_quoted, flat))} from {quoted}")
+            cursor = database.execute(
+                f"select {', '.join(map(_quote_sql_identifier, supported_columns))} from {quoted}"
+            )
             text = io.StringIO(newline="")
             writer = csv.writer(text)
-            writer.writerow(flat)
+            writer.writerow(supported_columns)
             while rows := list(islice(cursor, 10_000)):
                 writer.writerows(rows)
-                if text.tell() > MAX_BYTES:
-                    raise too_large(path.name)
-            return FileText(text.getvalue().encode(), ",", unread)
+                if text.tell() > MAX_TEXT_BYTES:
+                    raise too_large_error(path.name)
+            return CsvText(text.getvalue().encode(), ",", skipped_columns)
         except sqlite3.Error as error:
             raise ConfigError(f"{path.name} cannot be read: {error}") from error
 
@@ -150,26 +159,28 @@ def read_parquet(path: Path) -> Any:
     with duckdb.connect() as database:
         try:
             file = database.read_parquet(glob.escape(str(path)))
-            rows, width = file.shape
-            if rows * width > MAX_CELLS:
-                raise too_large(path.name)
-            kinds = dict(zip(file.columns, file.types, strict=True))
-            flat = [
+            num_rows, num_columns = file.shape
+            if num_rows * num_columns > MAX_CELLS:
+                raise too_large_error(path.name)
+            column_types = dict(zip(file.columns, file.types, strict=True))
+            supported_columns = [
                 duckdb.ColumnExpression(name).cast("VARCHAR").alias(name)
-                if kind.id in _LONG_NUMBERS
+                if column_type.id in _HIGH_PRECISION_TYPES
                 else duckdb.ColumnExpression(name)
-                for name, kind in kinds.items()
-                if kind.id not in _NESTED
+                for name, column_type in column_types.items()
+                if column_type.id not in _UNSUPPORTED_TYPES
             ]
-            found = file.select(*flat).fetchnumpy() if flat else {}
+            arrays = file.select(*supported_columns).fetchnumpy() if supported_columns else {}
         except duckdb.Error as error:
             raise ConfigError(f"{path.name} cannot be read: {error}") from error
-    frame = pd.DataFrame({name: _nullable(np.ma.asarray(values)) for name, values in found.items()}, range(rows))
-    frame.attrs["unread"] = {name: str(kind) for name, kind in kinds.items() if name not in found}
+    frame = pd.DataFrame(
+        {name: _to_nullable_series(np.ma.asarray(values)) for name, values in arrays.items()}, range(num_rows)
+    )
+    frame.attrs["unread"] = {name: str(column_type) for name, column_type in column_types.items() if name not in arrays}
     return frame
 
 
-def _nullable(values: np.ma.MaskedArray[Any, Any]) -> Any:
+def _to_nullable_series(values: np.ma.MaskedArray[Any, Any]) -> Any:
     """Converts a masked array to a pandas column. Whole numbers stay integers even if some values are missing."""
     column = pd.Series(values.data)
     return (column.convert_dtypes() if values.dtype.kind in "iub" else column).mask(np.ma.getmaskarray(values))

@@ -16,13 +16,21 @@ from numpy.typing import NDArray
 
 from paceline.errors import ConfigError
 from paceline.extensions.columns.tables.column_scaling import Scaling, fit
-from paceline.extensions.columns.tables.type_inference import AmbiguousValueError, dates, floats, numbers, without_sign
+from paceline.extensions.columns.tables.type_inference import (
+    AmbiguousValueError,
+    parse_dates,
+    parse_floats,
+    parse_numbers,
+    strip_unit_symbols,
+)
 
-_ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"}  # Excel's error values, in lower case
-_MISSING = {"", "n/a", "<na>", *_ERRORS}
+# Excel's error values, in lower case.
+_EXCEL_ERROR_VALUES = {"#n/a", "#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"}
+_MISSING_VALUE_TEXTS = {"", "n/a", "<na>", *_EXCEL_ERROR_VALUES}
 # These texts mark a missing value in columns of numbers, dates or codes, but not in columns of words.
-_WORDS = {"na", "nan", "null", "none"}
-_LONG = 200  # columns with longer texts get dtype object, as numpy would pad all texts to the longest one
+_AMBIGUOUS_NA_WORDS = {"na", "nan", "null", "none"}
+# Columns with longer texts get dtype object, as numpy would pad all texts to the longest one.
+_MAX_FIXED_WIDTH_CHARS = 200
 
 
 class Table:
@@ -56,15 +64,15 @@ class Table:
         return len(self._frame)
 
     def __getitem__(self, name: str) -> NDArray[Any]:
-        found = self._named(name)
-        if found not in self._columns:
-            self._columns[found] = self._column(found)
-        return self._columns[found]
+        column_name = self._require_column_name(name)
+        if column_name not in self._columns:
+            self._columns[column_name] = self._convert_column(column_name)
+        return self._columns[column_name]
 
     def __getattr__(self, name: str) -> NDArray[Any]:
         if name.startswith("_"):  # pickle and copy ask for ``__setstate__`` while the table has no attributes yet
             raise AttributeError(name)
-        if self._find(name) is None:
+        if self._find_column_name(name) is None:
             raise AttributeError(f"the table has no column {name!r}; it has {', '.join(self.names[:30])}")
         return self[name]
 
@@ -87,115 +95,125 @@ class Table:
 
     def floats(self, name: str) -> NDArray[np.float64]:
         """Returns a column of numbers as float64. Raises ConfigError if a cell is not a number."""
-        column, found = self[name], self._named(name)
+        column, column_name = self[name], self._require_column_name(name)
         if column.dtype.kind in "iuf":
             return column.astype(np.float64)
         if column.dtype.kind == "M":
-            raise ConfigError(f"column {found!r} of {self._source} holds times, not numbers")
-        texts, places = _without(_MISSING | _WORDS, *self._distinct(found))
-        plain = list(without_sign(texts))
-        amounts = None if plain == texts else self._values(found, plain, places)
-        values = floats(texts, self._decimal) if amounts is None else amounts.astype(np.float64)
-        odd = np.append(np.isnan(values), False)[places]
-        if odd.any():
-            raise self._error(found, odd, "is no number", fix=self._advice(found, texts))
-        return np.append(values, np.nan)[places]
+            raise ConfigError(f"column {column_name!r} of {self._source} holds times, not numbers")
+        texts, codes = _drop_missing_values(
+            _MISSING_VALUE_TEXTS | _AMBIGUOUS_NA_WORDS, *self._factorize_as_text(column_name)
+        )
+        plain = list(strip_unit_symbols(texts))
+        amounts = None if plain == texts else self._parse_numbers_or_dates(column_name, plain, codes)
+        values = parse_floats(texts, self._decimal) if amounts is None else amounts.astype(np.float64)
+        is_invalid = np.append(np.isnan(values), False)[codes]
+        if is_invalid.any():
+            raise self._cell_error(
+                column_name, is_invalid, "is no number", fix=self._suggest_parse_fix(column_name, texts)
+            )
+        return np.append(values, np.nan)[codes]
 
     def texts(self, name: str, *, known: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]:
         """Returns a column's distinct texts, and for each row the index of its text, -1 if the row has none.
 
         ``known``: texts that never count as missing, such as a known category named "NA".
         """
-        return _words(*self._distinct(self._named(name)), known)
+        return _clean_text_values(*self._factorize_as_text(self._require_column_name(name)), known)
 
-    def _distinct(self, name: str) -> tuple[list[str], NDArray[np.int64]]:
+    def _factorize_as_text(self, name: str) -> tuple[list[str], NDArray[np.int64]]:
         """Converts a column's cells to texts. Returns the distinct texts, and for each row the index of its text: -1 if
         the cell is missing."""
         column = self._frame[name]
         if column.dtype != "str":
             column = column.convert_dtypes().astype(object).map(str, na_action="ignore")
-        places, found = pd.factorize(column)
-        return [text.strip() for text in found], places
+        codes, uniques = pd.factorize(column)
+        return [text.strip() for text in uniques], codes
 
     def line(self, row: int) -> int:
         """Returns the number of the line in the file at which a row begins. A cell may have several lines."""
         above = self._frame.iloc[:row].map(lambda cell: str(cell).count("\n"))
         return int(self._first_line + self._frame.index[row] + above.to_numpy().sum())
 
-    def _find(self, name: str) -> str | None:
+    def _find_column_name(self, name: str) -> str | None:
         """Returns the name of the column that matches ``name``, or None. Without an exact match, ignores letter case,
         spaces and punctuation."""
         if name in self.names:
             return name
-        alike = [known for known in self.names if _plain(known) == _plain(name)]
-        return alike[0] if len(alike) == 1 else None
+        matches = [
+            candidate for candidate in self.names if _normalize_column_name(candidate) == _normalize_column_name(name)
+        ]
+        return matches[0] if len(matches) == 1 else None
 
-    def _named(self, name: str) -> str:
-        found = self._find(name)
-        if found is None:
+    def _require_column_name(self, name: str) -> str:
+        column_name = self._find_column_name(name)
+        if column_name is None:
             close = get_close_matches(name, self.names, n=1)
             raise ConfigError(
                 f"{self._source} has no column {name!r}",
                 why=f"its columns are {', '.join(self.names[:30])}",
                 meant=(name, close[0]) if close else None,
             )
-        if found in self._unread:
+        if column_name in self._unread:
             raise ConfigError(
-                f"column {found!r} of {self._source} is of type {self._unread[found]}",
+                f"column {column_name!r} of {self._source} is of type {self._unread[column_name]}",
                 why="a table gives numbers, texts and times",
                 fix="save the values that you need as separate columns",
             )
-        return found
+        return column_name
 
-    def _column(self, name: str) -> NDArray[Any]:
+    def _convert_column(self, name: str) -> NDArray[Any]:
         stored = self._frame[name]
         kind = stored.dtype.kind
         if kind == "M":
-            moments: NDArray[Any] = pd.to_datetime(stored, utc=True).dt.tz_localize(None).to_numpy("datetime64[us]")
-            return moments
+            timestamps: NDArray[Any] = pd.to_datetime(stored, utc=True).dt.tz_localize(None).to_numpy("datetime64[us]")
+            return timestamps
         if kind == "f" or (kind in "ib" and not stored.hasnans):
             column: NDArray[Any] = stored.to_numpy(np.float64 if kind == "f" else np.int64, na_value=np.nan)
             return column
-        cells = self._distinct(name)
-        texts, places = _without(_MISSING | _WORDS, *cells)
-        values = None if name in self._kept else self._values(name, texts, places)
+        cells = self._factorize_as_text(name)
+        texts, codes = _drop_missing_values(_MISSING_VALUE_TEXTS | _AMBIGUOUS_NA_WORDS, *cells)
+        values = None if name in self._kept else self._parse_numbers_or_dates(name, texts, codes)
         if values is None:
-            texts, places = _words(*cells)
-            values = np.array(texts, object if max(map(len, texts), default=0) > _LONG else str)
+            texts, codes = _clean_text_values(*cells)
+            values = np.array(texts, object if max(map(len, texts), default=0) > _MAX_FIXED_WIDTH_CHARS else str)
         missing = {"i": 0, "f": np.nan, "M": np.datetime64("NaT")}.get(values.dtype.kind, "")
-        return np.append(values, np.array([missing], values.dtype))[places]
+        return np.append(values, np.array([missing], values.dtype))[codes]
 
-    def _values(self, name: str, texts: list[str], places: NDArray[np.int64]) -> NDArray[Any] | None:
+    def _parse_numbers_or_dates(self, name: str, texts: list[str], codes: NDArray[np.int64]) -> NDArray[Any] | None:
         """Converts texts to numbers or times. Returns None if they are neither."""
         try:
             decimal = "" if name in self._unclear else self._decimal
-            if (found := numbers(texts, decimal, has_missing=bool((places < 0).any()))) is not None:
-                return found
-            moments = dates(texts, dayfirst=self._dayfirst)
-        except AmbiguousValueError as unclear:
-            row = places == next(at for at, text in enumerate(texts) if text == unclear.text)
-            raise self._error(name, row, "can be read in two ways", why=unclear.why, fix=unclear.fix) from None
-        if moments is not None and self._dayfirst is None and re.fullmatch(r"\d\d\.\d\d\.\d\d", texts[0]):
+            if (parsed := parse_numbers(texts, decimal, has_missing=bool((codes < 0).any()))) is not None:
+                return parsed
+            timestamps = parse_dates(texts, dayfirst=self._dayfirst)
+        except AmbiguousValueError as error:
+            row = codes == next(index for index, text in enumerate(texts) if text == error.text)
+            raise self._cell_error(name, row, "can be read in two ways", why=error.why, fix=error.fix) from None
+        if timestamps is not None and self._dayfirst is None and re.fullmatch(r"\d\d\.\d\d\.\d\d", texts[0]):
             what = f"values such as {texts[0]!r} in column {name!r} of {self._source} are read as dates"
             fix = f"If they are codes: read_table(..., dtype={{{name!r}: str}}); if dates: dayfirst=True"
             warnings.warn(f"{what}. {fix}", stacklevel=4)
-        return moments
+        return timestamps
 
-    def _advice(self, name: str, texts: list[str]) -> str:
+    def _suggest_parse_fix(self, name: str, texts: list[str]) -> str:
         """Returns a suggested fix for the error message about a column whose cells cannot all be read as numbers."""
-        for option, mark in (("", self._decimal), ("decimal=',', ", ","), ("decimal='.', ", ".")):
-            wrong = [text for text, value in zip(texts, floats(texts, mark), strict=True) if np.isnan(value)]
-            if len(wrong) <= min(5, len(texts) - 1) and not re.search(r"[=\d]", "".join(wrong)):
-                missing = f"na_values={wrong}" if wrong else ""
+        for option, decimal in (("", self._decimal), ("decimal=',', ", ","), ("decimal='.', ", ".")):
+            invalid = [text for text, value in zip(texts, parse_floats(texts, decimal), strict=True) if np.isnan(value)]
+            if len(invalid) <= min(5, len(texts) - 1) and not re.search(r"[=\d]", "".join(invalid)):
+                missing = f"na_values={invalid}" if invalid else ""
                 return f"read_table(..., {(option + missing).removesuffix(', ')})"
-        wrong = [text for text, value in zip(texts, floats(texts, self._decimal), strict=True) if np.isnan(value)]
-        if all(text.startswith("=") for text in wrong):
+        invalid = [
+            text for text, value in zip(texts, parse_floats(texts, self._decimal), strict=True) if np.isnan(value)
+        ]
+        if all(text.startswith("=") for text in invalid):
             return "open the workbook in Excel or LibreOffice, and save it: its formulas have no results yet"
-        if all(re.fullmatch(r"\d{3}( \d{3})+", text) for text in wrong):
+        if all(re.fullmatch(r"\d{3}( \d{3})+", text) for text in invalid):
             return "read_table(..., thousands=' ')"
         return f"correct it in the file, or name the column as one of categories: fit(..., categories=[{name!r}])"
 
-    def _error(self, name: str, rows: NDArray[np.bool_], what: str, *, why: str = "", fix: str = "") -> ConfigError:
+    def _cell_error(
+        self, name: str, rows: NDArray[np.bool_], what: str, *, why: str = "", fix: str = ""
+    ) -> ConfigError:
         row = int(np.argmax(rows))
         cell = str(self._frame[name].iloc[row]).strip()
         return ConfigError(
@@ -203,22 +221,29 @@ class Table:
         )
 
 
-def _words(
-    texts: list[str], places: NDArray[np.int64], known: Collection[str] = ()
+def _clean_text_values(
+    texts: list[str], codes: NDArray[np.int64], known_categories: Collection[str] = ()
 ) -> tuple[list[str], NDArray[np.int64]]:
-    """Removes missing values from a text column's distinct ``texts``, and updates the row indices ``places``. NA, null,
+    """Removes missing values from a text column's distinct ``texts``, and updates the row indices ``codes``. NA, null,
     None and NaN count as missing only if all other texts contain a digit."""
-    are_codes = all(re.search(r"\d", text) for text in texts if text.lower() not in _MISSING | _WORDS)
-    texts, places = _without(_MISSING | _WORDS if are_codes else _MISSING, texts, places, known)
-    return [text.replace("\u00a0", " ") for text in texts], places  # text from web pages has no-break spaces
+    are_codes = all(
+        re.search(r"\d", text) for text in texts if text.lower() not in _MISSING_VALUE_TEXTS | _AMBIGUOUS_NA_WORDS
+    )
+    texts, codes = _drop_missing_values(
+        _MISSING_VALUE_TEXTS | _AMBIGUOUS_NA_WORDS if are_codes else _MISSING_VALUE_TEXTS,
+        texts,
+        codes,
+        known_categories,
+    )
+    return [text.replace("\u00a0", " ") for text in texts], codes  # text from web pages has no-break spaces
 
 
-def _without(
-    missing: Collection[str], texts: list[str], places: NDArray[np.int64], known: Collection[str] = ()
+def _drop_missing_values(
+    missing: Collection[str], texts: list[str], codes: NDArray[np.int64], known_categories: Collection[str] = ()
 ) -> tuple[list[str], NDArray[np.int64]]:
-    is_there = np.array([text in known or text.lower() not in missing for text in texts] + [False])
-    return list(compress(texts, is_there)), np.where(is_there, is_there.cumsum() - 1, -1)[places]
+    is_present = np.array([text in known_categories or text.lower() not in missing for text in texts] + [False])
+    return list(compress(texts, is_present)), np.where(is_present, is_present.cumsum() - 1, -1)[codes]
 
 
-def _plain(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     return re.sub(r"[\W_]+", "", unicodedata.normalize("NFKC", name).casefold())

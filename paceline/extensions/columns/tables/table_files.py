@@ -13,7 +13,7 @@ from paceline.errors import ConfigError, HostError, PacelineError, UsageError
 if TYPE_CHECKING:
     from paceline.extensions.columns.tables.loaded_table import Table
 
-_OPTIONS = ("encoding", "sep", "decimal", "thousands", "na_values", "dayfirst", "dtype", "sheet_name")
+_SUPPORTED_OPTIONS = ("encoding", "sep", "decimal", "thousands", "na_values", "dayfirst", "dtype", "sheet_name")
 
 
 def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Table:
@@ -25,11 +25,11 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
     units, totals, subtotals, comments and notes. Refuses more than 1 GiB of text or 200 million cells.
     Raises ConfigError, UsageError, HostError.
     """
-    unknown = next((name for name in how if name not in _OPTIONS), None)
+    unknown = next((name for name in how if name not in _SUPPORTED_OPTIONS), None)
     if unknown is not None:
         raise UsageError(
             f"read_table has no option {unknown!r}",
-            why=f"its options are table, {', '.join(_OPTIONS)}",
+            why=f"its options are table, {', '.join(_SUPPORTED_OPTIONS)}",
             fix=f"paceline.Table(pandas.read_csv(..., {unknown}=...))",
         )
     path = Path(path)
@@ -40,75 +40,101 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
             "read_table needs pandas, which is not installed", fix="pip install 'paceline[columns]'"
         ) from error
     try:
-        told: list[str] = []
+        notices: list[str] = []
         sheet = how.pop("sheet_name", "")
-        found = _read(path, table or sheet, how, told)
+        result = _read_table_file(path, table or sheet, how, notices)
     except (PacelineError, MemoryError):
         raise
     except OSError as error:
         raise ConfigError(f"cannot read the table {str(path)!r}: {error.strerror or error}") from error
     except (ValueError, RuntimeError, EOFError, LookupError, pandas.errors.ParserWarning) as error:
         raise ConfigError(f"{path.name} cannot be read: {error}", fix="copy or download it again") from error
-    for what in told:
-        warnings.warn(what, stacklevel=2)
-    return found
+    for notice in notices:
+        warnings.warn(notice, stacklevel=2)
+    return result
 
 
-def _read(path: Path, table: str, how: dict[str, Any], told: list[str]) -> Table:
-    from paceline.extensions.columns.tables.aligned_text import SPACES, gap_of, one_column_warning, with_tabs
-    from paceline.extensions.columns.tables.csv_reader import TextRows, read_frame
-    from paceline.extensions.columns.tables.decimal_marks import decimal_mark, fractions_warning, unclear_columns
-    from paceline.extensions.columns.tables.file_formats import MAX_CELLS, read_parquet, text_of, too_large
+def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: list[str]) -> Table:
+    from paceline.extensions.columns.tables.aligned_text import (
+        WHITESPACE_SEPARATOR,
+        convert_gaps_to_tabs,
+        detect_column_gap,
+        one_column_warning,
+    )
+    from paceline.extensions.columns.tables.csv_reader import CsvSource, read_frame
+    from paceline.extensions.columns.tables.decimal_marks import (
+        detect_decimal_mark,
+        find_ambiguous_columns,
+        guessed_decimal_warning,
+    )
+    from paceline.extensions.columns.tables.file_formats import (
+        MAX_CELLS,
+        read_as_csv_text,
+        read_parquet,
+        too_large_error,
+    )
     from paceline.extensions.columns.tables.loaded_table import Table
-    from paceline.extensions.columns.tables.table_header import find_header, header_warning, read_rows, separator_of
+    from paceline.extensions.columns.tables.table_header import (
+        detect_separator,
+        find_header,
+        header_warning,
+        parse_first_rows,
+    )
 
     with path.open("rb") as opened:
-        start = opened.read(16)
-    if start.startswith(b"PAR1"):
+        magic_bytes = opened.read(16)
+    if magic_bytes.startswith(b"PAR1"):
         return Table(read_parquet(path), path.name)
-    file = text_of(path, start, table, how.pop("encoding", ""))
-    told += [file.told] if file.told else []
-    text, sep = file.text, file.sep or how.pop("sep", "")
-    is_detected, head = not sep, text[: 2**22].decode("utf-8-sig", "ignore")
-    if gap := gap_of(head) if is_detected else SPACES * (sep == SPACES):
-        text, sep = with_tabs(text, gap, path.name), "\t"
-        head = text[: 2**22].decode("utf-8", "ignore")
-    sep = sep or separator_of(head)
-    rows = read_rows(head, sep)
-    above, names = find_header(rows, path.name)
+    file = read_as_csv_text(path, magic_bytes, table, options.pop("encoding", ""))
+    notices += [file.notice] if file.notice else []
+    text, sep = file.text, file.sep or options.pop("sep", "")
+    is_detected, text_sample = not sep, text[: 2**22].decode("utf-8-sig", "ignore")
+    if gap := detect_column_gap(text_sample) if is_detected else WHITESPACE_SEPARATOR * (sep == WHITESPACE_SEPARATOR):
+        text, sep = convert_gaps_to_tabs(text, gap, path.name), "\t"
+        text_sample = text[: 2**22].decode("utf-8", "ignore")
+    sep = sep or detect_separator(text_sample)
+    rows = parse_first_rows(text_sample, sep)
+    header_index, names = find_header(rows, path.name)
     if text.count(b"\n") * len(names) > MAX_CELLS:
-        raise too_large(path.name)
-    doubts = [header_warning(rows, above, path.name)]
+        raise too_large_error(path.name)
+    possible_warnings = [header_warning(rows, header_index, path.name)]
     if is_detected and len(names) == 1:
-        doubts.append(one_column_warning(rows[above:], path.name))
-    dayfirst, decimal = how.pop("dayfirst", None), _chosen_mark(how)
-    unclear, guessed = list[str](), list[str]()
+        possible_warnings.append(one_column_warning(rows[header_index:], path.name))
+    dayfirst, decimal = options.pop("dayfirst", None), _pop_decimal_option(options)
+    ambiguous, guessed = list[str](), list[str]()
     if not decimal:
-        decimal, doubt = decimal_mark(sep, [] if file.sep else rows)
-        doubts.append(doubt and f"{path.name}: {doubt}")
+        decimal, decimal_warning = detect_decimal_mark(sep, [] if file.sep else rows)
+        possible_warnings.append(decimal_warning and f"{path.name}: {decimal_warning}")
         if decimal:
-            found = unclear_columns(sep, rows[above + 1 :], decimal)
-            unclear, guessed = ([names[at] for at in places if at < len(names)] for places in found)
-    told += filter(None, doubts)
-    below = TextRows(text.rstrip(b"\r\n") + b"\n", sep, names, above, how, path.name)
-    frame = read_frame(below, "" if unclear else decimal, told)
-    frame.attrs |= {"unread": file.unread, "unclear": unclear}
-    read = Table(frame, path.name, decimal=decimal, first_line=above + 2, typed=below.typed(), dayfirst=dayfirst)
-    if guessed := [name for name in guessed if name in read.names and _has_only_unclear_fractions(read, name)]:
-        told.append(fractions_warning(guessed, path.name))
-    return read
+            index_lists = find_ambiguous_columns(sep, rows[header_index + 1 :], decimal)
+            ambiguous, guessed = ([names[index] for index in indices if index < len(names)] for indices in index_lists)
+    notices += filter(None, possible_warnings)
+    source = CsvSource(text.rstrip(b"\r\n") + b"\n", sep, names, header_index, options, path.name)
+    frame = read_frame(source, "" if ambiguous else decimal, notices)
+    frame.attrs |= {"unread": file.skipped_columns, "unclear": ambiguous}
+    result = Table(
+        frame,
+        path.name,
+        decimal=decimal,
+        first_line=header_index + 2,
+        typed=source.user_typed_columns(),
+        dayfirst=dayfirst,
+    )
+    if guessed := [name for name in guessed if name in result.names and _has_only_ambiguous_decimals(result, name)]:
+        notices.append(guessed_decimal_warning(guessed, path.name))
+    return result
 
 
-def _has_only_unclear_fractions(table: Table, name: str) -> bool:
+def _has_only_ambiguous_decimals(table: Table, name: str) -> bool:
     """True if the column is read as fractions, and no row below the first ones has a value such as 0.125."""
     values = table[name]
     return values.dtype.kind == "f" and not ((abs(values) < 1) & (values != 0)).any()
 
 
-def _chosen_mark(how: dict[str, Any]) -> str:
+def _pop_decimal_option(options: dict[str, Any]) -> str:
     """Returns the decimal mark that the user has chosen, or ""."""
-    decimal: str = how.pop("decimal", "")
-    if how.get("thousands") in (".", ","):
-        decimal = decimal or {",": ".", ".": ","}[how["thousands"]]
-        del how["thousands"]
+    decimal: str = options.pop("decimal", "")
+    if options.get("thousands") in (".", ","):
+        decimal = decimal or {",": ".", ".": ","}[options["thousands"]]
+        del options["thousands"]
     return decimal

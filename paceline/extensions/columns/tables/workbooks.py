@@ -14,13 +14,14 @@ import pandas as pd
 
 from paceline.errors import ConfigError, HostError
 
-_PREFIX = r"(?:\w+:)?"  # pattern of an optional XML namespace prefix
-_FORMULA = re.compile(  # matches a formula cell in a sheet's XML; groups: attributes, formula, cached result
-    rf"<{_PREFIX}c\b([^>]*)>\s*<{_PREFIX}f\b[^>]*?(?:/>|>([^<]*)</{_PREFIX}f>)\s*(?:<{_PREFIX}v>([^<]*)<)?"
+_XML_PREFIX_PATTERN = r"(?:\w+:)?"  # pattern of an optional XML namespace prefix
+# Matches a formula cell in a sheet's XML; groups: attributes, formula, cached result.
+_FORMULA_CELL_PATTERN = re.compile(
+    rf"<{_XML_PREFIX_PATTERN}c\b([^>]*)>\s*<{_XML_PREFIX_PATTERN}f\b[^>]*?(?:/>|>([^<]*)</{_XML_PREFIX_PATTERN}f>)\s*(?:<{_XML_PREFIX_PATTERN}v>([^<]*)<)?"
 )
 
 
-def sheet_text(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
+def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
     """Returns one sheet as tab-separated text: the sheet named ``sheet``, or by default the first visible one with a
     table.
 
@@ -31,44 +32,47 @@ def sheet_text(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
     except ImportError as error:
         raise HostError(f"{source} is a workbook", fix="pip install 'paceline[columns]'") from error
     if data.startswith(b"\xd0\xcf\x11\xe0") and "EncryptedPackage".encode("utf-16-le") in data:
-        raise _locked(source)
+        raise _password_protected_error(source)
     try:
         book = pd.ExcelFile(io.BytesIO(data), engine="calamine")
     except python_calamine.PasswordError as error:
-        raise _locked(source) from error
+        raise _password_protected_error(source) from error
     except python_calamine.CalamineError as error:
         raise ConfigError(f"{source} is damaged, or no workbook: {error}", fix="save it again in Excel") from error
     if sheet and sheet not in book.sheet_names:
         raise ConfigError(f"{source} has no sheet {sheet!r}", why=f"its sheets are {', '.join(book.sheet_names[:30])}")
-    name, told = (sheet, "") if sheet else _first_table(book.book, book.sheet_names, source)
+    name, notice = (sheet, "") if sheet else _choose_default_sheet(book.book, book.sheet_names, source)
     cells = pd.read_excel(book, sheet_name=name, header=None, dtype=object, keep_default_na=False)
-    for row, column, formula in _without_result(data, name):
+    for row, column, formula in _find_unevaluated_formulas(data, name):
         if row >= len(cells) or column >= cells.shape[1]:
             cells = cells.reindex(index=range(max(row + 1, len(cells))), columns=range(max(column + 1, cells.shape[1])))
         cells.iat[row, column] = formula
-    return cast(str, cells.map(_written).to_csv(header=False, index=False, sep="\t")).encode(), told
+    return cast(str, cells.map(_disambiguate_float).to_csv(header=False, index=False, sep="\t")).encode(), notice
 
 
-def _locked(source: str) -> ConfigError:
+def _password_protected_error(source: str) -> ConfigError:
     return ConfigError(f"{source} has a password", fix="save it without a password in Excel")
 
 
-def _first_table(book: Any, names: list[str], source: str) -> tuple[str, str]:
+def _choose_default_sheet(book: Any, names: list[str], source: str) -> tuple[str, str]:
     """Chooses the sheet to read: the first visible one with several rows and columns, or else the first non-empty one.
     Returns its name, and a warning that lists the other visible non-empty sheets ("" if there are none)."""
     from python_calamine import SheetVisibleEnum
 
-    is_visible = {one.name: one.visible == SheetVisibleEnum.Visible for one in book.sheets_metadata}
-    sizes = {name: (one.height, one.width) for name in names if (one := book.get_sheet_by_name(name)).height}
+    is_visible = {sheet.name: sheet.visible == SheetVisibleEnum.Visible for sheet in book.sheets_metadata}
+    sizes = {name: (sheet.height, sheet.width) for name in names if (sheet := book.get_sheet_by_name(name)).height}
     visible = [name for name in sizes if is_visible[name]]
     tables = [name for name in visible if min(sizes[name]) > 1]
     chosen = next(iter([*tables, *visible, *sizes, *names]))
-    others = [name for name in visible if name != chosen]
-    some = ", ".join(map(repr, others[:10])) + ", ..." * (len(others) > 10)
-    return chosen, f"{source}: sheet {chosen!r} is read. Name another with sheet_name=: {some}" if others else ""
+    other_sheets = [name for name in visible if name != chosen]
+    listed_names = ", ".join(map(repr, other_sheets[:10])) + ", ..." * (len(other_sheets) > 10)
+    return (
+        chosen,
+        f"{source}: sheet {chosen!r} is read. Name another with sheet_name=: {listed_names}" if other_sheets else "",
+    )
 
 
-def _without_result(data: bytes, sheet: str) -> Iterator[tuple[int, int, str]]:
+def _find_unevaluated_formulas(data: bytes, sheet: str) -> Iterator[tuple[int, int, str]]:
     """Yields (row, column, formula text) for each formula without a cached result. Such formulas occur in files that a
     library has written and Excel has never opened."""
     if not data.startswith(b"PK"):
@@ -76,32 +80,41 @@ def _without_result(data: bytes, sheet: str) -> Iterator[tuple[int, int, str]]:
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         if "xl/workbook.xml" not in archive.namelist():
             return
-        start = archive.read("xl/workbook.xml")
-        named = {_attribute(one, "name"): _attribute(one, "id") for one in _elements(start, "sheet")}
-        links = _elements(archive.read("xl/_rels/workbook.xml.rels"), "Relationship")
-        path = next(_attribute(one, "Target") for one in links if _attribute(one, "Id") == named[sheet])
+        workbook_xml = archive.read("xl/workbook.xml")
+        sheet_ids = {
+            _get_xml_attribute(element, "name"): _get_xml_attribute(element, "id")
+            for element in _find_xml_elements(workbook_xml, "sheet")
+        }
+        links = _find_xml_elements(archive.read("xl/_rels/workbook.xml.rels"), "Relationship")
+        path = next(
+            _get_xml_attribute(element, "Target")
+            for element in links
+            if _get_xml_attribute(element, "Id") == sheet_ids[sheet]
+        )
         text = archive.read(path.lstrip("/") if path.startswith("/") else f"xl/{path}").decode("utf-8-sig", "replace")
-    found = _FORMULA.findall(text)
+    formula_cells = _FORMULA_CELL_PATTERN.findall(text)
     # The library XlsxWriter stores 0 as every formula's result, and flags the file for recalculation by Excel.
-    is_new = b"fullCalcOnLoad" in start and all(result in ("", "0") for _, _, result in found)
-    for attributes, formula, result in found:
-        place = re.search(r"\br=[\"']([A-Z]+)(\d+)", attributes)
-        if place and (is_new or not (result or re.search(r"\bt=[\"']str", attributes))):
+    needs_recalculation = b"fullCalcOnLoad" in workbook_xml and all(
+        result in ("", "0") for _, _, result in formula_cells
+    )
+    for attributes, formula, result in formula_cells:
+        cell_reference = re.search(r"\br=[\"']([A-Z]+)(\d+)", attributes)
+        if cell_reference and (needs_recalculation or not (result or re.search(r"\bt=[\"']str", attributes))):
             column = 0
-            for letter in place[1]:
+            for letter in cell_reference[1]:
                 column = 26 * column + ord(letter) - ord("A") + 1
-            yield int(place[2]) - 1, column - 1, f"={unescape(formula)}"
+            yield int(cell_reference[2]) - 1, column - 1, f"={unescape(formula)}"
 
 
-def _elements(text: bytes, name: str) -> list[ElementTree.Element]:
-    return [one for one in ElementTree.fromstring(text).iter() if one.tag.rpartition("}")[2] == name]
+def _find_xml_elements(text: bytes, name: str) -> list[ElementTree.Element]:
+    return [element for element in ElementTree.fromstring(text).iter() if element.tag.rpartition("}")[2] == name]
 
 
-def _attribute(element: ElementTree.Element, name: str) -> str:
+def _get_xml_attribute(element: ElementTree.Element, name: str) -> str:
     return next((value for key, value in element.items() if key.rpartition("}")[2] == name), "")
 
 
-def _written(cell: Any) -> Any:
+def _disambiguate_float(cell: Any) -> Any:
     """Appends a zero to a float's digits (1.234 becomes 1.2340), so that its point is not later taken for a thousands
     separator. Returns other cells unchanged."""
     return f"{cell!r}0" if isinstance(cell, float) and "." in repr(cell) and "e" not in repr(cell) else cell

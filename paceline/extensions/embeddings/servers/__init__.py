@@ -1,1 +1,1 @@
-"""Row servers: processes that hold the rows of a run's embeddings, sharded by a hash of the id."""
+"""Embedding servers: processes that hold the rows of a run's embeddings, sharded by a hash of the id."""

@@ -1,4 +1,4 @@
-"""Requests to a row server, and its answers. A connection carries one request at a time; any may be sent twice.
+"""Requests to an embedding server, and its answers. A connection carries one request at a time; any may be sent twice.
 
 Tables are numbered in the order in which the script wraps their optimizers. Arrays are sent as raw bytes: ids and
 counts are int64, values have the table's dtype, masks have a byte for each id.
@@ -15,7 +15,7 @@ from paceline.extensions.embeddings.row_warnings import RowWarning
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.protocol.messages import Failed, Number
+from paceline.protocol.messages import NonNegativeInt, ProcessFailed
 
 if TYPE_CHECKING:
     Bytes: TypeAlias = Any  # the encoder accepts any buffer
@@ -23,211 +23,222 @@ else:
     Bytes = bytearray  # decoded as a copy, since arrays must be aligned
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS)]
-Slot = Annotated[int, msgspec.Meta(ge=0, le=2)]
+GradientSlot = Annotated[int, msgspec.Meta(ge=0, le=2)]
 # A server stores three gradients per worker: slot 0 for the optimizer step, slots 1 and 2 in turn for gradient norms.
-FOR_STEP = 0
-# States of a table. NEW: not yet handled by the launcher. EMPTY: in no checkpoint, so a worker must send its rows.
-# FILLED: ready for training.
-NEW, EMPTY, FILLED = range(3)
+STEP_GRADIENT_SLOT = 0
+# States of a table. TABLE_NEW: not yet handled by the launcher. TABLE_EMPTY: in no checkpoint, so a worker must send
+# its rows. TABLE_FILLED: ready for training.
+TABLE_NEW, TABLE_EMPTY, TABLE_FILLED = range(3)
 
 
-class RowMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class EmbeddingMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     pass
 
 
-class OpenTable(RowMessage, frozen=True):
-    """Creates a table unless it exists. Answer: TableStatus."""
+class OpenTable(EmbeddingMessage, frozen=True):
+    """Creates a table unless it exists. Response: TableStatus."""
 
-    table: Number
+    table_id: NonNegativeInt
     name: str
     spec: TableSpec
-    optimizer: Number  # index of the wrapped optimizer
-    steps: Number  # number of steps that the optimizer has taken
+    optimizer_index: NonNegativeInt
+    num_optimizer_steps: NonNegativeInt
 
 
-class TableStatus(RowMessage, frozen=True):
-    """Request: sets the table's state (NEW < EMPTY < FILLED) to at least ``state``. Answer: the table's current state
+class TableStatus(EmbeddingMessage, frozen=True):
+    """Request: sets the table's state (new < empty < filled) to at least ``state``. Response: the table's current state
     and number of rows.
     """
 
-    table: Number
-    state: Annotated[int, msgspec.Meta(ge=NEW, le=FILLED)] = NEW
-    rows: Number = 0
+    table_id: NonNegativeInt
+    state: Annotated[int, msgspec.Meta(ge=TABLE_NEW, le=TABLE_FILLED)] = TABLE_NEW
+    num_rows: NonNegativeInt = 0
 
 
-class RestoreRecords(RowMessage, frozen=True):
-    """Loads records of a snapshot into a table; ignored once the table is ready for training. ``head``: the snapshot's
-    metadata, whose occurrence counters are read only if ``records`` is empty.
+class RestoreRecords(EmbeddingMessage, frozen=True):
+    """Loads records of a snapshot into a table; ignored once the table is ready for training. ``encoded_metadata``: the
+    snapshot's metadata, whose occurrence counters are read only if ``records`` is empty.
     """
 
-    table: Number
-    head: bytes
+    table_id: NonNegativeInt
+    encoded_metadata: bytes
     record_bytes: Annotated[int, msgspec.Meta(ge=8)]
     records: Bytes
 
 
-class WantedRows(msgspec.Struct, frozen=True, array_like=True):
-    """The ids to read from one table. If ``since`` is set, only rows changed after that step of the table are sent."""
+class RowQuery(msgspec.Struct, frozen=True, array_like=True):
+    """The ids to read from one table. If ``changed_since_step`` is set, only rows changed after that step of the table
+    are sent."""
 
-    table: Number
+    table_id: NonNegativeInt
     ids: Bytes
-    since: Number | None = None
+    changed_since_step: NonNegativeInt | None = None
 
 
-class ReadRows(RowMessage, frozen=True):
-    """Asks for rows of one or more tables. Answer: RowsRead."""
+class ReadRows(EmbeddingMessage, frozen=True):
+    """Asks for rows of one or more tables. Response: ReadRowsResponse."""
 
-    parts: list[WantedRows]
+    queries: list[RowQuery]
 
 
-class AnsweredRows(msgspec.Struct, frozen=True, array_like=True):
-    steps: Number  # number of steps that the table has taken
-    changed: Bytes  # mask of the requested ids that are in ``values``; empty if the request was for all of them
+class RowQueryResult(msgspec.Struct, frozen=True, array_like=True):
+    num_table_steps: NonNegativeInt
+    changed_mask: Bytes  # mask of the requested ids that are in ``values``; empty if the request was for all of them
     values: Bytes
-    rare: Bytes  # mask of the returned ids that are still too rare to have a row; empty if ``admit`` <= 1
+    rare_mask: Bytes  # mask of the returned ids that are still too rare to have a row; empty if ``admit`` <= 1
     warnings: Sequence[RowWarning] = ()
 
 
-class RowsRead(RowMessage, frozen=True):
-    parts: list[AnsweredRows]
+class ReadRowsResponse(EmbeddingMessage, frozen=True):
+    results: list[RowQueryResult]
 
 
 class TableGradient(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's gradient for one table, with the optimizer's class name (``kind``) and hyper-parameters.
+    """A worker's gradient for one table, with the optimizer's class name (``optimizer_name``) and hyperparameters.
 
-    ``used``: all ids that were looked up, or None if they equal ``ids``. ``counts``: how often each occurred.
+    ``lookup_ids``: all ids that were looked up, or None if they equal ``ids``. ``lookup_counts``: how often each
+    occurred.
     """
 
-    table: Number
+    table_id: NonNegativeInt
     ids: Bytes
     values: Bytes
-    used: Bytes | None
-    counts: Bytes
-    kind: str
-    settings: bytes
+    lookup_ids: Bytes | None
+    lookup_counts: Bytes
+    optimizer_name: str
+    hyperparameters: bytes
 
 
-class StoreGradients(RowMessage, frozen=True):
-    """Stores a worker's gradients on the server, replacing those in the same slot. ``deaths``: how many times the
+class StoreGradients(EmbeddingMessage, frozen=True):
+    """Stores a worker's gradients on the server, replacing those in the same slot. ``num_restarts``: how many times the
     worker has been restarted.
     """
 
-    optimizer: Number
-    worker: Rank
-    deaths: Number
-    slot: Slot
+    optimizer_index: NonNegativeInt
+    rank: Rank
+    num_restarts: NonNegativeInt
+    slot: GradientSlot
     gradients: list[TableGradient]
 
 
-class RowNorm(RowMessage, frozen=True):
-    """Asks for the norm of these tables' gradients, averaged over workers, on this server. Answer: NormPart."""
+class GetRowGradientNorm(EmbeddingMessage, frozen=True):
+    """Asks for the norm of these tables' gradients, averaged over workers, on this server. Response:
+    PartialGradientNorm."""
 
-    optimizer: Number
-    slot: Slot
-    weights: dict[Rank, float]
-    tables: list[Number]
-    order: float
+    optimizer_index: NonNegativeInt
+    slot: GradientSlot
+    worker_weights: dict[Rank, float]
+    table_ids: list[NonNegativeInt]
+    norm_type: float
 
 
-class NormPart(RowMessage, frozen=True):
+class PartialGradientNorm(EmbeddingMessage, frozen=True):
     norm: float | None  # None if this server has no gradient values for these tables
 
 
-class KeepSnapshots(RowMessage, frozen=True):
-    """Takes snapshots of these tables for a checkpoint. Answer: SnapshotSize."""
+class TakeSnapshots(EmbeddingMessage, frozen=True):
+    """Takes snapshots of these tables for a checkpoint. Response: SnapshotSize."""
 
-    checkpoint: Number
-    tables: list[Number]
-
-
-class SnapshotSize(RowMessage, frozen=True):
-    size_bytes: Number
+    checkpoint_id: NonNegativeInt
+    table_ids: list[NonNegativeInt]
 
 
-class BeginSnapshot(RowMessage, frozen=True):
-    """Starts reading a table's snapshot on this connection: the one taken for ``checkpoint``, or else a new one.
-    Answer: SnapshotHead.
+class SnapshotSize(EmbeddingMessage, frozen=True):
+    size_bytes: NonNegativeInt
+
+
+class OpenSnapshot(EmbeddingMessage, frozen=True):
+    """Starts reading a table's snapshot on this connection: the one taken for ``checkpoint_id``, or else a new one.
+    Response: SnapshotInfo.
     """
 
-    table: Number
-    checkpoint: Number | None = None
+    table_id: NonNegativeInt
+    checkpoint_id: NonNegativeInt | None = None
 
 
-class SnapshotHead(RowMessage, frozen=True):
-    head: bytes
-    rows: Number
+class SnapshotInfo(EmbeddingMessage, frozen=True):
+    encoded_metadata: bytes
+    num_rows: NonNegativeInt
     record_bytes: Annotated[int, msgspec.Meta(ge=8)]
 
 
-class TakeRecords(RowMessage, frozen=True):
-    """Asks for the next records of this connection's snapshot. Answer: TakenRecords, empty at its end."""
+class ReadSnapshotChunk(EmbeddingMessage, frozen=True):
+    """Asks for the next records of this connection's snapshot. Response: SnapshotChunk, empty at its end."""
 
-    table: Number
+    table_id: NonNegativeInt
 
 
-class TakenRecords(RowMessage, frozen=True):
+class SnapshotChunk(EmbeddingMessage, frozen=True):
     records: Bytes
 
 
-class Acknowledged(RowMessage, frozen=True):
+class Acknowledged(EmbeddingMessage, frozen=True):
     """Answers a request that has no other answer."""
 
 
-class RequestFailed(RowMessage, frozen=True):
-    failure: Failed
+class RequestFailed(EmbeddingMessage, frozen=True):
+    failure: ProcessFailed
 
 
-RowOrder: TypeAlias = (
+EmbeddingCommand: TypeAlias = (
     OpenTable
     | TableStatus
     | RestoreRecords
     | ReadRows
     | StoreGradients
-    | RowNorm
-    | KeepSnapshots
-    | BeginSnapshot
-    | TakeRecords
+    | GetRowGradientNorm
+    | TakeSnapshots
+    | OpenSnapshot
+    | ReadSnapshotChunk
 )
-RowAnswer: TypeAlias = (
-    TableStatus | RowsRead | NormPart | SnapshotSize | SnapshotHead | TakenRecords | Acknowledged | RequestFailed
+EmbeddingResponse: TypeAlias = (
+    TableStatus
+    | ReadRowsResponse
+    | PartialGradientNorm
+    | SnapshotSize
+    | SnapshotInfo
+    | SnapshotChunk
+    | Acknowledged
+    | RequestFailed
 )
 
 
-class RowRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request to a row server. ``recent``: the latest steps of each optimizer, by its index. The server applies those
-    that it has missed, and then executes ``order``.
+class EmbeddingRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request to an embedding server. ``recent_steps``: the latest steps of each optimizer, by its index. The server
+    applies those that it has missed, and then executes ``command``.
     """
 
-    recent: dict[Number, RecentSteps]
-    order: RowOrder | None = None
+    recent_steps: dict[NonNegativeInt, RecentSteps]
+    command: EmbeddingCommand | None = None
 
 
 # --- where the servers are ---
 
 
-class RowAddress(msgspec.Struct, frozen=True):
-    """A process's address: an abstract Unix socket for clients on the same ``host``, and ``tcp`` for all others."""
+class EmbeddingAddress(msgspec.Struct, frozen=True):
+    """A process's address: an abstract Unix socket for clients on the same ``host_id``, and ``tcp_address`` for all
+    others."""
 
-    host: str  # identifies the machine: the result of ``this_host()``
-    unix: bytes
-    tcp: tuple[str, int] | None
-
-
-class KeeperAddresses(msgspec.Struct, frozen=True):
-    """The addresses of one host's row servers, by server number, and of the process that supervises them."""
-
-    keeper: RowAddress
-    servers: dict[Number, RowAddress]
+    host_id: str  # identifies the host: the result of ``host_id()``
+    unix_socket: bytes
+    tcp_address: tuple[str, int] | None
 
 
-class ServedTables(msgspec.Struct, frozen=True):
-    """Tells the launcher the row servers' key and addresses, and each table's name and optimizer index."""
+class HostServerAddresses(msgspec.Struct, frozen=True):
+    """The addresses of one host's embedding servers, by server number, and of the process that supervises them."""
 
-    key: bytes
-    keepers: list[KeeperAddresses]
-    tables: list[tuple[str, Number]]
+    supervisor: EmbeddingAddress
+    servers: dict[NonNegativeInt, EmbeddingAddress]
 
 
-def server_addresses(keepers: Sequence[KeeperAddresses]) -> list[RowAddress]:
-    found = {number: address for keeper in keepers for number, address in keeper.servers.items()}
-    return [found[number] for number in sorted(found)]
+class EmbeddingClusterInfo(msgspec.Struct, frozen=True):
+    """Tells the launcher the embedding servers' key and addresses, and each table's name and optimizer index."""
+
+    auth_key: bytes
+    host_addresses: list[HostServerAddresses]
+    tables: list[tuple[str, NonNegativeInt]]
+
+
+def server_addresses(host_addresses: Sequence[HostServerAddresses]) -> list[EmbeddingAddress]:
+    by_server = {server: address for host in host_addresses for server, address in host.servers.items()}
+    return [by_server[server] for server in sorted(by_server)]

@@ -1,4 +1,5 @@
-"""Answers the requests to one row server: looks up rows, stores gradients, and applies the run's steps to its rows.
+"""Answers the requests to one embedding server: looks up rows, stores gradients, and applies the run's steps to its
+rows.
 
 All state except snapshots is in files, so a new process continues where a killed one has stopped.
 ``protocol/applied_steps.py`` describes how requests and steps are ordered.
@@ -18,262 +19,318 @@ import torch
 from torch import optim
 
 from paceline.core.params import optimizers
-from paceline.core.params.flat_layout import DTYPES
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.extensions.embeddings.row_adagrad import RowAdagrad
-from paceline.extensions.embeddings.row_files import piece_rows
-from paceline.extensions.embeddings.row_records import without_counters
+from paceline.extensions.embeddings.row_files import rows_per_chunk
+from paceline.extensions.embeddings.row_records import strip_admission_counters
 from paceline.extensions.embeddings.row_store import (
     RowGradient,
-    RowOptimizer,
+    RowOptimizerSpec,
     RowSnapshot,
     RowStore,
-    check_optimizer,
-    mean_of,
+    average_gradients,
+    check_optimizer_supported,
 )
-from paceline.extensions.embeddings.servers import embedding_messages as said
+from paceline.extensions.embeddings.servers import embedding_messages
 from paceline.extensions.embeddings.servers.stored_gradients import StoredGradients
-from paceline.extensions.embeddings.servers.tensor_encoding import bytes_of, tensor_of
+from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor, tensor_to_bytes
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps, steps_to_apply
-from paceline.protocol.messages import Failed
+from paceline.protocol.messages import ProcessFailed
 
-Snapshots = dict[int, RowSnapshot]  # table number -> snapshot
-_CHECKPOINTS = 8  # maximum number of checkpoints whose snapshots are kept until the launcher reads them
-_REQUESTS = msgspec.msgpack.Decoder(said.RowRequest)
+SnapshotsByTable = dict[int, RowSnapshot]  # table number -> snapshot
+_MAX_PENDING_CHECKPOINTS = 8  # maximum number of checkpoints whose snapshots are kept until the launcher reads them
+_REQUEST_DECODER = msgspec.msgpack.Decoder(embedding_messages.EmbeddingRequest)
 
 
 class _OpenedTable(msgspec.Struct):
-    opened: said.OpenTable
-    state: int = said.NEW
+    open_request: embedding_messages.OpenTable
+    state: int = embedding_messages.TABLE_NEW
 
 
-class RowServer:
-    """Server ``number``, whose files are in ``directory``. Any thread may call the public methods."""
+class EmbeddingServer:
+    """Server ``server_id``, whose files are in ``directory``. Any thread may call the public methods."""
 
-    def __init__(self, number: int, directory: Path) -> None:
-        self._number, self._directory, self._lock = number, directory, threading.Lock()
-        known = directory / "tables"
+    def __init__(self, server_id: int, directory: Path) -> None:
+        self._server_id, self._directory, self._lock = server_id, directory, threading.Lock()
+        registry_path = directory / "tables"
         self._tables = (
-            msgspec.msgpack.decode(known.read_bytes(), type=dict[int, _OpenedTable]) if known.exists() else {}
+            msgspec.msgpack.decode(registry_path.read_bytes(), type=dict[int, _OpenedTable])
+            if registry_path.exists()
+            else {}
         )
-        self._stores = dict[int, RowStore]()
-        self._gradients = StoredGradients(directory)
+        self._row_stores = dict[int, RowStore]()
+        self._stored_gradients = StoredGradients(directory)
         # Optimizer -> (last applied step, descriptor of the file that stores it).
-        self._applied = dict[int, tuple[int, int]]()
-        self._norms = dict[bytes, float | None]()  # cached norms by encoded request; cleared when a gradient arrives
-        self._checkpoints = dict[int, Snapshots]()
+        self._last_applied_steps = dict[int, tuple[int, int]]()
+        # Cached norms by encoded request; cleared when a gradient arrives.
+        self._norm_cache = dict[bytes, float | None]()
+        self._checkpoint_snapshots = dict[int, SnapshotsByTable]()
 
-    def answer(self, request: bytearray, own: Snapshots) -> bytes:
-        """Returns the encoded answer to an encoded request. ``own``: the snapshots that this connection reads."""
+    def handle_request(self, request: bytearray, open_snapshots: SnapshotsByTable) -> bytes:
+        """Returns the encoded answer to an encoded request. ``open_snapshots``: the snapshots that this connection
+        reads."""
         try:
-            decoded = self._decoded(request)
-            self._fetch(decoded.order, own)
+            decoded = self._decode_request(request)
+            self._page_in_rows(decoded.command, open_snapshots)
             with self._lock:
-                answer = self._answer(decoded, request, own)
-            return msgspec.msgpack.encode(answer)
+                response = self._dispatch_request(decoded, request, open_snapshots)
+            return msgspec.msgpack.encode(response)
         except PacelineError as error:
-            failure = Failed.of(error)
+            failure = ProcessFailed.from_error(error)
         except Exception as error:  # noqa: BLE001  the outermost line: the worker would send this request for ever
-            last = traceback.format_exception_only(error)[-1].strip()
-            failure = Failed("HostError", f"row server {self._number} has failed: {last}")
-        return msgspec.msgpack.encode(said.RequestFailed(failure))
+            error_line = traceback.format_exception_only(error)[-1].strip()
+            failure = ProcessFailed("HostError", f"row server {self._server_id} has failed: {error_line}")
+        return msgspec.msgpack.encode(embedding_messages.RequestFailed(failure))
 
-    def release(self, snapshots: Snapshots) -> None:
+    def release_snapshots(self, snapshots: SnapshotsByTable) -> None:
         """Closes the snapshots of a connection that has ended."""
         with self._lock:
-            _close(snapshots)
+            _close_snapshots(snapshots)
 
     def close(self) -> None:
         """Closes the server's files. Needed only if the process keeps running afterwards."""
-        while self._applied:
-            os.close(self._applied.popitem()[1][1])
-        while self._checkpoints:
-            _close(self._checkpoints.popitem()[1])
-        self._stores.clear()
+        while self._last_applied_steps:
+            os.close(self._last_applied_steps.popitem()[1][1])
+        while self._checkpoint_snapshots:
+            _close_snapshots(self._checkpoint_snapshots.popitem()[1])
+        self._row_stores.clear()
 
-    def _decoded(self, request: bytearray) -> said.RowRequest:
+    def _decode_request(self, request: bytearray) -> embedding_messages.EmbeddingRequest:
         try:
-            return _REQUESTS.decode(request)
+            return _REQUEST_DECODER.decode(request)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise ConfigError(f"row server {self._number} received an invalid request: {error}") from None
+            raise ConfigError(f"row server {self._server_id} received an invalid request: {error}") from None
 
-    def _fetch(self, order: said.RowOrder | None, own: Snapshots) -> None:
+    def _page_in_rows(
+        self, command: embedding_messages.EmbeddingCommand | None, open_snapshots: SnapshotsByTable
+    ) -> None:
         """Loads the requested rows from disk before the lock is taken, so that prefetches and checkpoints do not delay
         the current step.
         """
-        if isinstance(order, said.ReadRows):
-            for part in order.parts:
-                if part.since is None and (store := self._stores.get(part.table)) is not None:
-                    store.table.fetch(tensor_of(part.ids, torch.int64).numpy())
-        elif isinstance(order, said.TakeRecords) and order.table in own:
-            own[order.table].fetch(piece_rows(own[order.table].record_bytes))
+        if isinstance(command, embedding_messages.ReadRows):
+            for query in command.queries:
+                if query.changed_since_step is None and (store := self._row_stores.get(query.table_id)) is not None:
+                    store.table.page_in_records(bytes_to_tensor(query.ids, torch.int64).numpy())
+        elif isinstance(command, embedding_messages.ReadSnapshotChunk) and command.table_id in open_snapshots:
+            open_snapshots[command.table_id].page_in_next_records(
+                rows_per_chunk(open_snapshots[command.table_id].record_bytes)
+            )
 
-    def _answer(self, decoded: said.RowRequest, request: bytearray, own: Snapshots) -> said.RowAnswer:
-        for optimizer, recent in decoded.recent.items():
-            self._catch_up(optimizer, recent)
-        match order := decoded.order:
-            case said.ReadRows():
-                return said.RowsRead([self._read(part) for part in order.parts])
-            case said.StoreGradients():
-                self._norms.clear()
-                self._gradients.put(order, request)
-            case said.RowNorm():
-                return said.NormPart(self._norm(order))
-            case said.OpenTable():
-                return self._open(order)
-            case said.TableStatus():
-                return self._raise_state(order.table, order.state)
-            case said.RestoreRecords() if self._table(order.table).state != said.FILLED:
-                records = np.frombuffer(order.records, np.uint8).reshape(-1, order.record_bytes)
-                self._store(order.table).restore(without_counters(order.head) if len(records) else order.head, records)
-            case said.KeepSnapshots():
-                return self._keep(order)
-            case said.BeginSnapshot():
-                return self._begin_snapshot(order, own)
-            case said.TakeRecords():
-                return self._take(order.table, own)
-        return said.Acknowledged()
+    def _dispatch_request(
+        self, decoded: embedding_messages.EmbeddingRequest, request: bytearray, open_snapshots: SnapshotsByTable
+    ) -> embedding_messages.EmbeddingResponse:
+        for optimizer, recent_steps in decoded.recent_steps.items():
+            self._apply_missed_steps(optimizer, recent_steps)
+        match command := decoded.command:
+            case embedding_messages.ReadRows():
+                return embedding_messages.ReadRowsResponse([self._read_rows(query) for query in command.queries])
+            case embedding_messages.StoreGradients():
+                self._norm_cache.clear()
+                self._stored_gradients.put(command, request)
+            case embedding_messages.GetRowGradientNorm():
+                return embedding_messages.PartialGradientNorm(self._gradient_norm(command))
+            case embedding_messages.OpenTable():
+                return self._open_table(command)
+            case embedding_messages.TableStatus():
+                return self._advance_table_state(command.table_id, command.state)
+            case embedding_messages.RestoreRecords() if (
+                self._get_table(command.table_id).state != embedding_messages.TABLE_FILLED
+            ):
+                records = np.frombuffer(command.records, np.uint8).reshape(-1, command.record_bytes)
+                self._get_row_store(command.table_id).restore(
+                    strip_admission_counters(command.encoded_metadata) if len(records) else command.encoded_metadata,
+                    records,
+                )
+            case embedding_messages.TakeSnapshots():
+                return self._take_snapshots(command)
+            case embedding_messages.OpenSnapshot():
+                return self._open_snapshot(command, open_snapshots)
+            case embedding_messages.ReadSnapshotChunk():
+                return self._read_snapshot_chunk(command.table_id, open_snapshots)
+        return embedding_messages.Acknowledged()
 
     # --- tables ---
 
-    def _open(self, order: said.OpenTable) -> said.TableStatus:
-        if order.table not in self._tables:
-            self._write_tables(self._tables | {order.table: _OpenedTable(order)})
-        first = self._tables[order.table].opened
-        if (first.name, msgspec.structs.replace(first.spec, seed=order.spec.seed)) != (order.name, order.spec):
+    def _open_table(self, command: embedding_messages.OpenTable) -> embedding_messages.TableStatus:
+        if command.table_id not in self._tables:
+            self._save_table_registry(self._tables | {command.table_id: _OpenedTable(command)})
+        existing = self._tables[command.table_id].open_request
+        if (existing.name, msgspec.structs.replace(existing.spec, seed=command.spec.seed)) != (
+            command.name,
+            command.spec,
+        ):
             raise ConfigError(
-                f"workers have built different models: {order.name} is not the same Embedding on all",
+                f"workers have built different models: {command.name} is not the same Embedding on all",
                 fix="do not let the model depend on run.rank, the host name or random numbers",
             )
-        return self._raise_state(order.table, said.NEW)
+        return self._advance_table_state(command.table_id, embedding_messages.TABLE_NEW)
 
-    def _raise_state(self, table: int, state: int) -> said.TableStatus:
-        if state > self._table(table).state:
-            self._write_tables(self._tables | {table: _OpenedTable(self._tables[table].opened, state)})
-        return said.TableStatus(table, self._tables[table].state, len(self._store(table)))
+    def _advance_table_state(self, table: int, state: int) -> embedding_messages.TableStatus:
+        if state > self._get_table(table).state:
+            self._save_table_registry(self._tables | {table: _OpenedTable(self._tables[table].open_request, state)})
+        return embedding_messages.TableStatus(table, self._tables[table].state, len(self._get_row_store(table)))
 
-    def _write_tables(self, tables: dict[int, _OpenedTable]) -> None:
+    def _save_table_registry(self, tables: dict[int, _OpenedTable]) -> None:
         (self._directory / "new").write_bytes(msgspec.msgpack.encode(tables))
         (self._directory / "new").replace(self._directory / "tables")
         self._tables = tables
 
-    def _table(self, table: int) -> _OpenedTable:
+    def _get_table(self, table: int) -> _OpenedTable:
         if table not in self._tables:
-            raise ConfigError(f"row server {self._number} has no table {table}")
+            raise ConfigError(f"row server {self._server_id} has no table {table}")
         return self._tables[table]
 
-    def _store(self, table: int) -> RowStore:
-        if table not in self._stores:
-            spec, directory = self._table(table).opened.spec, self._directory / f"table-{table}"
+    def _get_row_store(self, table: int) -> RowStore:
+        if table not in self._row_stores:
+            spec, directory = self._get_table(table).open_request.spec, self._directory / f"table-{table}"
             directory.mkdir(exist_ok=True)
-            self._stores[table] = RowStore(spec, directory)
-        return self._stores[table]
+            self._row_stores[table] = RowStore(spec, directory)
+        return self._row_stores[table]
 
-    def _read(self, wanted: said.WantedRows) -> said.AnsweredRows:
-        store, ids, changed = self._store(wanted.table), tensor_of(wanted.ids, torch.int64), b""
-        if wanted.since is None:
+    def _read_rows(self, query: embedding_messages.RowQuery) -> embedding_messages.RowQueryResult:
+        store, ids, changed = self._get_row_store(query.table_id), bytes_to_tensor(query.ids, torch.int64), b""
+        if query.changed_since_step is None:
             values, rare = store.read(ids)
         else:
-            mask, values, rare = store.read_changed(ids, wanted.since)
-            changed = bytes_of(mask)
-        mask_bytes = b"" if rare is None else bytes_of(rare)
-        return said.AnsweredRows(store.steps, changed, bytes_of(values), mask_bytes, [*store.warnings.values()])
+            mask, values, rare = store.read_changed(ids, query.changed_since_step)
+            changed = tensor_to_bytes(mask)
+        mask_bytes = b"" if rare is None else tensor_to_bytes(rare)
+        return embedding_messages.RowQueryResult(
+            store.num_steps, changed, tensor_to_bytes(values), mask_bytes, [*store.warnings.values()]
+        )
 
     # --- steps ---
 
-    def _catch_up(self, optimizer: int, recent: RecentSteps) -> None:
-        if optimizer not in self._applied:
-            firsts = [table.opened.steps for table in self._tables.values() if table.opened.optimizer == optimizer]
-            if not firsts:
+    def _apply_missed_steps(self, optimizer: int, recent_steps: RecentSteps) -> None:
+        if optimizer not in self._last_applied_steps:
+            initial_steps = [
+                table.open_request.num_optimizer_steps
+                for table in self._tables.values()
+                if table.open_request.optimizer_index == optimizer
+            ]
+            if not initial_steps:
                 return  # this server has no table of this optimizer yet
-            file = os.open(self._directory / f"applied-{optimizer}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._applied[optimizer] = int.from_bytes(os.pread(file, 8, 0), "little") or firsts[0], file
-        applied, file = self._applied[optimizer]
-        if (steps := steps_to_apply(applied, recent)) is None:
-            raise HostError(f"row server {self._number} has applied step {applied}, and has not heard of the next one")
+            fd = os.open(self._directory / f"applied-{optimizer}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._last_applied_steps[optimizer] = int.from_bytes(os.pread(fd, 8, 0), "little") or initial_steps[0], fd
+        applied, fd = self._last_applied_steps[optimizer]
+        if (steps := steps_to_apply(applied, recent_steps)) is None:
+            raise HostError(
+                f"row server {self._server_id} has applied step {applied}, and has not heard of the next one"
+            )
         for step in steps:
-            self._apply(optimizer, step)
-            os.pwrite(file, step.number.to_bytes(8, "little"), 0)
-            self._applied[optimizer] = step.number, file
+            self._apply_step(optimizer, step)
+            os.pwrite(fd, step.step.to_bytes(8, "little"), 0)
+            self._last_applied_steps[optimizer] = step.step, fd
 
-    def _apply(self, optimizer: int, step: AppliedStep) -> None:
+    def _apply_step(self, optimizer: int, step: AppliedStep) -> None:
         """Applies one step to the optimizer's tables. Skips tables that applied it before the server was restarted."""
-        for table, sent in self._sent(optimizer, said.FOR_STEP, step.weights).items():
-            first = sent[0][0]
-            kind = RowAdagrad if first.kind == RowAdagrad.__name__ else getattr(optim, first.kind)
-            check_optimizer(kind)
-            group = optimizers.decode(first.settings)[0]
-            self._store(table).step(step.number, self._average(sent), RowOptimizer(kind, group))
+        for table, weighted_gradients in self._collect_gradients(
+            optimizer, embedding_messages.STEP_GRADIENT_SLOT, step.worker_weights
+        ).items():
+            first = weighted_gradients[0][0]
+            optimizer_class = (
+                RowAdagrad if first.optimizer_name == RowAdagrad.__name__ else getattr(optim, first.optimizer_name)
+            )
+            check_optimizer_supported(optimizer_class)
+            group = optimizers.decode_hyperparameters(first.hyperparameters)[0]
+            self._get_row_store(table).apply_step(
+                step.step, self._average_gradients(weighted_gradients), RowOptimizerSpec(optimizer_class, group)
+            )
 
-    def _sent(
+    def _collect_gradients(
         self, optimizer: int, slot: int, weights: Mapping[int, float]
-    ) -> dict[int, list[tuple[said.TableGradient, float]]]:
+    ) -> dict[int, list[tuple[embedding_messages.TableGradient, float]]]:
         """Returns, for each table, the workers' stored gradients in rank order, each with its averaging weight."""
-        total, found = sum(weights.values()), dict[int, list[tuple[said.TableGradient, float]]]()
+        total, by_table = sum(weights.values()), dict[int, list[tuple[embedding_messages.TableGradient, float]]]()
         for worker in sorted(weights):
-            for gradient in self._gradients.get(optimizer, worker, slot).gradients:
-                found.setdefault(gradient.table, []).append((gradient, weights[worker] / total))
-        return found
+            for gradient in self._stored_gradients.get(optimizer, worker, slot).gradients:
+                by_table.setdefault(gradient.table_id, []).append((gradient, weights[worker] / total))
+        return by_table
 
-    def _average(self, sent: list[tuple[said.TableGradient, float]]) -> RowGradient:
-        spec, gradients = self._table(sent[0][0].table).opened.spec, []
-        for one, _ in sent:
-            ids = tensor_of(one.ids, torch.int64)
-            used = ids if one.used is None else tensor_of(one.used, torch.int64)
-            values = tensor_of(one.values, DTYPES[spec.dtype], len(ids), spec.width)
-            gradients.append(RowGradient(ids, values, used, tensor_of(one.counts, torch.int64, len(used))))
-        return mean_of(gradients, [share for _, share in sent])
+    def _average_gradients(
+        self, weighted_gradients: list[tuple[embedding_messages.TableGradient, float]]
+    ) -> RowGradient:
+        spec, gradients = self._get_table(weighted_gradients[0][0].table_id).open_request.spec, []
+        for gradient, _ in weighted_gradients:
+            ids = bytes_to_tensor(gradient.ids, torch.int64)
+            lookup_ids = ids if gradient.lookup_ids is None else bytes_to_tensor(gradient.lookup_ids, torch.int64)
+            values = bytes_to_tensor(gradient.values, DTYPES_BY_NAME[spec.dtype], len(ids), spec.embedding_dim)
+            gradients.append(
+                RowGradient(
+                    ids, values, lookup_ids, bytes_to_tensor(gradient.lookup_counts, torch.int64, len(lookup_ids))
+                )
+            )
+        return average_gradients(gradients, [weight for _, weight in weighted_gradients])
 
-    def _norm(self, order: said.RowNorm) -> float | None:
+    def _gradient_norm(self, command: embedding_messages.GetRowGradientNorm) -> float | None:
         # The norm is cached, since all workers ask for the same one.
-        if (request := msgspec.msgpack.encode(order)) not in self._norms:
-            sent = self._sent(order.optimizer, order.slot, order.weights)
-            averages = [self._average(sent[table]).values for table in order.tables if table in sent]
-            norms = [_norm_of(values, order.order) for values in averages if values.numel()]
-            self._norms[request] = _norm_of(torch.tensor(norms, dtype=torch.float64), order.order) if norms else None
-        return self._norms[request]
+        if (request := msgspec.msgpack.encode(command)) not in self._norm_cache:
+            weighted_gradients = self._collect_gradients(command.optimizer_index, command.slot, command.worker_weights)
+            averages = [
+                self._average_gradients(weighted_gradients[table]).values
+                for table in command.table_ids
+                if table in weighted_gradients
+            ]
+            norms = [_vector_norm(values, command.norm_type) for values in averages if values.numel()]
+            self._norm_cache[request] = (
+                _vector_norm(torch.tensor(norms, dtype=torch.float64), command.norm_type) if norms else None
+            )
+        return self._norm_cache[request]
 
     # --- snapshots ---
 
-    def _keep(self, order: said.KeepSnapshots) -> said.SnapshotSize:
-        _close(self._checkpoints.pop(order.checkpoint, {}))
-        kept = self._checkpoints[order.checkpoint] = {table: self._store(table).snapshot() for table in order.tables}
-        if len(self._checkpoints) > _CHECKPOINTS:
-            _close(self._checkpoints.pop(min(self._checkpoints)))
-        return said.SnapshotSize(sum(one.rows * one.record_bytes for one in kept.values()))
+    def _take_snapshots(self, command: embedding_messages.TakeSnapshots) -> embedding_messages.SnapshotSize:
+        _close_snapshots(self._checkpoint_snapshots.pop(command.checkpoint_id, {}))
+        snapshots = self._checkpoint_snapshots[command.checkpoint_id] = {
+            table: self._get_row_store(table).snapshot() for table in command.table_ids
+        }
+        if len(self._checkpoint_snapshots) > _MAX_PENDING_CHECKPOINTS:
+            _close_snapshots(self._checkpoint_snapshots.pop(min(self._checkpoint_snapshots)))
+        return embedding_messages.SnapshotSize(
+            sum(snapshot.num_rows * snapshot.record_bytes for snapshot in snapshots.values())
+        )
 
-    def _begin_snapshot(self, order: said.BeginSnapshot, own: Snapshots) -> said.SnapshotHead:
-        if order.table in own:
-            own.pop(order.table).close()
-        if order.checkpoint is None:
-            own[order.table] = self._store(order.table).snapshot()
+    def _open_snapshot(
+        self, command: embedding_messages.OpenSnapshot, open_snapshots: SnapshotsByTable
+    ) -> embedding_messages.SnapshotInfo:
+        if command.table_id in open_snapshots:
+            open_snapshots.pop(command.table_id).close()
+        if command.checkpoint_id is None:
+            open_snapshots[command.table_id] = self._get_row_store(command.table_id).snapshot()
         else:
-            for older in [number for number in self._checkpoints if number < order.checkpoint]:
-                _close(self._checkpoints.pop(older))
-            if order.table not in self._checkpoints.get(order.checkpoint, {}):
-                raise self._snapshot_is_gone()
-            own[order.table] = self._checkpoints[order.checkpoint].pop(order.table)
-        return said.SnapshotHead(own[order.table].head, own[order.table].rows, own[order.table].record_bytes)
+            for older in [
+                checkpoint_id for checkpoint_id in self._checkpoint_snapshots if checkpoint_id < command.checkpoint_id
+            ]:
+                _close_snapshots(self._checkpoint_snapshots.pop(older))
+            if command.table_id not in self._checkpoint_snapshots.get(command.checkpoint_id, {}):
+                raise self._snapshot_lost_error()
+            open_snapshots[command.table_id] = self._checkpoint_snapshots[command.checkpoint_id].pop(command.table_id)
+        return embedding_messages.SnapshotInfo(
+            open_snapshots[command.table_id].encoded_metadata,
+            open_snapshots[command.table_id].num_rows,
+            open_snapshots[command.table_id].record_bytes,
+        )
 
-    def _take(self, table: int, own: Snapshots) -> said.TakenRecords:
-        if table not in own:
-            raise self._snapshot_is_gone()
-        records = own[table].take(piece_rows(own[table].record_bytes))
+    def _read_snapshot_chunk(self, table: int, open_snapshots: SnapshotsByTable) -> embedding_messages.SnapshotChunk:
+        if table not in open_snapshots:
+            raise self._snapshot_lost_error()
+        records = open_snapshots[table].read_next_records(rows_per_chunk(open_snapshots[table].record_bytes))
         if not len(records):
-            own.pop(table).close()
-        return said.TakenRecords(records.data if len(records) else b"")
+            open_snapshots.pop(table).close()
+        return embedding_messages.SnapshotChunk(records.data if len(records) else b"")
 
-    def _snapshot_is_gone(self) -> HostError:
+    def _snapshot_lost_error(self) -> HostError:
         return HostError(
-            f"the rows of row server {self._number} were not saved",
+            f"the rows of row server {self._server_id} were not saved",
             why="the server was restarted meanwhile, or newer checkpoints came faster than they are written",
         )
 
 
-def _norm_of(values: torch.Tensor, order: float) -> float:
-    return float(torch.linalg.vector_norm(values, order, dtype=torch.float64))
+def _vector_norm(values: torch.Tensor, norm_type: float) -> float:
+    return float(torch.linalg.vector_norm(values, norm_type, dtype=torch.float64))
 
 
-def _close(snapshots: Snapshots) -> None:
+def _close_snapshots(snapshots: SnapshotsByTable) -> None:
     while snapshots:
         snapshots.popitem()[1].close()

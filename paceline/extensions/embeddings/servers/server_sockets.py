@@ -1,4 +1,4 @@
-"""Connects to row servers and their supervising processes: by Unix socket within a host, by TLS between hosts.
+"""Connects to embedding servers and their supervising processes: by Unix socket within a host, by TLS between hosts.
 
 These are blocking sockets without threads, unlike the connections of ``network/``: a lookup waits for one answer, and a
 request is simply sent again after a broken connection.
@@ -13,95 +13,99 @@ from contextlib import ExitStack
 from functools import cache
 
 from paceline.errors import HostError
-from paceline.extensions.embeddings.servers.embedding_messages import RowAddress
+from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingAddress
 from paceline.network import tls
 from paceline.network.job_key import JobKey
-from paceline.system.map_via_proc import this_host
+from paceline.system.map_via_proc import host_id
 from paceline.system.socket_frames import receive_frame, send_frame
 
-MAX_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
-_HANDSHAKE_S = 10.0
-_SILENT_S = 20  # the other host counts as lost after this long without a TCP acknowledgement
-_CREDENTIALS = struct.Struct("3i")
+MAX_MESSAGE_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
+_HANDSHAKE_TIMEOUT_S = 10.0
+_TCP_USER_TIMEOUT_S = 20  # the other host counts as lost after this long without a TCP acknowledgement
+_PEER_CREDENTIALS = struct.Struct("3i")
 
 
-def listen(address: str) -> tuple[RowAddress, list[socket.socket]]:
+def listen(address: str) -> tuple[EmbeddingAddress, list[socket.socket]]:
     """Opens a listening Unix socket, and a TCP socket at ``address`` for other hosts unless it is empty. Raises
     HostError.
     """
-    name, own = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
-    own.bind(name)
-    own.listen(socket.SOMAXCONN)
+    name, unix_socket = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
+    unix_socket.bind(name)
+    unix_socket.listen(socket.SOMAXCONN)
     if not address:
-        return RowAddress(this_host(), name, None), [own]
+        return EmbeddingAddress(host_id(), name, None), [unix_socket]
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        other = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
+        tcp_socket = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
     except OSError as error:
-        own.close()
+        unix_socket.close()
         raise HostError(f"row servers cannot listen at {address}: {error.strerror}", fix="--interface NAME") from None
-    return RowAddress(this_host(), name, (address, other.getsockname()[1])), [own, other]
+    return EmbeddingAddress(host_id(), name, (address, tcp_socket.getsockname()[1])), [unix_socket, tcp_socket]
 
 
-def connect(address: RowAddress, key: bytes, patience_s: float) -> socket.socket:
-    """Returns an authenticated connection. ``patience_s``: how long the peer may take to start. Raises OSError."""
-    with ExitStack() as opened:
-        if address.host == this_host() or address.tcp is None:
-            sock = opened.enter_context(socket.socket(socket.AF_UNIX))
-            sock.connect(address.unix)
-            _check_user(sock)
+def connect(address: EmbeddingAddress, key: bytes, timeout_s: float) -> socket.socket:
+    """Returns an authenticated connection. ``timeout_s``: how long the peer may take to start. Raises OSError."""
+    with ExitStack() as stack:
+        if address.host_id == host_id() or address.tcp_address is None:
+            sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+            sock.connect(address.unix_socket)
+            _check_peer_uid(sock)
         else:
-            sock = opened.enter_context(socket.create_connection(address.tcp, _HANDSHAKE_S))
-            _prepare(sock, patience_s)
-            sock = opened.enter_context(_credentials(key).client.wrap_socket(sock, server_hostname=tls.NAME))
+            sock = stack.enter_context(socket.create_connection(address.tcp_address, _HANDSHAKE_TIMEOUT_S))
+            _configure_tcp(sock, timeout_s)
+            sock = stack.enter_context(
+                _tls_credentials(key).client_context.wrap_socket(sock, server_hostname=tls.SERVER_NAME)
+            )
         sock.settimeout(None)
-        opened.pop_all()
+        stack.pop_all()
     return sock
 
 
-def admit(sock: socket.socket, key: bytes) -> socket.socket:
+def authenticate_peer(sock: socket.socket, key: bytes) -> socket.socket:
     """Checks that an accepted connection is from this run. Returns the socket to use. Closes it and raises OSError if
     it is not."""
-    with ExitStack() as opened:
-        opened.enter_context(sock)
+    with ExitStack() as stack:
+        stack.enter_context(sock)
         if sock.family == socket.AF_UNIX:
-            _check_user(sock)
+            _check_peer_uid(sock)
         else:
-            _prepare(sock, _HANDSHAKE_S)
-            sock = opened.enter_context(_credentials(key).server.wrap_socket(sock, server_side=True))
+            _configure_tcp(sock, _HANDSHAKE_TIMEOUT_S)
+            sock = stack.enter_context(_tls_credentials(key).server_context.wrap_socket(sock, server_side=True))
         sock.settimeout(None)
-        opened.pop_all()
+        stack.pop_all()
     return sock
 
 
 def send_message(sock: socket.socket, data: bytes) -> None:
     """Sends a length-prefixed message. Raises OSError, or HostError if the message is too large."""
-    if len(data) > MAX_BYTES:
-        raise HostError(f"a batch has {len(data) >> 20:,} MB of rows for one server; at most {MAX_BYTES >> 20:,} MB")
+    if len(data) > MAX_MESSAGE_BYTES:
+        raise HostError(
+            f"a batch has {len(data) >> 20:,} MB of rows for one server; at most {MAX_MESSAGE_BYTES >> 20:,} MB"
+        )
     send_frame(sock, data)
 
 
 def receive_message(sock: socket.socket) -> bytearray:
     """Blocks until a whole message has arrived. Raises OSError, also if the peer has closed the connection."""
-    return receive_frame(sock, MAX_BYTES)
+    return receive_frame(sock, MAX_MESSAGE_BYTES)
 
 
-def _check_user(sock: socket.socket) -> None:
-    _, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
-    if user != os.geteuid():
-        raise PermissionError(f"the socket belongs to user {user}")
+def _check_peer_uid(sock: socket.socket) -> None:
+    _, uid, _ = _PEER_CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size))
+    if uid != os.geteuid():
+        raise PermissionError(f"the socket belongs to user {uid}")
 
 
-def _prepare(sock: socket.socket, timeout_s: float) -> None:
+def _configure_tcp(sock: socket.socket, timeout_s: float) -> None:
     """Turns on TCP keepalive, so that a lost host is noticed without a time limit on answers."""
     sock.settimeout(timeout_s)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * _SILENT_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * _TCP_USER_TIMEOUT_S)
 
 
 @cache
-def _credentials(key: bytes) -> tls.Credentials:
-    return tls.Credentials.issue(JobKey(key))
+def _tls_credentials(key: bytes) -> tls.TlsCredentials:
+    return tls.TlsCredentials.issue(JobKey(key))

@@ -1,10 +1,10 @@
-"""The *keeper* supervises a host's row servers: it forks them, replaces a killed one, and exits with the launcher.
+"""Supervises a host's embedding servers: forks them, replaces a killed one, and exits with the launcher.
 
-    a worker --starts--> keeper --forks--> row servers <--requests-- workers, launcher
+    a worker --starts--> supervisor --forks--> embedding servers <--requests-- workers, launcher
                            ^--connection, for the whole run-- launcher
 
-The keeper holds the servers' listening sockets, so a request waits while a server is replaced. It deletes the rows when
-it exits; only checkpoints outlive a run.
+The supervisor holds the servers' listening sockets, so a request waits while a server is replaced. It deletes the rows
+when it exits; only checkpoints outlive a run.
 """
 
 from __future__ import annotations
@@ -29,151 +29,172 @@ from urllib.parse import quote
 import msgspec
 
 from paceline.core.process import lazy_dynamo
-from paceline.core.process.script_signals import SENT_BEFORE_THE_END
+from paceline.core.process.script_signals import PREEMPTION_SIGNALS
 from paceline.extensions.embeddings.servers import server_sockets
-from paceline.protocol.coordinator import how_ended
-from paceline.system.prctl import die_with, name_process
+from paceline.protocol.coordinator import describe_exit_status
+from paceline.system.prctl import die_with_parent, set_process_name
 
 if TYPE_CHECKING:
-    from paceline.extensions.embeddings.servers.embedding_server import RowServer, Snapshots
+    from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer, SnapshotsByTable
 
-MODULE = "paceline.extensions.embeddings.servers.supervisor"
-NOT_NEEDED = b"no"  # sent to this process's stdin to make it exit: another worker has already started the servers
-_PREFIX = "paceline-rows-"
-_LAUNCHER_S = 300.0  # time limit for the launcher to connect, which it does once every host has started this process
-_STRANGERS = 64  # maximum number of connections that are not authenticated yet
-_SHORT_LIFE_S = 0.05
+MODULE_NAME = "paceline.extensions.embeddings.servers.supervisor"
+# Sent to this process's stdin to make it exit: another worker has already started the servers.
+ALREADY_RUNNING_MESSAGE = b"no"
+_DIRECTORY_PREFIX = "paceline-rows-"
+# Time limit for the launcher to connect, which it does once every host has started this process.
+_LAUNCHER_TIMEOUT_S = 300.0
+_MAX_PENDING_HANDSHAKES = 64  # maximum number of connections that are not authenticated yet
+_MIN_RESTART_INTERVAL_S = 0.05
 
 
 class SupervisorConfig(msgspec.Struct, frozen=True):
-    """The keeper process's configuration, sent as the first line of its standard input. ``own``, ``servers``: file
-    descriptors of the listening sockets of the keeper and of each row server.
+    """The supervisor's configuration, sent as the first line of its standard input. ``supervisor_fds``, ``server_fds``:
+    file descriptors of the listening sockets of the supervisor and of each embedding server.
     """
 
-    key: bytes
-    run: str
-    own: list[int]
-    servers: dict[int, list[int]]
+    auth_key: bytes
+    run_name: str
+    supervisor_fds: list[int]
+    server_fds: dict[int, list[int]]
 
 
 def main() -> NoReturn:
     if os.fork():  # detaches from the worker that started this process, which may be killed with its children
         os._exit(0)
-    # Ignore termination signals: the row servers must stay up until the last checkpoint is written.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *SENT_BEFORE_THE_END):
-        signal.signal(number, signal.SIG_IGN)
-    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=SupervisorConfig)
-    if sys.stdin.buffer.readline().strip() == NOT_NEEDED:
+    # Ignore termination signals: the embedding servers must stay up until the last checkpoint is written.
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *PREEMPTION_SIGNALS):
+        signal.signal(signum, signal.SIG_IGN)
+    config = msgspec.json.decode(sys.stdin.buffer.readline(), type=SupervisorConfig)
+    if sys.stdin.buffer.readline().strip() == ALREADY_RUNNING_MESSAGE:
         os._exit(0)
-    name_process("paceline:keeper", [order.run])
-    ServerSupervisor(order).run()
+    set_process_name("paceline:keeper", [config.run_name])
+    ServerSupervisor(config).run()
     os._exit(0)  # sys.exit() would take 0.25 s, as torch is imported
 
 
 class ServerSupervisor:
-    def __init__(self, order: SupervisorConfig) -> None:
-        self._order, self._own = order, [socket.socket(fileno=one) for one in order.own]
-        self._listening = {number: [socket.socket(fileno=one) for one in its] for number, its in order.servers.items()}
-        self._servers = dict[int, tuple[int, float]]()  # process ID -> the server's number, and when it was forked
-        self._launcher: socket.socket | None = None
+    def __init__(self, config: SupervisorConfig) -> None:
+        self._config, self._supervisor_listeners = config, [socket.socket(fileno=fd) for fd in config.supervisor_fds]
+        self._server_listeners = {
+            server_id: [socket.socket(fileno=fd) for fd in fds] for server_id, fds in config.server_fds.items()
+        }
+        # Process ID -> the server's number, and when it was forked.
+        self._servers_by_pid = dict[int, tuple[int, float]]()
+        self._launcher_socket: socket.socket | None = None
 
     def run(self) -> None:
         """Blocks until the run has ended, and its files are deleted."""
-        lazy_dynamo.put_off()
-        from paceline.core.memory.disk_tensors import directory_on_disk
+        lazy_dynamo.defer_dynamo_import()
+        from paceline.core.memory.disk_tensors import disk_temp_directory
         from paceline.extensions.embeddings.servers import embedding_server  # noqa: F401  imports torch once, for all servers
 
-        self._launcher = self._await_launcher()
-        if self._launcher is None:
+        self._launcher_socket = self._wait_for_launcher()
+        if self._launcher_socket is None:
             return
         try:
-            self._directory = _new_directory(Path(directory_on_disk()))
+            self._directory = _create_locked_directory(Path(disk_temp_directory()))
         except OSError as error:
-            self._tell(f"cannot make a folder for rows in {directory_on_disk()}: {error.strerror}")
+            self._notify_user(f"cannot make a folder for rows in {disk_temp_directory()}: {error.strerror}")
             return
-        woken, wakes = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        wakeup_read_fd, wakeup_write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+        signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
         try:
-            for number in self._listening:
-                self._fork(number)
-            while self._launcher.fileno() not in _readable([self._launcher.fileno(), woken]):
-                os.read(woken, 4096)
-                self._replace_servers()
+            for server_id in self._server_listeners:
+                self._fork_server(server_id)
+            while self._launcher_socket.fileno() not in _wait_readable(
+                [self._launcher_socket.fileno(), wakeup_read_fd]
+            ):
+                os.read(wakeup_read_fd, 4096)
+                self._restart_dead_servers()
         finally:
-            for pid in self._servers:
+            for pid in self._servers_by_pid:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
             shutil.rmtree(self._directory, ignore_errors=True)
 
-    def _await_launcher(self) -> socket.socket | None:
-        until_s, listening = time.monotonic() + _LAUNCHER_S, {sock.fileno(): sock for sock in self._own}
-        while (left_s := until_s - time.monotonic()) > 0:
-            for ready in _readable([*listening], left_s):
+    def _wait_for_launcher(self) -> socket.socket | None:
+        deadline_s, listeners = (
+            time.monotonic() + _LAUNCHER_TIMEOUT_S,
+            {sock.fileno(): sock for sock in self._supervisor_listeners},
+        )
+        while (remaining_s := deadline_s - time.monotonic()) > 0:
+            for ready in _wait_readable([*listeners], remaining_s):
                 with suppress(OSError):
-                    return server_sockets.admit(listening[ready].accept()[0], self._order.key)
+                    return server_sockets.authenticate_peer(listeners[ready].accept()[0], self._config.auth_key)
         return None
 
-    def _fork(self, number: int) -> None:
-        assert self._launcher is not None
-        keeper = os.getpid()
+    def _fork_server(self, server_id: int) -> None:
+        assert self._launcher_socket is not None
+        supervisor_pid = os.getpid()
         if pid := os.fork():
-            self._servers[pid] = number, time.monotonic()
+            self._servers_by_pid[pid] = server_id, time.monotonic()
             return
         try:
-            die_with(keeper)
-            name_process(f"paceline:r{number}", [self._order.run])
-            os.close(self._launcher.detach())
-            serve(number, self._directory / str(number), self._listening[number], self._order.key)
+            die_with_parent(supervisor_pid)
+            set_process_name(f"paceline:r{server_id}", [self._config.run_name])
+            os.close(self._launcher_socket.detach())
+            run_server(
+                server_id, self._directory / str(server_id), self._server_listeners[server_id], self._config.auth_key
+            )
         finally:
             os._exit(1)
 
-    def _replace_servers(self) -> None:
-        while (found := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
-            pid, status = found
+    def _restart_dead_servers(self) -> None:
+        while (wait_result := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
+            pid, status = wait_result
             if os.WIFSTOPPED(status):
                 os.kill(pid, signal.SIGKILL)
                 continue
-            number, forked_s = self._servers.pop(pid)
-            self._tell(f"row server {number} {how_ended(os.waitstatus_to_exitcode(status))}; another takes its place")
-            time.sleep(max(forked_s + _SHORT_LIFE_S - time.monotonic(), 0.0))
-            self._fork(number)
+            server_id, forked_s = self._servers_by_pid.pop(pid)
+            self._notify_user(
+                f"row server {server_id} {describe_exit_status(os.waitstatus_to_exitcode(status))}; another takes its "
+                f"place"
+            )
+            time.sleep(max(forked_s + _MIN_RESTART_INTERVAL_S - time.monotonic(), 0.0))
+            self._fork_server(server_id)
 
-    def _tell(self, text: str) -> None:
-        assert self._launcher is not None
+    def _notify_user(self, text: str) -> None:
+        assert self._launcher_socket is not None
         with suppress(OSError):
-            server_sockets.send_message(self._launcher, text.encode())
+            server_sockets.send_message(self._launcher_socket, text.encode())
 
 
-def serve(number: int, directory: Path, listening: Sequence[socket.socket], key: bytes) -> NoReturn:
-    """Runs row server ``number`` in this process, with one thread per connection."""
-    from paceline.extensions.embeddings.servers.embedding_server import RowServer
+def run_server(server_id: int, directory: Path, listeners: Sequence[socket.socket], key: bytes) -> NoReturn:
+    """Runs embedding server ``server_id`` in this process, with one thread per connection."""
+    from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
 
     directory.mkdir(exist_ok=True)
-    server, strangers = RowServer(number, directory), threading.Semaphore(_STRANGERS)
-    by_descriptor: Mapping[int, socket.socket] = {sock.fileno(): sock for sock in listening}
+    server, handshake_slots = EmbeddingServer(server_id, directory), threading.Semaphore(_MAX_PENDING_HANDSHAKES)
+    by_descriptor: Mapping[int, socket.socket] = {sock.fileno(): sock for sock in listeners}
     while True:
-        for ready in _readable([*by_descriptor]):
+        for ready in _wait_readable([*by_descriptor]):
             with suppress(OSError):
                 sock = by_descriptor[ready].accept()[0]
-                strangers.acquire()
-                threading.Thread(target=_answer, args=(server, sock, key, strangers.release), daemon=True).start()
+                handshake_slots.acquire()
+                threading.Thread(
+                    target=_serve_connection, args=(server, sock, key, handshake_slots.release), daemon=True
+                ).start()
 
 
-def _answer(server: RowServer, sock: socket.socket, key: bytes, admitted: Callable[[], None]) -> None:
-    own: Snapshots = {}
+def _serve_connection(
+    server: EmbeddingServer, sock: socket.socket, key: bytes, on_handshake_end: Callable[[], None]
+) -> None:
+    open_snapshots: SnapshotsByTable = {}
     with suppress(OSError):
         try:
-            sock = server_sockets.admit(sock, key)
+            sock = server_sockets.authenticate_peer(sock, key)
         finally:
-            admitted()
+            on_handshake_end()
         with sock:
             while True:
-                server_sockets.send_message(sock, server.answer(server_sockets.receive_message(sock), own))
-    server.release(own)
+                server_sockets.send_message(
+                    sock, server.handle_request(server_sockets.receive_message(sock), open_snapshots)
+                )
+    server.release_snapshots(open_snapshots)
 
 
-def _readable(descriptors: Sequence[int], timeout_s: float | None = None) -> list[int]:
+def _wait_readable(descriptors: Sequence[int], timeout_s: float | None = None) -> list[int]:
     poll = select.poll()  # select.select() fails for file descriptors above 1023
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
@@ -181,27 +202,28 @@ def _readable(descriptors: Sequence[int], timeout_s: float | None = None) -> lis
 
 
 def delete_abandoned_rows(parent: Path) -> None:
-    """Deletes row folders that earlier runs on this host left behind after a kill or a power failure."""
-    for old in parent.glob(f"{_prefix()}*"):
+    """Deletes row directories that earlier runs on this host left behind after a kill or a power failure."""
+    for directory in parent.glob(f"{_host_directory_prefix()}*"):
         with suppress(OSError):
-            status = old.lstat()
+            status = directory.lstat()
             if status.st_uid == os.geteuid() and stat.S_ISDIR(status.st_mode):
-                with (old / "lock").open("r+b") as lock:  # on NFS, LOCK_EX needs write access (flock(2))
+                with (directory / "lock").open("r+b") as lock:  # on NFS, LOCK_EX needs write access (flock(2))
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(old)
+                    shutil.rmtree(directory)
 
 
-def _new_directory(parent: Path) -> Path:
-    """Makes a folder that is locked while this process lives."""
+def _create_locked_directory(parent: Path) -> Path:
+    """Makes a directory that is locked while this process lives."""
     delete_abandoned_rows(parent)
-    directory = Path(tempfile.mkdtemp(prefix=_prefix(), dir=parent))
+    directory = Path(tempfile.mkdtemp(prefix=_host_directory_prefix(), dir=parent))
     lock = os.open(directory / "new", os.O_CREAT | os.O_RDWR, 0o600)
-    with suppress(OSError):  # Lustre may have no locks (noflock); no other run deletes the folder then
+    with suppress(OSError):  # Lustre may have no locks (noflock); no other run deletes the directory then
         fcntl.flock(lock, fcntl.LOCK_EX)
         (directory / "new").rename(directory / "lock")
     return directory
 
 
-def _prefix() -> str:
-    """Returns how the names of this host's folders begin. Other hosts may not see its locks (Lustre's localflock)."""
-    return f"{_PREFIX}{quote(socket.gethostname(), safe='')}@"
+def _host_directory_prefix() -> str:
+    """Returns how the names of this host's directories begin. Other hosts may not see its locks (Lustre's
+    localflock)."""
+    return f"{_DIRECTORY_PREFIX}{quote(socket.gethostname(), safe='')}@"

@@ -1,4 +1,4 @@
-"""Converts between tensors and the bytes in the messages of row servers."""
+"""Converts between tensors and the bytes in the messages of embedding servers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paceline.errors import ConfigError
 from paceline.extensions.embeddings.servers.embedding_messages import Bytes
 
 
-def bytes_of(tensor: Tensor) -> Bytes:
+def tensor_to_bytes(tensor: Tensor) -> Bytes:
     """Returns the tensor's bytes, without a copy if it is contiguous."""
     if not tensor.numel():
         return b""
@@ -17,7 +17,7 @@ def bytes_of(tensor: Tensor) -> Bytes:
     return array.ravel().data.cast("B")
 
 
-def tensor_of(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:
+def bytes_to_tensor(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:
     """Returns a view of ``data``; without ``shape``, a vector. Raises ConfigError if the size does not fit."""
     try:
         flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)

@@ -1,4 +1,5 @@
-"""Moves a worker's embeddings to the row servers when the script wraps their optimizer, and sends their gradients."""
+"""Moves a worker's embeddings to the embedding servers when the script wraps their optimizer, and sends their
+gradients."""
 
 from __future__ import annotations
 
@@ -15,25 +16,24 @@ import torch
 from torch import Tensor, nn, optim
 
 from paceline.config import Job
-from paceline.core.checkpoint.embedding_manifest import SavedRows
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.memory.run_state import Aborted
+from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.params import optimizers
-from paceline.core.params.flat_layout import DTYPES, names_of
-from paceline.core.process.entrypoint import ROWS_SAVED
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, unique_parameter_names
+from paceline.core.process.entrypoint import EMBEDDINGS_SAVED_FILE
 from paceline.core.steps import clipping
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, HostError
-from paceline.extensions.embeddings.active_rows import ActiveRows, save_rows_with, trainable_windows
-from paceline.extensions.embeddings.id_prefetch import BatchIds
+from paceline.extensions.embeddings.active_rows import ActiveRows, register_state_dict_hooks, trainable_active_rows
+from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
 from paceline.extensions.embeddings.local_rows import LocalRows
-from paceline.extensions.embeddings.row_store import RowGradient, check_optimizer
-from paceline.extensions.embeddings.servers import embedding_messages as said
-from paceline.extensions.embeddings.servers import server_start
-from paceline.extensions.embeddings.servers.embedding_client import RowClient
-from paceline.extensions.embeddings.servers.remote_rows import RowReader, ServedRows, places_by_server
-from paceline.extensions.embeddings.servers.tensor_encoding import bytes_of
+from paceline.extensions.embeddings.row_store import RowGradient, check_optimizer_supported
+from paceline.extensions.embeddings.servers import embedding_messages, server_startup
+from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
+from paceline.extensions.embeddings.servers.remote_rows import RemoteRows, RowReader, id_positions_by_server
+from paceline.extensions.embeddings.servers.tensor_encoding import tensor_to_bytes
 from paceline.protocol.applied_steps import RecentSteps
 
 T = TypeVar("T")
@@ -41,52 +41,52 @@ T = TypeVar("T")
 
 @dataclass
 class _WrappedTable:
-    number: int
+    table_id: int
     name: str
-    window: ActiveRows
-    rows: ServedRows
+    active_rows: ActiveRows
+    remote_rows: RemoteRows
 
 
 @dataclass
-class _OptimizerTables(clipping.SentForNorm):
+class _OptimizerTables(clipping.ServerSideParameters):
     """The embedding tables that one optimizer trains. ``index``: the optimizer's number among those wrapped."""
 
     index: int
     optimizer: optim.Optimizer
     tables: list[_WrappedTable] = field(default_factory=list)
-    norms: int = 0  # how many times the tables' gradients were sent for a norm in this step
-    is_wanted: bool = False  # True from the script's request for a gradient norm until the gradients are sent
+    num_norms_in_step: int = 0  # how many times the tables' gradients were sent for a norm in this step
+    is_norm_requested: bool = False  # True from the script's request for a gradient norm until the gradients are sent
     # Each worker's averaging weight for the current gradient norm; None if no gradients were sent for it.
-    weights: dict[int, float] | None = None
-    has_other_state: bool = False  # True if the script has loaded or cleared the optimizer's state after ``run.wrap``
+    worker_weights: dict[int, float] | None = None
+    is_state_replaced: bool = False  # True if the script has loaded or cleared the optimizer's state after ``run.wrap``
 
-    def begin_norm(self) -> None:
-        self.is_wanted, self.weights = True, None
+    def before_grad_norm(self) -> None:
+        self.is_norm_requested, self.worker_weights = True, None
 
     @property
     def parameters(self) -> list[Any]:
-        return [table.window.weight for table in self.tables]
+        return [table.active_rows.weight for table in self.tables]
 
 
-class WorkerTables(Extension):
-    """Connects a worker's embeddings to the row servers. ``address``: this host's IP address; empty if the run has only
-    one host. Raises ConfigError if the run's options do not work with embeddings.
+class WorkerEmbeddingTables(Extension):
+    """Connects a worker's embeddings to the embedding servers. ``address``: this host's IP address; empty if the run
+    has only one host. Raises ConfigError if the run's options do not work with embeddings.
     """
 
     def __init__(self, worker: Worker, address: str) -> None:
-        check_job(worker.job)
-        self._worker, self._runtime, self._address, self._pid = worker, worker.runtime, address, os.getpid()
-        self._optimizers = dict[int, _OptimizerTables]()
+        check_job_supports_embeddings(worker.job)
+        self._worker, self._runtime, self._host_address, self._pid = worker, worker.runtime, address, os.getpid()
+        self._tables_by_optimizer = dict[int, _OptimizerTables]()
         self._tables = list[_WrappedTable]()
-        self._ids, self._deaths = BatchIds(), 0
-        self._reader: RowReader | None = None
-        worker.runtime.keeper.rows = self._keep_snapshots
-        server_start.name_host(self._runtime.rows, worker.rank)
+        self._id_predictor, self._num_restarts = BatchIdPredictor(), 0
+        self._row_reader: RowReader | None = None
+        worker.runtime.script_state.snapshot_embeddings = self._take_snapshots
+        server_startup.publish_host(self._runtime.embedding_calls, worker.rank)
 
     # --- run.wrap ---
 
     def after_wrap_loader(self, loader: BatchSharder) -> None:
-        loader.seen, loader.coming = self.see, self.read_ahead
+        loader.batch_hook, loader.prefetch_hook = self.on_batch, self.prefetch
 
     def prepare_optimizer(
         self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
@@ -94,222 +94,304 @@ class WorkerTables(Extension):
         """Prepares the optimizer's embeddings; must be called before wrapping clears the optimizer's state. Returns a
         function to call after wrapping, which moves the rows to the servers. Raises ConfigError.
         """
-        if not trainable_windows(optimizer):
+        if not trainable_active_rows(optimizer):
             return None
-        check_optimizer(type(optimizer))
-        for window in trainable_windows(optimizer):
-            if any(window is table.window for table in self._tables):
+        check_optimizer_supported(type(optimizer))
+        for active_rows in trainable_active_rows(optimizer):
+            if any(active_rows is table.active_rows for table in self._tables):
                 raise ConfigError(
                     "two wrapped optimizers have the same Embedding; its rows can hold the state of only one",
                     fix="give the Embedding's parameters to one optimizer, and change its param_groups when needed",
                 )
-            if isinstance(window.rows, LocalRows):
-                window.rows.adopt_state(optimizer, window.weight)
-        save_rows_with(optimizer)
-        return partial(self._serve, optimizer, index, models)
+            if isinstance(active_rows.row_source, LocalRows):
+                active_rows.row_source.adopt_optimizer_state(optimizer, active_rows.weight)
+        register_state_dict_hooks(optimizer)
+        return partial(self._move_tables_to_servers, optimizer, index, models)
 
-    def _serve(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
+    def _move_tables_to_servers(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
         """Moves the embeddings of wrapped optimizer ``index`` to the servers. Blocks until the servers have all rows,
         from the checkpoint or else from the first worker. Raises ConfigError, HostError.
         """
-        reader, own = self._connect(), _OptimizerTables(index, optimizer)
-        self._deaths = self._runtime.rows.follow_steps(index)
-        names = names_of(optimizers.parameters_in(optimizer), models)
-        for number, window in enumerate(trainable_windows(optimizer), len(self._tables)):
-            reader.specs.append(window.rows.spec)
-            name = names.get(id(window.weight), f"table {number}")
+        reader, optimizer_tables = self._connect_to_servers(), _OptimizerTables(index, optimizer)
+        self._num_restarts = self._runtime.embedding_calls.subscribe_to_steps(index)
+        names = unique_parameter_names(optimizers.parameter_set(optimizer), models)
+        for table_id, active_rows in enumerate(trainable_active_rows(optimizer), len(self._tables)):
+            reader.table_specs.append(active_rows.row_source.spec)
+            name = names.get(id(active_rows.weight), f"table {table_id}")
             if any(name == table.name for table in self._tables):
                 name = f"optimizer{index}.{name}"  # the prefix of this optimizer's dense parameters in a checkpoint
-            own.tables.append(_WrappedTable(number, name, window, ServedRows(reader, number)))
-        self._optimizers[index], self._tables = own, self._tables + own.tables
-        self._update()
-        steps = reader.client.recent[index].number
-        for table in own.tables:
-            order = said.OpenTable(table.number, table.name, table.rows.spec, index, steps)
-            reader.client.ask_all(order, said.TableStatus)
-        self._tell_launcher()
-        for table in own.tables:
-            self._fill(table, reader.client)
-            table.window.rows, table.window.on_lookup = table.rows, partial(self._ids.note_lookup, table.number)
-            table.window.on_save = self._note_saved
-        if self._worker.rank == 0 and not self._deaths:
-            listed = ", ".join(table.name.removesuffix(".weight") for table in own.tables)
+            optimizer_tables.tables.append(_WrappedTable(table_id, name, active_rows, RemoteRows(reader, table_id)))
+        self._tables_by_optimizer[index], self._tables = optimizer_tables, self._tables + optimizer_tables.tables
+        self._refresh_recent_steps()
+        steps = reader.client.recent_steps[index].latest_step
+        for table in optimizer_tables.tables:
+            command = embedding_messages.OpenTable(table.table_id, table.name, table.remote_rows.spec, index, steps)
+            reader.client.broadcast_request(command, embedding_messages.TableStatus)
+        self._report_tables_to_launcher()
+        for table in optimizer_tables.tables:
+            self._ensure_table_filled(table, reader.client)
+            table.active_rows.row_source, table.active_rows.on_lookup = (
+                table.remote_rows,
+                partial(self._id_predictor.on_lookup, table.table_id),
+            )
+            table.active_rows.on_save = self._on_rows_saved
+        if self._worker.rank == 0 and not self._num_restarts:
+            table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables)
             self._runtime.show_notice(
-                f"{listed}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows"
+                f"{table_names}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows"
             )
         if self._worker.job.pace.averages_gradients:
-            clipping.register(self)
+            clipping.patch_clipping(self)
 
-    def _note_saved(self) -> None:
+    def _on_rows_saved(self) -> None:
         """Records that the script saves the rows itself. Otherwise the run keeps its last checkpoint, and warns."""
-        if self._pid == os.getpid() and not self._runtime.has_ended:
-            with suppress(Aborted, HostError):  # neither a failing run nor its full disk may stop the script's saving
-                self._runtime.rows.agree(ROWS_SAVED, b"1")
+        if self._pid == os.getpid() and not self._runtime.is_closed:
+            # Neither a failing run nor its full disk may stop the script's saving.
+            with suppress(RunAbortedError, HostError):
+                self._runtime.embedding_calls.set_if_absent(EMBEDDINGS_SAVED_FILE, b"1")
 
-    def _tell_launcher(self) -> None:
-        tables = [(table.name, own.index) for own in self._optimizers.values() for table in own.tables]
-        self._runtime.rows.serve_rows(msgspec.msgpack.encode(said.ServedTables(self._key, self._keepers, tables)))
-
-    def _connect(self) -> RowReader:
-        if self._reader is None:
-            runtime = self._runtime
-            self._key, self._keepers = server_start.find_servers(
-                runtime.rows, runtime.job, runtime.directory.name, self._address
+    def _report_tables_to_launcher(self) -> None:
+        tables = [
+            (table.name, optimizer_tables.index)
+            for optimizer_tables in self._tables_by_optimizer.values()
+            for table in optimizer_tables.tables
+        ]
+        self._runtime.embedding_calls.report_servers(
+            msgspec.msgpack.encode(
+                embedding_messages.EmbeddingClusterInfo(self._auth_key, self._host_addresses, tables)
             )
-            addresses = said.server_addresses(self._keepers)
-            self._reader = RowReader(RowClient(addresses, self._key), RowClient(addresses, self._key), self._update)
-            self._tell_launcher()  # no server starts until the launcher has connected to its host
-        return self._reader
+        )
 
-    def _fill(self, table: _WrappedTable, client: RowClient) -> None:
+    def _connect_to_servers(self) -> RowReader:
+        if self._row_reader is None:
+            runtime = self._runtime
+            self._auth_key, self._host_addresses = server_startup.find_or_start_servers(
+                runtime.embedding_calls, runtime.job, runtime.directory.name, self._host_address
+            )
+            addresses = embedding_messages.server_addresses(self._host_addresses)
+            self._row_reader = RowReader(
+                EmbeddingClient(addresses, self._auth_key),
+                EmbeddingClient(addresses, self._auth_key),
+                self._refresh_recent_steps,
+            )
+            self._report_tables_to_launcher()  # no server starts until the launcher has connected to its host
+        return self._row_reader
+
+    def _ensure_table_filled(self, table: _WrappedTable, client: EmbeddingClient) -> None:
         while True:
-            state = min(one.state for one in client.ask_all(said.TableStatus(table.number), said.TableStatus))
-            if state == said.FILLED:
+            state = min(
+                response.state
+                for response in client.broadcast_request(
+                    embedding_messages.TableStatus(table.table_id), embedding_messages.TableStatus
+                )
+            )
+            if state == embedding_messages.TABLE_FILLED:
                 return
             # The result is unused: the call updates whether this is the first worker, and notices if the run has ended.
-            self._runtime.rows.agree("plan", b"")
-            if state == said.EMPTY and self._runtime.is_main:
-                for head, records in table.window.rows.parts():
-                    client.restore(table.number, head, records)
-                client.ask_all(said.TableStatus(table.number, said.FILLED), said.TableStatus)
+            self._runtime.embedding_calls.set_if_absent("plan", b"")
+            if state == embedding_messages.TABLE_EMPTY and self._runtime.is_main:
+                for encoded_metadata, records in table.active_rows.row_source.iter_partitions():
+                    client.restore_snapshot(table.table_id, encoded_metadata, records)
+                client.broadcast_request(
+                    embedding_messages.TableStatus(table.table_id, embedding_messages.TABLE_FILLED),
+                    embedding_messages.TableStatus,
+                )
             else:
-                time.sleep(server_start.LOOK_S)
+                time.sleep(server_startup.POLL_INTERVAL_S)
 
-    def sharing_again(self, index: int, optimizer: optim.Optimizer) -> None:
-        before = self._optimizers[index].parameters if index in self._optimizers else []
-        is_same = {id(window.weight) for window in trainable_windows(optimizer)} == set(map(id, before))
-        if not is_same or (before and not self._worker.job.pace.averages_gradients):
+    def on_optimizer_rewrap(self, index: int, optimizer: optim.Optimizer) -> None:
+        old_parameters = self._tables_by_optimizer[index].parameters if index in self._tables_by_optimizer else []
+        is_same = {id(active_rows.weight) for active_rows in trainable_active_rows(optimizer)} == set(
+            map(id, old_parameters)
+        )
+        if not is_same or (old_parameters and not self._worker.job.pace.averages_gradients):
             raise ConfigError(
                 "the parameters of an optimizer with an Embedding have changed after run.wrap",
                 fix="give the Embeddings an optimizer of their own",
             )
 
-    def loaded_state(self, index: int) -> None:
-        if index in self._optimizers:
-            self._optimizers[index].has_other_state = True
+    def after_state_load(self, index: int) -> None:
+        if index in self._tables_by_optimizer:
+            self._tables_by_optimizer[index].is_state_replaced = True
 
     # --- batches ---
 
-    def read_ahead(self, batch: Any) -> None:
-        if self._reader is not None:
-            self._reader.read_ahead(batch, self._ids.guess(batch))
+    def prefetch(self, batch: Any) -> None:
+        if self._row_reader is not None:
+            self._row_reader.prefetch(batch, self._id_predictor.predict_ids(batch))
 
-    def see(self, batch: T) -> T:
-        if self._reader is not None:
-            self._ids.note_batch(batch)
-            self._reader.begin_batch(batch)
+    def on_batch(self, batch: T) -> T:
+        if self._row_reader is not None:
+            self._id_predictor.on_batch(batch)
+            self._row_reader.start_batch(batch)
         return batch
 
     # --- steps ---
 
     @property
-    def _client(self) -> RowClient:
-        assert self._reader is not None
-        return self._reader.client
+    def _client(self) -> EmbeddingClient:
+        assert self._row_reader is not None
+        return self._row_reader.client
 
-    def _update(self) -> None:
+    def _refresh_recent_steps(self) -> None:
         """Collects the optimizer steps taken since the last call, so that the next requests report them to the
         servers.
         """
         if self._pid == os.getpid():  # a process forked by the script takes no steps
-            self._note({index: self._runtime.rows.new_steps(index) for index in self._optimizers})
+            self._record_steps(
+                {index: self._runtime.embedding_calls.take_new_steps(index) for index in self._tables_by_optimizer}
+            )
 
-    def _note(self, newer: dict[int, RecentSteps]) -> None:
-        job, known = self._worker.job, self._client.recent
-        most = 1 if job.pace.meets_in_rounds else job.places
-        self._client.recent = {i: known.get(i, RecentSteps()).followed_by(new, most) for i, new in newer.items()}
+    def _record_steps(self, new_steps: dict[int, RecentSteps]) -> None:
+        job, recent_steps = self._worker.job, self._client.recent_steps
+        max_steps = 1 if job.pace.is_synchronous else job.worker_limit
+        self._client.recent_steps = {
+            i: recent_steps.get(i, RecentSteps()).merge_newer(new, max_steps) for i, new in new_steps.items()
+        }
 
-    def parameters(self, index: int) -> list[nn.Parameter]:
-        return self._optimizers[index].parameters if index in self._optimizers else []
+    def remote_parameters(self, index: int) -> list[nn.Parameter]:
+        return self._tables_by_optimizer[index].parameters if index in self._tables_by_optimizer else []
 
-    def send_gradients(self, index: int, *, void: bool) -> None:
-        if (own := self._optimizers.get(index)) is not None:
-            own.norms = 0
-            self._send(own, said.FOR_STEP, void=void)
+    def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
+        if (optimizer_tables := self._tables_by_optimizer.get(index)) is not None:
+            optimizer_tables.num_norms_in_step = 0
+            self._push_gradients(optimizer_tables, embedding_messages.STEP_GRADIENT_SLOT, skip_gradient=skip_gradient)
 
-    def follow_step(self, index: int, averaged: dict[int, float]) -> None:
-        if (own := self._optimizers.get(index)) is not None:
-            for table in own.tables:
-                table.window.stepped()
+    def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
+        if (optimizer_tables := self._tables_by_optimizer.get(index)) is not None:
+            for table in optimizer_tables.tables:
+                table.active_rows.after_step()
                 if self._runtime.is_main:
-                    for text in table.rows.new_warnings(table.name.removesuffix(".weight")):
+                    for text in table.remote_rows.new_warnings(table.name.removesuffix(".weight")):
                         self._runtime.show_notice(text)
-            self._worker.dist_optimizers[index].replica.not_finite_tables = []
-            self._update()
+            self._worker.dist_optimizers[index].replica.nonfinite_tables = []
+            self._refresh_recent_steps()
             self._client.announce_steps()
 
-    def _send(self, own: _OptimizerTables, slot: int, *, void: bool = False) -> None:
+    def _push_gradients(self, optimizer_tables: _OptimizerTables, slot: int, *, skip_gradient: bool = False) -> None:
         """Blocks until all servers have stored the gradients. Raises ConfigError, HostError."""
-        _check_nothing_loaded(own)
-        self._update()
-        parts = [list[said.TableGradient]() for _ in range(len(self._client))]
-        groups, not_finite = optimizers.settings(own.optimizer), []
-        places = {id(p): place for place, group in enumerate(own.optimizer.param_groups) for p in group["params"]}
-        for table in own.tables:
-            if not void and (gradient := table.window.gradient()) is not None:
+        _check_no_state_loaded(optimizer_tables)
+        self._refresh_recent_steps()
+        gradients_by_server = [list[embedding_messages.TableGradient]() for _ in range(len(self._client))]
+        groups, not_finite = optimizers.get_hyperparameters(optimizer_tables.optimizer), []
+        group_indices = {
+            id(p): group_index
+            for group_index, group in enumerate(optimizer_tables.optimizer.param_groups)
+            for p in group["params"]
+        }
+        for table in optimizer_tables.tables:
+            if not skip_gradient and (gradient := table.active_rows.row_gradient()) is not None:
                 if not gradient.values.sum(dtype=torch.float64).isfinite():
                     not_finite.append(table.name)
-                settings = optimizers.encode([groups[places[id(table.window.weight)]]])
-                for its, part in zip(parts, _divided(table, gradient, len(parts)), strict=True):
-                    its.append(said.TableGradient(table.number, *part, type(own.optimizer).__name__, settings))
-        orders = [said.StoreGradients(own.index, self._worker.rank, self._deaths, slot, its) for its in parts]
-        self._client.ask_each(dict(enumerate(orders)), said.Acknowledged)
-        self._worker.dist_optimizers[own.index].replica.not_finite_tables = not_finite
+                settings = optimizers.encode_hyperparameters([groups[group_indices[id(table.active_rows.weight)]]])
+                for server_gradients, encoded_arrays in zip(
+                    gradients_by_server,
+                    _split_gradient_by_server(table, gradient, len(gradients_by_server)),
+                    strict=True,
+                ):
+                    server_gradients.append(
+                        embedding_messages.TableGradient(
+                            table.table_id, *encoded_arrays, type(optimizer_tables.optimizer).__name__, settings
+                        )
+                    )
+        commands = [
+            embedding_messages.StoreGradients(
+                optimizer_tables.index, self._worker.rank, self._num_restarts, slot, server_gradients
+            )
+            for server_gradients in gradients_by_server
+        ]
+        self._client.request_per_server(dict(enumerate(commands)), embedding_messages.Acknowledged)
+        self._worker.dist_optimizers[optimizer_tables.index].replica.nonfinite_tables = not_finite
         if not_finite:
-            self._spoil_dense(own.index)
+            self._set_dense_gradient_nan(optimizer_tables.index)
 
-    def _spoil_dense(self, index: int) -> None:
+    def _set_dense_gradient_nan(self, index: int) -> None:
         """Fills one dense gradient with NaN, so that the run drops this worker's whole gradient. This works even if the
         gradient has been checked already, or is on a GPU.
         """
         gradients = (parameter.grad for parameter in self._worker.dist_optimizers[index].parameters)
-        dense = next((one for one in gradients if one is not None and not one.is_sparse and one.numel()), None)
+        dense = next(
+            (
+                gradient
+                for gradient in gradients
+                if gradient is not None and not gradient.is_sparse and gradient.numel()
+            ),
+            None,
+        )
         if dense is not None:
             dense.fill_(torch.nan)
 
-    def _keep_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> SavedRows:
-        self._update()
-        self._note({index: recent.get(index, RecentSteps()) for index in self._optimizers})
-        order = said.KeepSnapshots(checkpoint, [table.number for table in self._tables])
-        size_bytes = sum(one.size_bytes for one in self._client.ask_all(order, said.SnapshotSize))
-        return SavedRows([table.name for table in self._tables], len(self._client), size_bytes)
+    def _take_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+        self._refresh_recent_steps()
+        self._record_steps({index: recent.get(index, RecentSteps()) for index in self._tables_by_optimizer})
+        command = embedding_messages.TakeSnapshots(checkpoint, [table.table_id for table in self._tables])
+        size_bytes = sum(
+            response.size_bytes for response in self._client.broadcast_request(command, embedding_messages.SnapshotSize)
+        )
+        return EmbeddingManifest([table.name for table in self._tables], len(self._client), size_bytes)
 
-    # --- for clip_grad_norm_ at sync: see ``clipping.Measuring`` ---
+    # --- for clip_grad_norm_ at sync: see ``clipping.ClippingWorker`` ---
 
     @property
     def dist_optimizers(self) -> list[_OptimizerTables]:
-        return [*self._optimizers.values()]
+        return [*self._tables_by_optimizer.values()]
 
-    def measuring(self, index: int) -> None:
+    def before_grad_norm(self, index: int) -> None:
         """Sends the tables' gradients to the servers before the norm of the dense gradients is computed. Computing that
         norm is a barrier, so the servers need to keep only each worker's last two such gradients.
         """
-        if (own := self._optimizers.get(index)) is not None and own.is_wanted and self._runtime.is_participating():
-            own.norms, own.weights = own.norms + 1, {}
-            self._send(own, 1 + own.norms % 2)
+        if (
+            (optimizer_tables := self._tables_by_optimizer.get(index)) is not None
+            and optimizer_tables.is_norm_requested
+            and self._runtime.is_participating()
+        ):
+            optimizer_tables.num_norms_in_step, optimizer_tables.worker_weights = (
+                optimizer_tables.num_norms_in_step + 1,
+                {},
+            )
+            self._push_gradients(optimizer_tables, 1 + optimizer_tables.num_norms_in_step % 2)
 
-    def measured(self, index: int) -> None:
-        if (own := self._optimizers.get(index)) is not None and own.is_wanted:
-            own.is_wanted, own.weights = False, None if own.weights is None else dict(self._runtime.gradient_weights)
+    def after_grad_norm(self, index: int) -> None:
+        if (
+            optimizer_tables := self._tables_by_optimizer.get(index)
+        ) is not None and optimizer_tables.is_norm_requested:
+            optimizer_tables.is_norm_requested, optimizer_tables.worker_weights = (
+                False,
+                None if optimizer_tables.worker_weights is None else dict(self._runtime.gradient_weights),
+            )
 
-    def norm(self, dist_optimizer: _OptimizerTables, chosen: bytes, order: float) -> float:
-        own, dense = dist_optimizer, self._worker.dist_optimizers[dist_optimizer.index]
-        if own.is_wanted:  # not sent yet, because the script clips no dense parameter of this optimizer
-            self._worker.norm(dense, bytes(len(dense.parameters)), order)
-        if own.weights is None:  # nothing was sent: the script is skipping finished epochs, or was forked
+    def grad_norm(self, dist_optimizer: _OptimizerTables, param_mask: bytes, norm_type: float) -> float:
+        optimizer_tables, dense = dist_optimizer, self._worker.dist_optimizers[dist_optimizer.index]
+        # Not sent yet, because the script clips no dense parameter of this optimizer.
+        if optimizer_tables.is_norm_requested:
+            self._worker.grad_norm(dense, bytes(len(dense.parameters)), norm_type)
+        # Nothing was sent: the script is skipping finished epochs, or was forked.
+        if optimizer_tables.worker_weights is None:
             return 0.0
-        tables = [table.number for table, is_chosen in zip(own.tables, chosen, strict=True) if is_chosen]
-        asked = said.RowNorm(own.index, 1 + own.norms % 2, own.weights, tables, order)
-        parts = [one.norm for one in self._client.ask_all(asked, said.NormPart) if one.norm is not None]
-        return float(torch.linalg.vector_norm(torch.tensor(parts or [0.0], dtype=torch.float64), order))
+        tables = [
+            table.table_id for table, is_chosen in zip(optimizer_tables.tables, param_mask, strict=True) if is_chosen
+        ]
+        command = embedding_messages.GetRowGradientNorm(
+            optimizer_tables.index,
+            1 + optimizer_tables.num_norms_in_step % 2,
+            optimizer_tables.worker_weights,
+            tables,
+            norm_type,
+        )
+        partial_norms = [
+            response.norm
+            for response in self._client.broadcast_request(command, embedding_messages.PartialGradientNorm)
+            if response.norm is not None
+        ]
+        return float(torch.linalg.vector_norm(torch.tensor(partial_norms or [0.0], dtype=torch.float64), norm_type))
 
-    def clipped(self, dist_optimizer: _OptimizerTables, factor: Tensor) -> None:
-        """Does nothing: the clipped gradients are sent to the row servers at ``optimizer.step()``."""
+    def on_clip(self, dist_optimizer: _OptimizerTables, clip_coef: Tensor) -> None:
+        """Does nothing: the clipped gradients are sent to the embedding servers at ``optimizer.step()``."""
 
 
-def check_job(job: Job) -> None:
+def check_job_supports_embeddings(job: Job) -> None:
     """Raises ConfigError if embeddings cannot be trained with these options."""
-    refused = {
+    unsupported = {
         f"--pace {job.pace}": not job.pace.sends_gradients,
         "--batches-per-step": job.batches_per_step,
         "--layout": job.stages > 1,
@@ -317,7 +399,7 @@ def check_job(job: Job) -> None:
         "--staleness-damping": job.staleness_damping,
         "--compensate": job.compensate,
     }
-    if option := next((option for option, is_set in refused.items() if is_set), ""):
+    if option := next((option for option, is_set in unsupported.items() if is_set), ""):
         raise ConfigError(
             f"paceline.Embedding does not work with {option}",
             why="row servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
@@ -325,35 +407,42 @@ def check_job(job: Job) -> None:
         )
 
 
-def _check_nothing_loaded(own: _OptimizerTables) -> None:
-    for table in own.tables:
-        if table.window.rows is not table.rows:
+def _check_no_state_loaded(optimizer_tables: _OptimizerTables) -> None:
+    for table in optimizer_tables.tables:
+        if table.active_rows.row_source is not table.remote_rows:
             raise ConfigError(
                 f"the script trains {table.name} after it has loaded rows into it",
                 why="after run.wrap, loaded rows stay on this worker, for an evaluation",
                 fix="call model.load_state_dict(...) before run.wrap",
             )
-    if own.has_other_state:
+    if optimizer_tables.is_state_replaced:
         raise ConfigError(
-            f"the script trains {own.tables[0].name} after it has loaded or cleared its optimizer's state",
+            f"the script trains {optimizer_tables.tables[0].name} after it has loaded or cleared its optimizer's state",
             why="after run.wrap, the state of the rows is on the row servers, and only steps change it",
             fix="call optimizer.load_state_dict(...) before run.wrap",
         )
 
 
-def _divided(table: _WrappedTable, gradient: RowGradient, servers: int) -> list[tuple[Any, Any, Any, Any]]:
+def _split_gradient_by_server(
+    table: _WrappedTable, gradient: RowGradient, num_servers: int
+) -> list[tuple[Any, Any, Any, Any]]:
     """Splits a gradient by server. Returns for each server the bytes of the ids, their gradient, all looked-up ids
     (None if they are the same ids), and their occurrence counts.
     """
-    values, places = gradient.values.to(DTYPES[table.rows.spec.dtype]), places_by_server(gradient.ids, servers)
-    are_same = torch.equal(gradient.ids, gradient.used)
-    used = places if are_same else places_by_server(gradient.used, servers)
+    values, id_positions_per_server = (
+        gradient.values.to(DTYPES_BY_NAME[table.remote_rows.spec.dtype]),
+        id_positions_by_server(gradient.ids, num_servers),
+    )
+    are_same = torch.equal(gradient.ids, gradient.lookup_ids)
+    lookup_positions_per_server = (
+        id_positions_per_server if are_same else id_positions_by_server(gradient.lookup_ids, num_servers)
+    )
     return [
         (
-            bytes_of(gradient.ids[own]),
-            bytes_of(values if isinstance(own, slice) else values.index_select(0, own)),
-            None if are_same else bytes_of(gradient.used[its]),
-            bytes_of(gradient.counts[its]),
+            tensor_to_bytes(gradient.ids[id_positions]),
+            tensor_to_bytes(values if isinstance(id_positions, slice) else values.index_select(0, id_positions)),
+            None if are_same else tensor_to_bytes(gradient.lookup_ids[lookup_positions]),
+            tensor_to_bytes(gradient.lookup_counts[lookup_positions]),
         )
-        for own, its in zip(places, used, strict=True)
+        for id_positions, lookup_positions in zip(id_positions_per_server, lookup_positions_per_server, strict=True)
     ]

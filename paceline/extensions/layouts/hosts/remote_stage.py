@@ -17,155 +17,189 @@ from msgspec import msgpack
 from msgspec.structs import replace
 from torch import Tensor, nn, optim
 
-from paceline.core.memory.channel import Closed
+from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.params import optimizers
-from paceline.core.params.packing import Tensors, pack, unpack
-from paceline.extensions.layouts.forked_stage import Share, Stage
+from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.extensions.layouts.hosts import stage_commands
-from paceline.extensions.layouts.hosts.stage_replicas import StageServer, StageSibling
-from paceline.extensions.layouts.hosts.stage_ring import StageLines
-from paceline.extensions.layouts.layers import layers_of, parameters_of
+from paceline.extensions.layouts.hosts.stage_replicas import PrimaryStageReplica, SecondaryStageReplica
+from paceline.extensions.layouts.hosts.stage_ring import StageChannels
+from paceline.extensions.layouts.layer_calls import build_layers, layer_parameters
+from paceline.extensions.layouts.pipeline_stage import PipelineStage, StageAssignment
 from paceline.network import tensor_commands
 from paceline.network.tensor_channel import TensorHeader
-from paceline.network.tensor_commands import Norm, ParameterState, TensorRef, encode
+from paceline.network.tensor_commands import GradientNormRequest, ParameterState, TensorRef, encode_argument
 
-_data: Any = torch.Tensor.data
+_tensor_data_descriptor: Any = torch.Tensor.data
 
 
-def serve(number: int, model: nn.Module, steppers: Sequence[optim.Optimizer], lines: StageLines) -> None:
-    """Computes the layers of stage ``number`` until the worker ends. The worker's first message assigns the layers.
-    ``steppers``: the script's optimizers, in the order in which the script wrapped them."""
+def serve_remote_stage(
+    stage_index: int, model: nn.Module, script_optimizers: Sequence[optim.Optimizer], channels: StageChannels
+) -> None:
+    """Computes the layers of stage ``stage_index`` until the worker ends. The worker's first message assigns the
+    layers. ``script_optimizers``: the script's optimizers, in the order in which the script wrapped them."""
     try:
-        note, _ = lines.before.receive()
-        stage = RemoteStage(number, model, msgpack.decode(note.told, type=stage_commands.StagePlan), steppers, lines)
-        lines.after.send(note)
+        header, _ = channels.prev_stage.receive()
+        stage = RemoteStage(
+            stage_index,
+            model,
+            msgpack.decode(header.argument, type=stage_commands.StagePlan),
+            script_optimizers,
+            channels,
+        )
+        channels.next_stage.send(header)
         stage.serve()
-    except Closed:
+    except ChannelClosedError:
         pass
     finally:
-        for line in (lines.before, lines.after, *lines.siblings.values()):
-            line.close()
+        for channel in (channels.prev_stage, channels.next_stage, *channels.secondary_replicas.values()):
+            channel.close()
 
 
-class RemoteStage(Stage):
+class RemoteStage(PipelineStage):
     """A pipeline stage that was started as a separate process, and allocates memory only for its own layers."""
 
     def __init__(
         self,
-        number: int,
+        stage_index: int,
         model: nn.Module,
         plan: stage_commands.StagePlan,
-        steppers: Sequence[optim.Optimizer],
-        lines: StageLines,
+        script_optimizers: Sequence[optim.Optimizer],
+        channels: StageChannels,
     ) -> None:
-        layers = layers_of(model, plan.layers)
-        parts = [parameters_of(layers[start:stop]) for start, stop in pairwise(plan.bounds[1:])]
-        own, first = parts[number - 1], sum(map(len, parts[: number - 1]))
-        self._place = slice(first, first + len(own))  # this stage's index range among the parameters of all stages
-        mine = layers[plan.bounds[number] : plan.bounds[number + 1]]
+        layers = build_layers(model, plan.layers)
+        stage_parameters = [layer_parameters(layers[start:stop]) for start, stop in pairwise(plan.layer_boundaries[1:])]
+        local_parameters, first = stage_parameters[stage_index - 1], sum(map(len, stage_parameters[: stage_index - 1]))
+        # This stage's index range among the parameters of all stages.
+        self._param_range = slice(first, first + len(local_parameters))
+        local_layers = layers[plan.layer_boundaries[stage_index] : plan.layer_boundaries[stage_index + 1]]
         tensors = dict([*model.named_parameters(), *model.named_buffers()])
-        here = {id(tensor) for layer in mine for tensor in (*layer.module.parameters(), *layer.module.buffers())}
+        local_ids = {
+            id(tensor) for layer in local_layers for tensor in (*layer.module.parameters(), *layer.module.buffers())
+        }
         for tensor in tensors.values():
-            is_own = id(tensor) in here
-            _data.__set__(tensor, torch.empty_like(tensor) if is_own else tensor.new_zeros(()).expand(tensor.shape))
-        self._tensors = {name: tensor for name, tensor in tensors.items() if id(tensor) in here}
-        self._steppers = steppers
-        for group in (group for stepper in steppers for group in stepper.param_groups):
-            group["params"] = [parameter for parameter in group["params"] if id(parameter) in here]
-        share = Share(mine, own, [torch.zeros_like(parameter) for parameter in own])
-        super().__init__(number, share, layers, lines.before, lines.after)
-        if lines.server is None:
-            self._siblings: StageServer | StageSibling = StageServer(lines.siblings, own, self._place, self._answer)
+            is_local = id(tensor) in local_ids
+            _tensor_data_descriptor.__set__(
+                tensor, torch.empty_like(tensor) if is_local else tensor.new_zeros(()).expand(tensor.shape)
+            )
+        self._local_tensors = {name: tensor for name, tensor in tensors.items() if id(tensor) in local_ids}
+        self._optimizers = script_optimizers
+        for group in (group for optimizer in script_optimizers for group in optimizer.param_groups):
+            group["params"] = [parameter for parameter in group["params"] if id(parameter) in local_ids]
+        assignment = StageAssignment(
+            local_layers, local_parameters, [torch.zeros_like(parameter) for parameter in local_parameters]
+        )
+        super().__init__(stage_index, assignment, layers, channels.prev_stage, channels.next_stage)
+        if channels.primary_replica is None:
+            self._replica_sync: PrimaryStageReplica | SecondaryStageReplica = PrimaryStageReplica(
+                channels.secondary_replicas, local_parameters, self._param_range, self._step_or_compute_norm
+            )
         else:
-            self._siblings = StageSibling(lines.server, own)
+            self._replica_sync = SecondaryStageReplica(channels.primary_replica, local_parameters)
 
-    def _lines(self) -> list[Any]:
-        return [*super()._lines(), *self._siblings.lines]
+    def _channels(self) -> list[Any]:
+        return [*super()._channels(), *self._replica_sync.channels]
 
-    def _hear(self, line: Any) -> None:
-        if any(line is one for one in self._siblings.lines):
+    def _handle_message(self, channel: Any) -> None:
+        if any(channel is candidate for candidate in self._replica_sync.channels):
             with torch.no_grad():
-                self._siblings.receive(line)
+                self._replica_sync.receive(channel)
         else:
-            super()._hear(line)
+            super()._handle_message(channel)
 
-    def _forward(self, note: TensorHeader, *tensors: Tensor) -> tuple[TensorHeader, list[Tensor]]:
-        if not note.order:
-            return super()._forward(note, *tensors)
+    def _forward(self, header: TensorHeader, *tensors: Tensor) -> tuple[TensorHeader, list[Tensor]]:
+        if not header.command:
+            return super()._forward(header, *tensors)
         with torch.no_grad():
-            return self._obey(note, list(tensors))
+            return self._handle_command(header, list(tensors))
 
-    def _obey(self, note: TensorHeader, tensors: list[Tensor]) -> tuple[TensorHeader, list[Tensor]]:
+    def _handle_command(self, header: TensorHeader, tensors: list[Tensor]) -> tuple[TensorHeader, list[Tensor]]:
         """Handles a command from the worker. Returns the message for the next stage."""
-        told = note.told
-        match note.order:
-            case tensor_commands.WRITE if (which := msgpack.decode(told, type=TensorRef)).name in self._tensors:
-                self._find(which).copy_(tensors[0])
-                return _done(), []
-            case tensor_commands.READ if (which := msgpack.decode(told, type=TensorRef)).name in self._tensors:
-                return _done(), [self._find(which).clone()]
+        payload = header.argument
+        match header.command:
+            case tensor_commands.WRITE if (ref := msgpack.decode(payload, type=TensorRef)).name in self._local_tensors:
+                self._resolve_tensor(ref).copy_(tensors[0])
+                return _done_header(), []
+            case tensor_commands.READ if (ref := msgpack.decode(payload, type=TensorRef)).name in self._local_tensors:
+                return _done_header(), [self._resolve_tensor(ref).clone()]
             case tensor_commands.WRITE_STATE if (
-                state := msgpack.decode(told, type=ParameterState)
-            ).name in self._tensors:
-                parameter = self._tensors[state.name]
-                if (stepper := self._stepper_of(parameter)) is not None:
-                    stepper.state[parameter] = unpack(state.document, dict(zip(state.keys, tensors, strict=True)))
-                return _done(), []
-            case tensor_commands.READ_STATE if (name := msgpack.decode(told)) in self._tensors:
-                return self._read_state(name)
-            case tensor_commands.SCALE:
-                for gradient in self._share.gradients:
-                    gradient.mul_(msgpack.decode(told))
-            case stage_commands.SHARE:
-                self._siblings.share()
-            case stage_commands.NORM:
-                norm = msgpack.decode(told, type=Norm)
-                part = self._siblings.ask(norm, self._chosen(norm.chosen))
-                total = max(norm.total, part) if math.isinf(norm.order) else norm.total + part
-                return replace(note, told=encode(replace(norm, total=total))), []
-            case stage_commands.STEP:
-                step = msgpack.decode(told, type=stage_commands.StageStep)
-                self._siblings.ask(step, self._chosen(step.chosen))
-        return note, tensors
+                state := msgpack.decode(payload, type=ParameterState)
+            ).name in self._local_tensors:
+                parameter = self._local_tensors[state.name]
+                if (optimizer := self._find_optimizer(parameter)) is not None:
+                    optimizer.state[parameter] = unpack(
+                        state.packed_state, dict(zip(state.tensor_names, tensors, strict=True))
+                    )
+                return _done_header(), []
+            case tensor_commands.READ_STATE if (name := msgpack.decode(payload)) in self._local_tensors:
+                return self._read_optimizer_state(name)
+            case tensor_commands.SCALE_GRADIENTS:
+                for gradient in self._assignment.gradients:
+                    gradient.mul_(msgpack.decode(payload))
+            case stage_commands.BROADCAST_PARAMETERS:
+                self._replica_sync.sync_initial_parameters()
+            case stage_commands.COMPUTE_GRAD_NORM:
+                norm = msgpack.decode(payload, type=GradientNormRequest)
+                partial_norm = self._replica_sync.reduce_and_execute(norm, self._masked_gradients(norm.param_mask))
+                total = (
+                    max(norm.partial_norm, partial_norm)
+                    if math.isinf(norm.norm_type)
+                    else norm.partial_norm + partial_norm
+                )
+                return replace(header, argument=encode_argument(replace(norm, partial_norm=total))), []
+            case stage_commands.OPTIMIZER_STEP:
+                step = msgpack.decode(payload, type=stage_commands.StageStep)
+                self._replica_sync.reduce_and_execute(step, self._masked_gradients(step.param_mask))
+        return header, tensors
 
-    def _find(self, which: TensorRef) -> Tensor:
-        tensor = self._tensors[which.name]
-        if not which.gradient:
+    def _resolve_tensor(self, ref: TensorRef) -> Tensor:
+        tensor = self._local_tensors[ref.name]
+        if not ref.is_gradient:
             return tensor
-        pairs = zip(self._share.parameters, self._share.gradients, strict=True)
+        pairs = zip(self._assignment.parameters, self._assignment.gradients, strict=True)
         return next(gradient for parameter, gradient in pairs if parameter is tensor)
 
-    def _stepper_of(self, parameter: Tensor) -> optim.Optimizer | None:
-        given = ((stepper, group["params"]) for stepper in self._steppers for group in stepper.param_groups)
-        return next((stepper for stepper, those in given if any(parameter is one for one in those)), None)
+    def _find_optimizer(self, parameter: Tensor) -> optim.Optimizer | None:
+        groups = ((optimizer, group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
+        return next(
+            (
+                optimizer
+                for optimizer, group_parameters in groups
+                if any(parameter is candidate for candidate in group_parameters)
+            ),
+            None,
+        )
 
-    def _read_state(self, name: str) -> tuple[TensorHeader, list[Tensor]]:
-        parameter, tensors = self._tensors[name], Tensors()
-        stepper = self._stepper_of(parameter)
-        document = pack({} if stepper is None else dict(stepper.state.get(parameter, {})), tensors, "")
+    def _read_optimizer_state(self, name: str) -> tuple[TensorHeader, list[Tensor]]:
+        parameter, tensors = self._local_tensors[name], TensorsByKey()
+        optimizer = self._find_optimizer(parameter)
+        document = pack({} if optimizer is None else dict(optimizer.state.get(parameter, {})), tensors, "")
         copies = [tensor.clone() for tensor in tensors.values()]
-        return _done(encode(ParameterState(name, document, list(tensors)))), copies
+        return _done_header(encode_argument(ParameterState(name, document, list(tensors)))), copies
 
-    def _chosen(self, mask: bytes) -> list[Tensor | None]:
+    def _masked_gradients(self, mask: bytes) -> list[Tensor | None]:
         """Returns the gradients of this stage's parameters, None where ``mask`` has a 0. ``mask``: one byte for each
         parameter of all stages."""
-        pairs = zip(self._share.gradients, mask[self._place], strict=True)
-        return [gradient if has_one else None for gradient, has_one in pairs]
+        pairs = zip(self._assignment.gradients, mask[self._param_range], strict=True)
+        return [gradient if is_selected else None for gradient, is_selected in pairs]
 
-    def _answer(self, asked: Norm | stage_commands.StageStep, gradients: list[Tensor | None]) -> float:
+    def _step_or_compute_norm(
+        self, request: GradientNormRequest | stage_commands.StageStep, gradients: list[Tensor | None]
+    ) -> float:
         """Handles a request with the workers' averaged ``gradients``. For a norm request, returns this stage's
         contribution to the norm. For a step request, does the optimizer step and returns 0."""
-        if isinstance(asked, Norm):
-            order = asked.order
-            norms = [float(torch.linalg.vector_norm(g, order, dtype=torch.float64)) for g in gradients if g is not None]
-            return max(norms, default=0.0) if math.isinf(order) else sum(norm**order for norm in norms)
-        for parameter, gradient in zip(self._share.parameters, gradients, strict=True):
+        if isinstance(request, GradientNormRequest):
+            norm_type = request.norm_type
+            norms = [
+                float(torch.linalg.vector_norm(g, norm_type, dtype=torch.float64)) for g in gradients if g is not None
+            ]
+            return max(norms, default=0.0) if math.isinf(norm_type) else sum(norm**norm_type for norm in norms)
+        for parameter, gradient in zip(self._assignment.parameters, gradients, strict=True):
             parameter.grad = gradient
-        stepper = self._steppers[asked.optimizer]
-        optimizers.load_settings(stepper, asked.settings)
-        stepper.step()
+        optimizer = self._optimizers[request.optimizer_index]
+        optimizers.load_hyperparameters(optimizer, request.param_group_settings)
+        optimizer.step()
         return 0.0
 
 
-def _done(told: bytes = b"") -> TensorHeader:
-    return TensorHeader(0, 0, 1, order=stage_commands.DONE, told=told)
+def _done_header(payload: bytes = b"") -> TensorHeader:
+    return TensorHeader(0, 0, 1, command=stage_commands.COMMAND_DONE, argument=payload)

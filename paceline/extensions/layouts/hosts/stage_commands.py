@@ -10,26 +10,27 @@ from typing import Any
 
 import msgspec
 
-from paceline.extensions.layouts.layers import LayerCall
+from paceline.extensions.layouts.layer_calls import LayerCall
 
-LAYERS = "layers"  # the first command: tells the stages which layers to compute
-NORM = "norm"  # requests the gradient norm; each stage adds the contribution of its own parameters
-STEP = "step"  # makes all stages do an optimizer step
-SHARE = "share"  # copies the parameters of worker 0's stages to the stages of all other workers
-DONE = "done"  # marks a command as answered; later stages only forward the message to the worker
+ASSIGN_LAYERS = "layers"  # the first command: tells the stages which layers to compute
+COMPUTE_GRAD_NORM = "norm"  # requests the gradient norm; each stage adds the contribution of its own parameters
+OPTIMIZER_STEP = "step"  # makes all stages do an optimizer step
+BROADCAST_PARAMETERS = "share"  # copies the parameters of worker 0's stages to the stages of all other workers
+COMMAND_DONE = "done"  # marks a command as answered; later stages only forward the message to the worker
 
 
 class StagePlan(msgspec.Struct, frozen=True):
-    """Tells the stages which layers to compute: stage k computes ``layers[bounds[k] : bounds[k + 1]]``."""
+    """Tells the stages which layers to compute: stage k computes the layers from ``layer_boundaries[k]`` up to
+    ``layer_boundaries[k + 1]``."""
 
     layers: list[LayerCall]
-    bounds: list[int]
+    layer_boundaries: list[int]
 
 
 class StageStep(msgspec.Struct, frozen=True):
     """Makes all stages do a step with one of the script's optimizers."""
 
-    optimizer: int  # index of the optimizer, in the order in which the script wrapped them
-    settings: list[dict[str, Any]]
-    chosen: bytes  # one byte for each parameter of the stages, 1 if it has a gradient
-    averaged: dict[int, float]  # worker's rank -> the factor of its gradient in the weighted average
+    optimizer_index: int  # index of the optimizer, in the order in which the script wrapped them
+    param_group_settings: list[dict[str, Any]]
+    param_mask: bytes  # one byte for each parameter of the stages, 1 if it has a gradient
+    gradient_weights: dict[int, float]  # worker's rank -> the factor of its gradient in the weighted average

@@ -14,117 +14,133 @@ import torch
 from msgspec import msgpack
 from torch import Tensor
 
-from paceline.extensions.layouts.hosts.stage_commands import NORM, STEP, StageStep
+from paceline.extensions.layouts.hosts.stage_commands import COMPUTE_GRAD_NORM, OPTIMIZER_STEP, StageStep
 from paceline.network.tensor_channel import TensorHeader
-from paceline.network.tensor_commands import Norm, encode, mean
+from paceline.network.tensor_commands import GradientNormRequest, encode_argument, weighted_mean
 
-_VALUES, _TAKEN = "values", "taken"  # message types: new parameters, and the acknowledgement that they have arrived
-_TYPES: dict[str, Any] = {NORM: Norm, STEP: StageStep}
-StageRequest: TypeAlias = "Norm | StageStep"
-Gradients: TypeAlias = "list[Tensor | None]"  # a gradient for each parameter; None if the worker has none
+# Message types: new parameters, and the acknowledgement that they have arrived.
+_PARAMETERS_MESSAGE, _ACK_MESSAGE = "values", "taken"
+_REQUEST_TYPES: dict[str, Any] = {COMPUTE_GRAD_NORM: GradientNormRequest, OPTIMIZER_STEP: StageStep}
+StageRequest: TypeAlias = "GradientNormRequest | StageStep"
+GradientList: TypeAlias = "list[Tensor | None]"  # a gradient for each parameter; None if the worker has none
 
 
-class StageServer:
+class PrimaryStageReplica:
     """Worker 0's stage, the parameter server for the stages that compute the same layers for other workers."""
 
     def __init__(
         self,
-        lines: Mapping[int, Any],  # worker's rank -> connection to its stage with the same layers
+        channels: Mapping[int, Any],  # worker's rank -> connection to its stage with the same layers
         parameters: Sequence[Tensor],
-        place: slice,  # the index range of ``parameters`` among the parameters of all stages
+        param_range: slice,  # the index range of ``parameters`` among the parameters of all stages
         # Callback that does an optimizer step with the averaged gradients, or returns their norm.
-        answer: Callable[[StageRequest, Gradients], float],
+        step_or_compute_norm: Callable[[StageRequest, GradientList], float],
     ) -> None:
-        self._by_worker, self._parameters, self._place, self._answer = lines, parameters, place, answer
-        self._arrived: dict[int, Gradients] = {}
+        self._channel_by_rank, self._parameters, self._param_range, self._step_or_compute_norm = (
+            channels,
+            parameters,
+            param_range,
+            step_or_compute_norm,
+        )
+        self._received_gradients: dict[int, GradientList] = {}
 
     @property
-    def lines(self) -> list[Any]:
-        return list(self._by_worker.values())
+    def channels(self) -> list[Any]:
+        return list(self._channel_by_rank.values())
 
-    def share(self) -> None:
+    def sync_initial_parameters(self) -> None:
         """Sends the initial parameters to the stages of all other workers."""
-        self._send_values(self._by_worker)
+        self._send_parameters(self._channel_by_rank)
 
-    def receive(self, line: Any) -> None:
+    def receive(self, channel: Any) -> None:
         """Receives a request with gradients from another worker's stage. If worker 0 is not among the averaged workers,
         handles the request at once, because worker 0 will send no request of its own."""
-        asked = self._receive(next(worker for worker, one in self._by_worker.items() if one is line))
-        if 0 not in asked.averaged:
-            self.ask(asked, None)
+        request = self._receive_request(
+            next(worker for worker, candidate in self._channel_by_rank.items() if candidate is channel)
+        )
+        if 0 not in request.gradient_weights:
+            self.reduce_and_execute(request, None)
 
-    def ask(self, asked: StageRequest, own: Gradients | None) -> float:
-        """Averages the gradients of the workers in ``asked.averaged``, waiting for those that have not arrived; ``own``
-        is worker 0's. Then does an optimizer step or computes this stage's part of the norm, and answers the other
-        stages."""
-        siblings = [worker for worker in asked.averaged if worker]
+    def reduce_and_execute(self, request: StageRequest, local_gradients: GradientList | None) -> float:
+        """Averages the gradients of the workers in ``request.averaged``, waiting for those that have not arrived;
+        ``local_gradients`` is worker 0's. Then does an optimizer step or computes this stage's part of the norm, and
+        answers the other stages."""
+        siblings = [worker for worker in request.gradient_weights if worker]
         for worker in siblings:
-            if worker not in self._arrived:
-                self._receive(worker)
-        gradients = {worker: self._arrived.pop(worker) for worker in siblings}
-        if own is not None:
-            gradients[0] = own
-        part = self._answer(asked, mean(gradients, asked.averaged))
-        steps = isinstance(asked, StageStep)
-        if steps:
+            if worker not in self._received_gradients:
+                self._receive_request(worker)
+        gradients = {worker: self._received_gradients.pop(worker) for worker in siblings}
+        if local_gradients is not None:
+            gradients[0] = local_gradients
+        partial_norm = self._step_or_compute_norm(request, weighted_mean(gradients, request.gradient_weights))
+        is_step = isinstance(request, StageStep)
+        if is_step:
             # First sends the new parameters to the stages that contributed no gradient. The answers below unblock the
             # other workers, and by then all stages must have the new parameters.
-            self._send_values([worker for worker in self._by_worker if worker not in siblings])
+            self._send_parameters([worker for worker in self._channel_by_rank if worker not in siblings])
         for worker in siblings:
-            self._by_worker[worker].send(_note(_VALUES, part), self._values() if steps else [])
-        return part
+            self._channel_by_rank[worker].send(
+                _make_header(_PARAMETERS_MESSAGE, partial_norm), self._clone_parameters() if is_step else []
+            )
+        return partial_norm
 
-    def _receive(self, worker: int) -> StageRequest:
-        note, tensors = self._by_worker[worker].receive()
-        asked: StageRequest = msgpack.decode(note.told, type=_TYPES[note.order])
-        left = iter(tensors)
-        self._arrived[worker] = [next(left) if has_one else None for has_one in asked.chosen[self._place]]
-        return asked
+    def _receive_request(self, worker: int) -> StageRequest:
+        header, tensors = self._channel_by_rank[worker].receive()
+        request: StageRequest = msgpack.decode(header.argument, type=_REQUEST_TYPES[header.command])
+        remaining = iter(tensors)
+        self._received_gradients[worker] = [
+            next(remaining) if has_gradient else None for has_gradient in request.param_mask[self._param_range]
+        ]
+        return request
 
-    def _send_values(self, workers: Iterable[int]) -> None:
+    def _send_parameters(self, workers: Iterable[int]) -> None:
         """Sends the newest parameters to the stages of these workers. Blocks until all parameters have arrived."""
         for worker in workers:
-            self._by_worker[worker].send(_note(_VALUES), self._values())
+            self._channel_by_rank[worker].send(_make_header(_PARAMETERS_MESSAGE), self._clone_parameters())
         for worker in workers:
-            self._by_worker[worker].receive()
+            self._channel_by_rank[worker].receive()
 
-    def _values(self) -> list[Tensor]:
+    def _clone_parameters(self) -> list[Tensor]:
         return [parameter.detach().clone() for parameter in self._parameters]
 
 
-class StageSibling:
-    """A stage of a worker other than worker 0. ``line``: the connection to worker 0's stage, the parameter server."""
+class SecondaryStageReplica:
+    """A stage of a worker other than worker 0. ``channel``: the connection to worker 0's stage, the parameter
+    server."""
 
-    def __init__(self, line: Any, parameters: Sequence[Tensor]) -> None:
-        self.lines, self._line, self._parameters = [line], line, parameters
-        self._has_begun = False
+    def __init__(self, channel: Any, parameters: Sequence[Tensor]) -> None:
+        self.channels, self._primary_channel, self._parameters = [channel], channel, parameters
+        self._has_initial_parameters = False
 
-    def share(self) -> None:
+    def sync_initial_parameters(self) -> None:
         """Waits for the initial parameters from worker 0's stage."""
-        if not self._has_begun:
-            self.receive(self._line)
+        if not self._has_initial_parameters:
+            self.receive(self._primary_channel)
 
-    def receive(self, line: Any) -> None:
-        _, values = line.receive()
-        self._take(values)
-        line.send(_note(_TAKEN))
+    def receive(self, channel: Any) -> None:
+        _, values = channel.receive()
+        self._load_parameters(values)
+        channel.send(_make_header(_ACK_MESSAGE))
 
-    def ask(self, asked: StageRequest, own: Gradients | None) -> float:
+    def reduce_and_execute(self, request: StageRequest, local_gradients: GradientList | None) -> float:
         """Sends gradients to worker 0's stage. Receives new parameters, or this stage's part of the norm."""
-        assert own is not None
-        steps = isinstance(asked, StageStep)
-        self._line.send(_note(STEP if steps else NORM, asked), [gradient for gradient in own if gradient is not None])
-        note, values = self._line.receive()
-        if steps:
-            self._take(values)
-        return float(msgpack.decode(note.told))
+        assert local_gradients is not None
+        is_step = isinstance(request, StageStep)
+        self._primary_channel.send(
+            _make_header(OPTIMIZER_STEP if is_step else COMPUTE_GRAD_NORM, request),
+            [gradient for gradient in local_gradients if gradient is not None],
+        )
+        header, values = self._primary_channel.receive()
+        if is_step:
+            self._load_parameters(values)
+        return float(msgpack.decode(header.argument))
 
-    def _take(self, values: Sequence[Tensor]) -> None:
-        self._has_begun = True
+    def _load_parameters(self, values: Sequence[Tensor]) -> None:
+        self._has_initial_parameters = True
         with torch.no_grad():
             for parameter, value in zip(self._parameters, values, strict=True):
                 parameter.copy_(value)
 
 
-def _note(order: str, told: Any = None) -> TensorHeader:
-    return TensorHeader(0, 0, 1, order=order, told=encode(told))
+def _make_header(command: str, payload: Any = None) -> TensorHeader:
+    return TensorHeader(0, 0, 1, command=command, argument=encode_argument(payload))

@@ -11,44 +11,55 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paceline.network.remote_tensor_channel import Address, Connector, RemoteLine
-from paceline.protocol.hosts.link_session import InvalidMessage, Peer
+from paceline.network.remote_tensor_channel import Address, ChannelConnector, RemoteTensorChannel
+from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
 
-_BEFORE, _AFTER, _SIBLING = "before", "after", "sibling"  # roles of a process that connects to a stage
+_PREV_ROLE, _NEXT_ROLE, _REPLICA_ROLE = "before", "after", "sibling"  # roles of a process that connects to a stage
 
 
 @dataclass(frozen=True)
-class StageLines:
-    before: RemoteLine
-    after: RemoteLine
-    siblings: dict[int, RemoteLine]  # in worker 0's stages: other worker's rank -> connection to its matching stage
-    server: RemoteLine | None  # connection to worker 0's stage with the same layers; None in worker 0's stages
+class StageChannels:
+    prev_stage: RemoteTensorChannel
+    next_stage: RemoteTensorChannel
+    # In worker 0's stages: other worker's rank -> connection to its matching stage.
+    secondary_replicas: dict[int, RemoteTensorChannel]
+    # Connection to worker 0's stage with the same layers; None in worker 0's stages.
+    primary_replica: RemoteTensorChannel | None
 
 
 class StageListener:
     """Listens at ``port`` for the processes that connect to this stage."""
 
-    def __init__(self, connector: Connector, stage: int, host: str, workers: int = 1) -> None:
-        self._connector, self._stage, self._before, self._after = connector, stage, RemoteLine(), RemoteLine()
-        self._siblings = {} if connector.rank else {worker: RemoteLine() for worker in range(1, workers)}
+    def __init__(self, connector: ChannelConnector, stage: int, host: str, num_workers: int = 1) -> None:
+        self._connector, self._stage_index, self._prev_channel, self._next_channel = (
+            connector,
+            stage,
+            RemoteTensorChannel(),
+            RemoteTensorChannel(),
+        )
+        self._replica_channels = (
+            {} if connector.rank else {worker: RemoteTensorChannel() for worker in range(1, num_workers)}
+        )
         self.port = connector.listen((host, 0), "stage", self._accept).port
 
-    def lines(self, stages: Sequence[Address], server: Address | None = None) -> StageLines:
+    def connect_channels(self, stages: Sequence[Address], server: Address | None = None) -> StageChannels:
         """Connects to the next stage. Also connects to worker 0's stage if that stage's address, ``server``, is given.
         ``stages``: the addresses of this worker's stages. Raises HostError."""
-        if self._stage < len(stages):
-            self._after = self._connector.reach(stages[self._stage], _BEFORE)
-        there = None if server is None else self._connector.reach(server, _SIBLING)
-        return StageLines(self._before, self._after, self._siblings, there)
+        if self._stage_index < len(stages):
+            self._next_channel = self._connector.connect(stages[self._stage_index], _PREV_ROLE)
+        primary_channel = None if server is None else self._connector.connect(server, _REPLICA_ROLE)
+        return StageChannels(self._prev_channel, self._next_channel, self._replica_channels, primary_channel)
 
-    def _accept(self, peer: Peer) -> RemoteLine:
-        if peer.role == _SIBLING and peer.rank in self._siblings:
-            return self._siblings[peer.rank]
-        if peer.role not in (_BEFORE, _AFTER):
-            raise InvalidMessage(f"{peer} has no place at this stage")
-        return self._before if peer.role == _BEFORE else self._after
+    def _accept(self, peer: Peer) -> RemoteTensorChannel:
+        if peer.role == _REPLICA_ROLE and peer.rank in self._replica_channels:
+            return self._replica_channels[peer.rank]
+        if peer.role not in (_PREV_ROLE, _NEXT_ROLE):
+            raise InvalidMessageError(f"{peer} has no place at this stage")
+        return self._prev_channel if peer.role == _PREV_ROLE else self._next_channel
 
 
-def reach_stages(connector: Connector, stages: Sequence[Address]) -> tuple[RemoteLine, RemoteLine]:
+def connect_to_stages(
+    connector: ChannelConnector, stages: Sequence[Address]
+) -> tuple[RemoteTensorChannel, RemoteTensorChannel]:
     """Connects a worker to its first and its last stage. Raises HostError."""
-    return connector.reach(stages[0], _BEFORE), connector.reach(stages[-1], _AFTER)
+    return connector.connect(stages[0], _PREV_ROLE), connector.connect(stages[-1], _NEXT_ROLE)

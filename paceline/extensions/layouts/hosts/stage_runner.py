@@ -24,69 +24,72 @@ from torch import nn, optim
 
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.memory import disk_tensors
-from paceline.core.params.optimizers import stepping
+from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.steps import clipping
 from paceline.core.worker.extension import Extension
 from paceline.errors import ConfigError, HostError
-from paceline.network.advertised_address import own_address
+from paceline.network.advertised_address import detect_local_address
 from paceline.network.job_key import JobKey
 
 if TYPE_CHECKING:
-    from paceline.extensions.layouts.hosts.remote_stages import RemoteStages
-    from paceline.extensions.layouts.layer_tracing import Chain
-    from paceline.extensions.layouts.layers import Layer
+    from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
+    from paceline.extensions.layouts.layer_calls import PipelineLayer
+    from paceline.extensions.layouts.layer_tracing import LayerChain
 
-_PATIENCE = timedelta(seconds=600)  # how long to wait for other processes, which may still be importing modules
+# How long to wait for other processes, which may still be importing modules.
+_RENDEZVOUS_TIMEOUT = timedelta(seconds=600)
 
 
 @dataclass(frozen=True)
-class StagePlace:
+class StageConfig:
     """This process's position in the job: its worker and its pipeline stage. Stage 0 is the worker process itself."""
 
-    worker: int
-    workers: int
-    stage: int
-    stages: int
-    parts: int  # number of micro-batches for each batch
-    job: str
-    key: JobKey | None
+    worker_rank: int
+    num_workers: int
+    stage_index: int
+    num_stages: int
+    num_micro_batches: int
+    job_id: str
+    job_key: JobKey | None
     host: str  # the address at which other processes reach this process
     store: Any  # a ``torch.distributed.Store``
 
 
-def address_here(*, is_one_host: bool) -> str:
+def stage_host_address(*, is_one_host: bool) -> str:
     """Returns the address at which a worker and its stages reach this process. Raises HostError."""
-    return "127.0.0.1" if is_one_host else own_address(os.environ.get("PACELINE_INTERFACE")).address
+    return "127.0.0.1" if is_one_host else detect_local_address(os.environ.get("PACELINE_INTERFACE")).address
 
 
-def _find(place: StagePlace, worker: int, stages: Sequence[int]) -> list[tuple[str, int]]:
+def _wait_for_stage_addresses(stage_config: StageConfig, worker: int, stages: Sequence[int]) -> list[tuple[str, int]]:
     """Waits until these stages of ``worker`` listen, and returns their addresses. Raises HostError."""
-    names = [_name(worker, stage) for stage in stages]
+    names = [_address_store_key(worker, stage) for stage in stages]
     try:
-        place.store.wait(names, _PATIENCE)
+        stage_config.store.wait(names, _RENDEZVOUS_TIMEOUT)
     except RuntimeError:  # raised by torch after the timeout, or if the store's process has ended
-        what = f"a stage of worker {worker} did not come within {_PATIENCE.seconds} s"
+        what = f"a stage of worker {worker} did not come within {_RENDEZVOUS_TIMEOUT.seconds} s"
         raise HostError(what, why="see the output of the other processes") from None
-    return [msgspec.json.decode(place.store.get(name), type=tuple[str, int]) for name in names]
+    return [msgspec.json.decode(stage_config.store.get(name), type=tuple[str, int]) for name in names]
 
 
-def _name(worker: int, stage: int) -> str:
+def _address_store_key(worker: int, stage: int) -> str:
     return f"worker/{worker}/stage/{stage}"
 
 
-class _Wrapped:
+class _WrapRecorder:
     """Records the models and optimizers that a script passes to ``run.wrap`` before its first batch."""
 
     def __init__(self) -> None:
-        self._building = ExitStack()
-        self._building.enter_context(disk_tensors.new_parameters())
+        self._disk_parameters_context = ExitStack()
+        self._disk_parameters_context.enter_context(disk_tensors.file_backed_parameters())
         self._model: nn.Module | None = None
-        self._steppers: list[optim.Optimizer] = []
+        self._optimizers: list[optim.Optimizer] = []
 
-    def _note(self, objects: Sequence[Any]) -> nn.Module | None:
+    def _record_wrapped_objects(self, objects: Sequence[Any]) -> nn.Module | None:
         """Records the optimizers in ``objects``. Returns the largest model in ``objects``; None if there is none, or if
         an earlier call has already found a model."""
-        self._steppers += [one for item in objects if isinstance(item, optim.Optimizer) for one in stepping(item)]
+        self._optimizers += [
+            optimizer for item in objects if isinstance(item, optim.Optimizer) for optimizer in inner_optimizers(item)
+        ]
         if self._model is not None:
             return None
         models = [item for item in objects if isinstance(item, nn.Module)]
@@ -94,139 +97,166 @@ class _Wrapped:
         return self._model
 
 
-class Stages(_Wrapped, Extension):
+class MultiHostPipeline(_WrapRecorder, Extension):
     """Used in a worker: connects to the worker's pipeline stages, and spreads the script's largest model over them."""
 
-    def __init__(self, place: StagePlace) -> None:
-        from paceline.extensions.layouts.hosts.stage_ring import reach_stages
-        from paceline.network.remote_tensor_channel import Connector
+    def __init__(self, stage_config: StageConfig) -> None:
+        from paceline.extensions.layouts.hosts.stage_ring import connect_to_stages
+        from paceline.network.remote_tensor_channel import ChannelConnector
 
         super().__init__()
-        addresses = _find(place, place.worker, range(1, place.stages))
-        self._place, self._lines = place, reach_stages(Connector(place.worker, place.job, place.key), addresses)
-        for line in self._lines:
-            atexit.register(line.close)  # closing the connections also ends the stages
-        self._later: list[Callable[[], None]] = []
-        self._remote: RemoteStages | None = None
+        addresses = _wait_for_stage_addresses(stage_config, stage_config.worker_rank, range(1, stage_config.num_stages))
+        self._stage_config, self._channels = (
+            stage_config,
+            connect_to_stages(
+                ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key), addresses
+            ),
+        )
+        for channel in self._channels:
+            atexit.register(channel.close)  # closing the connections also ends the stages
+        self._deferred_actions: list[Callable[[], None]] = []
+        self._stages_client: RemoteStagesClient | None = None
 
-    def attach(self, worker: Averages, notify_user: Callable[[str], None]) -> None:
+    def attach(self, worker: StageOwnerWorker, notify_user: Callable[[str], None]) -> None:
         self._worker, self._notify_user = worker, notify_user
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
         """Spreads the largest model in ``objects`` over the stages at its first batch."""
-        from paceline.extensions.layouts.pipelined_model import spread
+        from paceline.extensions.layouts.pipelined_model import pipeline_model
 
-        if (model := self._note(objects)) is not None:
-            spread(model, self._place.stages, self._place.parts, self._notify_user, hosts=self)
+        if (model := self._record_wrapped_objects(objects)) is not None:
+            pipeline_model(
+                model,
+                self._stage_config.num_stages,
+                self._stage_config.num_micro_batches,
+                self._notify_user,
+                remote_starter=self,
+            )
 
     def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
         if is_deferred := self._may_move(item):
-            self._later.append(wrap)  # until the stages have received their layers
+            self._deferred_actions.append(wrap)  # until the stages have received their layers
         return is_deferred
 
     def _may_move(self, item: Any) -> bool:
         """True if ``item``, a model or optimizer, has parameters that may still move to a pipeline stage. They move
         when the script runs its first batch."""
-        if self._model is None or self._remote is not None:
+        if self._model is None or self._stages_client is not None:
             return False
         if isinstance(item, optim.Optimizer):
-            given = {id(parameter) for group in item.param_groups for parameter in group["params"]}
-            return any(id(parameter) in given for parameter in self._model.parameters())
+            param_ids = {id(parameter) for group in item.param_groups for parameter in group["params"]}
+            return any(id(parameter) in param_ids for parameter in self._model.parameters())
         return item is self._model
 
     def after_applied_step(self, optimizer: optim.Optimizer) -> None:
         """Does an optimizer step in the stages, after ``optimizer`` has changed the worker's own parameters."""
-        if self._remote is not None:
-            index = next(n for n, stepper in enumerate(self._steppers) if stepper is optimizer)
-            self._remote.step_stages(index, optimizer, self._worker.gradient_weights)
+        if self._stages_client is not None:
+            index = next(n for n, candidate in enumerate(self._optimizers) if candidate is optimizer)
+            self._stages_client.step_stages(index, optimizer, self._worker.gradient_weights)
 
-    def agree(self, decide: Callable[[], Chain]) -> Chain:
+    def agree_on_layers(self, decide: Callable[[], LayerChain]) -> LayerChain:
         """Calls ``decide`` in worker 0, and returns its result in all workers. Raises ConfigError if this fails."""
-        from paceline.extensions.layouts.layer_tracing import Chain
+        from paceline.extensions.layouts.layer_tracing import LayerChain
 
-        store, chain = self._place.store, None
-        if self._place.worker == 0:
+        store, chain = self._stage_config.store, None
+        if self._stage_config.worker_rank == 0:
             try:
                 chain = decide()
             finally:
                 store.set("layers", msgspec.msgpack.encode(chain))
-        store.wait(["layers"], _PATIENCE)
-        chain = msgspec.msgpack.decode(store.get("layers"), type=Chain | None)
+        store.wait(["layers"], _RENDEZVOUS_TIMEOUT)
+        chain = msgspec.msgpack.decode(store.get("layers"), type=LayerChain | None)
         if chain is None:
             raise ConfigError("the model cannot be spread over processes", why="see the output of worker 0")
         return chain
 
-    def start(self, model: nn.Module, layers: Sequence[Layer], bounds: Sequence[int]) -> RemoteStages:
-        from paceline.extensions.layouts.hosts.remote_stages import RemoteStages
+    def start_stages(
+        self, model: nn.Module, layers: Sequence[PipelineLayer], bounds: Sequence[int]
+    ) -> RemoteStagesClient:
+        from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
 
-        self._building.close()
-        self._remote = RemoteStages(model, layers, bounds, self._lines)
-        for action in self._later:
+        self._disk_parameters_context.close()
+        self._stages_client = RemoteStagesClient(model, layers, bounds, self._channels)
+        for action in self._deferred_actions:
             action()
-        if (restore := self._worker.keeper.rest) is not None:
+        if (restore := self._worker.script_state.deferred_load) is not None:
             restore()
-        self._remote.share()
-        self._clipped = _Clipped(self._remote, self._worker)
-        clipping.register(self._clipped)
-        return self._remote
+        self._stages_client.broadcast_parameters()
+        self._clipping_adapter = _StageClippingAdapter(self._stages_client, self._worker)
+        clipping.patch_clipping(self._clipping_adapter)
+        return self._stages_client
 
 
-class Averages(Protocol):
+class StageOwnerWorker(Protocol):
     """The attributes of a worker that its stages need."""
 
-    keeper: ScriptState
+    script_state: ScriptState
 
     @property
     def gradient_weights(self) -> dict[int, float]:
         """Maps each worker's rank to the factor of its gradient in the latest weighted average."""
 
 
-class _Clipped:
+class _StageClippingAdapter:
     """Includes the stages' gradients in ``clip_grad_norm_``."""
 
-    def __init__(self, stages: RemoteStages, worker: Averages) -> None:
+    def __init__(self, stages: RemoteStagesClient, worker: StageOwnerWorker) -> None:
         self._stages, self._worker, self.parameters = stages, worker, stages.parameters
         self.dist_optimizers = [self]
 
-    def norm(self, dist_optimizer: Any, chosen: bytes, order: float) -> float:
+    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the stages' averaged gradients. The caller must first compute the gradient norm of the
         worker's local parameters, because that call decides which workers' gradients are averaged."""
-        return self._stages.norm_of_stages(chosen, order, self._worker.gradient_weights)
+        return self._stages.gradient_norm(param_mask, norm_type, self._worker.gradient_weights)
 
-    def clipped(self, dist_optimizer: Any, factor: torch.Tensor) -> None:
-        if factor != 1:
-            self._stages.scale(float(factor))
+    def on_clip(self, dist_optimizer: Any, clip_coef: torch.Tensor) -> None:
+        if clip_coef != 1:
+            self._stages.scale_gradients(float(clip_coef))
 
 
-class StageScript(_Wrapped):
+class StageScriptRunner(_WrapRecorder):
     """Used in a stage process: lets the user's script run up to the first call of the model, then computes this stage's
     layers until the worker ends."""
 
-    def __init__(self, place: StagePlace) -> None:
+    def __init__(self, stage_config: StageConfig) -> None:
         """Connects to the neighbour stages. Raises HostError."""
         from paceline.extensions.layouts.hosts.stage_ring import StageListener
-        from paceline.network.remote_tensor_channel import Connector
+        from paceline.network.remote_tensor_channel import ChannelConnector
 
         super().__init__()
-        self.place = place
-        endpoint = StageListener(Connector(place.worker, place.job, place.key), place.stage, place.host, place.workers)
-        place.store.set(_name(place.worker, place.stage), msgspec.json.encode((place.host, endpoint.port)))
-        (server,) = _find(place, 0, [place.stage]) if place.worker else [None]
-        self._lines = endpoint.lines(_find(place, place.worker, range(1, place.stages)), server)
+        self.stage_config = stage_config
+        listener = StageListener(
+            ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key),
+            stage_config.stage_index,
+            stage_config.host,
+            stage_config.num_workers,
+        )
+        stage_config.store.set(
+            _address_store_key(stage_config.worker_rank, stage_config.stage_index),
+            msgspec.json.encode((stage_config.host, listener.port)),
+        )
+        (server,) = (
+            _wait_for_stage_addresses(stage_config, 0, [stage_config.stage_index])
+            if stage_config.worker_rank
+            else [None]
+        )
+        self._channels = listener.connect_channels(
+            _wait_for_stage_addresses(stage_config, stage_config.worker_rank, range(1, stage_config.num_stages)), server
+        )
 
     def wrap(self, objects: Sequence[Any]) -> None:
         """Patches the largest model in ``objects``: its first call never returns to the script, but computes this
         pipeline stage's layers until the worker ends."""
-        from paceline.extensions.layouts.pipelined_model import instead
+        from paceline.extensions.layouts.pipelined_model import override_model_call
 
-        if (model := self._note(objects)) is not None:
-            instead(model, self.run)
+        if (model := self._record_wrapped_objects(objects)) is not None:
+            override_model_call(model, self.serve_stage)
 
-    def run(self, model: nn.Module, *_: Any) -> NoReturn:
-        from paceline.extensions.layouts.hosts.remote_stage import serve
+    def serve_stage(self, model: nn.Module, *_: Any) -> NoReturn:
+        from paceline.extensions.layouts.hosts.remote_stage import serve_remote_stage
 
-        self._building.close()
-        for number in (signal.SIGINT, signal.SIGTERM):  # the stage ignores these signals; it ends when its worker ends
-            signal.signal(number, signal.SIG_IGN)
-        serve(self.place.stage, model, self._steppers, self._lines)
+        self._disk_parameters_context.close()
+        for signum in (signal.SIGINT, signal.SIGTERM):  # the stage ignores these signals; it ends when its worker ends
+            signal.signal(signum, signal.SIG_IGN)
+        serve_remote_stage(self.stage_config.stage_index, model, self._optimizers, self._channels)
         sys.exit(0)

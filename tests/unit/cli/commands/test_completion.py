@@ -7,11 +7,11 @@ import pytest
 
 from paceline.cli.commands.completion import print_completion
 from paceline.cli.parsing.command_table import COMMANDS, subcommands
-from paceline.cli.parsing.options import descriptions
+from paceline.cli.parsing.options import option_descriptions
 from paceline.errors import UsageError
 
 
-def completed(script: str, directory: Path, *words: str) -> set[str]:
+def bash_completions(script: str, directory: Path, *words: str) -> set[str]:
     """What bash offers after these words, of which the last may be the beginning of one."""
     typed = " ".join(f"'{word}'" for word in words)
     asked = f"{script}\nCOMP_WORDS=({typed}) COMP_CWORD={len(words) - 1}\n_paceline\necho ${{COMPREPLY[@]}}"
@@ -34,20 +34,22 @@ def completed(script: str, directory: Path, *words: str) -> set[str]:
         (["paceline", "run", ""], set()),  # then bash completes the names of files
     ],
 )
-def test_bash_offers_commands_and_options(
+def test_bash_completes_commands_and_options(
     words: list[str], offered: set[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert print_completion(["bash"], {}) == 0
-    assert completed(capsys.readouterr().out, tmp_path, *words) == offered
+    assert bash_completions(capsys.readouterr().out, tmp_path, *words) == offered
 
 
-def test_fish_gets_a_line_for_each_command_and_option(capsys: pytest.CaptureFixture[str]) -> None:
+def test_fish_script_has_line_per_command_and_option(capsys: pytest.CaptureFixture[str]) -> None:
     print_completion(["fish"], {})
     lines = capsys.readouterr().out.splitlines()
-    assert len(lines) == len(COMMANDS) - 1 + sum(len(descriptions(command.options)) for command in COMMANDS.values())
+    assert len(lines) == len(COMMANDS) - 1 + sum(
+        len(option_descriptions(command.options)) for command in COMMANDS.values()
+    )
     assert "complete -c paceline -n '__fish_seen_subcommand_from scale' -l servers -r -d" in "\n".join(lines)
 
 
-def test_another_shell_is_refused() -> None:
+def test_completion_rejects_unknown_shell() -> None:
     with pytest.raises(UsageError, match="must be bash, zsh or fish"):
         print_completion(["tcsh"], {})

@@ -17,8 +17,8 @@ import yaml
 from torch.distributed.elastic.utils.api import macros
 from torch.distributed.run import parse_args
 
-from paceline.cli.main import answer
-from paceline.network.job_key import job_key
+from paceline.cli.main import run_command_line
+from paceline.network.job_key import job_key_from_env
 
 SECRET = "0123456789abcdef" * 4
 
@@ -37,7 +37,7 @@ STUBS = {
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PACELINE_JOB_KEY", SECRET)
     (tmp_path / "train.py").touch()
@@ -48,18 +48,18 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def exported(capsys: pytest.CaptureFixture[str], *line: str) -> str:
-    assert answer(["export", *line]) == 0
+def run_export(capsys: pytest.CaptureFixture[str], *line: str) -> str:
+    assert run_command_line(["export", *line]) == 0
     out = capsys.readouterr().out
     assert SECRET not in out
     return out
 
 
 def manifest(capsys: pytest.CaptureFixture[str], *line: str) -> dict[str, Any]:
-    return dict(yaml.safe_load(exported(capsys, "k8s", "--image", "me/train:1", *line)))
+    return dict(yaml.safe_load(run_export(capsys, "k8s", "--image", "me/train:1", *line)))
 
 
-def submitted(directory: Path, script: str, **variables: str) -> list[tuple[list[str], dict[str, str]]]:
+def run_batch_script(directory: Path, script: str, **variables: str) -> list[tuple[list[str], dict[str, str]]]:
     """What torchrun got on each node: its arguments, and what of paceline's was in its environment."""
     slurm = {"SLURM_SUBMIT_DIR": str(directory), "SLURM_JOB_NODELIST": "node[7-8]", "SLURM_NNODES": "2"}
     slurm |= {"SLURM_JOB_ID": "1234567", "SLURM_CPUS_PER_TASK": "3"}
@@ -69,43 +69,45 @@ def submitted(directory: Path, script: str, **variables: str) -> list[tuple[list
     return [tuple(json.loads(line)) for line in done.stdout.splitlines()]  # type: ignore[misc]
 
 
-def test_a_batch_script_starts_torchrun_on_every_node(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_slurm_script_starts_torchrun_on_every_node(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--nodes", "2", "--workers", "6", "--pace", "bounded:4", "--staleness-damping"]
-    script = exported(capsys, "slurm", *options, "train.py", "--name", "two words; $HOME 'q'")
+    script = run_export(capsys, "slurm", *options, "train.py", "--name", "two words; $HOME 'q'")
     assert "#SBATCH --nodes=2\n" in script
     assert "#SBATCH --ntasks-per-node=1\n" in script
-    for rank, (arguments, environment) in enumerate(submitted(folder, script)):
-        told = f"--nnodes 2 --node-rank {rank} --master-addr node7 --master-port 24567 --nproc-per-node 3"
-        assert arguments[:10] == told.split()
+    for rank, (arguments, environment) in enumerate(run_batch_script(workdir, script)):
+        expected = f"--nnodes 2 --node-rank {rank} --master-addr node7 --master-port 24567 --nproc-per-node 3"
+        assert arguments[:10] == expected.split()
         assert arguments[10:] == ["--max-restarts", "3", "--", "train.py", "--name", "two words; $$HOME 'q'"]
         del environment["PACELINE_JOB_KEY"]
         assert environment == {"PACELINE_PACE": "bounded:4", "PACELINE_STALENESS_DAMPING": "1"}
 
 
-def test_all_nodes_get_one_new_key_unless_the_user_has_one(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    script = exported(capsys, "slurm", "--nodes", "2", "train.py")
-    first, second, of_next_job, _ = (job_key(found) for _ in range(2) for _, found in submitted(folder, script))
+def test_slurm_nodes_share_new_key_unless_user_has_key(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    script = run_export(capsys, "slurm", "--nodes", "2", "train.py")
+    first, second, of_next_job, _ = (
+        job_key_from_env(found) for _ in range(2) for _, found in run_batch_script(workdir, script)
+    )
     assert first == second != of_next_job
     for own in ({"PACELINE_JOB_KEY": SECRET}, {"PACELINE_JOB_KEY_FILE": "job.key"}):
-        assert [environment for _, environment in submitted(folder, script, **own)] == [own] * 2
+        assert [environment for _, environment in run_batch_script(workdir, script, **own)] == [own] * 2
 
 
 @pytest.mark.parametrize(("own", "resumed"), [({}, "last"), ({"PACELINE_RESUME": "a-run"}, "a-run")])
-def test_a_requeued_job_continues_its_run(
-    folder: Path, capsys: pytest.CaptureFixture[str], own: dict[str, str], resumed: str
+def test_slurm_requeued_job_resumes_run(
+    workdir: Path, capsys: pytest.CaptureFixture[str], own: dict[str, str], resumed: str
 ) -> None:
-    nodes = submitted(folder, exported(capsys, "slurm", "--nodes", "2", "train.py"), SLURM_RESTART_COUNT="1", **own)
+    nodes = run_batch_script(
+        workdir, run_export(capsys, "slurm", "--nodes", "2", "train.py"), SLURM_RESTART_COUNT="1", **own
+    )
     assert [environment["PACELINE_RESUME"] for _, environment in nodes] == [resumed] * 2
 
 
 @pytest.mark.parametrize("typed", ["--servers-apart", "--server-hosts=own"])
-def test_where_servers_are_apart_there_is_a_node_for_them(
-    folder: Path, capsys: pytest.CaptureFixture[str], typed: str
-) -> None:
+def test_slurm_adds_node_for_dedicated_servers(workdir: Path, capsys: pytest.CaptureFixture[str], typed: str) -> None:
     options = ["--nodes", "2", "--workers", "6", "--servers", "2", typed]
-    script = exported(capsys, "slurm", *options, "train.py")
+    script = run_export(capsys, "slurm", *options, "train.py")
     assert "#SBATCH --nodes=3\n" in script
-    for rank, (arguments, environment) in enumerate(submitted(folder, script)):
+    for rank, (arguments, environment) in enumerate(run_batch_script(workdir, script)):
         assert arguments[8:10] == ["--nproc-per-node", "3" if rank else "1"]
         assert environment["PACELINE_SERVER_HOSTS"] == "own"
     assert manifest(capsys, *options, "train.py")["spec"]["trainer"]["numNodes"] == 3
@@ -113,12 +115,12 @@ def test_where_servers_are_apart_there_is_a_node_for_them(
     assert "--server-hosts=own" in shlex.split(job["spec"]["entrypoint"])
 
 
-def test_where_servers_have_several_hosts_each_is_a_node(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_slurm_adds_node_per_server_host(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--nodes", "2", "--workers", "6", "--servers", "5", "--servers-apart", "--server-hosts", "2"]
-    script = exported(capsys, "slurm", *options, "train.py")
+    script = run_export(capsys, "slurm", *options, "train.py")
     assert "#SBATCH --nodes=4\n" in script
     assert "#SBATCH --cpus-per-task=3\n" in script
-    for arguments, environment in submitted(folder, script):  # on two nodes, and these are the servers'
+    for arguments, environment in run_batch_script(workdir, script):  # on two nodes, and these are the servers'
         assert arguments[8:10] == ["--nproc-per-node", "2"]
         assert environment["PACELINE_SERVER_HOSTS"] == "own:2"
     assert manifest(capsys, *options, "train.py")["spec"]["trainer"]["numNodes"] == 4
@@ -128,14 +130,14 @@ def test_where_servers_have_several_hosts_each_is_a_node(folder: Path, capsys: p
     assert (group["replicas"], group["rayStartParams"]) == (3, {"num-cpus": "3"})
 
 
-def test_no_key_is_asked_for_where_links_are_to_be_insecure(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    script = exported(capsys, "slurm", "--insecure", "--nodes", "2", "train.py")
-    assert [environment for _, environment in submitted(folder, script)] == [{"PACELINE_INSECURE": "1"}] * 2
+def test_slurm_insecure_job_needs_no_key(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    script = run_export(capsys, "slurm", "--insecure", "--nodes", "2", "train.py")
+    assert [environment for _, environment in run_batch_script(workdir, script)] == [{"PACELINE_INSECURE": "1"}] * 2
     job = manifest(capsys, "--insecure", "train.py")
     assert job["spec"]["trainer"]["env"][2:] == [{"name": "PACELINE_INSECURE", "value": "1"}]
 
 
-def test_a_train_job_has_what_kubeflow_asks_for(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_train_job_has_fields_required_by_kubeflow(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     job = manifest(
         capsys, "--nodes", "2", "--workers", "8", "--epochs", "3", "/app/my train.py", "--text", 'a: "b"\n- é #'
     )
@@ -162,7 +164,7 @@ def test_a_train_job_has_what_kubeflow_asks_for(folder: Path, capsys: pytest.Cap
     assert key == {"name": "PACELINE_JOB_KEY", "valueFrom": secret}
 
 
-def test_a_train_job_has_volumes_for_runs_and_shared_memory(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_train_job_has_volumes_for_runs_and_shared_memory(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     job = manifest(capsys, "train.py")
     (patch,) = job["spec"]["runtimePatches"]
     (node,) = patch["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
@@ -173,21 +175,21 @@ def test_a_train_job_has_volumes_for_runs_and_shared_memory(folder: Path, capsys
 
 
 @pytest.mark.parametrize(("run_dir", "warns"), [("/runs/mine", False), ("/data/runs", True), ("runs", True)])
-def test_a_train_job_says_if_its_runs_are_on_no_volume(
-    folder: Path, capsys: pytest.CaptureFixture[str], run_dir: str, warns: bool
+def test_train_job_warns_if_run_dir_is_not_on_volume(
+    workdir: Path, capsys: pytest.CaptureFixture[str], run_dir: str, warns: bool
 ) -> None:
-    text = exported(capsys, "k8s", "--image", "me/train:1", "--run-dir", run_dir, "train.py")
+    text = run_export(capsys, "k8s", "--image", "me/train:1", "--run-dir", run_dir, "train.py")
     assert {"name": "PACELINE_RUN_DIR", "value": run_dir} in yaml.safe_load(text)["spec"]["trainer"]["env"]
     assert ("mount a volume there" in text) == warns
 
 
-def test_a_ray_job_has_what_kuberay_asks_for(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ray_job_has_fields_required_by_kuberay(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--kind", "rayjob", "--nodes", "2", "--workers", "4", "--servers", "1", "--pace", "async"]
     job = manifest(capsys, *options, "--threads", "2", "/app/train.py", "--lr", "0.1")
     assert (job["apiVersion"], job["kind"]) == ("ray.io/v1", "RayJob")
     typed = shlex.split(job["spec"]["entrypoint"])
-    ours = ["--engine=ray", "--workers=4", "--pace=async", "--threads=2", "--servers=1"]
-    assert typed == ["paceline", "run", *ours, "--", "/app/train.py", "--lr", "0.1"]
+    paceline_options = ["--engine=ray", "--workers=4", "--pace=async", "--threads=2", "--servers=1"]
+    assert typed == ["paceline", "run", *paceline_options, "--", "/app/train.py", "--lr", "0.1"]
     cluster = job["spec"]["rayClusterSpec"]
     (group,) = cluster["workerGroupSpecs"]
     assert (group["replicas"], group["rayStartParams"]) == (2, {"num-cpus": "4"})
@@ -196,12 +198,13 @@ def test_a_ray_job_has_what_kuberay_asks_for(folder: Path, capsys: pytest.Captur
         assert container["image"] == "me/train:1"
         assert [variable["name"] for variable in container["env"]] == ["PACELINE_JOB_KEY"]
         assert "limits" not in container["resources"]
-    assert answer(["run", "--dry-run", *ours, "train.py"]) == 0  # the command is one that paceline takes
+    # The command is one that paceline takes.
+    assert run_command_line(["run", "--dry-run", *paceline_options, "train.py"]) == 0
 
 
 @pytest.mark.parametrize(("version", "asks"), [("2.51.2", False), ("2.52.0", True), ("2.61.0", True)])
-def test_a_ray_job_has_a_token_where_ray_knows_tokens(
-    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, version: str, asks: bool
+def test_ray_job_has_token_if_ray_version_supports_tokens(
+    workdir: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, version: str, asks: bool
 ) -> None:
     monkeypatch.setattr("importlib.metadata.version", lambda name: version)
     cluster = manifest(capsys, "--kind", "rayjob", "train.py")["spec"]["rayClusterSpec"]
@@ -209,22 +212,20 @@ def test_a_ray_job_has_a_token_where_ray_knows_tokens(
     assert cluster.get("authOptions") == ({"mode": "token"} if asks else None)
 
 
-def test_each_process_of_a_layout_has_its_place(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_export_counts_every_layout_process(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--nodes", "2", "--workers", "1", "--layout", "pipeline:4", "train.py"]
     assert manifest(capsys, *options)["spec"]["trainer"]["numProcPerNode"] == 2
-    assert "--nproc-per-node 2 " in exported(capsys, "slurm", *options)
+    assert "--nproc-per-node 2 " in run_export(capsys, "slurm", *options)
 
 
 @pytest.mark.parametrize("kind", ["trainjob", "rayjob"])
-def test_names_are_short_enough_for_what_operators_make_of_them(
-    folder: Path, capsys: pytest.CaptureFixture[str], kind: str
-) -> None:
+def test_k8s_names_fit_operator_length_limits(workdir: Path, capsys: pytest.CaptureFixture[str], kind: str) -> None:
     script = "/app/fine_tune_a_large_language_model_on_support_tickets_v2.py"
     assert len(manifest(capsys, "--kind", kind, script)["metadata"]["name"]) <= 47
     assert len(manifest(capsys, "--kind", kind, script.replace("fine", "7"))["metadata"]["name"]) <= 47
 
 
-def test_two_workers_that_share_a_gpu_have_one_in_their_pod(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_k8s_pod_requests_one_gpu_for_two_sharing_workers(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     job = manifest(capsys, "--kind", "rayjob", "--nodes", "2", "--workers", "4", "--gpus", "0.5", "/app/train.py")
     (group,) = job["spec"]["rayClusterSpec"]["workerGroupSpecs"]
     (container,) = group["template"]["spec"]["containers"]
@@ -249,27 +250,27 @@ def test_two_workers_that_share_a_gpu_have_one_in_their_pod(folder: Path, capsys
         ("k8s --image a --data served train.py", "data is served, which works on one machine only"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(
-    folder: Path, capsys: pytest.CaptureFixture[str], line: str, says: str
+def test_export_rejects_invalid_options(
+    workdir: Path, capsys: pytest.CaptureFixture[str], line: str, says: str
 ) -> None:
-    assert answer(["export", *line.split()]) == 2
+    assert run_command_line(["export", *line.split()]) == 2
     assert says in capsys.readouterr().err
 
 
-def test_a_module_is_run_by_its_name(capsys: pytest.CaptureFixture[str]) -> None:
+def test_export_runs_module_by_name(capsys: pytest.CaptureFixture[str]) -> None:
     job = manifest(capsys, "-m", "project.train", "--lr", "1")
     assert job["metadata"]["name"] == "train"
     assert job["spec"]["trainer"]["command"][-5:] == ["-m", "--", "project.train", "--lr", "1"]
 
 
-def test_flower_app_has_the_script_and_how_to_run_it(folder: Path) -> None:
-    (folder / "train.py").write_text("import paceline\n")
+def test_flower_app_contains_script_and_run_command(workdir: Path) -> None:
+    (workdir / "train.py").write_text("import paceline\n")
     line = (
         "export flower --clients 3 --clients-at-least 2 --rounds 5 --workers 2 --pace local:16 --epochs 2 "
         "--save-weights last.safetensors train.py"
     )
-    assert answer([*line.split(), "--name", "two 'words'"]) == 0
-    app = folder / "train-flower"
+    assert run_command_line([*line.split(), "--name", "two 'words'"]) == 0
+    app = workdir / "train-flower"
     names = ["README.md", "client_app.py", "pyproject.toml", "server_app.py", "train.py"]
     assert sorted(file.name for file in app.iterdir()) == names
     assert (app / "train.py").read_text() == "import paceline\n"
@@ -279,14 +280,14 @@ def test_flower_app_has_the_script_and_how_to_run_it(folder: Path) -> None:
     assert shlex.split(settings["options"]) == ["--workers=2", "--pace=local:16"]
     assert shlex.split(settings["arguments"]) == ["--name", "two 'words'"]
     assert [settings[name] for name in ("clients", "clients-at-least", "rounds", "epochs")] == [3, 2, 5, 2]
-    assert settings["leave"] == str(folder / "last.safetensors")
+    assert settings["leave"] == str(workdir / "last.safetensors")
     assert "num-supernodes=3" in (app / "README.md").read_text()
 
 
-def test_flower_app_has_a_name_that_flower_takes(folder: Path) -> None:
-    (folder / "train_image_classification_resnet.py").touch()
-    assert answer(["export", "flower", "--output", "app", "train_image_classification_resnet.py"]) == 0
-    project = tomllib.loads((folder / "app" / "pyproject.toml").read_text())["project"]
+def test_flower_app_name_is_valid(workdir: Path) -> None:
+    (workdir / "train_image_classification_resnet.py").touch()
+    assert run_command_line(["export", "flower", "--output", "app", "train_image_classification_resnet.py"]) == 0
+    project = tomllib.loads((workdir / "app" / "pyproject.toml").read_text())["project"]
     assert project["name"] == "train-image-classificatio-flower"
 
 
@@ -299,57 +300,69 @@ def test_flower_app_has_a_name_that_flower_takes(folder: Path) -> None:
         ("--steps 9 train.py", "--epochs 1 train.py"),
     ],
 )
-def test_flower_app_that_cannot_be_is_refused(
-    folder: Path, capsys: pytest.CaptureFixture[str], line: str, fix: str
+def test_flower_export_rejects_invalid_options(
+    workdir: Path, capsys: pytest.CaptureFixture[str], line: str, fix: str
 ) -> None:
-    assert answer(["export", "flower", *line.split()]) == 2
+    assert run_command_line(["export", "flower", *line.split()]) == 2
     assert f"fix:   paceline export flower {fix}\n" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("argument", ["\x7f", "\x85", "\u202e", "Übung 数", "\x1b[2J", "it's\r\n\\n"])
-def test_every_argument_arrives_and_no_control_character_stands_in_the_file(
-    folder: Path, capsys: pytest.CaptureFixture[str], argument: str
+def test_manifest_keeps_arguments_and_escapes_control_characters(
+    workdir: Path, capsys: pytest.CaptureFixture[str], argument: str
 ) -> None:
-    assert answer(["export", "k8s", "--image", "me/train:1", "train.py", argument]) == 0
+    assert run_command_line(["export", "k8s", "--image", "me/train:1", "train.py", argument]) == 0
     text = capsys.readouterr().out
     assert yaml.safe_load(text)["spec"]["trainer"]["command"][-1] == argument
     assert all(each.isprintable() for each in text.splitlines())
-    text = exported(capsys, "slurm", "--nodes", "2", "train.py", argument)
-    assert [arguments[-1] for arguments, _ in submitted(folder, text)] == [argument] * 2
+    text = run_export(capsys, "slurm", "--nodes", "2", "train.py", argument)
+    assert [arguments[-1] for arguments, _ in run_batch_script(workdir, text)] == [argument] * 2
     assert all(each.isprintable() for each in text.splitlines())
-    assert answer(["export", "flower", "train.py", argument]) == 0
-    text = (folder / "train-flower" / "pyproject.toml").read_text(encoding="utf-8")
+    assert run_command_line(["export", "flower", "train.py", argument]) == 0
+    text = (workdir / "train-flower" / "pyproject.toml").read_text(encoding="utf-8")
     assert shlex.split(tomllib.loads(text)["tool"]["flwr"]["app"]["config"]["arguments"]) == [argument]
     assert all(each.isprintable() for each in text.splitlines())
 
 
-WORDS = ["--n", "--", "--log=$local_rank", "$$", "$(PACELINE_RESUME)", "a|b", "$HOME x", "(3,4)", "", "5%20", "\\'`é"]
+TRICKY_ARGS = [
+    "--n",
+    "--",
+    "--log=$local_rank",
+    "$$",
+    "$(PACELINE_RESUME)",
+    "a|b",
+    "$HOME x",
+    "(3,4)",
+    "",
+    "5%20",
+    "\\'`é",
+]
 
 
-def in_container(text: str) -> str:
+def expand_k8s_variables(text: str) -> str:
     """Applies the rule of Kubernetes: ``$$`` becomes ``$``, and ``$(NAME)`` a variable's value."""
     return re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "a value", text)
 
 
 @pytest.mark.parametrize("script", [["train.py"], ["-m", "json.tool"]])
 def test_arguments_pass_kubernetes_and_torchrun_unchanged(
-    folder: Path, capsys: pytest.CaptureFixture[str], script: list[str]
+    workdir: Path, capsys: pytest.CaptureFixture[str], script: list[str]
 ) -> None:
-    trainer = manifest(capsys, "--run-dir", "/runs/$$", *script, *WORDS)["spec"]["trainer"]
-    assert in_container(trainer["env"][1]["value"]) == "/runs/$$"
-    of_slurm = submitted(folder, exported(capsys, "slurm", "--nodes", "2", *script, *WORDS))[0][0]
-    for words in (of_slurm, [*map(in_container, trainer["command"][4:])]):
+    trainer = manifest(capsys, "--run-dir", "/runs/$$", *script, *TRICKY_ARGS)["spec"]["trainer"]
+    assert expand_k8s_variables(trainer["env"][1]["value"]) == "/runs/$$"
+    of_slurm = run_batch_script(workdir, run_export(capsys, "slurm", "--nodes", "2", *script, *TRICKY_ARGS))[0][0]
+    for words in (of_slurm, [*map(expand_k8s_variables, trainer["command"][4:])]):
         parsed = parse_args(words)
         assert (parsed.module, parsed.training_script) == (len(script) == 2, script[-1])
-        assert macros.substitute(parsed.training_script_args, "0") == WORDS
+        assert macros.substitute(parsed.training_script_args, "0") == TRICKY_ARGS
 
 
 @pytest.mark.parametrize("join", [shlex.join, subprocess.list2cmdline], ids=["new Ray", "old Ray"])
 def test_arguments_pass_kubernetes_and_ray_unchanged(
-    folder: Path, capsys: pytest.CaptureFixture[str], join: Any
+    workdir: Path, capsys: pytest.CaptureFixture[str], join: Any
 ) -> None:
-    (folder / "bin" / "torchrun").rename(folder / "bin" / "paceline")  # prints its arguments
-    entry = in_container(manifest(capsys, "--kind", "rayjob", "train.py", *WORDS)["spec"]["entrypoint"])
-    path = f"{folder / 'bin'}:{Path(sys.executable).parent}"
+    (workdir / "bin" / "torchrun").rename(workdir / "bin" / "paceline")  # prints its arguments
+    entry = expand_k8s_variables(manifest(capsys, "--kind", "rayjob", "train.py", *TRICKY_ARGS)["spec"]["entrypoint"])
+    path = f"{workdir / 'bin'}:{Path(sys.executable).parent}"
     out = subprocess.check_output(["/bin/sh", "-c", join(shlex.split(entry))], env={"PATH": path})
-    assert json.loads(out)[0][-len(WORDS) :] == WORDS
+    assert json.loads(out)[0][-len(TRICKY_ARGS) :] == TRICKY_ARGS

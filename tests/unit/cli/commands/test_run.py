@@ -9,28 +9,28 @@ import pytest
 from paceline.cli.commands.resume import resume_run
 from paceline.cli.commands.run import run_script
 from paceline.errors import Diverged, HostError, Interrupted, PacelineError, ScriptError, UsageError
-from tests.support.played import Played
+from tests.support.fake_engine import FakeEngine
 
-PROMISED = (
+JSON_KEYS = (
     *("run", "status", "pace", "workers", "servers", "steps", "samples", "seconds"),
     *("samples_per_s", "loss", "waiting", "bytes_sent"),
 )
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A current folder with one script in it."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
     return tmp_path
 
 
-def run(engine: Played, *arguments: str, **flags: Any) -> int:
+def run(engine: FakeEngine, *arguments: str, **flags: Any) -> int:
     return run_script(arguments, flags, engine)
 
 
-def test_a_run_is_told_from_header_to_next_step(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(Played(said=["hello\n"]), "train.py", workers="3") == 0
+def test_run_prints_header_through_next_command(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(FakeEngine(output=["hello\n"]), "train.py", workers="3") == 0
 
     out, err = capsys.readouterr()
     lines = out.splitlines()
@@ -48,43 +48,43 @@ def test_a_run_is_told_from_header_to_next_step(capsys: pytest.CaptureFixture[st
     assert err == ""
 
 
-def test_a_run_of_torchruns_is_resumed_by_torchrun(folder: Path) -> None:
-    run(Played(), "train.py", quiet=True)
-    (directory,) = (folder / "runs").iterdir()
+def test_torchrun_run_must_be_resumed_by_torchrun(workdir: Path) -> None:
+    run(FakeEngine(), "train.py", quiet=True)
+    (directory,) = (workdir / "runs").iterdir()
     (directory / "config.toml").write_text('script = "train.py"\nengine = "torchrun"\n')
     with pytest.raises(UsageError, match="were started by torchrun") as raised:
-        resume_run([], {}, Played())
+        resume_run([], {}, FakeEngine())
     assert f"PACELINE_RESUME={directory.name} torchrun" in raised.value.fix
 
 
-def test_the_plot_that_is_named_exists(folder: Path) -> None:
-    run(Played(), "train.py", quiet=True)
-    assert (folder / "runs/20260131-0901-train-sync/plots/loss.png").read_bytes().startswith(b"\x89PNG")
+def test_printed_plot_path_exists(workdir: Path) -> None:
+    run(FakeEngine(), "train.py", quiet=True)
+    assert (workdir / "runs/20260131-0901-train-sync/plots/loss.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_script_gets_its_arguments_untouched() -> None:
-    engine = Played()
+def test_script_arguments_are_passed_unchanged() -> None:
+    engine = FakeEngine()
     run(engine, "train.py", "--help", "--workers", "9", "--", "-x", quiet=True)
     assert engine.programs[0].args == ("--help", "--workers", "9", "--", "-x")
     assert (engine.jobs[0].name, engine.jobs[0].workers) == ("train", 2)
 
 
-def test_json_is_the_last_line_of_stdout_and_ours_goes_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(Played(said=["hello\n", "no end"]), "train.py", json=True) == 0
+def test_json_is_last_stdout_line_and_status_is_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(FakeEngine(output=["hello\n", "no end"]), "train.py", json=True) == 0
 
     out, err = capsys.readouterr()
     hello, no_end, last = out.splitlines()
     assert (hello, no_end) == ("hello", "no end")
     answer = json.loads(last)
-    assert [key for key in PROMISED if key not in answer] == []
+    assert [key for key in JSON_KEYS if key not in answer] == []
     assert (answer["status"], answer["steps"], answer["loss"], answer["workers"]) == ("done", 20, 2.0, 2)
     assert answer["plot"] == "runs/20260131-0901-train-sync/plots/loss.png"
     assert "paceline" in err
     assert "done in" in err
 
 
-def test_quiet_leaves_only_the_scripts_output(capsys: pytest.CaptureFixture[str]) -> None:
-    run(Played(said=["hello\n"]), "train.py", quiet=True)
+def test_quiet_prints_only_script_output(capsys: pytest.CaptureFixture[str]) -> None:
+    run(FakeEngine(output=["hello\n"]), "train.py", quiet=True)
     assert capsys.readouterr() == ("hello\n", "")
 
 
@@ -98,10 +98,10 @@ def test_quiet_leaves_only_the_scripts_output(capsys: pytest.CaptureFixture[str]
         (Interrupted("stopped by Ctrl-C"), 130, "interrupted"),
     ],
 )
-def test_a_failure_is_one_block_an_exit_code_and_an_object(
+def test_failure_gives_error_block_exit_code_and_json(
     capsys: pytest.CaptureFixture[str], failure: PacelineError, code: int, status: str
 ) -> None:
-    assert run(Played(failure=failure), "train.py", json=True) == code
+    assert run(FakeEngine(failure=failure), "train.py", json=True) == code
 
     out, err = capsys.readouterr()
     answer = json.loads(out.splitlines()[-1])
@@ -113,14 +113,14 @@ def test_a_failure_is_one_block_an_exit_code_and_an_object(
         assert f"\nerror: {failure.what}\n" in err
 
 
-def test_the_users_traceback_comes_before_the_block(capsys: pytest.CaptureFixture[str]) -> None:
+def test_user_traceback_precedes_error_block(capsys: pytest.CaptureFixture[str]) -> None:
     traceback = 'Traceback (most recent call last):\n  File "train.py", line 3\nValueError: bad\n'
     failure = ScriptError("worker 1 raised ValueError: bad", why="w", fix="f", traceback=traceback)
-    run(Played(failure=failure), "train.py", quiet=True)
+    run(FakeEngine(failure=failure), "train.py", quiet=True)
     assert capsys.readouterr().err == f"{traceback}\nerror: {failure.what}\nwhy:   w\nfix:   f\n"
 
 
-def refused_by_the_script() -> ScriptError:
+def unknown_option_error() -> ScriptError:
     """As argparse and click end a script that does not know an option."""
     error = ScriptError("worker 0: the script exited with 2")
     error.exit_code = 2
@@ -132,12 +132,12 @@ def refused_by_the_script() -> ScriptError:
     ("failure", "args", "fix"),
     [
         (
-            refused_by_the_script(),
+            unknown_option_error(),
             ["--steps=4"],
             "fix:   paceline run --steps=4 train.py\n",
         ),
-        (refused_by_the_script(), ["--lr", "x", "--dry-run"], "fix:   paceline run --dry-run train.py --lr x\n"),
-        (refused_by_the_script(), ["--epochs", "x"], ""),  # the script's own
+        (unknown_option_error(), ["--lr", "x", "--dry-run"], "fix:   paceline run --dry-run train.py --lr x\n"),
+        (unknown_option_error(), ["--epochs", "x"], ""),  # the script's own
         (ScriptError("worker 0 raised ValueError: 4"), ["--steps=4"], ""),
         (
             ScriptError("worker 1 raised ImportError: attempted relative import with no known parent package"),
@@ -146,11 +146,11 @@ def refused_by_the_script() -> ScriptError:
         ),
     ],
 )
-def test_a_failing_script_is_told_of_its_command_line_where_that_is_the_cause(
-    failure: ScriptError, args: list[str], fix: str, folder: Path, capsys: pytest.CaptureFixture[str]
+def test_script_failure_hints_at_bad_command_line(
+    failure: ScriptError, args: list[str], fix: str, workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (folder / "train.py").write_text("parser.add_argument('--epochs')")
-    assert run(Played(failure=failure), "train.py", *args, quiet=True) == failure.exit_code
+    (workdir / "train.py").write_text("parser.add_argument('--epochs')")
+    assert run(FakeEngine(failure=failure), "train.py", *args, quiet=True) == failure.exit_code
     err = capsys.readouterr().err.partition("error: ")[2]
     assert fix in err
     assert ("fix:" in err) == bool(fix)
@@ -161,11 +161,11 @@ def test_a_failing_script_is_told_of_its_command_line_where_that_is_the_cause(
     ("args", "noted"),
     [(("--pace", "async"), ""), (("--lr", "1", "--pce", "async"), "--pce"), (("--epochs", "3"), "")],
 )
-def test_a_run_says_at_once_that_an_option_looks_misspelt(
-    args: tuple[str, ...], noted: str, folder: Path, capsys: pytest.CaptureFixture[str]
+def test_run_warns_early_of_misspelled_option(
+    args: tuple[str, ...], noted: str, workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (folder / "train.py").write_text("import argparse")
-    assert run(Played(), "train.py", *args) == 0
+    (workdir / "train.py").write_text("import argparse")
+    assert run(FakeEngine(), "train.py", *args) == 0
     note = f"warning: {noted} is passed to train.py; did you mean --pace?"
     notes = [line for line in capsys.readouterr().out.splitlines() if line.startswith("warning: ")]
     assert notes == ([note] if noted else [])
@@ -173,34 +173,34 @@ def test_a_run_says_at_once_that_an_option_looks_misspelt(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("source", "says"),
+    ("source", "message"),
     [
         ("print()", "reads no arguments\nfix:     paceline run --steps 4 train.py x\n"),
         ("import argparse", ""),
         ("import other", ""),
     ],
 )
-def test_a_script_without_arguments_is_no_place_for_options(
-    folder: Path, source: str, says: str, capsys: pytest.CaptureFixture[str]
+def test_options_after_script_without_parser_are_flagged(
+    workdir: Path, source: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (folder / "train.py").write_text(source)
-    (folder / "other.py").write_text("import argparse")
-    run(Played(), "train.py", "--steps", "4", "x")
+    (workdir / "train.py").write_text(source)
+    (workdir / "other.py").write_text("import argparse")
+    run(FakeEngine(), "train.py", "--steps", "4", "x")
     out = capsys.readouterr().out
-    assert says in out
-    assert ("warning" in out) == bool(says)
+    assert message in out
+    assert ("warning" in out) == bool(message)
 
 
-def test_a_run_without_a_loss_has_no_plot(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(Played(steps=0), "train.py") == 0
+def test_run_without_loss_has_no_plot(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(FakeEngine(steps=0), "train.py") == 0
     assert "plot" not in capsys.readouterr().out
 
 
 def test_dry_run_shows_values_and_sources_and_starts_nothing(
-    capsys: pytest.CaptureFixture[str], folder: Path, monkeypatch: pytest.MonkeyPatch
+    capsys: pytest.CaptureFixture[str], workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PACELINE_SEED", "7")
-    engine = Played()
+    engine = FakeEngine()
     flags = {"workers": "3", "threads": "1", "servers": "1"}
     assert run(engine, "train.py", "--lr", "1", **flags, dry_run=True) == 0
 
@@ -212,31 +212,31 @@ def test_dry_run_shows_values_and_sources_and_starts_nothing(
     assert not any("assign" in row for row in rows)
     assert "would start 3 workers with 1 thread each and 1 server: python train.py --lr 1\n" in out
     assert engine.jobs == []
-    assert sorted(path.name for path in folder.iterdir()) == ["train.py"]
+    assert sorted(path.name for path in workdir.iterdir()) == ["train.py"]
 
 
 @pytest.mark.parametrize("json", [False, True])
-def test_dry_run_tells_of_a_misspelt_variable(
+def test_dry_run_warns_of_misspelled_variable(
     json: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PACELINE_WORKER", "4")
-    run(Played(), "train.py", dry_run=True, json=json)
+    run(FakeEngine(), "train.py", dry_run=True, json=json)
     out, err = capsys.readouterr()
-    told = err if json else out
-    assert "does not know the variable PACELINE_WORKER\nfix:     export PACELINE_WORKERS=4\n" in told
+    output = err if json else out
+    assert "does not know the variable PACELINE_WORKER\nfix:     export PACELINE_WORKERS=4\n" in output
 
 
 def test_dry_run_as_json(capsys: pytest.CaptureFixture[str]) -> None:
-    run(Played(), "train.py", "-x", dry_run=True, json=True)
+    run(FakeEngine(), "train.py", "-x", dry_run=True, json=True)
     answer = json.loads(capsys.readouterr().out)
     assert (answer["status"], answer["script"], answer["args"]) == ("dry-run", "train.py", ["-x"])
     assert answer["job"]["pace"] == "sync"
 
 
-def test_a_config_file_brings_the_script_and_a_typed_one_replaces_it(folder: Path) -> None:
-    (folder / "a.toml").write_text("script = 'train.py'\nargs = ['--lr', '1']\nname = 'other'\nsteps = 5\n")
-    (folder / "new.py").touch()
-    engine = Played()
+def test_command_line_script_overrides_config_script(workdir: Path) -> None:
+    (workdir / "a.toml").write_text("script = 'train.py'\nargs = ['--lr', '1']\nname = 'other'\nsteps = 5\n")
+    (workdir / "new.py").touch()
+    engine = FakeEngine()
     run(engine, quiet=True, config="a.toml")
     run(engine, "new.py", quiet=True, config="a.toml")
 
@@ -247,7 +247,7 @@ def test_a_config_file_brings_the_script_and_a_typed_one_replaces_it(folder: Pat
 
 
 @pytest.mark.parametrize(
-    ("script", "says"),
+    ("script", "message"),
     [
         ("trian.py", "did you mean 'train.py'?"),
         ("train.ipynb", "jupyter nbconvert --to script train.ipynb"),
@@ -260,19 +260,19 @@ def test_a_config_file_brings_the_script_and_a_typed_one_replaces_it(folder: Pat
         ("", "no script is given"),
     ],
 )
-def test_a_script_that_cannot_be_run(folder: Path, script: str, says: str) -> None:
-    (folder / "sub").mkdir()
-    (folder / "sub" / "mine.py").touch()
-    (folder / "train.ipynb").touch()
-    engine = Played()
+def test_unrunnable_script_is_rejected(workdir: Path, script: str, message: str) -> None:
+    (workdir / "sub").mkdir()
+    (workdir / "sub" / "mine.py").touch()
+    (workdir / "train.ipynb").touch()
+    engine = FakeEngine()
     with pytest.raises(UsageError) as raised:
         run(engine, *([script, "train.py"] if script else []))
-    assert says in str(raised.value)
+    assert message in str(raised.value)
     assert engine.jobs == []
 
 
-def test_hosts_with_spaces_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_space_separated_hosts_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["paceline", "run", "--hosts", "a", "b", "c", "train.py", "--lr", "1"])
     with pytest.raises(UsageError) as raised:
-        run(Played(), "b", "c", "train.py", "--lr", "1")
+        run(FakeEngine(), "b", "c", "train.py", "--lr", "1")
     assert raised.value.fix == "paceline run --hosts a,b,c train.py --lr 1"

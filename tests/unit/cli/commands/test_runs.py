@@ -7,11 +7,11 @@ import pytest
 
 from paceline import config_file
 from paceline.cli.commands.run import run_script
-from paceline.cli.commands.runs import show_list, show_run
+from paceline.cli.commands.runs import show_run, show_run_list
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import Checkpoints
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ScriptError, UsageError
-from tests.support.played import Played
+from tests.support.fake_engine import FakeEngine
 
 
 @pytest.fixture
@@ -20,16 +20,16 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     for name, failure in (("train", None), ("other", ScriptError("worker 0 raised ValueError: bad"))):
         (tmp_path / f"{name}.py").touch()
-        run_script([f"{name}.py"], {"quiet": True}, Played(failure=failure))
+        run_script([f"{name}.py"], {"quiet": True}, FakeEngine(failure=failure))
     return tmp_path / "runs"
 
 
 @pytest.mark.slow
-def test_list_is_a_table_with_whole_names_however_narrow_the_screen(
+def test_runs_list_keeps_full_names_on_narrow_screen(
     runs: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "20")
-    assert show_list([], {}) == 0
+    assert show_run_list([], {}) == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert rows == [
         ["run", "status", "pace", "workers", "steps", "loss", "samples/s"],
@@ -38,8 +38,8 @@ def test_list_is_a_table_with_whole_names_however_narrow_the_screen(
     ]
 
 
-def test_list_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    show_list([], {"json": True})
+def test_runs_list_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    show_run_list([], {"json": True})
     rows = json.loads(capsys.readouterr().out)
     assert [(row["run"], row["status"]) for row in rows] == [
         ("20260131-0901-other-sync", "failed"),
@@ -47,12 +47,12 @@ def test_list_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ]
 
 
-def test_no_runs_is_said(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert show_list([], {"run_dir": str(tmp_path / "absent")}) == 0
+def test_runs_list_reports_no_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert show_run_list([], {"run_dir": str(tmp_path / "absent")}) == 0
     assert capsys.readouterr().out.endswith("/absent yet. Start one: paceline run train.py\n")
 
 
-def test_show_says_what_the_files_say(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_show_matches_run_files(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert show_run(["train"], {}) == 0
     lines = [line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines()]
     shown = {line[0]: line[1].strip() for line in lines if len(line) == 2}
@@ -63,21 +63,21 @@ def test_show_says_what_the_files_say(runs: Path, capsys: pytest.CaptureFixture[
     assert shown["plot"] == "runs/20260131-0901-train-sync/plots/loss.png"
 
 
-def test_show_names_the_exit_code_of_a_failure(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_show_gives_exit_code_of_failure(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     show_run(["other"], {})
     assert "failed (exit code 1)" in capsys.readouterr().out
 
 
-def test_a_run_that_has_failed_says_how_to_continue_it(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_show_gives_resume_command_for_failed_run(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = runs / "20260131-0901-other-sync"
     (directory / "config.toml").write_text('script = "other.py"\n')
-    show_list([], {})
+    show_run_list([], {})
     show_run(["other"], {})
-    told = capsys.readouterr().out
-    assert "paceline resume" not in told
-    assert "not possible: there is no checkpoint" in told
-    Checkpoints(directory).write(1, {"model": {}, "optimizer": {}}, {"state": {}})
-    show_list([], {})
+    output = capsys.readouterr().out
+    assert "paceline resume" not in output
+    assert "not possible: there is no checkpoint" in output
+    CheckpointStore(directory).write(1, {"model": {}, "optimizer": {}}, {"state": {}})
+    show_run_list([], {})
     assert capsys.readouterr().out.endswith(
         f"{directory.name} has failed. Continue it: paceline resume {directory.name}\n"
     )
@@ -85,23 +85,23 @@ def test_a_run_that_has_failed_says_how_to_continue_it(runs: Path, capsys: pytes
     assert f"paceline resume {directory.name}\n" in capsys.readouterr().out
 
 
-def test_show_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_show_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     show_run([], {"json": True})
     shown = json.loads(capsys.readouterr().out)
     assert shown["run"] == "20260131-0901-train-sync"
     assert (shown["summary"]["steps"], shown["info"]["workers"]) == (20, 2)
 
 
-def test_a_run_that_cannot_be_read_is_said(tmp_path: Path) -> None:
+def test_runs_show_reports_unreadable_run(tmp_path: Path) -> None:
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken" / "run.json").write_text('{"run": "bro')
     with pytest.raises(UsageError, match="cannot be read"):
         show_run(["broken"], {"run_dir": str(tmp_path)})
 
 
-def test_show_names_the_script_of_a_resumed_run(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_show_names_script_of_resumed_run(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = runs / "20260131-0901-train-sync"
-    (directory / "config.toml").write_text(config_file.dump(Job("train"), "train.py", ("--note", "a b")))
+    (directory / "config.toml").write_text(config_file.dump_config(Job("train"), "train.py", ("--note", "a b")))
     info = json.loads((directory / "run.json").read_text())
     for argv, is_named in ((["paceline", "resume"], True), (["paceline", "run", "./train.py"], False)):
         (directory / "run.json").write_text(json.dumps(info | {"argv": argv}))

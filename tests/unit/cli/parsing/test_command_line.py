@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.cli.parsing.command_line import misspelt, split
+from paceline.cli.parsing.command_line import find_misspelt_option, split_script_args
 from paceline.core.process.entrypoint import Script
 
 
-def ordered(tokens: list[str]) -> list[str]:
-    ours, script = split(tokens)
-    return [*ours, "--", *script] if script else ours
+def with_separator(tokens: list[str]) -> list[str]:
+    paceline_args, script = split_script_args(tokens)
+    return [*paceline_args, "--", *script] if script else paceline_args
 
 
 options = st.sampled_from([["--json"], ["--workers", "4"], ["--workers=4"], ["--until-loss", "-1"], ["--bad"]])
@@ -20,16 +20,21 @@ arguments = st.text().filter(lambda text: not text.startswith("--"))
 
 
 @given(before=st.lists(options), script=st.sampled_from(["a.py", "4", "-/x"[1:]]), after=st.lists(arguments))
-def test_the_script_is_the_first_that_is_no_option(before: list[list[str]], script: str, after: list[str]) -> None:
-    ours = [token for tokens in before for token in tokens]
-    assert ordered(["run", *ours, script, *after]) == ["run", *ours, "--", script, *after]
+def test_script_is_first_non_option(before: list[list[str]], script: str, after: list[str]) -> None:
+    paceline_args = [token for tokens in before for token in tokens]
+    assert with_separator(["run", *paceline_args, script, *after]) == ["run", *paceline_args, "--", script, *after]
 
 
-def test_a_border_that_was_typed_stays_and_other_commands_have_none() -> None:
-    assert ordered(["run", "--json", "--", "-odd.py"]) == ["run", "--json", "--", "-odd.py"]
-    assert ordered(["run", "--help"]) == ["run", "--help"]
-    assert ordered(["runs", "show", "a"]) == ["runs", "show", "a"]
-    assert ordered(["run", "--staleness-damping", "train.py"]) == ["run", "--staleness-damping", "--", "train.py"]
+def test_explicit_separator_is_kept_and_other_commands_get_none() -> None:
+    assert with_separator(["run", "--json", "--", "-odd.py"]) == ["run", "--json", "--", "-odd.py"]
+    assert with_separator(["run", "--help"]) == ["run", "--help"]
+    assert with_separator(["runs", "show", "a"]) == ["runs", "show", "a"]
+    assert with_separator(["run", "--staleness-damping", "train.py"]) == [
+        "run",
+        "--staleness-damping",
+        "--",
+        "train.py",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -56,12 +61,12 @@ def test_a_border_that_was_typed_stays_and_other_commands_have_none() -> None:
         ("a.py --workers", "--workers -- a.py"),
     ],
 )
-def test_options_behind_the_script_are_the_scripts(
+def test_options_after_script_go_to_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, typed: str, understood: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("own.py").write_text("parser.add_argument('--workers')")
-    assert ordered(["run", *typed.split()]) == ["run", *understood.split()]
+    assert with_separator(["run", *typed.split()]) == ["run", *understood.split()]
 
 
 @pytest.mark.parametrize(
@@ -79,8 +84,8 @@ def test_options_behind_the_script_are_the_scripts(
         ("demo digits --workers 4", "demo -- digits --workers 4"),
     ],
 )
-def test_options_may_be_called_as_by_torchrun_and_accelerate(typed: str, understood: str) -> None:
-    assert ordered(typed.split()) == understood.split()
+def test_torchrun_and_accelerate_aliases_are_accepted(typed: str, understood: str) -> None:
+    assert with_separator(typed.split()) == understood.split()
 
 
 @pytest.mark.parametrize(
@@ -98,6 +103,6 @@ def test_options_may_be_called_as_by_torchrun_and_accelerate(typed: str, underst
         ("", None),
     ],
 )
-def test_what_is_misspelt_behind_the_script_is_found(tmp_path: Path, typed: str, found: tuple[str, str] | None) -> None:
+def test_misspelled_option_after_script_is_detected(tmp_path: Path, typed: str, found: tuple[str, str] | None) -> None:
     (tmp_path / "a.py").write_text("options = '--space', '--worker-s'")
-    assert misspelt(Script(tmp_path / "a.py", tuple(typed.split()))) == found
+    assert find_misspelt_option(Script(tmp_path / "a.py", tuple(typed.split()))) == found

@@ -7,34 +7,44 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.cli.parsing.options import OPTIONS, TRUTHS, ShowFlags, notes_of_variables, resolve, show_flags, variable
+from paceline.cli.parsing.options import (
+    BOOLEAN_OPTIONS,
+    OPTION_FIELDS,
+    OutputFlags,
+    env_var_name,
+    resolve_options,
+    resolve_output_flags,
+    unknown_env_var_warnings,
+)
 from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.paces import Bounded
 
-PLACES = ("flag", "environment", "file")
+SOURCES = ("flag", "environment", "file")
 
 
-@given(given_in=st.sets(st.sampled_from(PLACES)))
-def test_the_first_place_that_has_a_value_wins(tmp_path_factory: pytest.TempPathFactory, given_in: set[str]) -> None:
+@given(given_in=st.sets(st.sampled_from(SOURCES)))
+def test_precedence_is_flag_environment_file_default(
+    tmp_path_factory: pytest.TempPathFactory, given_in: set[str]
+) -> None:
     path = tmp_path_factory.mktemp("config") / "config.toml"
     path.write_text("workers = 30\n" if "file" in given_in else "")
     flags = {"workers": "10"} if "flag" in given_in else {}
     environment = {"PACELINE_WORKERS": "20"} if "environment" in given_in else {}
 
-    settings = resolve(flags, environment, str(path), defaults={"workers": 5})
+    settings = resolve_options(flags, environment, str(path), defaults={"workers": 5})
 
-    winner = next((place for place in PLACES if place in given_in), "default")
+    winner = next((place for place in SOURCES if place in given_in), "default")
     expected = {
         "flag": (10, "--workers"),
         "environment": (20, "PACELINE_WORKERS"),
         "file": (30, str(path)),
         "default": (5, "default"),
     }
-    assert (settings.job("train").workers, settings.sources["workers"]) == expected[winner]
+    assert (settings.to_job("train").workers, settings.sources["workers"]) == expected[winner]
 
 
-def test_every_option_can_stand_in_the_environment() -> None:
+def test_every_option_has_environment_variable() -> None:
     texts = {
         "workers": "3",
         "servers": "2",
@@ -87,14 +97,14 @@ def test_every_option_can_stand_in_the_environment() -> None:
         "adapt": ",",  # as engine is ray
     }
     at_sync = {"batches_per_step": "8", "audit": "0.01"}
-    assert {*texts, *at_sync} == set(OPTIONS)
-    audited = resolve({}, {variable(option): text for option, text in at_sync.items()}).job("train")
+    assert {*texts, *at_sync} == set(OPTION_FIELDS)
+    audited = resolve_options({}, {env_var_name(option): text for option, text in at_sync.items()}).to_job("train")
     assert (audited.batches_per_step, audited.audit) == (8, 0.01)
-    environment = {variable(option): text for option, text in texts.items()}
+    environment = {env_var_name(option): text for option, text in texts.items()}
 
-    settings = resolve({}, environment)
+    settings = resolve_options({}, environment)
 
-    assert settings.job("train") == Job(
+    assert settings.to_job("train") == Job(
         "train",
         workers=3,
         servers=2,
@@ -142,9 +152,11 @@ def test_every_option_can_stand_in_the_environment() -> None:
         watch_gradients=10,
         adapt=",",
     )
-    truths = dict.fromkeys(TRUTHS, True) | {"balance": False, "split_batches": False}  # they need pace sync
-    assert dict(settings.sources) == {option: variable(option) for option in texts} | dict.fromkeys(at_sync, "default")
-    assert settings.job("train") == resolve(texts | truths, {}).job("train")
+    truths = dict.fromkeys(BOOLEAN_OPTIONS, True) | {"balance": False, "split_batches": False}  # they need pace sync
+    assert dict(settings.sources) == {option: env_var_name(option) for option in texts} | dict.fromkeys(
+        at_sync, "default"
+    )
+    assert settings.to_job("train") == resolve_options(texts | truths, {}).to_job("train")
 
 
 @pytest.mark.parametrize(
@@ -159,24 +171,24 @@ def test_every_option_can_stand_in_the_environment() -> None:
         ({"server_hosts": "own:2"}, {"PACELINE_SERVER_HOSTS": "3"}, "server_hosts = 1"),
     ],
 )
-def test_servers_get_hosts_of_their_own_from_every_source(
+def test_dedicated_server_hosts_work_from_every_source(
     tmp_path: Path, flags: dict[str, Any], variables: dict[str, str], file: str
 ) -> None:
     (tmp_path / "a.toml").write_text(f"engine = 'ray'\nservers = 4\n{file}\n")
-    settings = resolve(flags, variables, str(tmp_path / "a.toml"))
-    assert settings.job("train") == Job("train", engine="ray", servers=4, servers_apart=True, server_hosts=2)
+    settings = resolve_options(flags, variables, str(tmp_path / "a.toml"))
+    assert settings.to_job("train") == Job("train", engine="ray", servers=4, servers_apart=True, server_hosts=2)
 
 
-def test_nothing_set_is_the_jobs_own_default() -> None:
-    settings = resolve({}, {"PACELINE_WORKERS": ""})
-    assert settings.job("train") == Job("train")
+def test_unset_options_use_job_defaults() -> None:
+    settings = resolve_options({}, {"PACELINE_WORKERS": ""})
+    assert settings.to_job("train") == Job("train")
     assert set(settings.sources.values()) == {"default"}
 
 
-def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
+def test_environment_can_name_config_file(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text("script = 'a.py'\nargs = ['--lr', '1']\nsteps = 9\n")
-    settings = resolve({}, {"PACELINE_CONFIG": str(tmp_path / "a.toml")})
-    assert (settings.script, settings.args, settings.job("a").steps) == ("a.py", ("--lr", "1"), 9)
+    settings = resolve_options({}, {"PACELINE_CONFIG": str(tmp_path / "a.toml")})
+    assert (settings.script, settings.args, settings.to_job("a").steps) == ("a.py", ("--lr", "1"), 9)
 
 
 @pytest.mark.parametrize(
@@ -195,30 +207,28 @@ def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
         ({"until_loss": "nan"}, {}, "until-loss is nan"),
     ],
 )
-def test_a_value_that_does_not_fit_is_named_with_its_source(
-    flags: dict[str, str], environment: dict[str, str], says: str
-) -> None:
+def test_invalid_value_error_names_source(flags: dict[str, str], environment: dict[str, str], says: str) -> None:
     with pytest.raises(UsageError) as raised:
-        resolve(flags, environment).job("train")
+        resolve_options(flags, environment).to_job("train")
     assert says in str(raised.value)
 
 
-def test_switches_can_be_set_in_the_environment() -> None:
-    assert show_flags({"quiet": True}, {"PACELINE_JSON": "1"}) == ShowFlags(json=True, quiet=True)
-    assert show_flags({}, {"PACELINE_JSON": "off"}) == ShowFlags()
+def test_switches_can_be_set_in_environment() -> None:
+    assert resolve_output_flags({"quiet": True}, {"PACELINE_JSON": "1"}) == OutputFlags(json=True, quiet=True)
+    assert resolve_output_flags({}, {"PACELINE_JSON": "off"}) == OutputFlags()
     with pytest.raises(UsageError, match="PACELINE_JSON is 'maybe'"):
-        show_flags({}, {"PACELINE_JSON": "maybe"})
+        resolve_output_flags({}, {"PACELINE_JSON": "maybe"})
 
 
-def test_variables_that_are_nearly_ours_are_told() -> None:
-    ours = ["PACELINE_EPOCHS", "PACELINE_RUN_DIR", "PACELINE_JSON", "PACELINE_RESUME", "PACELINE_JOB_KEY_FILE"]
+def test_misspelled_variables_are_reported() -> None:
+    valid_names = ["PACELINE_EPOCHS", "PACELINE_RUN_DIR", "PACELINE_JSON", "PACELINE_RESUME", "PACELINE_JOB_KEY_FILE"]
     others = ["PATH", "MY_PACELINE_X", "PACELINER"]
-    assert notes_of_variables(dict.fromkeys([*ours, *others], "1")) == []
+    assert unknown_env_var_warnings(dict.fromkeys([*valid_names, *others], "1")) == []
     wrong = ["PACELINE_WORKER", "PACELINE_EPOCS", "PACELINE_VERBOSITY"]
-    fixes = [note.rpartition("fix:")[2].strip() for note in notes_of_variables(dict.fromkeys(wrong, "3"))]
+    fixes = [note.rpartition("fix:")[2].strip() for note in unknown_env_var_warnings(dict.fromkeys(wrong, "3"))]
     assert fixes == ["export PACELINE_EPOCHS=3", "unset PACELINE_VERBOSITY", "export PACELINE_WORKERS=3"]
 
 
-def test_hosts_set_the_number_of_workers() -> None:
-    job = resolve({"hosts": "localhost:2,10.0.0.7"}, {"PACELINE_WORKERS": "9"}).job("train")
-    assert (job.engine, job.workers, job.places) == ("ssh", 3, 3)
+def test_hosts_set_number_of_workers() -> None:
+    job = resolve_options({"hosts": "localhost:2,10.0.0.7"}, {"PACELINE_WORKERS": "9"}).to_job("train")
+    assert (job.engine, job.workers, job.worker_limit) == ("ssh", 3, 3)

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.main import answer
-from paceline.cli.parsing.script import explained, warnings_of_misplaced
+from paceline.cli.main import run_command_line
+from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ScriptError, UsageError
 from tests.support.paths import ROOT
@@ -33,17 +33,17 @@ def _scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ("examples/finetune.py --text a", f"paceline run {ROOT}/examples/finetune.py --text a\n"),
     ],
 )
-def test_the_fix_is_one_that_works(line: str, fix: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert answer(["run", *line.split()]) == UsageError.exit_code
+def test_foreign_option_error_suggests_working_fix(line: str, fix: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["run", *line.split()]) == UsageError.exit_code
     assert fix in capsys.readouterr().err.partition("fix: ")[2]
 
 
-def test_an_option_of_other_tools_behind_the_script_is_explained() -> None:
-    assert "torch.autocast" in warnings_of_misplaced(Script(Path("plain.py"), ("--precision", "bf16")))[0]
-    assert not warnings_of_misplaced(Script(Path("own.py"), ("--precision", "bf16")))
+def test_foreign_option_after_script_is_explained() -> None:
+    assert "torch.autocast" in misplaced_option_warnings(Script(Path("plain.py"), ("--precision", "bf16")))[0]
+    assert not misplaced_option_warnings(Script(Path("own.py"), ("--precision", "bf16")))
     refused = ScriptError("worker 0: the script exited with 2")
     refused.exit_code = 2
-    assert explained(refused, Script(Path("parsing.py"), ("--resume",))).fix == "paceline resume"
+    assert add_error_hints(refused, Script(Path("parsing.py"), ("--resume",))).fix == "paceline resume"
 
 
 @pytest.mark.parametrize(
@@ -55,6 +55,6 @@ def test_an_option_of_other_tools_behind_the_script_is_explained() -> None:
         ("plain.py", "No module named 'peft'", ""),
     ],
 )
-def test_an_example_that_lacks_a_package_names_the_extra(script: str, what: str, fix: str) -> None:
+def test_example_with_missing_package_names_extra(script: str, what: str, fix: str) -> None:
     error = ScriptError(f"worker 1 raised ModuleNotFoundError: {what}")
-    assert explained(error, Script(Path(script), ())).fix == fix
+    assert add_error_hints(error, Script(Path(script), ())).fix == fix

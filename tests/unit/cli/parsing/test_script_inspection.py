@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.parsing.script_inspection import words_of
+from paceline.cli.parsing.script_inspection import possible_option_names
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.script_source import file_of
+from paceline.core.process.script_source import find_script_file
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A project with a package, options in modules of their own, and folders without an __init__.py."""
     files = {
         "train.py": "import torch, project.options as options\nfrom tools import flags\nworkers = 3  # --pace",
@@ -30,16 +30,20 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("script", ["train.py", "-m train", "-m project.train"])
-def test_options_are_found_in_the_modules_that_a_script_imports(script: str) -> None:
+def test_options_are_found_in_imported_modules(script: str) -> None:
     path, *args = script.split()
-    words = words_of(Script(Path(path), tuple(args)))
+    words = possible_option_names(Script(Path(path), tuple(args)))
     assert {"servers", "learning-rate"} <= words
     assert ("batch-size" in words) == (not script.endswith("project.train"))
     assert not {"workers", "pace"} & words  # a variable, a comment
 
 
-def test_what_cannot_be_read_has_no_options(folder: Path) -> None:
-    assert words_of(Script(folder / "broken.py")) == words_of(Script(Path("absent.py"))) == set()
+def test_unreadable_script_has_no_options(workdir: Path) -> None:
+    assert (
+        possible_option_names(Script(workdir / "broken.py"))
+        == possible_option_names(Script(Path("absent.py")))
+        == set()
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,7 +62,7 @@ def test_what_cannot_be_read_has_no_options(folder: Path) -> None:
         ("tools", None),
     ],
 )
-def test_a_module_is_found_and_not_imported(folder: Path, script: str, file: str | None) -> None:
+def test_module_is_located_without_import(workdir: Path, script: str, file: str | None) -> None:
     path, *args = script.split()
-    found = file_of(Script(Path(path), tuple(args)))
-    assert found == (None if file is None else folder / file)
+    found = find_script_file(Script(Path(path), tuple(args)))
+    assert found == (None if file is None else workdir / file)

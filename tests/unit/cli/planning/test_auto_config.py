@@ -6,18 +6,18 @@ from typing import Any
 
 import pytest
 
-from paceline.cli.main import answer
+from paceline.cli.main import run_command_line
 from paceline.cli.planning import auto_config, benchmark, plan
 from paceline.cli.run_command import resolve_and_run
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.events import Record, Summary
-from tests.support.played import Played
+from tests.support.fake_engine import FakeEngine
 
-Says = Callable[[], str]
+OutputReader = Callable[[], str]
 
 
-class Machine(Played):
+class FakeHost(FakeEngine):
     """Plays runs, at ``async`` that many times as fast as at ``sync``."""
 
     def __init__(self, speeds: dict[int, int], stale: float = 1.0) -> None:
@@ -41,7 +41,7 @@ class Machine(Played):
 
 @pytest.fixture(autouse=True)
 def two_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(benchmark, "used_by_others", lambda before, after: 0.0)
+    monkeypatch.setattr(benchmark, "cores_used_by_other_programs", lambda before, after: 0.0)
     monkeypatch.setattr(plan, "usable_cores", lambda: 2)
     monkeypatch.setattr(plan, "count_gpus", lambda: 0)
     monkeypatch.setattr(auto_config, "count_gpus", lambda: 0)
@@ -50,8 +50,8 @@ def two_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_number_of_workers_is_measured_once_for_a_script_and_its_arguments(capsys: pytest.CaptureFixture[str]) -> None:
-    machine = Machine({1: 10, 2: 19})
+def test_auto_workers_is_measured_once_per_script_and_arguments(capsys: pytest.CaptureFixture[str]) -> None:
+    machine = FakeHost({1: 10, 2: 19})
     assert machine.run(workers="auto").workers == 2
     assert [(job.workers, str(job.pace)) for job in machine.tried] == [(1, "sync"), (1, "sync"), (2, "sync")]
     (kept,) = Path("runs/plans").iterdir()
@@ -69,8 +69,8 @@ def test_number_of_workers_is_measured_once_for_a_script_and_its_arguments(capsy
 
 @pytest.mark.long
 @pytest.mark.parametrize(("stale", "pace"), [(1.15, "sync"), (1.3, "async")])
-def test_pace_is_async_only_if_clearly_faster(stale: float, pace: str) -> None:
-    machine = Machine({1: 10, 2: 17, 3: 17}, stale)
+def test_auto_pace_is_async_only_if_clearly_faster(stale: float, pace: str) -> None:
+    machine = FakeHost({1: 10, 2: 17, 3: 17}, stale)
     both = machine.run(workers="auto", pace="auto")
     assert (both.workers, str(both.pace), both.assign) == (2, pace, "lease" if pace == "async" else "round_robin")
     alone = machine.run(workers="3", pace="auto")
@@ -80,53 +80,53 @@ def test_pace_is_async_only_if_clearly_faster(stale: float, pace: str) -> None:
     assert not machine.tried
 
 
-def test_other_options_stay_as_the_user_has_set_them() -> None:
-    job = Machine({1: 10, 2: 19}).run(workers="auto", pace="bounded:4", servers="1", clip="2.0")
+def test_auto_keeps_other_user_options() -> None:
+    job = FakeHost({1: 10, 2: 19}).run(workers="auto", pace="bounded:4", servers="1", clip="2.0")
     assert (job.workers, str(job.pace), job.servers, job.clip) == (2, "bounded:4", 1, 2.0)
 
 
 @pytest.mark.slow
-def test_number_of_workers_may_then_change_during_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_workers_enables_adapt(monkeypatch: pytest.MonkeyPatch) -> None:
     """Up to the measured one, or to the number of cores if nothing could be measured."""
-    machine = Machine({1: 10, 2: 19})
+    machine = FakeHost({1: 10, 2: 19})
     assert machine.run(workers="auto").adapt == "workers:2"
     assert {job.adapt for job in machine.tried} == {None}
     assert machine.run(workers="auto", servers="1", adapt="servers").adapt == "servers"
     assert machine.run(workers="auto", data="served").adapt is None
     assert machine.run(workers="2", pace="auto").adapt is None
-    monkeypatch.setattr(benchmark, "used_by_others", lambda before, after: 1.4)
+    monkeypatch.setattr(benchmark, "cores_used_by_other_programs", lambda before, after: 1.4)
     assert machine.run("train.py", "--busy", workers="auto").adapt == "workers"
 
 
-def test_defaults_are_taken_and_not_kept_on_a_busy_machine(
+def test_auto_uses_defaults_without_caching_on_busy_host(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(benchmark, "used_by_others", lambda before, after: 1.4)
-    assert Machine({1: 10, 2: 5}).run(workers="auto").workers == 2
+    monkeypatch.setattr(benchmark, "cores_used_by_other_programs", lambda before, after: 1.4)
+    assert FakeHost({1: 10, 2: 5}).run(workers="auto").workers == 2
     assert "auto  --workers 2, not measured: other programs used 1.4 of 2 cores" in capsys.readouterr().out
     assert not Path("runs/plans").exists()
 
 
-def test_run_begins_even_if_nothing_can_be_measured(capsys: pytest.CaptureFixture[str]) -> None:
-    machine = Machine({1: 10, 2: 5})
+def test_auto_starts_run_even_if_measurement_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    machine = FakeHost({1: 10, 2: 5})
     machine.steps = 2
     assert machine.run(workers="auto").workers == 2
     assert "auto  --workers 2, not measured: the script trained too few steps" in capsys.readouterr().out
 
 
-def test_dry_run_measures_nothing_and_other_commands_know_no_auto(capsys: pytest.CaptureFixture[str]) -> None:
-    machine = Machine({1: 10, 2: 19})
+def test_auto_is_skipped_by_dry_run_and_rejected_by_other_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    machine = FakeHost({1: 10, 2: 19})
     assert resolve_and_run(["train.py"], {"workers": "auto", "dry_run": True}, machine) == 0
     assert not machine.jobs
     assert "auto  --workers 2, not measured: --dry-run measures nothing" in capsys.readouterr().out
-    assert answer(["compare", "--workers", "auto", "train.py"]) == 2
+    assert run_command_line(["compare", "--workers", "auto", "train.py"]) == 2
 
 
 @pytest.mark.slow
-def test_with_batches_per_step_neither_threads_nor_the_pace_are_chosen() -> None:
-    engine = Machine({1: 10, 2: 10})
+def test_auto_keeps_threads_and_pace_with_batches_per_step() -> None:
+    engine = FakeHost({1: 10, 2: 10})
     assert engine.run(workers="auto").workers == 1
     job = engine.run(workers="auto", pace="auto", batches_per_step="4")
-    assert {(one.threads, str(one.pace)) for one in (*engine.tried, job)} == {(1, "sync")}
+    assert {(trial.threads, str(trial.pace)) for trial in (*engine.tried, job)} == {(1, "sync")}
     assert engine.run(workers="auto", batches_per_step="4").threads == 1
     assert engine.tried  # the choice made without the option was not used

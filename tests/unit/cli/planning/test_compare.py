@@ -7,24 +7,24 @@ from pathlib import Path
 import pytest
 
 from paceline import config_file
-from paceline.cli.main import answer
+from paceline.cli.main import run_command_line
 from paceline.cli.planning import compare
-from paceline.cli.planning.compare import compare_runs, planned, run_compare
+from paceline.cli.planning.compare import build_comparison_jobs, compare_runs, run_compare
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Record, Summary
-from tests.support.played import Played
+from tests.support.fake_engine import FakeEngine
 
 
 @pytest.fixture(autouse=True)
 def _script(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(compare, "used_by_others", lambda before, after: 0.0)
+    monkeypatch.setattr(compare, "cores_used_by_other_programs", lambda before, after: 0.0)
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text("")
 
 
-class OneByOne:
+class SequentialEngine:
     """Plays runs that are done, except the second, which fails with ``failure`` if there is one."""
 
     def __init__(self, failure: PacelineError | None = None) -> None:
@@ -33,14 +33,16 @@ class OneByOne:
 
     def __call__(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         self.jobs.append(job)
-        run = Played(failure=self.failure if len(self.jobs) == 2 else None)
+        run = FakeEngine(failure=self.failure if len(self.jobs) == 2 else None)
         summary = run(job, program, watch=watch, argv=argv)
-        (Path(summary.run) / "config.toml").write_text(config_file.dump(job, str(program.path), program.args))
+        (Path(summary.run) / "config.toml").write_text(config_file.dump_config(job, str(program.path), program.args))
         return summary
 
 
-def test_every_way_is_trained_once_before_the_next_seed() -> None:
-    jobs, _ = planned(["train.py"], {"pace": "sync, async", "workers": "1,2", "seeds": "2", "seed": "5", "clip": "1"})
+def test_compare_trains_every_config_before_next_seed() -> None:
+    jobs, _ = build_comparison_jobs(
+        ["train.py"], {"pace": "sync, async", "workers": "1,2", "seeds": "2", "seed": "5", "clip": "1"}
+    )
     assert [(job.seed, job.workers, str(job.pace)) for job in jobs] == [
         (seed, workers, pace) for seed in (5, 6) for workers in (1, 2) for pace in ("sync", "async")
     ]
@@ -48,8 +50,8 @@ def test_every_way_is_trained_once_before_the_next_seed() -> None:
     assert all(job.clip == 1.0 for job in jobs)
 
 
-def test_comparison_has_a_row_for_each_pace_and_a_picture(capsys: pytest.CaptureFixture[str]) -> None:
-    engine = OneByOne()
+def test_compare_prints_row_per_pace_and_plots(capsys: pytest.CaptureFixture[str]) -> None:
+    engine = SequentialEngine()
     assert run_compare(["train.py"], {}, engine) == 0
     assert [str(job.pace) for job in engine.jobs] == ["sync", "async", "local:16"]
     out = capsys.readouterr().out
@@ -61,20 +63,20 @@ def test_comparison_has_a_row_for_each_pace_and_a_picture(capsys: pytest.Capture
     assert Path(plot).parent == Path("runs")
 
 
-def test_nothing_is_recommended_if_other_programs_disturbed_one_run(
+def test_compare_recommends_nothing_after_background_load(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cores = iter([0.0, 1.7, 0.0, 0.0])
-    monkeypatch.setattr(compare, "used_by_others", lambda before, after: next(cores))
-    assert run_compare(["train.py"], {"pace": "sync,async", "seeds": "2"}, OneByOne()) == 0
+    monkeypatch.setattr(compare, "cores_used_by_other_programs", lambda before, after: next(cores))
+    assert run_compare(["train.py"], {"pace": "sync,async", "seeds": "2"}, SequentialEngine()) == 0
     out = capsys.readouterr().out
     assert "result  no recommendation: other programs used 1.7 of " in out
     assert " 15 ±0 %\n" in out
 
 
 @pytest.mark.slow
-def test_existing_runs_give_the_same_comparison(capsys: pytest.CaptureFixture[str]) -> None:
-    run_compare(["train.py"], {"pace": "sync,async", "json": True}, OneByOne())
+def test_runs_compare_gives_same_result_for_existing_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    run_compare(["train.py"], {"pace": "sync,async", "json": True}, SequentialEngine())
     trained = json.loads(capsys.readouterr().out)
     compare_runs(["train-sync", "train-async"], {"json": True})
     read = json.loads(capsys.readouterr().out)
@@ -84,27 +86,27 @@ def test_existing_runs_give_the_same_comparison(capsys: pytest.CaptureFixture[st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", [Interrupted("stopped by Ctrl-C"), ScriptError("worker 0 raised ValueError: bad")])
-def test_runs_that_are_done_are_shown_when_a_later_one_is_stopped(
+def test_compare_shows_finished_runs_when_interrupted(
     failure: PacelineError, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    engine = OneByOne(failure)
+    engine = SequentialEngine(failure)
     assert run_compare(["train.py"], {"json": True}, engine) == failure.exit_code
     out, err = capsys.readouterr()
-    told = json.loads(out)
-    assert ([*told["ways"]], told["error"]) == (["sync"], failure.what)
+    report = json.loads(out)
+    assert ([*report["ways"]], report["error"]) == (["sync"], failure.what)
     assert len(engine.jobs) == 2
     assert "To include it:\n  paceline runs compare runs/20260131-0901-train-sync runs/20260131-0901-train-async" in err
 
 
-def test_a_pace_at_which_training_diverges_is_left_out(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_compare(["train.py"], {"json": True}, OneByOne(Diverged("training diverged at step 4"))) == 0
+def test_compare_omits_diverged_pace(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_compare(["train.py"], {"json": True}, SequentialEngine(Diverged("training diverged at step 4"))) == 0
     out, err = capsys.readouterr()
     assert [*json.loads(out)["ways"]] == ["sync", "local:16"]
     assert "left out of the comparison: training diverged at step 4" in err
 
 
-def test_a_pace_that_the_script_cannot_use_is_tried_once_and_left_out(capsys: pytest.CaptureFixture[str]) -> None:
-    engine = OneByOne(ConfigError("paceline.Embedding does not work with --pace local:16"))
+def test_compare_tries_unsupported_pace_only_once(capsys: pytest.CaptureFixture[str]) -> None:
+    engine = SequentialEngine(ConfigError("paceline.Embedding does not work with --pace local:16"))
     assert run_compare(["train.py"], {"pace": "sync,local:16,async", "seeds": "2", "json": True}, engine) == 0
     out, err = capsys.readouterr()
     assert [str(job.pace) for job in engine.jobs] == ["sync", "local:16", "async", "sync", "async"]
@@ -123,23 +125,21 @@ def test_a_pace_that_the_script_cannot_use_is_tried_once_and_left_out(capsys: py
         ("train.py --pace sync,quorum:3 --seeds 2", "--workers 3 --pace sync,quorum:3 --seeds 2 train.py"),
     ],
 )
-def test_wrong_options_are_corrected_before_anything_starts(
-    line: str, fix: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert answer(["compare", *line.split()]) == UsageError.exit_code
+def test_compare_rejects_bad_options_before_starting(line: str, fix: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["compare", *line.split()]) == UsageError.exit_code
     assert capsys.readouterr().err.endswith(f"fix:   paceline compare {fix}\n")
     assert not Path("runs").exists()
 
 
-def test_one_run_is_no_comparison() -> None:
-    run_compare(["train.py"], {"pace": "sync,async", "quiet": True}, OneByOne())
+def test_compare_needs_at_least_two_runs() -> None:
+    run_compare(["train.py"], {"pace": "sync,async", "quiet": True}, SequentialEngine())
     with pytest.raises(UsageError, match="at least two runs"):
         compare_runs(["train-sync", "runs/20260131-0901-train-sync"], {})
 
 
 @pytest.mark.long
-def test_with_batches_per_step_only_sync_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
-    engine = OneByOne()
+def test_compare_uses_only_sync_with_batches_per_step(capsys: pytest.CaptureFixture[str]) -> None:
+    engine = SequentialEngine()
     assert run_compare(["train.py"], {"batches_per_step": "4", "workers": "1,2"}, engine) == 0
     assert [str(job.pace) for job in engine.jobs] == ["sync", "sync"]
     out = capsys.readouterr().out

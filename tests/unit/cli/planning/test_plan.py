@@ -8,40 +8,47 @@ from typing import Any
 
 import pytest
 
-from paceline.cli.commands.doctor_checks import Speeds, Station
+from paceline.cli.commands.doctor_checks import NetworkProbe, NetworkSpeeds
 from paceline.cli.planning import benchmark, plan
 from paceline.cli.planning.plan import run_plan
-from paceline.cli.planning.plan_candidates import CandidateConfig, choose, first_ways, with_several
-from paceline.cli.planning.plan_peer import PeerMachine
+from paceline.cli.planning.plan_candidates import (
+    CandidateConfig,
+    choose_best,
+    initial_candidates,
+    multi_process_candidates,
+)
+from paceline.cli.planning.plan_peer import PeerHost
 from paceline.cli.planning.throughput_model import MeasuredStep
 from paceline.config import Job
 from paceline.errors import ConfigError, PacelineError, ScriptError
-from paceline.network.job_key import VARIABLE
+from paceline.network.job_key import KEY_ENV_VAR
 from paceline.network.listener import Listener
-from tests.support.played import Played
+from tests.support.fake_engine import FakeEngine
 
 NO_MEMORY = ScriptError("worker 0 failed: OutOfMemoryError: CUDA out of memory. Tried to allocate 20.00 GiB")
 GB = 10**9
-KEYED = {VARIABLE: bytes(range(32)).hex()}
+JOB_KEY_ENV = {KEY_ENV_VAR: bytes(range(32)).hex()}
 
 
 @pytest.fixture(autouse=True)
 def two_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(benchmark, "used_by_others", lambda before, after: 0.0)
+    monkeypatch.setattr(benchmark, "cores_used_by_other_programs", lambda before, after: 0.0)
     monkeypatch.setattr(plan, "usable_cores", lambda: 2)
     monkeypatch.setattr(plan, "count_gpus", lambda: 0)
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text("")
 
 
-def told(capsys: pytest.CaptureFixture[str], engine: Played, *arguments: str, **flags: str) -> dict[str, Any]:
+def plan_as_json(
+    capsys: pytest.CaptureFixture[str], engine: FakeEngine, *arguments: str, **flags: str
+) -> dict[str, Any]:
     assert run_plan(["train.py", *arguments], {"json": True, **flags}, engine) == 0
     return dict(json.loads(capsys.readouterr().out))
 
 
-def test_command_for_the_best_way_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
-    engine = Played(speeds={1: 10, 2: 19})
-    answer = told(capsys, engine, "--lr", "0.1")
+def test_plan_shows_command_for_best_config(capsys: pytest.CaptureFixture[str]) -> None:
+    engine = FakeEngine(speeds={1: 10, 2: 19})
+    answer = plan_as_json(capsys, engine, "--lr", "0.1")
     assert [(way["way"], round(way["samples_per_s"], -1)) for way in answer["ways"]] == [
         ("one process, 1 thread", 100),
         ("one process, 2 threads", 100),
@@ -56,52 +63,50 @@ def test_command_for_the_best_way_is_shown(capsys: pytest.CaptureFixture[str]) -
     assert not Path("runs").exists()
 
 
-def test_command_keeps_the_options_of_the_user(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    engine = Played(speeds={1: 10, 2: 19})
-    answer = told(capsys, engine, "--pace", "9", clip="1.0", workers="7", epochs="3")
+def test_plan_command_keeps_user_options(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = FakeEngine(speeds={1: 10, 2: 19})
+    answer = plan_as_json(capsys, engine, "--pace", "9", clip="1.0", workers="7", epochs="3")
     assert answer["command"] == "paceline run --workers 2 --split-batches --clip 1.0 --epochs 3 -- train.py --pace 9"
     assert all(job.clip == 1.0 for job in engine.jobs)
     monkeypatch.setenv("PACELINE_PACE", "async")
-    assert told(capsys, engine)["command"] == "paceline run --workers 2 --pace sync --split-batches train.py"
+    assert plan_as_json(capsys, engine)["command"] == "paceline run --workers 2 --pace sync --split-batches train.py"
 
 
 @pytest.mark.parametrize("speeds", [{1: 10, 2: 30}, {1: 10, 2: 161}])
-def test_speedup_that_cannot_be_is_unknown(capsys: pytest.CaptureFixture[str], speeds: dict[int, int]) -> None:
-    assert run_plan(["train.py"], {}, Played(speeds=speeds)) == 0
+def test_implausible_speedup_is_shown_as_unknown(capsys: pytest.CaptureFixture[str], speeds: dict[int, int]) -> None:
+    assert run_plan(["train.py"], {}, FakeEngine(speeds=speeds)) == 0
     out = capsys.readouterr().out
     assert "2 workers, sync         unknown, other programs use the cores" in out
     assert "\nno recommendation\n" in out
 
 
-def test_first_trial_is_repeated_if_it_was_too_slow_to_be_true(capsys: pytest.CaptureFixture[str]) -> None:
-    class ReadsDiskFirst(Played):
+def test_first_trial_is_repeated_if_implausibly_slow(capsys: pytest.CaptureFixture[str]) -> None:
+    class ReadsDiskFirst(FakeEngine):
         def __call__(self, job, program, **rest):  # type: ignore[no-untyped-def]
             self.speeds = {1: 100, 2: 190} if self.jobs else {1: 10}
             return super().__call__(job, program, **rest)
 
-    answer = told(capsys, ReadsDiskFirst())
+    answer = plan_as_json(capsys, ReadsDiskFirst())
     assert [round(way["samples_per_s"], -2) for way in answer["ways"]] == [1000, 1000, 1900, 1900, 1900, 1900]
     assert answer["command"] == "paceline run --workers 2 --split-batches train.py"
 
 
-def test_nothing_is_recommended_on_a_busy_machine(
+def test_plan_recommends_nothing_on_busy_host(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(benchmark, "used_by_others", lambda before, after: 1.4)
-    engine = Played(speeds={1: 10, 2: 19})
-    answer = told(capsys, engine)
+    monkeypatch.setattr(benchmark, "cores_used_by_other_programs", lambda before, after: 1.4)
+    engine = FakeEngine(speeds={1: 10, 2: 19})
+    answer = plan_as_json(capsys, engine)
     assert (answer["command"], answer["others_cores"]) == (None, 1.4)
     assert [way["samples_per_s"] for way in answer["ways"]] == [None]
     assert answer["why"] == "other programs used 1.4 of 2 cores: stop them and measure again"
     assert len(engine.jobs) == 2  # the first way, twice
 
 
-def measured(speeds: tuple[float, ...], free_bytes: int = 100 * GB) -> list[CandidateConfig]:
+def measured_candidates(speeds: tuple[float, ...], free_bytes: int = 100 * GB) -> list[CandidateConfig]:
     """The ways on two cores, with these speeds; each process takes 1 GB."""
-    alone = [replace(way, memory_bytes=GB) for way in first_ways(Job("x"), 2)]
-    ways = [*alone, *with_several(alone[-1], None, 2, free_bytes)]
+    alone = [replace(way, memory_bytes=GB) for way in initial_candidates(Job("x"), 2)]
+    ways = [*alone, *multi_process_candidates(alone[-1], None, 2, free_bytes)]
     return [replace(way, samples_per_s=speed) for way, speed in zip(ways, speeds, strict=True)]
 
 
@@ -117,17 +122,17 @@ def measured(speeds: tuple[float, ...], free_bytes: int = 100 * GB) -> list[Cand
         ((100, 100, 0, 0, 0, 0), "one process, 2 threads"),
     ],
 )
-def test_more_processes_and_stale_gradients_must_gain_clearly(speeds: tuple[float, ...], taken: str) -> None:
-    assert choose(measured(speeds))[0].name == taken
+def test_more_processes_or_staleness_need_clear_gain(speeds: tuple[float, ...], taken: str) -> None:
+    assert choose_best(measured_candidates(speeds))[0].name == taken
 
 
 def test_layout_is_tried_only_if_workers_lack_memory() -> None:
-    way, why = choose(measured((100, 100, 130), free_bytes=int(1.9 * GB)))
+    way, why = choose_best(measured_candidates((100, 100, 130), free_bytes=int(1.9 * GB)))
     assert way.job.layout == "pipeline:2"
     assert why == "1.3 times as fast as one process; one takes 1 GB, too much to have one in each worker"
-    too_large = replace(first_ways(Job("x"), 16)[0], failure=NO_MEMORY)
-    assert [way.job.layout for way in with_several(too_large, None, 8, 100 * GB)] == ["pipeline:4"]
-    few = with_several(replace(too_large, failure=None, memory_bytes=GB), None, 8, 3 * GB)
+    too_large = replace(initial_candidates(Job("x"), 16)[0], failure=NO_MEMORY)
+    assert [way.job.layout for way in multi_process_candidates(too_large, None, 8, 100 * GB)] == ["pipeline:4"]
+    few = multi_process_candidates(replace(too_large, failure=None, memory_bytes=GB), None, 8, 3 * GB)
     assert [way.name for way in few if way.job.pace.averages_gradients] == [
         "2 workers, sync",
         "3 workers, sync",
@@ -137,11 +142,11 @@ def test_layout_is_tried_only_if_workers_lack_memory() -> None:
     ]
 
 
-def test_failure_of_one_process_ends_the_plan_and_others_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_aborts_on_baseline_failure_and_shows_other_failures(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(PacelineError, match="CUDA out of memory"):
-        run_plan(["train.py"], {}, Played(failure=NO_MEMORY))
+        run_plan(["train.py"], {}, FakeEngine(failure=NO_MEMORY))
 
-    class FailsTogether(Played):
+    class FailsTogether(FakeEngine):
         def __call__(self, job, program, **rest):  # type: ignore[no-untyped-def]
             self.failure = ConfigError("its data has one batch") if job.workers > 1 else None
             return super().__call__(job, program, **rest)
@@ -152,20 +157,20 @@ def test_failure_of_one_process_ends_the_plan_and_others_are_shown(capsys: pytes
     assert "take  paceline run --workers 1" in out
 
 
-def test_script_that_trains_nothing_is_told() -> None:
+def test_plan_reports_script_that_does_not_train() -> None:
     with pytest.raises(ConfigError, match="the script trained too few steps"):
-        run_plan(["train.py"], {}, Played(steps=2))
+        run_plan(["train.py"], {}, FakeEngine(steps=2))
 
 
-def test_second_machine_is_predicted_from_the_measured_network(capsys: pytest.CaptureFixture[str]) -> None:
-    there = Station(KEYED)
-    listener = Listener(there.end, port=0, on_refused=lambda line: None)
-    answering = threading.Thread(target=there.answer, args=(lambda: None, 1))
+def test_second_host_is_predicted_from_measured_network(capsys: pytest.CaptureFixture[str]) -> None:
+    there = NetworkProbe(JOB_KEY_ENV)
+    listener = Listener(there.link_settings, port=0, on_refused=lambda line: None)
+    answering = threading.Thread(target=there.serve, args=(lambda: None, 1))
     answering.start()
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(VARIABLE, KEYED[VARIABLE])
-            answer = told(capsys, Played(speeds={1: 10, 2: 19}), peer=f"127.0.0.1:{listener.port}")
+            patch.setenv(KEY_ENV_VAR, JOB_KEY_ENV[KEY_ENV_VAR])
+            answer = plan_as_json(capsys, FakeEngine(speeds={1: 10, 2: 19}), peer=f"127.0.0.1:{listener.port}")
     finally:
         answering.join(30)
         listener.close()
@@ -176,31 +181,31 @@ def test_second_machine_is_predicted_from_the_measured_network(capsys: pytest.Ca
         assert 0 < lowest <= highest <= 2
 
 
-def test_prediction_starts_from_the_fastest_way_at_sync() -> None:
+def test_prediction_starts_from_fastest_sync_config() -> None:
     step = MeasuredStep(0.1, 0.09, 40_000_000)
-    found = [replace(way, step=step) for way in measured((100, 100, 150, 190, 170, 100))]
-    other = PeerMachine("node7", Speeds("1", 0.0003, 118.0, 118.0, 70.0))
-    assert other.lines(found) == [
+    found = [replace(way, step_timing=step) for way in measured_candidates((100, 100, 150, 190, 170, 100))]
+    other = PeerHost("node7", NetworkSpeeds("1", 0.0003, 118.0, 118.0, 70.0))
+    assert other.report_lines(found) == [
         "link  node7: 70 MB/s each way at once, 0.30 ms",
         "  two machines, sync                0.3 to 0.3 times as fast as this one at sync, predicted",
         "  two machines, sync, --codec int4  1.0 to 1.6 times as fast as this one at sync, predicted",
         "      if the other machine is as fast as this one, with 2 workers on each:",
         "      --hosts localhost:2,node7:2",
     ]
-    assert other.lines([]) == ["link  node7: 70 MB/s each way at once, 0.30 ms"]
+    assert other.report_lines([]) == ["link  node7: 70 MB/s each way at once, 0.30 ms"]
 
 
-def test_with_batches_per_step_only_workers_and_servers_are_tried(capsys: pytest.CaptureFixture[str]) -> None:
-    engine = Played(speeds={1: 10, 2: 19})
+def test_plan_varies_only_workers_and_servers_with_batches_per_step(capsys: pytest.CaptureFixture[str]) -> None:
+    engine = FakeEngine(speeds={1: 10, 2: 19})
     assert (
-        told(capsys, engine, batches_per_step="4")["command"]
+        plan_as_json(capsys, engine, batches_per_step="4")["command"]
         == "paceline run --workers 2 --batches-per-step 4 train.py"
     )
     assert [(job.workers, job.servers) for job in engine.jobs] == [(1, 0), (2, 0), (2, 1)]
     assert {(job.batches_per_step, job.threads, job.split_batches) for job in engine.jobs} == {(4, 1, False)}
 
 
-def test_an_audited_run_keeps_its_step_and_a_second_worker(capsys: pytest.CaptureFixture[str]) -> None:
-    command = told(capsys, Played(speeds={1: 10, 2: 10}), audit="0.1", workers="6")["command"]
+def test_plan_with_audit_keeps_step_and_second_worker(capsys: pytest.CaptureFixture[str]) -> None:
+    command = plan_as_json(capsys, FakeEngine(speeds={1: 10, 2: 10}), audit="0.1", workers="6")["command"]
     assert "--workers 2" in command
     assert "--batches-per-step 6" in command

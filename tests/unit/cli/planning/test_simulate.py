@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from paceline import config_file
-from paceline.cli.main import answer
-from paceline.cli.planning.step_timings import read_measured
+from paceline.cli.main import run_command_line
+from paceline.cli.planning.step_timings import read_measured_runs
 from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.events import Metric, RunInfo, Wrapped
@@ -35,7 +35,7 @@ def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Write:
         )
         info.machines = [{"host": "here", "cores": 2}]
         (directory / "run.json").write_bytes(msgspec.json.encode(info))
-        (directory / "config.toml").write_text(config_file.dump(job, "train.py", ("--lr", "0.1")))
+        (directory / "config.toml").write_text(config_file.dump_config(job, "train.py", ("--lr", "0.1")))
         (directory / "events.jsonl").write_bytes(msgspec.json.encode(Wrapped(0.0, 1_000_000, 8_000_000, "SGD")) + b"\n")
         lines = [
             Metric(step, 1, float(step), None, batch * workers, fmean(row), max(row) - fmean(row), 0.01)
@@ -51,65 +51,61 @@ def steps(workers: int, slower: float = 1.0) -> np.ndarray:
     return slower * np.random.default_rng(workers).gamma(25.0, 0.004, (500, workers))
 
 
-def test_steps_of_each_of_two_workers_are_recovered_from_their_means(write: Write) -> None:
+def test_step_times_of_two_workers_are_recovered_from_means(write: Write) -> None:
     computing = steps(2)
-    (run,) = read_measured([read_run(write(computing))])
-    assert run.steps is not None
-    assert np.sort(run.steps.computing_s) == pytest.approx(np.sort(computing[50:], axis=None), rel=0.01)
-    assert (run.steps.exchanging_s, run.steps.batch) == pytest.approx((0.01, 32))
+    (run,) = read_measured_runs([read_run(write(computing))])
+    assert run.step_trace is not None
+    assert np.sort(run.step_trace.computing_s) == pytest.approx(np.sort(computing[50:], axis=None), rel=0.01)
+    assert (run.step_trace.exchanging_s, run.step_trace.batch_size) == pytest.approx((0.01, 32))
 
 
-def test_larger_numbers_are_shown_if_the_measured_ones_are_reproduced(
-    write: Write, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_simulate_extrapolates_if_measurements_are_reproduced(write: Write, capsys: pytest.CaptureFixture[str]) -> None:
     for workers in (1, 2):
         write(steps(workers))
     write(steps(4).reshape(-1, 2, 2).sum(1).repeat(2, axis=1))  # 4 workers on 2 cores: each takes as long as its core
-    assert answer(["simulate", "1w", "2w", "4w", "--workers", "100,1000", "--pace", "sync,async"]) == 0
+    assert run_command_line(["simulate", "1w", "2w", "4w", "--workers", "100,1000", "--pace", "sync,async"]) == 0
     out = capsys.readouterr().out
     assert "simulated from 2 measured workers" in out
     assert "this version runs at most 256 workers" in out
     assert [line.split()[:2] for line in out.splitlines() if line.startswith(("sync", "async"))] == [
         ["sync", "100"], ["sync", "1,000"], ["async", "100"], ["async", "1,000"],
     ]  # fmt: skip
-    answer(["simulate", "1w", "2w", "4w", "--json"])
-    told = json.loads(capsys.readouterr().out)
-    assert told["trusted"]
-    assert len(told["simulated"]) == 12
-    for check in told["checks"]:
+    run_command_line(["simulate", "1w", "2w", "4w", "--json"])
+    report = json.loads(capsys.readouterr().out)
+    assert report["trusted"]
+    assert len(report["simulated"]) == 12
+    for check in report["checks"]:
         assert check["simulated_samples_per_s"] == pytest.approx(check["measured_samples_per_s"], rel=0.1)
 
 
-def test_without_names_the_newest_runs_of_the_script_are_taken(
-    write: Write, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_simulate_defaults_to_latest_runs_of_script(write: Write, capsys: pytest.CaptureFixture[str]) -> None:
     write(steps(1))
     write(steps(2), seed=3)
     write(steps(3), threads=2)
     write(steps(4).reshape(-1, 2, 2).sum(1).repeat(2, axis=1))
-    assert answer(["simulate", "--json"]) == 0
+    assert run_command_line(["simulate", "--json"]) == 0
     assert [check["workers"] for check in json.loads(capsys.readouterr().out)["checks"]] == [4, 2, 1]
 
 
-def test_runs_whose_workers_have_other_batches_are_refused(write: Write) -> None:
+def test_simulate_rejects_runs_with_different_batch_sizes(write: Write) -> None:
     runs = [read_run(write(steps(1), 64)), read_run(write(steps(2), 32))]
     with pytest.raises(UsageError, match="batches of different size"):
-        read_measured(runs)
+        read_measured_runs(runs)
 
 
-def test_no_larger_numbers_are_shown_if_a_measured_one_is_far_off(
+def test_simulate_does_not_extrapolate_if_measurement_is_far_off(
     write: Write, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write(steps(1, slower=0.5))
     write(steps(2))
-    answer(["simulate", "1w", "2w"])
+    run_command_line(["simulate", "1w", "2w"])
     out = capsys.readouterr().out
     assert "cannot be trusted" in out
     assert "1,000" not in out
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         ("--workers 10,0", "paceline simulate --workers 10,100,1000,10000"),
         ("--pace quorum:2", "paceline simulate --pace sync,async,local:16"),
@@ -120,12 +116,12 @@ def test_no_larger_numbers_are_shown_if_a_measured_one_is_far_off(
         ("1w 3w", "has balance True, which cannot be simulated"),
     ],
 )
-def test_errors_name_the_command_that_works(
-    arguments: str, told: str, write: Write, capsys: pytest.CaptureFixture[str]
+def test_simulate_errors_suggest_working_command(
+    arguments: str, message: str, write: Write, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write(steps(1))
     write(steps(2), threads=2)
     write(steps(3), balance=True)
     write(steps(4))
-    assert answer(["simulate", *arguments.split()]) == 2
-    assert told in capsys.readouterr().err
+    assert run_command_line(["simulate", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err

@@ -12,8 +12,8 @@ from paceline.cli.terminal import formatting
     ("seconds", "text"),
     [(0, "0.0 s"), (4.21, "4.2 s"), (58.4, "0:58"), (723, "12:03"), (11523, "3:12:03"), (float("inf"), "-")],
 )
-def test_durations(seconds: float, text: str) -> None:
-    assert formatting.duration(seconds) == text
+def test_format_duration(seconds: float, text: str) -> None:
+    assert formatting.format_duration(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -35,41 +35,41 @@ def test_durations(seconds: float, text: str) -> None:
         (float("inf"), "inf"),
     ],
 )
-def test_losses(value: float | None, text: str) -> None:
-    assert formatting.loss(value) == text
+def test_format_loss(value: float | None, text: str) -> None:
+    assert formatting.format_loss(value) == text
 
 
 @pytest.mark.parametrize(
     ("per_s", "text"), [(0, "-"), (27.44, "27.4"), (3896.2, "3,900"), (180791.4, "181,000"), (float("inf"), "-")]
 )
-def test_rates(per_s: float, text: str) -> None:
-    assert formatting.rate(per_s) == text
+def test_format_rate(per_s: float, text: str) -> None:
+    assert formatting.format_rate(per_s) == text
 
 
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 B"), (950, "950 B"), (13_200_000, "13.2 MB"), (999_700, "1 MB"), (10**13, "10 TB")]
 )
-def test_sizes(count: int, text: str) -> None:
-    assert formatting.size(count) == text
+def test_format_size(count: int, text: str) -> None:
+    assert formatting.format_bytes(count) == text
 
 
 @pytest.mark.parametrize(
     ("count", "text"), [(650, "650"), (999_999, "1 M"), (1_600_000, "1.6 M"), (7_000_000_000, "7 B")]
 )
-def test_counts(count: int, text: str) -> None:
-    assert formatting.count(count) == text
+def test_format_count(count: int, text: str) -> None:
+    assert formatting.format_count(count) == text
 
 
 @pytest.mark.parametrize(("share", "text"), [(0, "0 %"), (0.001, "<1 %"), (0.04, "4 %"), (1, "100 %")])
-def test_shares_are_never_rounded_to_nothing(share: float, text: str) -> None:
-    assert formatting.percent(share) == text
+def test_percent_never_rounds_to_zero(share: float, text: str) -> None:
+    assert formatting.format_percent(share) == text
 
 
-def test_one_is_singular() -> None:
-    assert [formatting.plural(n, "worker") for n in (0, 1, 2)] == ["0 workers", "1 worker", "2 workers"]
+def test_plural_uses_singular_for_one() -> None:
+    assert [formatting.pluralize(n, "worker") for n in (0, 1, 2)] == ["0 workers", "1 worker", "2 workers"]
 
 
-def test_paths_below_the_current_folder_are_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_below_working_directory_are_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert formatting.format_path(tmp_path / "runs" / "a") == os.path.join("runs", "a")
     assert formatting.format_path(tmp_path.parent) == str(tmp_path.parent)

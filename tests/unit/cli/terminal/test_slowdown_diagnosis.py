@@ -5,9 +5,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from paceline.cli.terminal.slowdown_diagnosis import why_slower, why_waited
+from paceline.cli.terminal.slowdown_diagnosis import explain_missing_speedup, explain_waiting
 from paceline.config import Job
-from tests.support.played import summary
+from tests.support.fake_engine import summary
 
 
 @pytest.mark.parametrize(
@@ -19,32 +19,32 @@ from tests.support.played import summary
         (2, 0.5, 2.0, "step times vary; is the machine busy?"),
     ],
 )
-def test_waiting_is_explained_with_what_to_change(workers: int, waiting: float, seconds: float, reason: str) -> None:
+def test_waiting_is_explained_with_fix(workers: int, waiting: float, seconds: float, reason: str) -> None:
     job = Job("train", workers=workers)
     end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=waiting, seconds=seconds)
-    assert why_waited(job, end, cores=2) == reason
+    assert explain_waiting(job, end, cores=2) == reason
 
 
-def test_a_slow_worker_is_named_even_if_the_others_waited_little() -> None:
+def test_slow_worker_is_named_despite_little_waiting() -> None:
     job = Job("train", workers=2)
     end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.1, slow_worker="worker 1 was slow")
-    assert why_waited(job, end, cores=2) == "worker 1 was slow"
+    assert explain_waiting(job, end, cores=2) == "worker 1 was slow"
 
 
-def test_waiting_for_a_lost_machine_is_not_blamed_on_the_network() -> None:
+def test_waiting_for_lost_host_is_not_blamed_on_network() -> None:
     job = Job("train", workers=2, engine="ray")
     end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.5, bytes_sent=1000)
-    assert "exchange gradients" in why_waited(job, end, cores=2)
-    assert why_waited(job, end, cores=2, has_lost=True) == ""
+    assert "exchange gradients" in explain_waiting(job, end, cores=2)
+    assert explain_waiting(job, end, cores=2, has_lost_worker=True) == ""
 
 
-def test_a_speed_below_one_process_is_explained() -> None:
-    assert why_slower(Job("text", workers=3), 0.5, cores=2) == "3 workers share 2 cores"
-    assert "too small to gain" in why_slower(Job("text", workers=2), 0.5, cores=2)
-    assert "already keeps 2 cores busy" in why_slower(Job("text", workers=2), 0.01, cores=2)
+def test_speed_below_one_process_is_explained() -> None:
+    assert explain_missing_speedup(Job("text", workers=3), 0.5, cores=2) == "3 workers share 2 cores"
+    assert "too small to gain" in explain_missing_speedup(Job("text", workers=2), 0.5, cores=2)
+    assert "already keeps 2 cores busy" in explain_missing_speedup(Job("text", workers=2), 0.01, cores=2)
 
 
-def test_batches_that_do_not_divide_among_the_workers_explain_waiting() -> None:
+def test_uneven_batch_division_explains_waiting() -> None:
     job = Job("train", workers=2, batches_per_step=3)
     end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.3)
-    assert why_waited(job, end, cores=2) == "a step of 3 batches cannot be divided equally among 2 workers"
+    assert explain_waiting(job, end, cores=2) == "a step of 3 batches cannot be divided equally among 2 workers"

@@ -7,18 +7,18 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
-from paceline.core.advice.deterministic_patches import give_same_results
-from paceline.core.data.seeds import OwnSeeds
+from paceline.core.advice.deterministic_patches import patch_pruning_and_update_bn
+from paceline.core.data.seeds import PerRankSeeder
 
 
 @pytest.mark.parametrize("how", [prune.random_unstructured, lambda *args: prune.random_structured(*args, dim=0)])
-def test_random_pruning_is_the_same_on_all_workers(how: object) -> None:
+def test_random_pruning_is_identical_on_all_workers(how: object) -> None:
     masks = []
     for rank in range(3):
         torch.manual_seed(0)
         layers = nn.Linear(16, 16), nn.Linear(16, 16)
-        OwnSeeds(rank).draw()
-        give_same_results(seed=5)
+        PerRankSeeder(rank).reseed()
+        patch_pruning_and_update_bn(seed=5)
         own = torch.get_rng_state()
         for layer in layers:
             how(layer, "weight", 0.5)  # type: ignore[operator]
@@ -26,5 +26,5 @@ def test_random_pruning_is_the_same_on_all_workers(how: object) -> None:
         assert torch.equal(torch.get_rng_state(), own)
         masks.append([layer.weight_mask for layer in layers])
     assert not torch.equal(*masks[0])
-    for mine in masks[1:]:
-        assert all(map(torch.equal, mine, masks[0]))
+    for worker_masks in masks[1:]:
+        assert all(map(torch.equal, worker_masks, masks[0]))

@@ -26,45 +26,45 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from paceline.core.checkpoint import checkpoints
-from paceline.core.checkpoint.checkpoints import Checkpoints
-from paceline.core.checkpoint.safetensors import DTYPES, Tensor
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
 from paceline.errors import ConfigError, HostError
 
 SHAPES = [(), (1,), (5,), (2, 3), (0,), (2, 0, 3)]
 
 
-def stored(tensor: torch.Tensor) -> Tensor:
+def to_stored_tensor(tensor: torch.Tensor) -> RawTensor:
     data = tensor.contiguous().reshape(-1).view(torch.uint8).numpy()
-    return Tensor(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape), memoryview(data))
+    return RawTensor(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape), memoryview(data))
 
 
-def write(store: Checkpoints, step: int, name: str = "") -> Path:
+def write_checkpoint(store: CheckpointStore, step: int, name: str = "") -> Path:
     """Writes a small checkpoint, whose tensors and document differ from those of other steps."""
     weight = torch.full((3,), float(step))
     return store.write(
-        step, {"model": {"weight": stored(weight)}}, {"state": {"step": step, "name": name or f"step {step}"}}
+        step, {"model": {"weight": to_stored_tensor(weight)}}, {"state": {"step": step, "name": name or f"step {step}"}}
     )
 
 
-def held(store: Checkpoints) -> list[str]:
+def list_directory(store: CheckpointStore) -> list[str]:
     """Returns the names of everything in the folder."""
     return sorted(os.listdir(store.directory))
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Checkpoints:
-    return Checkpoints(tmp_path)
+def store(tmp_path: Path) -> CheckpointStore:
+    return CheckpointStore(tmp_path)
 
 
 @pytest.fixture
-def two(store: Checkpoints) -> Checkpoints:
+def store_with_two_steps(store: CheckpointStore) -> CheckpointStore:
     """Has intact checkpoints of steps 1 and 2."""
-    write(store, 1)
-    write(store, 2)
+    write_checkpoint(store, 1)
+    write_checkpoint(store, 2)
     return store
 
 
-def seal(directory: Path, files: list[str], /, **changed: Any) -> None:
+def reseal_manifest(directory: Path, files: list[str], /, **changed: Any) -> None:
     """Writes a new manifest with correct sums for the files as they are, as a forger would."""
     entries = {
         name: {
@@ -74,10 +74,10 @@ def seal(directory: Path, files: list[str], /, **changed: Any) -> None:
         for name in files
     }
     manifest = {"format": 1, "step": 2, "time": "2026-01-01T00:00:00+00:00", "files": entries} | changed
-    (directory / "manifest.json").write_text(sealed(json.dumps(manifest)[:-1]))
+    (directory / "manifest.json").write_text(append_checksum(json.dumps(manifest)[:-1]))
 
 
-def sealed(body: str) -> str:
+def append_checksum(body: str) -> str:
     """Returns the manifest's text with its own sum at the end."""
     digest = hashlib.sha256(body.encode()).hexdigest()
     return f'{body},\n  "sha256": "{digest}"\n}}\n'
@@ -87,43 +87,44 @@ def sealed(body: str) -> str:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_dtype_and_shape_comes_back_and_safetensors_reads_the_same(store: Checkpoints, dtype: str) -> None:
+def test_dtypes_and_shapes_round_trip_and_match_safetensors(store: CheckpointStore, dtype: str) -> None:
     torch.manual_seed(0)
     tensors = {}
     for shape in SHAPES:
         size_bytes = math.prod(shape) * getattr(torch, dtype).itemsize
         values = torch.randint(0, 2 if dtype == "bool" else 256, (size_bytes,), dtype=torch.uint8)
         tensors[f"of shape {shape}"] = values.view(getattr(torch, dtype)).reshape(shape)
-    path = store.write(7, {"model": {name: stored(tensor) for name, tensor in tensors.items()}}, {})
+    path = store.write(7, {"model": {name: to_stored_tensor(tensor) for name, tensor in tensors.items()}}, {})
 
     loaded = store.load().tensors["model"]
-    theirs = safetensors.torch.load_file(path / "model.safetensors")
-    assert loaded.keys() == theirs.keys() == tensors.keys()
+    reference = safetensors.torch.load_file(path / "model.safetensors")
+    assert loaded.keys() == reference.keys() == tensors.keys()
     for name, tensor in tensors.items():
-        expected = stored(tensor)
+        expected = to_stored_tensor(tensor)
         assert (loaded[name].dtype, loaded[name].shape) == (dtype, tuple(tensor.shape))
         assert bytes(loaded[name].data) == bytes(expected.data)
-        assert (theirs[name].dtype, theirs[name].shape) == (tensor.dtype, tensor.shape)
-        assert bytes(stored(theirs[name]).data) == bytes(expected.data)
+        assert (reference[name].dtype, reference[name].shape) == (tensor.dtype, tensor.shape)
+        assert bytes(to_stored_tensor(reference[name]).data) == bytes(expected.data)
 
 
-def test_files_written_by_safetensors_can_be_read(two: Checkpoints) -> None:
+def test_safetensors_files_can_be_read(store_with_two_steps: CheckpointStore) -> None:
     tensors = {"a": torch.randn(3, 4), "b": torch.arange(5, dtype=torch.int8), "c": torch.tensor(True)}
     tensors |= {"d": torch.zeros(0, 9, dtype=torch.bfloat16)}
-    directory = two.paths()[-1]
+    directory = store_with_two_steps.list_paths()[-1]
     safetensors.torch.save_file(tensors, directory / "model.safetensors", metadata={"from": "elsewhere"})
-    seal(directory, ["model.safetensors"])
-    loaded = two.load()
+    reseal_manifest(directory, ["model.safetensors"])
+    loaded = store_with_two_steps.load()
     assert loaded.step == 2
     assert {name: (t.dtype, t.shape, bytes(t.data)) for name, t in loaded.tensors["model"].items()} == {
-        name: (s.dtype, s.shape, bytes(s.data)) for name, s in ((name, stored(t)) for name, t in tensors.items())
+        name: (s.dtype, s.shape, bytes(s.data))
+        for name, s in ((name, to_stored_tensor(t)) for name, t in tensors.items())
     }
 
 
-def test_data_of_mixed_widths_are_aligned_in_the_file(store: Checkpoints) -> None:
+def test_mixed_dtypes_are_aligned_in_file(store: CheckpointStore) -> None:
     """A reader may map the file and use the values where they lie."""
     widths = {"int8": 3, "float64": 1, "bfloat16": 3, "float32": 5, "bool": 1, "complex64": 1, "int16": 2}
-    group = {name: stored(torch.ones(count, dtype=getattr(torch, name))) for name, count in widths.items()}
+    group = {name: to_stored_tensor(torch.ones(count, dtype=getattr(torch, name))) for name, count in widths.items()}
     content = (store.write(1, {"model": group}, {}) / "model.safetensors").read_bytes()
     length = int.from_bytes(content[:8], "little")
     header = json.loads(content[8 : 8 + length])
@@ -142,16 +143,16 @@ BUFFERS: dict[str, Callable[[], Any]] = {
 
 
 @pytest.mark.parametrize("kind", BUFFERS)
-def test_any_contiguous_buffer_is_written(store: Checkpoints, kind: str) -> None:
-    store.write(1, {"model": {"weight": Tensor("float32", (2,), BUFFERS[kind]())}}, {})
+def test_contiguous_buffers_are_written(store: CheckpointStore, kind: str) -> None:
+    store.write(1, {"model": {"weight": RawTensor("float32", (2,), BUFFERS[kind]())}}, {})
     assert bytes(store.load().tensors["model"]["weight"].data) == b"\1\2\3\4\5\6\7\x08"
 
 
-def test_shared_memory_is_written_without_a_copy(store: Checkpoints) -> None:
+def test_shared_memory_is_written_without_copy(store: CheckpointStore) -> None:
     """The memory that is allocated meanwhile does not depend on the size of the tensor."""
     with mmap.mmap(-1, 20 << 20) as memory:
         memory[-3:] = b"end"
-        tensor = Tensor("uint8", (len(memory),), memory)
+        tensor = RawTensor("uint8", (len(memory),), memory)
         tracemalloc.start()
         path = store.write(1, {"model": {"weight": tensor}}, {})
         loaded = store.load()
@@ -164,18 +165,18 @@ def test_shared_memory_is_written_without_a_copy(store: Checkpoints) -> None:
     assert peak_bytes < 2 << 20
 
 
-def test_data_that_are_no_contiguous_buffer_of_their_shape_are_not_written(store: Checkpoints) -> None:
+def test_noncontiguous_or_wrong_size_buffer_is_rejected(store: CheckpointStore) -> None:
     with pytest.raises(AssertionError):
-        store.write(1, {"model": {"weight": Tensor("float32", (3,), bytes(8))}}, {})
+        store.write(1, {"model": {"weight": RawTensor("float32", (3,), bytes(8))}}, {})
     with pytest.raises(TypeError):
-        store.write(1, {"model": {"weight": Tensor("uint8", (4,), memoryview(bytes(8))[::2])}}, {})
+        store.write(1, {"model": {"weight": RawTensor("uint8", (4,), memoryview(bytes(8))[::2])}}, {})
     assert not store.directory.exists()
 
 
-def test_loaded_data_are_read_only_and_outlive_their_files(two: Checkpoints) -> None:
-    data = two.load().tensors["model"]["weight"].data
-    shutil.rmtree(two.directory)
-    assert bytes(data) == bytes(stored(torch.full((3,), 2.0)).data)
+def test_loaded_data_is_read_only_and_outlives_files(store_with_two_steps: CheckpointStore) -> None:
+    data = store_with_two_steps.load().tensors["model"]["weight"].data
+    shutil.rmtree(store_with_two_steps.directory)
+    assert bytes(data) == bytes(to_stored_tensor(torch.full((3,), 2.0)).data)
     with pytest.raises(TypeError):
         data[0] = 1
 
@@ -190,13 +191,13 @@ JSON = st.recursive(
 @pytest.mark.slow
 @given(document=JSON)
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_documents_come_back_as_they_were(store: Checkpoints, document: Any) -> None:
+def test_documents_round_trip(store: CheckpointStore, document: Any) -> None:
     store.write(1, {}, {"state": document, "text": json.dumps(document).encode()})
-    assert store.load().documents == {"state": document, "text": document}
+    assert store.load().json_documents == {"state": document, "text": document}
 
 
-def test_each_group_and_document_has_a_file_of_its_name(store: Checkpoints) -> None:
-    group = {"weight": stored(torch.ones(2))}
+def test_groups_and_documents_get_separate_files(store: CheckpointStore) -> None:
+    group = {"weight": to_stored_tensor(torch.ones(2))}
     path = store.write(812, {"model": group, "inner-0": group, "empty": {}}, {"state": 1, "data.epoch": {"a": [2]}})
     assert path == store.directory / "step-00000812"
     expected = ["data.epoch.json", "empty.safetensors", "inner-0.safetensors", "manifest.json"]
@@ -208,11 +209,11 @@ def test_each_group_and_document_has_a_file_of_its_name(store: Checkpoints) -> N
         "inner-0": ["weight"],
         "empty": [],
     }
-    assert loaded.documents == {"state": 1, "data.epoch": {"a": [2]}}
+    assert loaded.json_documents == {"state": 1, "data.epoch": {"a": [2]}}
 
 
-def test_the_manifest_has_size_and_sha256_of_every_file(store: Checkpoints) -> None:
-    path = write(store, 5)
+def test_manifest_has_size_and_sha256_of_every_file(store: CheckpointStore) -> None:
+    path = write_checkpoint(store, 5)
     text = (path / "manifest.json").read_bytes()
     manifest = json.loads(text)
     assert (manifest["format"], manifest["step"]) == (1, 5)
@@ -230,7 +231,7 @@ def test_the_manifest_has_size_and_sha256_of_every_file(store: Checkpoints) -> N
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a..b", "a/b", "../a", "/a", "a b", "ä", "a\n", "a\0", "a" * 124])
-def test_names_of_files_are_refused_before_anything_is_written(store: Checkpoints, name: str) -> None:
+def test_invalid_file_name_is_rejected_before_write(store: CheckpointStore, name: str) -> None:
     contents: list[tuple[dict[str, Any], dict[str, Any]]] = [({name: {}}, {}), ({}, {name: 1})]
     for tensors, documents in contents:
         with pytest.raises(ConfigError, match=r"^a checkpoint cannot have a file named '"):
@@ -238,40 +239,40 @@ def test_names_of_files_are_refused_before_anything_is_written(store: Checkpoint
     assert not store.directory.exists()
 
 
-def test_a_file_name_may_have_128_characters(store: Checkpoints) -> None:
+def test_file_name_may_have_128_characters(store: CheckpointStore) -> None:
     store.write(1, {"a" * 116: {}}, {"a" * 123: 1})
-    assert list(store.load().documents) == ["a" * 123]
+    assert list(store.load().json_documents) == ["a" * 123]
 
 
-def test_a_document_named_manifest_is_refused(store: Checkpoints) -> None:
+def test_document_named_manifest_is_rejected(store: CheckpointStore) -> None:
     with pytest.raises(ConfigError, match=r"^a checkpoint cannot have a file named 'manifest.json'"):
         store.write(1, {}, {"manifest": 1})
 
 
 @pytest.mark.parametrize("name", ["", "__metadata__", "a\n", "a\0", "\ud800", "a" * 513])
-def test_names_of_tensors_are_refused_before_anything_is_written(store: Checkpoints, name: str) -> None:
+def test_invalid_tensor_name_is_rejected_before_write(store: CheckpointStore, name: str) -> None:
     with pytest.raises(ConfigError, match=r"^model.safetensors cannot hold a tensor named '"):
-        store.write(1, {"model": {name: stored(torch.ones(1))}}, {})
+        store.write(1, {"model": {name: to_stored_tensor(torch.ones(1))}}, {})
     assert not store.directory.exists()
 
 
 @pytest.mark.parametrize("name", ["0", "net.blocks/1.weight", "a b", "../../etc/passwd", "模型.权重", "a" * 512])
-def test_tensors_may_be_named_as_modules_name_them(store: Checkpoints, name: str) -> None:
-    path = store.write(1, {"model": {name: stored(torch.ones(1))}}, {})
+def test_state_dict_keys_are_valid_tensor_names(store: CheckpointStore, name: str) -> None:
+    path = store.write(1, {"model": {name: to_stored_tensor(torch.ones(1))}}, {})
     assert list(store.load().tensors["model"]) == [name]
     assert list(safetensors.torch.load_file(path / "model.safetensors")) == [name]
 
 
-def test_an_unknown_dtype_is_refused_with_a_list_of_the_known_ones(store: Checkpoints) -> None:
+def test_unknown_dtype_error_lists_supported_dtypes(store: CheckpointStore) -> None:
     with pytest.raises(ConfigError) as caught:
-        store.write(1, {"model": {"weight": stored(torch.ones(1, dtype=torch.complex128))}}, {})
+        store.write(1, {"model": {"weight": to_stored_tensor(torch.ones(1, dtype=torch.complex128))}}, {})
     assert caught.value.what == "model.safetensors cannot hold weight, which is complex128"
     assert "float64, float32" in caught.value.why
     assert not store.directory.exists()
 
 
 @pytest.mark.parametrize("document", [object(), b"{", b"\xff", b"NaN", "\ud800", b"[" * 10_000])
-def test_a_document_that_is_not_json_is_refused_before_anything_is_written(store: Checkpoints, document: Any) -> None:
+def test_non_json_document_is_rejected_before_write(store: CheckpointStore, document: Any) -> None:
     with pytest.raises(ConfigError, match=r"^state\.json cannot be written as JSON: "):
         store.write(1, {}, {"state": document})
     assert not store.directory.exists()
@@ -280,11 +281,11 @@ def test_a_document_that_is_not_json_is_refused_before_anything_is_written(store
 # --- what is damaged ---
 
 
-def assert_skipped(store: Checkpoints, file: str) -> str:
+def assert_skipped(store: CheckpointStore, file: str) -> str:
     """Checks that step 1 is used, with a warning that names step 2 and its damaged file."""
     loaded = store.load()
     assert loaded.step == 1
-    assert loaded.documents["state"] == {"step": 1, "name": "step 1"}
+    assert loaded.json_documents["state"] == {"step": 1, "name": "step 1"}
     (warning,) = loaded.warnings
     assert warning.startswith("step-00000002 cannot be used: ")
     assert f"{file} " in f"{warning} "
@@ -295,54 +296,58 @@ FILES = ["model.safetensors", "state.json", "manifest.json"]
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_any_byte_changed_is_found(two: Checkpoints, file: str) -> None:
-    path = two.paths()[-1] / file
+def test_changed_byte_is_detected(store_with_two_steps: CheckpointStore, file: str) -> None:
+    path = store_with_two_steps.list_paths()[-1] / file
     content = path.read_bytes()
     assert len(content) > 20
     for place in range(len(content)):
         changed = bytearray(content)
         changed[place] ^= 1 << place % 8
         path.write_bytes(changed)
-        assert_skipped(two, file)
+        assert_skipped(store_with_two_steps, file)
     path.write_bytes(content)
-    assert two.load().step == 2
+    assert store_with_two_steps.load().step == 2
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_any_length_but_the_right_one_is_found(two: Checkpoints, file: str) -> None:
-    path = two.paths()[-1] / file
+def test_wrong_file_length_is_detected(store_with_two_steps: CheckpointStore, file: str) -> None:
+    path = store_with_two_steps.list_paths()[-1] / file
     content = path.read_bytes()
     for length in range(len(content)):
         path.write_bytes(content[:length])
-        assert_skipped(two, file)
+        assert_skipped(store_with_two_steps, file)
     path.write_bytes(content + b"\n")
-    assert_skipped(two, file)
+    assert_skipped(store_with_two_steps, file)
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_a_missing_file_is_found(two: Checkpoints, file: str) -> None:
-    (two.paths()[-1] / file).unlink()
-    assert assert_skipped(two, file).endswith(f"{file} is missing")
+def test_checkpoint_with_missing_file_is_skipped(store_with_two_steps: CheckpointStore, file: str) -> None:
+    (store_with_two_steps.list_paths()[-1] / file).unlink()
+    assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is missing")
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_a_file_of_another_checkpoint_is_found(two: Checkpoints, file: str) -> None:
-    older, newer = two.paths()
+def test_file_from_other_checkpoint_is_detected(store_with_two_steps: CheckpointStore, file: str) -> None:
+    older, newer = store_with_two_steps.list_paths()
     shutil.copy(older / file, newer / file)
-    warning = assert_skipped(two, file)
+    warning = assert_skipped(store_with_two_steps, file)
     if file == "manifest.json":
         assert warning.endswith("manifest.json belongs to the checkpoint of step 1")
 
 
-def test_a_checkpoint_of_a_later_format_is_skipped(two: Checkpoints) -> None:
-    seal(two.paths()[-1], ["model.safetensors", "state.json"], format=2, shards=[1, 2], step="2")
-    assert assert_skipped(two, "manifest.json").endswith("has format 2; this version of paceline reads format 1")
+def test_newer_format_is_skipped(store_with_two_steps: CheckpointStore) -> None:
+    reseal_manifest(
+        store_with_two_steps.list_paths()[-1], ["model.safetensors", "state.json"], format=2, shards=[1, 2], step="2"
+    )
+    assert assert_skipped(store_with_two_steps, "manifest.json").endswith(
+        "has format 2; this version of paceline reads format 1"
+    )
 
 
-def test_the_third_newest_is_used_if_the_two_newest_are_damaged(tmp_path: Path) -> None:
-    store = Checkpoints(tmp_path, keep=3)
+def test_load_falls_back_past_two_damaged_checkpoints(tmp_path: Path) -> None:
+    store = CheckpointStore(tmp_path, keep=3)
     for step in (1, 2, 3):
-        write(store, step)
+        write_checkpoint(store, step)
     (store.directory / "step-00000003" / "state.json").unlink()
     cut = store.directory / "step-00000002" / "model.safetensors"
     size_bytes = cut.stat().st_size
@@ -355,20 +360,20 @@ def test_the_third_newest_is_used_if_the_two_newest_are_damaged(tmp_path: Path) 
     ]
 
 
-def test_an_error_names_every_checkpoint_if_all_are_damaged(two: Checkpoints) -> None:
-    for path in two.paths():
+def test_load_error_names_all_damaged_checkpoints(store_with_two_steps: CheckpointStore) -> None:
+    for path in store_with_two_steps.list_paths():
         (path / "state.json").unlink()
     with pytest.raises(ConfigError) as caught:
-        two.load()
-    assert caught.value.what == f"there is no intact checkpoint in {two.directory}"
+        store_with_two_steps.load()
+    assert caught.value.what == f"there is no intact checkpoint in {store_with_two_steps.directory}"
     assert caught.value.why == (
         "step-00000002 cannot be used: state.json is missing; step-00000001 cannot be used: state.json is missing"
     )
     assert caught.value.fix
 
 
-def test_an_error_names_the_folder_if_it_has_no_checkpoint(store: Checkpoints) -> None:
-    assert store.paths() == []
+def test_load_error_names_empty_directory(store: CheckpointStore) -> None:
+    assert store.list_paths() == []
     for _ in range(2):
         with pytest.raises(ConfigError) as caught:
             store.load()
@@ -377,65 +382,65 @@ def test_an_error_names_the_folder_if_it_has_no_checkpoint(store: Checkpoints) -
         store.directory.mkdir(exist_ok=True)
 
 
-def test_a_checkpoint_chosen_by_its_path_is_not_replaced_by_another(two: Checkpoints, tmp_path: Path) -> None:
-    older, newer = two.paths()
-    assert two.load(older).step == 1
+def test_load_by_path_does_not_fall_back(store_with_two_steps: CheckpointStore, tmp_path: Path) -> None:
+    older, newer = store_with_two_steps.list_paths()
+    assert store_with_two_steps.load(older).step == 1
     best = tmp_path / "best"  # a copy may have any name
     shutil.copytree(older, best)
-    assert two.load(best).documents["state"]["step"] == 1
+    assert store_with_two_steps.load(best).json_documents["state"]["step"] == 1
     (newer / "state.json").write_bytes(b"{}")
     with pytest.raises(ConfigError) as caught:
-        two.load(newer)
+        store_with_two_steps.load(newer)
     assert caught.value.what == (f"the checkpoint {newer} cannot be used: state.json has 2 bytes instead of 26")
     assert caught.value.fix
     with pytest.raises(ConfigError, match="cannot be used: nowhere is missing"):
-        two.load(tmp_path / "nowhere")
+        store_with_two_steps.load(tmp_path / "nowhere")
     with pytest.raises(ConfigError, match=r"cannot be used: state\.json is not a folder"):
-        two.load(older / "state.json")
+        store_with_two_steps.load(older / "state.json")
 
 
 # --- links, pipes, folders ---
 
 
-def link(path: Path, elsewhere: Path) -> None:
+def replace_with_symlink(path: Path, elsewhere: Path) -> None:
     path.rename(elsewhere)
     path.symlink_to(elsewhere)
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_no_link_to_a_file_is_followed(two: Checkpoints, tmp_path: Path, file: str) -> None:
-    link(two.paths()[-1] / file, tmp_path / "elsewhere")
-    assert assert_skipped(two, file).endswith(f"{file} is a symbolic link")
+def test_symlink_to_file_is_not_followed(store_with_two_steps: CheckpointStore, tmp_path: Path, file: str) -> None:
+    replace_with_symlink(store_with_two_steps.list_paths()[-1] / file, tmp_path / "elsewhere")
+    assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is a symbolic link")
 
 
-def test_no_link_to_a_checkpoint_is_followed(two: Checkpoints, tmp_path: Path) -> None:
-    newest = two.paths()[-1]
-    link(newest, tmp_path / "elsewhere")
-    assert two.load().warnings == ["step-00000002 cannot be used: step-00000002 is a symbolic link"]
+def test_symlink_to_checkpoint_is_not_followed(store_with_two_steps: CheckpointStore, tmp_path: Path) -> None:
+    newest = store_with_two_steps.list_paths()[-1]
+    replace_with_symlink(newest, tmp_path / "elsewhere")
+    assert store_with_two_steps.load().warnings == ["step-00000002 cannot be used: step-00000002 is a symbolic link"]
     with pytest.raises(ConfigError, match="step-00000002 is a symbolic link"):
-        two.load(newest)
+        store_with_two_steps.load(newest)
 
 
-def test_removing_a_link_keeps_its_target(two: Checkpoints, tmp_path: Path) -> None:
+def test_removing_symlink_keeps_target(store_with_two_steps: CheckpointStore, tmp_path: Path) -> None:
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "file").write_bytes(b"mine")
-    (two.directory / "step-00000000").symlink_to(tmp_path / "kept")
-    (two.directory / ".old-step-00000000").symlink_to(tmp_path / "kept")
-    (two.directory / ".new-step-00000003").symlink_to(tmp_path / "kept")
-    write(two, 3)
-    assert held(two) == ["step-00000002", "step-00000003"]
+    (store_with_two_steps.directory / "step-00000000").symlink_to(tmp_path / "kept")
+    (store_with_two_steps.directory / ".old-step-00000000").symlink_to(tmp_path / "kept")
+    (store_with_two_steps.directory / ".new-step-00000003").symlink_to(tmp_path / "kept")
+    write_checkpoint(store_with_two_steps, 3)
+    assert list_directory(store_with_two_steps) == ["step-00000002", "step-00000003"]
     assert (tmp_path / "kept" / "file").read_bytes() == b"mine"
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_a_pipe_or_a_folder_in_place_of_a_file_is_refused(two: Checkpoints, file: str) -> None:
-    path = two.paths()[-1] / file
+def test_pipe_or_directory_instead_of_file_is_rejected(store_with_two_steps: CheckpointStore, file: str) -> None:
+    path = store_with_two_steps.list_paths()[-1] / file
     path.unlink()
     os.mkfifo(path)
-    assert assert_skipped(two, file).endswith(f"{file} is not a file")
+    assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is not a file")
     path.unlink()
     path.mkdir()
-    assert assert_skipped(two, file).endswith(f"{file} is not a file")
+    assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is not a file")
 
 
 # --- files that lie, with all sums in order ---
@@ -450,7 +455,7 @@ def entry(dtype: str = "F32", shape: Any = (2,), offsets: Any = (0, 8)) -> dict[
     return {"dtype": dtype, "shape": shape, "data_offsets": offsets}
 
 
-LIES = {
+INVALID_HEADERS = {
     "empty file": b"",
     "no whole length": bytes(7),
     "a length beyond the file": header({}, length=3),
@@ -479,38 +484,36 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
-def test_a_tensor_file_with_a_false_header_is_skipped_and_costs_no_memory(two: Checkpoints, lie: str) -> None:
-    directory = two.paths()[-1]
-    (directory / "model.safetensors").write_bytes(LIES[lie])
-    seal(directory, ["model.safetensors", "state.json"])
+@pytest.mark.parametrize("lie", INVALID_HEADERS)
+def test_invalid_tensor_header_is_skipped_without_allocating(store_with_two_steps: CheckpointStore, lie: str) -> None:
+    directory = store_with_two_steps.list_paths()[-1]
+    (directory / "model.safetensors").write_bytes(INVALID_HEADERS[lie])
+    reseal_manifest(directory, ["model.safetensors", "state.json"])
     tracemalloc.start()
-    assert_skipped(two, "model.safetensors")
+    assert_skipped(store_with_two_steps, "model.safetensors")
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak_bytes < 8 << 20
 
 
-def test_a_checkpoint_sealed_by_this_test_is_accepted(two: Checkpoints) -> None:
+def test_resealed_checkpoint_is_accepted(store_with_two_steps: CheckpointStore) -> None:
     """Otherwise the tests above would only find that the seal is wrong."""
-    directory = two.paths()[-1]
+    directory = store_with_two_steps.list_paths()[-1]
     (directory / "model.safetensors").write_bytes(header({"a": entry()}, b"12345678"))
-    seal(directory, ["model.safetensors", "state.json"])
-    assert two.load().tensors == {"model": {"a": Tensor("float32", (2,), memoryview(b"12345678"))}}
+    reseal_manifest(directory, ["model.safetensors", "state.json"])
+    assert store_with_two_steps.load().tensors == {"model": {"a": RawTensor("float32", (2,), memoryview(b"12345678"))}}
 
 
 @given(place=st.integers(0, 91), value=st.integers(0, 255))
 @settings(max_examples=75, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_any_byte_changed_under_a_new_seal_is_refused_or_gives_whole_tensors(
-    tmp_path: Path, place: int, value: int
-) -> None:
-    store = Checkpoints(tmp_path)
+def test_resealed_corruption_is_rejected_or_loads_full_tensors(tmp_path: Path, place: int, value: int) -> None:
+    store = CheckpointStore(tmp_path)
     directory = store.directory / "step-00000002"
     directory.mkdir(parents=True, exist_ok=True)
     content = bytearray(header({"weight": entry(shape=[3], offsets=[0, 12])}, bytes(range(12))))
     content[place % len(content)] = value
     (directory / "model.safetensors").write_bytes(content)
-    seal(directory, ["model.safetensors"])
+    reseal_manifest(directory, ["model.safetensors"])
     try:
         tensors = store.load().tensors["model"]
     except ConfigError:
@@ -539,23 +542,23 @@ def test_any_byte_changed_under_a_new_seal_is_refused_or_gives_whole_tensors(
         {"time": 7},
     ],
 )
-def test_a_checkpoint_with_false_values_in_its_manifest_is_skipped(two: Checkpoints, changed: dict[str, Any]) -> None:
-    (two.directory / "secret.json").write_bytes(b"{}")
-    seal(two.paths()[-1], ["model.safetensors", "state.json"], **changed)
-    assert_skipped(two, "manifest.json")
+def test_invalid_manifest_values_are_skipped(store_with_two_steps: CheckpointStore, changed: dict[str, Any]) -> None:
+    (store_with_two_steps.directory / "secret.json").write_bytes(b"{}")
+    reseal_manifest(store_with_two_steps.list_paths()[-1], ["model.safetensors", "state.json"], **changed)
+    assert_skipped(store_with_two_steps, "manifest.json")
 
 
 @pytest.mark.parametrize("body", ["", "[1", '{"format": 1, "files": ' + "[" * 50_000, '{"format": 1'])
-def test_a_checkpoint_with_an_unreadable_manifest_is_skipped(two: Checkpoints, body: str) -> None:
-    (two.paths()[-1] / "manifest.json").write_text(sealed(body))
-    assert_skipped(two, "manifest.json")
+def test_unreadable_manifest_is_skipped(store_with_two_steps: CheckpointStore, body: str) -> None:
+    (store_with_two_steps.list_paths()[-1] / "manifest.json").write_text(append_checksum(body))
+    assert_skipped(store_with_two_steps, "manifest.json")
 
 
-def test_an_endless_manifest_is_not_read(two: Checkpoints) -> None:
-    path = two.paths()[-1] / "manifest.json"
+def test_oversized_manifest_is_not_read(store_with_two_steps: CheckpointStore) -> None:
+    path = store_with_two_steps.list_paths()[-1] / "manifest.json"
     os.truncate(path, 1 << 40)
     tracemalloc.start()
-    assert assert_skipped(two, "manifest.json").endswith(f"has {1 << 40} bytes")
+    assert assert_skipped(store_with_two_steps, "manifest.json").endswith(f"has {1 << 40} bytes")
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak_bytes < 1 << 20
@@ -565,51 +568,54 @@ def test_an_endless_manifest_is_not_read(two: Checkpoints) -> None:
 
 
 @pytest.mark.parametrize("keep", [1, 2, 3])
-def test_the_newest_checkpoints_are_kept(tmp_path: Path, keep: int) -> None:
-    store = Checkpoints(tmp_path, keep=keep)
+def test_latest_checkpoints_are_kept(tmp_path: Path, keep: int) -> None:
+    store = CheckpointStore(tmp_path, keep=keep)
     for step in range(1, 6):
-        write(store, step)
+        write_checkpoint(store, step)
         expected = [f"step-{number:08d}" for number in range(max(1, step - keep + 1), step + 1)]
-        assert held(store) == expected == [path.name for path in store.paths()]
+        assert list_directory(store) == expected == [path.name for path in store.list_paths()]
         assert store.load().step == step
 
 
-def test_steps_are_ordered_as_numbers(tmp_path: Path) -> None:
-    store = Checkpoints(tmp_path, keep=3)
+def test_steps_are_sorted_numerically(tmp_path: Path) -> None:
+    store = CheckpointStore(tmp_path, keep=3)
     for step in (0, 99_999_999, 100_000_000):
-        write(store, step)
-    assert [path.name for path in store.paths()] == ["step-00000000", "step-99999999", "step-100000000"]
+        write_checkpoint(store, step)
+    assert [path.name for path in store.list_paths()] == ["step-00000000", "step-99999999", "step-100000000"]
     assert store.load().step == 100_000_000
 
 
-def test_a_step_that_is_written_again_replaces_itself(two: Checkpoints) -> None:
+def test_rewritten_step_replaces_checkpoint(store_with_two_steps: CheckpointStore) -> None:
     for name in ("again", "and again"):
-        path = write(two, 2, name)
-        loaded = two.load()
-        assert (loaded.path, loaded.step, loaded.documents["state"]["name"]) == (path, 2, name)
-        assert [Checkpoints(two.directory.parent).load(path).step for path in two.paths()] == [1, 2]
+        path = write_checkpoint(store_with_two_steps, 2, name)
+        loaded = store_with_two_steps.load()
+        assert (loaded.path, loaded.step, loaded.json_documents["state"]["name"]) == (path, 2, name)
+        assert [
+            CheckpointStore(store_with_two_steps.directory.parent).load(path).step
+            for path in store_with_two_steps.list_paths()
+        ] == [1, 2]
 
 
-def test_later_checkpoints_are_removed_if_a_run_continues_from_an_earlier_one(tmp_path: Path) -> None:
-    store = Checkpoints(tmp_path, keep=3)
+def test_resume_from_earlier_step_removes_later_checkpoints(tmp_path: Path) -> None:
+    store = CheckpointStore(tmp_path, keep=3)
     for step in (1, 2, 3, 4):
-        write(store, step)
-    write(store, 3, "from step 2")
-    assert [store.load(path).step for path in store.paths()] == [2, 3]
+        write_checkpoint(store, step)
+    write_checkpoint(store, 3, "from step 2")
+    assert [store.load(path).step for path in store.list_paths()] == [2, 3]
     loaded = store.load()
-    assert (loaded.step, loaded.documents["state"]["name"]) == (3, "from step 2")
+    assert (loaded.step, loaded.json_documents["state"]["name"]) == (3, "from step 2")
 
 
-def test_leftover_folders_are_ignored_and_removed_by_the_next_write(two: Checkpoints) -> None:
-    newest = two.paths()[-1]
-    shutil.copytree(newest, two.directory / ".new-step-00000003")
-    shutil.copytree(newest, two.directory / ".old-step-00000000")
-    (two.directory / ".new-step-00000004").write_bytes(b"")
-    (two.directory / "notes.txt").write_bytes(b"a person's")
-    loaded = two.load()
-    assert (loaded.step, loaded.warnings, len(two.paths())) == (2, [], 2)
-    write(two, 3)
-    assert held(two) == ["notes.txt", "step-00000002", "step-00000003"]
+def test_leftover_directories_are_ignored_then_removed(store_with_two_steps: CheckpointStore) -> None:
+    newest = store_with_two_steps.list_paths()[-1]
+    shutil.copytree(newest, store_with_two_steps.directory / ".new-step-00000003")
+    shutil.copytree(newest, store_with_two_steps.directory / ".old-step-00000000")
+    (store_with_two_steps.directory / ".new-step-00000004").write_bytes(b"")
+    (store_with_two_steps.directory / "notes.txt").write_bytes(b"a person's")
+    loaded = store_with_two_steps.load()
+    assert (loaded.step, loaded.warnings, len(store_with_two_steps.list_paths())) == (2, [], 2)
+    write_checkpoint(store_with_two_steps, 3)
+    assert list_directory(store_with_two_steps) == ["notes.txt", "step-00000002", "step-00000003"]
 
 
 # --- when the machine fails ---
@@ -617,7 +623,7 @@ def test_leftover_folders_are_ignored_and_removed_by_the_next_write(two: Checkpo
 CALLS = ("open", "write", "fsync", "mkdir", "rename", "unlink", "rmdir", "listdir", "statvfs")
 
 
-class Calls:
+class SyscallRecorder:
     """Stands between the store and ``os``: records each call, and raises ``error`` if ``fails`` returns True for its
     number."""
 
@@ -641,40 +647,40 @@ class Calls:
 
 
 @pytest.fixture
-def interposed() -> Iterator[Callable[[], Calls]]:
+def record_syscalls() -> Iterator[Callable[[], SyscallRecorder]]:
     with pytest.MonkeyPatch.context() as patch:
-        yield lambda: Calls(patch)
+        yield lambda: SyscallRecorder(patch)
 
 
 @pytest.mark.parametrize("error", [OSError(5, "Input/output error"), KeyboardInterrupt()], ids=["EIO", "Ctrl-C"])
 @pytest.mark.parametrize("step", [3, 2])
-def test_after_any_failed_call_the_old_or_the_new_checkpoint_is_intact(
-    two: Checkpoints, step: int, error: BaseException
+def test_failed_syscall_leaves_old_or_new_checkpoint_intact(
+    store_with_two_steps: CheckpointStore, step: int, error: BaseException
 ) -> None:
-    base = two.directory.parent
+    base = store_with_two_steps.directory.parent
     outcomes = []
     for failing in range(1, 200):
-        store = Checkpoints(base.parent / f"{base.name}-{failing}")
+        store = CheckpointStore(base.parent / f"{base.name}-{failing}")
         shutil.copytree(base, store.directory.parent)
         raised: BaseException | None = None
         with pytest.MonkeyPatch.context() as patch:
-            calls = Calls(patch)
+            calls = SyscallRecorder(patch)
             calls.fails, calls.error = failing.__eq__, error
             try:
-                write(store, step, "new")
+                write_checkpoint(store, step, "new")
             except (HostError, KeyboardInterrupt) as caught:
                 raised = caught
-        assert not [name for name in held(store) if name.startswith(".new-")]
+        assert not [name for name in list_directory(store) if name.startswith(".new-")]
         loaded = store.load()
-        new = loaded.documents["state"]["name"] == "new"
+        new = loaded.json_documents["state"]["name"] == "new"
         assert (loaded.step, loaded.warnings) == (step if new else 2, [])
         if not new:
-            assert held(store) == held(two)
+            assert list_directory(store) == list_directory(store_with_two_steps)
         if isinstance(raised, HostError) and "older ones could not be deleted" in raised.what:
             assert new
         outcomes.append((raised is not None, new))
-        write(store, 4)
-        assert held(store) == [loaded.path.name, "step-00000004"]
+        write_checkpoint(store, 4)
+        assert list_directory(store) == [loaded.path.name, "step-00000004"]
         shutil.rmtree(store.directory.parent)
         if len(calls.log) < failing:
             break
@@ -684,13 +690,16 @@ def test_after_any_failed_call_the_old_or_the_new_checkpoint_is_intact(
     assert outcomes[-1] == (False, True)
 
 
-def test_a_checkpoint_gets_its_name_after_all_syncs_and_loses_it_before_removal(
-    two: Checkpoints, interposed: Callable[[], Calls]
+def test_rename_follows_fsync_and_precedes_removal(
+    store_with_two_steps: CheckpointStore, record_syscalls: Callable[[], SyscallRecorder]
 ) -> None:
-    calls = interposed()
-    path = write(two, 3)
+    calls = record_syscalls()
+    path = write_checkpoint(store_with_two_steps, 3)
     log = calls.log
-    temporary, new = f"{two.directory}/.new-step-00000003", f"{two.directory}/step-00000003"
+    temporary, new = (
+        f"{store_with_two_steps.directory}/.new-step-00000003",
+        f"{store_with_two_steps.directory}/step-00000003",
+    )
     named = log.index(("rename", temporary, new))
     for file in FILES:
         on = f"{temporary}/{file}"
@@ -700,45 +709,59 @@ def test_a_checkpoint_gets_its_name_after_all_syncs_and_loses_it_before_removal(
         place for place, (call, where, _) in enumerate(log) if call == "open" and where.startswith(temporary + "/")
     ]
     assert log[order[-1]][1].endswith("/manifest.json")
-    kept = [place for place, entry in enumerate(log) if entry == ("fsync", str(two.directory), "") and place > named]
-    taken = log.index(("rename", f"{two.directory}/step-00000001", f"{two.directory}/.old-step-00000001"))
+    kept = [
+        place
+        for place, entry in enumerate(log)
+        if entry == ("fsync", str(store_with_two_steps.directory), "") and place > named
+    ]
+    taken = log.index(
+        (
+            "rename",
+            f"{store_with_two_steps.directory}/step-00000001",
+            f"{store_with_two_steps.directory}/.old-step-00000001",
+        )
+    )
     removed = [place for place, (call, _, _) in enumerate(log) if call in {"unlink", "rmdir"} and place > named]
     assert kept[0] < taken < kept[1] < min(removed)
     assert path == Path(new)
 
 
-def test_the_folder_of_checkpoints_is_synced_to_disk(store: Checkpoints, interposed: Callable[[], Calls]) -> None:
-    calls = interposed()
-    write(store, 1)
+def test_checkpoint_directory_is_fsynced(
+    store: CheckpointStore, record_syscalls: Callable[[], SyscallRecorder]
+) -> None:
+    calls = record_syscalls()
+    write_checkpoint(store, 1)
     made = calls.log.index(("mkdir", str(store.directory), ""))
     assert ("fsync", str(store.directory.parent), "") in calls.log[made:]
 
 
-def test_a_file_system_that_cannot_sync_folders_is_accepted() -> None:
+def test_unsupported_directory_fsync_is_tolerated() -> None:
     directory = Path("/proc/self")
     descriptor = os.open(directory, os.O_RDONLY)
     with pytest.raises(OSError, match="Invalid argument"):
         os.fsync(descriptor)
     os.close(descriptor)
-    checkpoints._sync(directory)
+    checkpoints._fsync_path(directory)
 
 
-def test_an_error_says_if_old_checkpoints_cannot_be_removed(two: Checkpoints, interposed: Callable[[], Calls]) -> None:
-    calls = interposed()
+def test_failed_removal_of_old_checkpoints_is_reported(
+    store_with_two_steps: CheckpointStore, record_syscalls: Callable[[], SyscallRecorder]
+) -> None:
+    calls = record_syscalls()
     calls.fails = lambda number: "/.old-" in calls.log[-1][2]
     with pytest.raises(HostError) as caught:
-        write(two, 3)
-    new = two.directory / "step-00000003"
+        write_checkpoint(store_with_two_steps, 3)
+    new = store_with_two_steps.directory / "step-00000003"
     assert (
         caught.value.what == f"the checkpoint {new} was saved, but older ones could not be deleted: Input/output error"
     )
-    assert two.load().path == new
+    assert store_with_two_steps.load().path == new
     calls.fails = lambda number: False
-    write(two, 4)
-    assert held(two) == ["step-00000003", "step-00000004"]
+    write_checkpoint(store_with_two_steps, 4)
+    assert list_directory(store_with_two_steps) == ["step-00000003", "step-00000004"]
 
 
-def limited(size_bytes: int) -> Iterator[None]:
+def limit_file_size(size_bytes: int) -> Iterator[None]:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, limits[1]))
@@ -750,28 +773,28 @@ def limited(size_bytes: int) -> Iterator[None]:
 
 
 @pytest.fixture
-def limit() -> Iterator[None]:
-    yield from limited(5000)
+def file_size_limit() -> Iterator[None]:
+    yield from limit_file_size(5000)
 
 
-def test_a_file_size_limit_is_reported_and_leaks_no_descriptor(tmp_path: Path, limit: None) -> None:
-    store = Checkpoints(tmp_path)
-    write(store, 1)
+def test_file_size_limit_is_reported_without_fd_leak(tmp_path: Path, file_size_limit: None) -> None:
+    store = CheckpointStore(tmp_path)
+    write_checkpoint(store, 1)
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(HostError) as caught:
-        store.write(2, {"model": {"weight": stored(torch.zeros(1_000_000))}}, {})
+        store.write(2, {"model": {"weight": to_stored_tensor(torch.zeros(1_000_000))}}, {})
     words = f"the checkpoint of step 2 could not be written to {store.directory}: File too large; it needs 4.0 MB, and "
     assert caught.value.what.startswith(words)
     assert caught.value.what.endswith(" MB are free")
     assert "--keep-checkpoints 1" in caught.value.fix
     assert "--run-dir" in caught.value.fix
-    assert held(store) == ["step-00000001"]
+    assert list_directory(store) == ["step-00000001"]
     assert store.load().step == 1
     assert len(os.listdir("/proc/self/fd")) <= before  # Python may close some of other tests meanwhile
 
 
-def test_a_checkpoint_larger_than_the_disk_is_refused_before_it_is_written(two: Checkpoints) -> None:
-    disk = os.statvfs(two.directory)
+def test_checkpoint_larger_than_disk_is_rejected_before_write(store_with_two_steps: CheckpointStore) -> None:
+    disk = os.statvfs(store_with_two_steps.directory)
     size_bytes = round(disk.f_bavail * disk.f_frsize + (1 << 34), -6)  # whole MB, so the header changes no digit
     if size_bytes > 1 << 46:
         pytest.skip("more is free on this disk than a process can address")
@@ -780,27 +803,27 @@ def test_a_checkpoint_larger_than_the_disk_is_refused_before_it_is_written(two: 
         with pytest.raises(
             HostError, match=r"^the checkpoint of step 3 could not be written to .* No space left"
         ) as caught:
-            two.write(3, {"model": {"weight": Tensor("uint8", (size_bytes,), memory)}}, {})
+            store_with_two_steps.write(3, {"model": {"weight": RawTensor("uint8", (size_bytes,), memory)}}, {})
         assert f"it needs {size_bytes / 1e6:,.1f} MB, and " in caught.value.what
         del caught
-    assert held(two) == ["step-00000001", "step-00000002"]
+    assert list_directory(store_with_two_steps) == ["step-00000001", "step-00000002"]
 
 
-def test_a_missing_run_directory_is_reported(tmp_path: Path) -> None:
+def test_missing_run_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(HostError) as caught:
-        write(Checkpoints(tmp_path / "nowhere"), 1)
+        write_checkpoint(CheckpointStore(tmp_path / "nowhere"), 1)
     where = tmp_path / "nowhere" / "checkpoints"
     assert caught.value.what == (f"the checkpoint of step 1 could not be written to {where}: No such file or directory")
     assert caught.value.fix == "choose another folder with --run-dir"
     (tmp_path / "checkpoints").write_bytes(b"")
     with pytest.raises(HostError, match="Not a directory"):
-        write(Checkpoints(tmp_path), 1)
+        write_checkpoint(CheckpointStore(tmp_path), 1)
     with pytest.raises(HostError, match=r"^cannot read .*: Not a directory"):
-        Checkpoints(tmp_path).load()
+        CheckpointStore(tmp_path).load()
 
 
-def test_a_checkpoint_that_cannot_be_deleted_does_not_keep_others_from_being_deleted(
-    two: Checkpoints, monkeypatch: pytest.MonkeyPatch
+def test_undeletable_checkpoint_does_not_block_other_deletions(
+    store_with_two_steps: CheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rmtree = shutil.rmtree
 
@@ -812,37 +835,41 @@ def test_a_checkpoint_that_cannot_be_deleted_does_not_keep_others_from_being_del
     monkeypatch.setattr(shutil, "rmtree", refuse_the_first)
     for step in (3, 4, 5):
         with pytest.raises(HostError, match="older ones could not be deleted"):
-            write(two, step)
-        assert held(two) == [".old-step-00000001", f"step-{step - 1:08d}", f"step-{step:08d}"]
-    two.clear()
-    assert held(two) == [".old-step-00000001"]
+            write_checkpoint(store_with_two_steps, step)
+        assert list_directory(store_with_two_steps) == [
+            ".old-step-00000001",
+            f"step-{step - 1:08d}",
+            f"step-{step:08d}",
+        ]
+    store_with_two_steps.clear()
+    assert list_directory(store_with_two_steps) == [".old-step-00000001"]
 
 
-def test_trimming_leaves_a_checkpoint_that_another_process_has_written(two: Checkpoints) -> None:
-    again = Checkpoints(two.directory.parent)
-    again.trim()
-    assert len(again.paths()) == 2
-    write(again, 3)
-    again.trim()
-    assert held(again) == ["step-00000003"]
+def test_trim_keeps_checkpoint_of_other_process(store_with_two_steps: CheckpointStore) -> None:
+    again = CheckpointStore(store_with_two_steps.directory.parent)
+    again.delete_all_but_last()
+    assert len(again.list_paths()) == 2
+    write_checkpoint(again, 3)
+    again.delete_all_but_last()
+    assert list_directory(again) == ["step-00000003"]
     again.clear()
     assert not again.directory.exists()
 
 
 @pytest.mark.parametrize("number", [errno.EBUSY, errno.ENOTEMPTY])
-def test_a_checkpoint_that_is_in_use_on_nfs_is_deleted_later_without_an_error(two: Checkpoints, number: int) -> None:
+def test_busy_checkpoint_on_nfs_is_deleted_later(store_with_two_steps: CheckpointStore, number: int) -> None:
     def refuse(path: Path, ignore_errors: bool = False) -> None:
         if not ignore_errors:
             raise OSError(number, os.strerror(number))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shutil, "rmtree", refuse)
-        write(two, 3)
-    write(two, 4)
-    assert held(two) == ["step-00000003", "step-00000004"]
+        write_checkpoint(store_with_two_steps, 3)
+    write_checkpoint(store_with_two_steps, 4)
+    assert list_directory(store_with_two_steps) == ["step-00000003", "step-00000004"]
 
 
-def test_the_documents_of_a_checkpoint_keep_no_file_mapped(two: Checkpoints) -> None:
-    loaded = two.load_documents()
-    assert loaded.documents["state"]["step"] == 2
-    assert str(two.directory) not in Path("/proc/self/maps").read_text()
+def test_loaded_documents_keep_no_file_mapped(store_with_two_steps: CheckpointStore) -> None:
+    loaded = store_with_two_steps.load_documents()
+    assert loaded.json_documents["state"]["step"] == 2
+    assert str(store_with_two_steps.directory) not in Path("/proc/self/maps").read_text()

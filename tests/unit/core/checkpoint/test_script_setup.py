@@ -13,33 +13,33 @@ from torch.optim import lr_scheduler as lrs
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from paceline.config import Job
-from paceline.core.checkpoint.script_setup import ScriptSetup
+from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.params.optimizers import settings
-from paceline.core.params.packing import Tensors
+from paceline.core.params.optimizers import get_hyperparameters
+from paceline.core.params.packing import TensorsByKey
 from paceline.errors import ConfigError
 
-Checkpoint = tuple[dict[str, Any], Tensors]
+Checkpoint = tuple[dict[str, Any], TensorsByKey]
 Schedule = Callable[[optim.Optimizer, float, int], Any]  # arguments: the optimizer, a rate and a length
 STEPS = 13
 
 
-class Script:
+class FakeScript:
     """Makes the calls that a worker makes for its script."""
 
     def __init__(self, checkpoint: Checkpoint | None = None, **options: Any) -> None:
-        self.job, self.keeper, self.checkpoint = Job("test", **options), ScriptState(), checkpoint
-        self.told: list[str] = []
+        self.job, self.script_state, self.checkpoint = Job("test", **options), ScriptState(), checkpoint
+        self.notices: list[str] = []
         self.dist_optimizers: list[DistOptimizerBase] = []
         self.evaluated: set[int] = set()
-        self.setup = self.keeper.setup = ScriptSetup(
+        self.setup = self.script_state.setup_checker = ResumeSetupChecker(
             self.job,
             0,
             None if checkpoint is None else checkpoint[0].get("setup"),
             run_name="RUN",
-            tell=self.told.append,
-            kept=self.keeper.objects,
+            notify_user=self.notices.append,
+            kept_objects=self.script_state.kept_objects,
             has_evaluated=self.evaluated.__contains__,
         )
 
@@ -61,11 +61,11 @@ class Script:
         assert self.checkpoint is not None
         self.epoch(1, *schedulers)
         for _ in range(2):
-            self.keeper.load(*self.checkpoint, self.dist_optimizers)
+            self.script_state.load_state(*self.checkpoint, self.dist_optimizers)
 
     def save(self) -> Checkpoint:
-        tensors: Tensors = {}
-        document = msgspec.json.encode(self.keeper.state(self.dist_optimizers, tensors, random=True))
+        tensors: TensorsByKey = {}
+        document = msgspec.json.encode(self.script_state.pack_state(self.dist_optimizers, tensors, with_rng=True))
         return msgspec.json.decode(document), tensors
 
 
@@ -80,7 +80,7 @@ def sgd(rate: Any, **values: Any) -> optim.Optimizer:
     return optim.SGD(groups, lr=rate, **{"momentum": 0.9} | values)
 
 
-def numbers(optimizer: optim.Optimizer) -> list[float]:
+def hyperparameters(optimizer: optim.Optimizer) -> list[float]:
     return [float(group[name]) for group in optimizer.param_groups for name in ("lr", "momentum", "weight_decay")]
 
 
@@ -110,22 +110,24 @@ WITHOUT_LENGTH: dict[str, Schedule] = {
 }
 
 
-def trained(schedule: Schedule, rate: Any = 0.1, length: int = 20) -> Checkpoint:
-    script = Script()
+def train_and_save(schedule: Schedule, rate: Any = 0.1, length: int = 20) -> Checkpoint:
+    script = FakeScript()
     scheduler = schedule(script.wrap(sgd(rate)), rate, length)
     script.epoch(STEPS, scheduler)
     return script.save()
 
 
-def assert_continues_as(optimizer: optim.Optimizer, scheduler: Any, schedule: Schedule, rate: Any, length: int) -> None:
+def assert_matches_plain_torch(
+    optimizer: optim.Optimizer, scheduler: Any, schedule: Schedule, rate: Any, length: int
+) -> None:
     plain = sgd(rate)
-    its = schedule(plain, rate, length)
+    reference_scheduler = schedule(plain, rate, length)
     for _ in range(STEPS):
-        step(plain, its)
+        step(plain, reference_scheduler)
     for _ in range(5):
-        assert numbers(optimizer) == pytest.approx(numbers(plain), rel=1e-6)
-        assert scheduler.get_last_lr() == pytest.approx(its.get_last_lr(), rel=1e-6)
-        step(plain, its)
+        assert hyperparameters(optimizer) == pytest.approx(hyperparameters(plain), rel=1e-6)
+        assert scheduler.get_last_lr() == pytest.approx(reference_scheduler.get_last_lr(), rel=1e-6)
+        step(plain, reference_scheduler)
         step(optimizer, scheduler)
 
 
@@ -134,66 +136,66 @@ def assert_continues_as(optimizer: optim.Optimizer, scheduler: Any, schedule: Sc
     [(name, 0.02, 20) for name in SCHEDULES | WITHOUT_LENGTH]
     + [(name, rate, 32) for name in SCHEDULES for rate in (0.1, 0.02)],
 )
-def test_an_edited_schedule_continues_as_if_it_had_always_been_so(name: str, rate: float, length: int) -> None:
+def test_edited_schedule_matches_plain_torch(name: str, rate: float, length: int) -> None:
     """Also at the next resume, which has nothing to say."""
     schedule = (SCHEDULES | WITHOUT_LENGTH)[name]
-    checkpoint = trained(schedule)
+    checkpoint = train_and_save(schedule)
     for notes in (1, 0):
-        script = Script(checkpoint)
+        script = FakeScript(checkpoint)
         scheduler = schedule(optimizer := script.wrap(sgd(rate)), rate, length)
         script.resume(scheduler)
         checkpoint = script.save()
-        assert [text.startswith("note: SGD has changed since the checkpoint: ") for text in script.told] == [
+        assert [text.startswith("note: SGD has changed since the checkpoint: ") for text in script.notices] == [
             True
         ] * notes
-        assert_continues_as(optimizer, scheduler, schedule, rate, length)
+        assert_matches_plain_torch(optimizer, scheduler, schedule, rate, length)
 
 
 @pytest.mark.parametrize("name", SCHEDULES | WITHOUT_LENGTH)
-def test_an_unchanged_schedule_is_restored_to_the_bit_without_a_word(name: str) -> None:
+def test_unchanged_schedule_is_restored_exactly_and_silently(name: str) -> None:
     schedule = (SCHEDULES | WITHOUT_LENGTH)[name]
-    script = Script(checkpoint := trained(schedule))
+    script = FakeScript(checkpoint := train_and_save(schedule))
     script.resume(scheduler := schedule(script.wrap(sgd(0.1)), 0.1, 20))
-    assert script.told == []
+    assert script.notices == []
     assert scheduler.get_last_lr() == [group["lr"] for group in checkpoint[0]["settings"][0]]
     assert script.save()[0] | {"random": None} == checkpoint[0] | {"random": None}
 
 
-def test_a_rate_that_is_a_tensor_can_be_edited() -> None:
+def test_tensor_lr_can_be_edited() -> None:
     schedule = WITHOUT_LENGTH["lambda"]
-    script = Script(trained(schedule, torch.tensor(0.1)))
+    script = FakeScript(train_and_save(schedule, torch.tensor(0.1)))
     script.resume(scheduler := schedule(optimizer := script.wrap(sgd(torch.tensor(0.02))), 0.02, 20))
-    assert_continues_as(optimizer, scheduler, schedule, 0.02, 20)
+    assert_matches_plain_torch(optimizer, scheduler, schedule, 0.02, 20)
 
 
-def test_only_the_edited_values_change_and_the_note_names_them() -> None:
+def test_only_edited_values_change_and_are_reported() -> None:
     def adam(decay: float, betas: tuple[float, float]) -> optim.Optimizer:
         one, other = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
         return optim.AdamW([{"params": [one], "weight_decay": 0}, {"params": [other]}], 0.1, betas, 1e-8, decay)
 
-    first = Script()
+    first = FakeScript()
     manually = first.wrap(adam(0.01, (0.9, 0.999)))
     first.epoch(2)
     manually.param_groups[0]["lr"] = 0.05
-    script, expected = Script(first.save()), adam(0.1, (0.9, 0.95))
+    script, expected = FakeScript(first.save()), adam(0.1, (0.9, 0.95))
     optimizer = script.wrap(adam(0.1, (0.9, 0.95)))
     script.resume()
     expected.param_groups[0]["lr"] = 0.05
-    assert settings(optimizer) == settings(expected)
-    assert script.told == [
+    assert get_hyperparameters(optimizer) == get_hyperparameters(expected)
+    assert script.notices == [
         "note: AdamW has changed since the checkpoint: betas [0.9, 0.999] -> [0.9, 0.95], weight_decay 0.01 -> 0.1 in "
         "group 1; it continues with lr 0.05 and 0.1"
     ]
 
 
 @pytest.mark.parametrize("reads_step", [False, True])
-def test_a_rate_that_the_script_sets_before_each_epoch_is_scaled(reads_step: bool) -> None:
+def test_lr_set_before_each_epoch_is_scaled(reads_step: bool) -> None:
     """A rate that is computed from ``run.step`` differs in the repeated epochs, but is no edit."""
 
-    def run(checkpoint: Checkpoint | None, given: float, rates: list[float]) -> Script:
-        script = Script(checkpoint)
+    def run(checkpoint: Checkpoint | None, given: float, rates: list[float]) -> FakeScript:
+        script = FakeScript(checkpoint)
         optimizer = script.wrap(optim.SGD([nn.Parameter(torch.zeros(1))], lr=given))
-        script.setup.has_read_step = reads_step
+        script.setup.has_read_run_step = reads_step
         for rate in rates:
             optimizer.param_groups[0]["lr"] = rate
             script.epoch(1)
@@ -203,13 +205,13 @@ def test_a_rate_that_the_script_sets_before_each_epoch_is_scaled(reads_step: boo
 
     checkpoint = run(None, 1.0, [0.4, 0.2]).save()
     script = run(checkpoint, 1.0, [0.1, 0.05])
-    assert script.dist_optimizers[0].settings[0]["lr"] == pytest.approx(0.2 if reads_step else 0.05)
-    assert len(script.told) == (not reads_step)
+    assert script.dist_optimizers[0].hyperparameters[0]["lr"] == pytest.approx(0.2 if reads_step else 0.05)
+    assert len(script.notices) == (not reads_step)
 
 
-def test_a_scheduler_created_after_a_look_at_the_data_can_be_edited() -> None:
-    def run(checkpoint: Checkpoint | None, rate: float) -> tuple[Script, Any]:
-        script = Script(checkpoint)
+def test_scheduler_created_after_reading_data_can_be_edited() -> None:
+    def run(checkpoint: Checkpoint | None, rate: float) -> tuple[FakeScript, Any]:
+        script = FakeScript(checkpoint)
         optimizer = script.wrap(sgd(0.1))
         script.epoch(0)
         return script, SCHEDULES["one cycle"](optimizer, rate, 20)
@@ -218,25 +220,25 @@ def test_a_scheduler_created_after_a_look_at_the_data_can_be_edited() -> None:
     first.epoch(STEPS, scheduler)
     script, scheduler = run(first.save(), 0.02)
     script.resume(scheduler)
-    assert_continues_as(scheduler.optimizer, scheduler, SCHEDULES["one cycle"], 0.02, 20)
+    assert_matches_plain_torch(scheduler.optimizer, scheduler, SCHEDULES["one cycle"], 0.02, 20)
 
 
 @pytest.mark.parametrize("rate", [0.1, 0.02])
-def test_a_schedule_keeps_its_length_if_an_epoch_has_other_steps(rate: float) -> None:
+def test_schedule_keeps_length_when_steps_per_epoch_change(rate: float) -> None:
     """Its length comes from ``len(loader)``, which changes with the workers."""
     schedule = SCHEDULES["cosine"]
-    checkpoint = trained(schedule)
+    checkpoint = train_and_save(schedule)
     for notes in (rate != 0.1, 0):
-        script = Script(checkpoint, workers=4)
+        script = FakeScript(checkpoint, workers=4)
         script.resume(scheduler := schedule(optimizer := script.wrap(sgd(rate)), rate, 10))
         checkpoint = script.save()
-        assert len(script.told) == notes
-        assert_continues_as(optimizer, scheduler, schedule, rate, 20)
+        assert len(script.notices) == notes
+        assert_matches_plain_torch(optimizer, scheduler, schedule, rate, 20)
 
 
 @pytest.mark.parametrize("kind", [optim.SGD, optim.Adam])
-def test_values_from_the_scripts_own_checkpoint_are_no_edit(kind: Any) -> None:
-    first = Script()
+def test_values_from_user_checkpoint_are_not_edits(kind: Any) -> None:
+    first = FakeScript()
     optimizer = first.wrap(kind([weight := nn.Parameter(torch.zeros(1))], lr=0.1))
     weight.grad = torch.ones(1)
     first.epoch(1)
@@ -244,34 +246,34 @@ def test_values_from_the_scripts_own_checkpoint_are_no_edit(kind: Any) -> None:
     own = optimizer.state_dict()
     optimizer.param_groups[0]["lr"] = 0.025
     for loads_first in (True, False):
-        script, again = Script(first.save()), kind([nn.Parameter(torch.zeros(1))], lr=0.1)
+        script, again = FakeScript(first.save()), kind([nn.Parameter(torch.zeros(1))], lr=0.1)
         for action in (script.wrap, lambda one: one.load_state_dict(own))[:: -1 if loads_first else 1]:
             action(again)
         script.resume()
-        assert (again.param_groups[0]["lr"], script.told) == (0.025, [])
+        assert (again.param_groups[0]["lr"], script.notices) == (0.025, [])
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_an_optimizer_that_loads_its_own_state_can_be_edited(order: int) -> None:
+def test_optimizer_loading_user_state_can_be_edited(order: int) -> None:
     """Accelerate makes it do so, before or after ``run.wrap``."""
 
-    def run(script: Script, rate: float) -> Script:
+    def run(script: FakeScript, rate: float) -> FakeScript:
         optimizer = sgd(rate)
         for action in (script.wrap, lambda one: one.load_state_dict(one.state_dict()))[::order]:
             action(optimizer)
         script.epoch(1)
         return script
 
-    script = run(Script(run(Script(), 0.1).save()), 0.02)
+    script = run(FakeScript(run(FakeScript(), 0.1).save()), 0.02)
     script.resume()
-    assert numbers(script.dist_optimizers[0].optimizer) == numbers(sgd(0.02))
+    assert hyperparameters(script.dist_optimizers[0].optimizer) == hyperparameters(sgd(0.02))
 
 
 @pytest.mark.parametrize("sets_each_step", [False, True])
-def test_an_edit_that_cannot_take_effect_is_named(sets_each_step: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run(checkpoint: Checkpoint | None, later: float) -> Script:
+def test_ineffective_edit_is_reported(sets_each_step: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(checkpoint: Checkpoint | None, later: float) -> FakeScript:
         monkeypatch.setattr("sys.argv", ["train.py", str(later)])
-        script = Script(checkpoint)
+        script = FakeScript(checkpoint)
         optimizer = script.wrap(sgd(0.1))
         script.epoch(1)
         optimizer.param_groups[0]["lr"] = later
@@ -282,42 +284,42 @@ def test_an_edit_that_cannot_take_effect_is_named(sets_each_step: bool, monkeypa
     if sets_each_step:
         script.dist_optimizers[0].optimizer.param_groups[0]["lr"] = 0.02
     script.epoch(1)
-    told = "warning: SGD keeps the checkpoint's settings, and ignores: lr 0.01 -> 0.02 in group 0"
-    assert [text.partition("\n")[0] for text in script.told] == [told] * (not sets_each_step)
+    notice = "warning: SGD keeps the checkpoint's settings, and ignores: lr 0.01 -> 0.02 in group 0"
+    assert [text.partition("\n")[0] for text in script.notices] == [notice] * (not sets_each_step)
 
 
 @pytest.mark.parametrize("reads_step", [False, True])
-def test_a_rate_that_the_script_assigns_over_its_schedulers_counts(reads_step: bool) -> None:
+def test_lr_assigned_by_script_overrides_scheduler(reads_step: bool) -> None:
     """Unless it may come from ``run.step``."""
-    script = Script(trained(SCHEDULES["step"]))
+    script = FakeScript(train_and_save(SCHEDULES["step"]))
     scheduler = SCHEDULES["step"](optimizer := script.wrap(sgd(0.1)), 0.1, 20)
-    script.setup.has_read_step = reads_step
+    script.setup.has_read_run_step = reads_step
     for group in optimizer.param_groups:
         group["lr"] /= 5
     script.resume(scheduler)
-    assert_continues_as(optimizer, scheduler, SCHEDULES["step"], 0.1 if reads_step else 0.02, 20)
+    assert_matches_plain_torch(optimizer, scheduler, SCHEDULES["step"], 0.1 if reads_step else 0.02, 20)
 
 
-def test_without_its_scheduler_the_optimizer_has_the_scripts_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    checkpoint = trained(SCHEDULES["step"])
+def test_removed_scheduler_leaves_script_lr(monkeypatch: pytest.MonkeyPatch) -> None:
+    checkpoint = train_and_save(SCHEDULES["step"])
     monkeypatch.setattr("sys.argv", ["train.py", "--constant"])
-    script = Script(checkpoint)
+    script = FakeScript(checkpoint)
     optimizer = script.wrap(sgd(0.1))
     script.resume()
-    assert numbers(optimizer) == numbers(sgd(0.1))
-    assert "scheduler StepLR -> none" in script.told[0]
+    assert hyperparameters(optimizer) == hyperparameters(sgd(0.1))
+    assert "scheduler StepLR -> none" in script.notices[0]
 
 
-def test_a_checkpoint_without_initial_values_has_its_own_restored() -> None:
-    document, tensors = trained(SCHEDULES["step"])
+def test_checkpoint_without_initial_values_restores_saved_ones() -> None:
+    document, tensors = train_and_save(SCHEDULES["step"])
     del document["setup"]
-    script = Script((document, tensors))
+    script = FakeScript((document, tensors))
     script.resume(scheduler := SCHEDULES["step"](optimizer := script.wrap(sgd(0.02)), 0.02, 20))
-    assert_continues_as(optimizer, scheduler, SCHEDULES["step"], 0.1, 20)
+    assert_matches_plain_torch(optimizer, scheduler, SCHEDULES["step"], 0.1, 20)
 
 
-def study(checkpoint: Checkpoint | None, rates: list[float], **options: Any) -> Script:
-    script = Script(checkpoint, **options)
+def run_lr_sweep(checkpoint: Checkpoint | None, rates: list[float], **options: Any) -> FakeScript:
+    script = FakeScript(checkpoint, **options)
     for rate in rates:
         script.wrap(sgd(rate))
         script.epoch(2)
@@ -325,36 +327,36 @@ def study(checkpoint: Checkpoint | None, rates: list[float], **options: Any) -> 
 
 
 @pytest.mark.parametrize(("rates", "trial"), [([0.4, 0.5, 0.6], 0), ([0.1, 0.5, 0.6], 1)])
-def test_other_settings_of_a_finished_optimizer_are_refused_until_allowed(rates: list[float], trial: int) -> None:
-    checkpoint = study(None, [0.1, 0.2, 0.3]).save()
+def test_edit_of_finished_optimizer_is_rejected_unless_allowed(rates: list[float], trial: int) -> None:
+    checkpoint = run_lr_sweep(None, [0.1, 0.2, 0.3]).save()
     with pytest.raises(ConfigError, match=rf"(?s)optimizer {trial} \(SGD\) has finished.*--allow-changes RUN"):
-        study(checkpoint, rates)
-    allowed = study(checkpoint, rates, allow_changes=True)
+        run_lr_sweep(checkpoint, rates)
+    allowed = run_lr_sweep(checkpoint, rates, allow_changes=True)
     allowed.resume()
-    assert allowed.told[0].startswith(f"warning: optimizer {trial} (SGD) has finished")
-    again = study(allowed.save(), rates)
+    assert allowed.notices[0].startswith(f"warning: optimizer {trial} (SGD) has finished")
+    again = run_lr_sweep(allowed.save(), rates)
     again.resume()
-    assert (again.told, numbers(again.dist_optimizers[2].optimizer)) == ([], numbers(sgd(0.6)))
+    assert (again.notices, hyperparameters(again.dist_optimizers[2].optimizer)) == ([], hyperparameters(sgd(0.6)))
 
 
-def test_a_refusal_that_the_script_catches_is_repeated() -> None:
-    script = Script(study(None, [0.1, 0.2]).save())
+def test_caught_rejection_is_raised_again() -> None:
+    script = FakeScript(run_lr_sweep(None, [0.1, 0.2]).save())
     for _ in range(2):
         with pytest.raises(ConfigError, match="optimizer 0"):
             script.wrap(sgd(0.3)) and script.epoch(1)
 
 
-def test_an_optimizer_that_still_steps_is_not_finished() -> None:
-    first = study(None, [0.1, 0.2])
+def test_stepping_optimizer_is_not_finished() -> None:
+    first = run_lr_sweep(None, [0.1, 0.2])
     first.setup.before_step(0)
-    script = study(first.save(), [0.3, 0.2])
+    script = run_lr_sweep(first.save(), [0.3, 0.2])
     script.resume()
-    assert numbers(script.dist_optimizers[0].optimizer) == numbers(sgd(0.3))
+    assert hyperparameters(script.dist_optimizers[0].optimizer) == hyperparameters(sgd(0.3))
 
 
-def test_a_rate_that_an_unchanged_script_derives_for_a_later_phase_is_restored() -> None:
-    def run(checkpoint: Checkpoint | None, steps: int) -> Script:
-        script = Script(checkpoint)
+def test_lr_derived_for_later_phase_is_restored() -> None:
+    def run(checkpoint: Checkpoint | None, steps: int) -> FakeScript:
+        script = FakeScript(checkpoint)
         scheduler = lrs.ExponentialLR(first := script.wrap(sgd(0.1)), 0.9)
         script.epoch(steps, scheduler)
         script.wrap(optim.SGD(first.param_groups[0]["params"], lr=scheduler.get_last_lr()[0]))
@@ -364,8 +366,8 @@ def test_a_rate_that_an_unchanged_script_derives_for_a_later_phase_is_restored()
     whole = run(None, STEPS)
     script = run(whole.save(), 1)
     script.resume()
-    assert script.dist_optimizers[1].settings == whole.dist_optimizers[1].settings
-    assert [text.partition(", and")[0] for text in script.told] == [
+    assert script.dist_optimizers[1].hyperparameters == whole.dist_optimizers[1].hyperparameters
+    assert [text.partition(", and")[0] for text in script.notices] == [
         "warning: optimizer 1 (SGD) keeps the checkpoint's settings"
     ]
 
@@ -374,20 +376,18 @@ def test_a_rate_that_an_unchanged_script_derives_for_a_later_phase_is_restored()
     ("role", "options", "is_refused"),
     [("training", {}, True), ("training", {"allow_changes": True}, False), ("test", {}, False), ("late", {}, False)],
 )
-def test_another_split_is_refused_if_it_is_trained_on_from_the_start(
-    role: str, options: dict[str, Any], is_refused: bool
-) -> None:
-    def run(script: Script, rows: list[int]) -> Script:
+def test_changed_split_is_rejected_if_trained_from_start(role: str, options: dict[str, Any], is_refused: bool) -> None:
+    def run(script: FakeScript, rows: list[int]) -> FakeScript:
         script.wrap(sgd(0.1))
         script.epoch(int(role == "late"))
         script.setup.add_loader(DataLoader(Subset(TensorDataset(torch.arange(9.0)), rows)))
         script.evaluated.update([1] * (role == "test"))
         return script
 
-    script = Script(run(Script(), [0, 1, 2]).save(), **options)
+    script = FakeScript(run(FakeScript(), [0, 1, 2]).save(), **options)
     if is_refused:
         with pytest.raises(ConfigError, match="loader 1 has other samples"):
             run(script, [0, 1, 7])
     else:
-        (told,) = run(script, [0, 1, 7]).told
-        assert told.startswith("warning: the data is not that of the checkpoint: loader 1 has other samples")
+        (notice,) = run(script, [0, 1, 7]).notices
+        assert notice.startswith("warning: the data is not that of the checkpoint: loader 1 has other samples")

@@ -6,97 +6,97 @@ from collections.abc import Iterator
 from typing import Any
 
 from paceline.core.data import loader_iterator
-from paceline.core.data.loader_iterator import LeaseCalls, Pending, WorkerLoader
-from paceline.core.data.prefetch_tracker import ReadAhead
+from paceline.core.data.loader_iterator import LeaseSource, PendingBatches, WorkerLoader
+from paceline.core.data.prefetch_tracker import PrefetchTracker
 
 
-class Passes(loader_iterator.LoaderCalls):
-    """Of a worker whose pushes may be dropped; ``told`` by the script below, as an exchange would."""
+class FakeEpochTracker(loader_iterator.LoaderHooks):
+    """Of a worker whose pushes may be dropped; ``gradient_applied`` by the script below, as an exchange would."""
 
-    over = False
+    finished = False
 
     def __init__(self) -> None:
-        self.batches_pending = Pending()
-        self.told: bool | None = None
-        self.ahead = ReadAhead()
+        self.batches_pending = PendingBatches()
+        self.gradient_applied: bool | None = None
+        self.prefetch_tracker = PrefetchTracker()
 
-    def begin_loop(self, loader: int, length: int | None) -> bool:
+    def start_loop(self, loader: int, length: int | None) -> bool:
         return True
 
-    def skip(self, loader: int) -> int:
+    def num_batches_to_skip(self, loader: int) -> int:
         return 0
 
-    def verdict(self, loader: int) -> bool | None:
-        told, self.told = self.told, None
-        return told
+    def pop_gradient_applied(self, loader: int) -> bool | None:
+        applied, self.gradient_applied = self.gradient_applied, None
+        return applied
 
-    def pending(self, loader: int) -> Pending:
+    def pending_batches(self, loader: int) -> PendingBatches:
         return self.batches_pending
 
 
-class Loader(WorkerLoader):
+class LetterLoader(WorkerLoader):
     """A loader whose batches are the letters of a text."""
 
-    def __init__(self, passes: Passes, text: str) -> None:
+    def __init__(self, passes: FakeEpochTracker, text: str) -> None:
         super().__init__(0, passes)
         self._text = text
 
-    def batches(self, leases: LeaseCalls | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
         return ((batch, 1) for batch in self._text)
 
-    def usual_length(self) -> int:
+    def nominal_length(self) -> int:
         return len(self._text)
 
-    dealt = usual_length
+    exact_length = nominal_length
 
 
-def read(passes: Passes, batches: str, pushes: dict[int, bool], leave_after: int = 0) -> str:
+def read_epoch(passes: FakeEpochTracker, batches: str, pushes: dict[int, bool], leave_after: int = 0) -> str:
     """One pass over ``batches``, a letter each, with a push after the n-th batch given for each n in ``pushes``, which
     counts or not: all that the script has had."""
     had = ""
-    for batch in Loader(passes, batches):
+    for batch in LetterLoader(passes, batches):
         had += batch
         if len(had) in pushes:
-            passes.told = pushes[len(had)]
+            passes.gradient_applied = pushes[len(had)]
         if len(had) == leave_after:
             break
     return had
 
 
-def test_the_batches_of_a_dropped_push_come_again_before_others() -> None:
-    assert read(Passes(), "abcd", {1: True, 3: False, 5: True, 6: True}) == "abcbcd"
+def test_dropped_push_batches_are_retried_first() -> None:
+    assert read_epoch(FakeEpochTracker(), "abcd", {1: True, 3: False, 5: True, 6: True}) == "abcbcd"
 
 
-def test_so_do_those_that_were_accumulated_over_the_end_of_a_pass() -> None:
-    passes = Passes()
-    assert read(passes, "abc", {2: True}) == "abc"
-    assert read(passes, "de", {1: False, 3: True}) == "dcde"
+def test_batches_accumulated_across_epoch_end_are_retried() -> None:
+    passes = FakeEpochTracker()
+    assert read_epoch(passes, "abc", {2: True}) == "abc"
+    assert read_epoch(passes, "de", {1: False, 3: True}) == "dcde"
 
 
-def test_so_do_those_of_a_push_behind_the_end_of_a_pass() -> None:
-    passes = Passes()
-    read(passes, "ab", {})
-    passes.told = False
-    assert read(passes, "c", {3: True}) == "abc"
+def test_batches_of_push_after_epoch_end_are_retried() -> None:
+    passes = FakeEpochTracker()
+    read_epoch(passes, "ab", {})
+    passes.gradient_applied = False
+    assert read_epoch(passes, "c", {3: True}) == "abc"
 
 
-def test_what_counted_behind_the_end_does_not_come_again() -> None:
-    passes = Passes()
-    read(passes, "abc", {}, leave_after=2)
-    passes.told = True
-    assert read(passes, "de", {1: False, 2: True}) == "dde"
+def test_batches_applied_after_epoch_end_are_not_retried() -> None:
+    passes = FakeEpochTracker()
+    read_epoch(passes, "abc", {}, leave_after=2)
+    passes.gradient_applied = True
+    assert read_epoch(passes, "de", {1: False, 2: True}) == "dde"
 
 
-def test_an_evaluations_batches_do_not_come_again() -> None:
-    passes = Passes()
-    read(passes, "abc", {2: True})
-    read(passes, "xyz", {})
-    passes.batches_pending.forget()
-    assert read(passes, "d", {1: False, 3: True}) == "dcd"
+def test_evaluation_batches_are_not_retried() -> None:
+    passes = FakeEpochTracker()
+    read_epoch(passes, "abc", {2: True})
+    read_epoch(passes, "xyz", {})
+    passes.batches_pending.drop_if_untrained()
+    assert read_epoch(passes, "d", {1: False, 3: True}) == "dcd"
 
 
-def test_a_pass_with_a_push_is_no_evaluation() -> None:
-    passes = Passes()
-    read(passes, "abc", {2: True})
-    passes.batches_pending.forget()  # gradients may look as they did when it began
-    assert read(passes, "d", {1: False, 3: True}) == "dcd"
+def test_epoch_with_push_is_not_evaluation() -> None:
+    passes = FakeEpochTracker()
+    read_epoch(passes, "abc", {2: True})
+    passes.batches_pending.drop_if_untrained()  # gradients may look as they did when it began
+    assert read_epoch(passes, "d", {1: False, 3: True}) == "dcd"

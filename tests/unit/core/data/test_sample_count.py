@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from paceline.core.data.sample_count import count_samples, samples_kept
+from paceline.core.data.sample_count import count_collated_samples, count_samples
 from paceline.errors import ConfigError
 
 Pair = namedtuple("Pair", "x y")
@@ -23,26 +23,28 @@ class Batch:
     x: Any
 
 
-class Slotted:
+class SlottedBatch:
     __slots__ = ("x",)
 
 
-FIVE = torch.zeros(5, 3)
+FIVE_SAMPLES = torch.zeros(5, 3)
 
 
 @pytest.mark.parametrize(
     ("batch", "samples"),
     [
-        pytest.param(FIVE, 5, id="a tensor"),
-        pytest.param((FIVE, torch.zeros(5)), 5, id="a pair"),
-        pytest.param([FIVE, torch.zeros(7)], 5, id="the first counts"),
-        pytest.param({"x": FIVE}, 5, id="a mapping"),
-        pytest.param({"id": ["a", "b"], "n": 3, "x": {"tokens": FIVE}}, 5, id="texts and numbers are passed over"),
-        pytest.param(Pair(x=FIVE, y=None), 5, id="a named tuple"),
-        pytest.param(Batch("train", FIVE), 5, id="a dataclass"),
-        pytest.param(SimpleNamespace(meta=SimpleNamespace(x=FIVE)), 5, id="objects in objects"),
-        pytest.param([[[[FIVE]]]], 5, id="four levels down"),
-        pytest.param((torch.tensor(3.0), FIVE), 5, id="a scalar has no samples"),
+        pytest.param(FIVE_SAMPLES, 5, id="a tensor"),
+        pytest.param((FIVE_SAMPLES, torch.zeros(5)), 5, id="a pair"),
+        pytest.param([FIVE_SAMPLES, torch.zeros(7)], 5, id="the first counts"),
+        pytest.param({"x": FIVE_SAMPLES}, 5, id="a mapping"),
+        pytest.param(
+            {"id": ["a", "b"], "n": 3, "x": {"tokens": FIVE_SAMPLES}}, 5, id="texts and numbers are passed over"
+        ),
+        pytest.param(Pair(x=FIVE_SAMPLES, y=None), 5, id="a named tuple"),
+        pytest.param(Batch("train", FIVE_SAMPLES), 5, id="a dataclass"),
+        pytest.param(SimpleNamespace(meta=SimpleNamespace(x=FIVE_SAMPLES)), 5, id="objects in objects"),
+        pytest.param([[[[FIVE_SAMPLES]]]], 5, id="four levels down"),
+        pytest.param((torch.tensor(3.0), FIVE_SAMPLES), 5, id="a scalar has no samples"),
         pytest.param((np.float32(3.0), np.zeros((4, 2))), 4, id="arrays"),
         pytest.param(torch.zeros(0, 3), 0, id="an empty batch has none"),
         pytest.param((torch.zeros(40, 10, 3), torch.zeros(10, 1)), 10, id="sequences with time first"),
@@ -50,11 +52,11 @@ FIVE = torch.zeros(5, 3)
         pytest.param((torch.zeros(40, 10, 3), torch.zeros(40, 10)), 40, id="a target for each time"),
         pytest.param((torch.zeros(8, 3, 32, 32), torch.zeros(3, 4)), 8, id="images with three boxes"),
         pytest.param((torch.zeros(8, 1), torch.zeros(1)), 8, id="a number beside the samples"),
-        pytest.param(FIVE.to_sparse(), 5, id="a sparse tensor"),
+        pytest.param(FIVE_SAMPLES.to_sparse(), 5, id="a sparse tensor"),
         pytest.param([torch.zeros(3, 8, 8), torch.zeros(3, 9, 9)], 3, id="a list of images counts its first"),
     ],
 )
-def test_the_first_dimension_found_counts(batch: Any, samples: int) -> None:
+def test_count_is_first_dimension_of_first_tensor(batch: Any, samples: int) -> None:
     found = count_samples(batch)
     assert found == samples
     assert type(found) is int
@@ -70,30 +72,30 @@ def test_the_first_dimension_found_counts(batch: Any, samples: int) -> None:
         (None, "NoneType"),
         (torch.tensor(1.0), "Tensor"),
         ({}, "dict"),
-        ([[[[[FIVE]]]]], "list"),
-        (Slotted(), "Slotted"),
-        (iter([FIVE]), "list_iterator"),
+        ([[[[[FIVE_SAMPLES]]]]], "list"),
+        (SlottedBatch(), "Slotted"),
+        (iter([FIVE_SAMPLES]), "list_iterator"),
     ],
 )
-def test_what_cannot_be_counted_is_refused_with_what_to_do(batch: Any, kind: str) -> None:
+def test_uncountable_batch_is_rejected_with_fix(batch: Any, kind: str) -> None:
     with pytest.raises(ConfigError) as caught:
         count_samples(batch)
     assert caught.value.what.startswith(f"cannot tell how many samples a batch of type {kind} has: ")
     assert ("count=len" if hasattr(batch, "__len__") else "count=lambda") in caught.value.fix
 
 
-def test_a_batch_that_contains_itself_is_refused_not_searched_for_ever() -> None:
+def test_self_referential_batch_is_rejected() -> None:
     batch: list[Any] = []
     batch.append(batch)
     with pytest.raises(ConfigError):
         count_samples(batch)
 
 
-def test_counting_looks_and_does_not_draw() -> None:
-    drawn = iter([FIVE])
+def test_counting_does_not_consume_iterator() -> None:
+    drawn = iter([FIVE_SAMPLES])
     with pytest.raises(ConfigError):
         count_samples((drawn,))
-    assert next(drawn) is FIVE
+    assert next(drawn) is FIVE_SAMPLES
 
 
 @pytest.mark.parametrize(
@@ -110,6 +112,6 @@ def test_counting_looks_and_does_not_draw() -> None:
         pytest.param((torch.zeros(0, 3), torch.zeros(0)), 8, id="an empty batch"),
     ],
 )
-def test_samples_that_a_collate_function_drops_do_not_count(batch: Any, samples: int) -> None:
+def test_samples_dropped_by_collate_do_not_count(batch: Any, samples: int) -> None:
     """Of the 8 samples that the sampler has drawn."""
-    assert samples_kept(batch, 8) == samples
+    assert count_collated_samples(batch, 8) == samples

@@ -8,36 +8,36 @@ from torch import nn
 from paceline.core.exchange import data_access
 
 
-def test_reading_and_replacing_data_is_counted_and_does_what_torch_does() -> None:
-    data_access.watch()
+def test_data_get_and_set_are_counted_and_match_torch() -> None:
+    data_access.watch_parameters()
     parameter = nn.Parameter(torch.ones(3))
-    before, version = data_access.uses(), parameter._version
+    before, version = data_access.num_data_accesses(), parameter._version
     parameter.data.clamp_(max=0.5)
     assert parameter.tolist() == [0.5] * 3
     assert parameter._version == version  # so a comparison is needed
     parameter.data = torch.zeros(3)
     assert parameter.tolist() == [0.0] * 3
-    assert data_access.uses() == before + 2
+    assert data_access.num_data_accesses() == before + 2
 
 
-def test_an_ordinary_step_uses_no_data() -> None:
+def test_ordinary_step_does_not_access_data() -> None:
     """Else every step would compare all parameters."""
-    data_access.watch()
+    data_access.watch_parameters()
     model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 1))
     optimizer = torch.optim.AdamW(model.parameters())
-    before = data_access.uses()
+    before = data_access.num_data_accesses()
     for _ in range(2):
         optimizer.zero_grad()
         model(torch.ones(2, 3)).sum().backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
     model.load_state_dict(model.state_dict())
-    assert data_access.uses() == before
+    assert data_access.num_data_accesses() == before
 
 
-def test_values_that_paceline_sets_itself_are_not_counted() -> None:
-    data_access.watch()
-    parameter, before = nn.Parameter(torch.ones(3)), data_access.uses()
-    data_access.replace(parameter, torch.zeros(3))
+def test_internal_writes_are_not_counted() -> None:
+    data_access.watch_parameters()
+    parameter, before = nn.Parameter(torch.ones(3)), data_access.num_data_accesses()
+    data_access.set_data_untracked(parameter, torch.zeros(3))
     assert parameter.tolist() == [0.0] * 3
-    assert data_access.uses() == before
+    assert data_access.num_data_accesses() == before

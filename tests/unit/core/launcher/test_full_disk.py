@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from paceline.core.epochs import reduce_history
-from paceline.core.epochs.reduce_history import PastSums
-from paceline.core.launcher.forked_process import WorkerLog
+from paceline.core.epochs.reduce_history import ReduceHistory
+from paceline.core.launcher.forked_process import WorkerLogFile
 from paceline.core.launcher.run_files import LineWriter
-from paceline.core.memory.reduce_buffer import Numbers
+from paceline.core.memory.reduce_buffer import ReduceValues
 
 
 @contextmanager
-def files_end_at(size_bytes: int) -> Iterator[None]:
+def limit_file_size(size_bytes: int) -> Iterator[None]:
     """Lets no file of this process grow beyond this size, as if the disk were full."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
@@ -28,34 +28,34 @@ def files_end_at(size_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_lines_are_whole_and_in_order_once_there_is_space(tmp_path: Path) -> None:
+def test_lines_are_complete_and_ordered_after_space_is_freed(tmp_path: Path) -> None:
     lines = LineWriter(tmp_path / "metrics.jsonl")
     lines.write(b"first\n")
-    with files_end_at(10):
+    with limit_file_size(10):
         lines.write(b"second\n")
         lines.write(b"third\n")
-        has_failed = lines.error is not None
+        has_failed = lines.last_error is not None
     assert has_failed
     lines.write(b"fourth\n")
-    assert lines.error is None
+    assert lines.last_error is None
     lines.close()
     assert (tmp_path / "metrics.jsonl").read_bytes() == b"first\nsecond\nthird\nfourth\n"
 
 
-def test_a_script_can_print_while_its_log_cannot_grow() -> None:
-    with io.TextIOWrapper(io.BufferedWriter(WorkerLog("/dev/full", "w")), line_buffering=True) as log:
+def test_print_works_while_log_cannot_grow() -> None:
+    with io.TextIOWrapper(io.BufferedWriter(WorkerLogFile("/dev/full", "w")), line_buffering=True) as log:
         for _ in range(3):
             print("epoch", file=log)
 
 
-def test_sums_have_their_space_before_the_disk_is_full(tmp_path: Path) -> None:
-    past = PastSums(tmp_path)
-    file = tmp_path / reduce_history.NAME
+def test_sum_space_is_preallocated(tmp_path: Path) -> None:
+    past = ReduceHistory(tmp_path)
+    file = tmp_path / reduce_history.FILE_NAME
     if not file.stat().st_blocks:
         pytest.skip("this file system reserves no space")
-    end, total = 0, Numbers.of(bytes(8), 1, 0)
+    end, total = 0, ReduceValues.from_bytes(bytes(8), 1, 0)
     for step in range(3_000):
-        end = past.write_sum(end, 1, step, total, goes_on=False)
+        end = past.write_sum(end, 1, step, total, is_repeat_call=False)
         taken_bytes = 512 * file.stat().st_blocks
         assert taken_bytes >= end + 30_000
     assert file.stat().st_size == end

@@ -4,7 +4,7 @@ from signal import SIGHUP, SIGINT, SIGTERM
 
 import pytest
 
-from paceline.core.launcher.interrupts import Interrupts
+from paceline.core.launcher.interrupts import InterruptCounter
 
 
 @pytest.mark.parametrize(
@@ -18,13 +18,13 @@ from paceline.core.launcher.interrupts import Interrupts
         pytest.param({0.0: SIGTERM, 1.0: SIGINT}, 2, id="Ctrl-C after SIGTERM"),
     ],
 )
-def test_repeated_signals_are_one_request(signals: dict[float, int], times: int) -> None:
-    interrupts = Interrupts(now=iter(signals).__next__)
-    assert sum(map(interrupts.count, signals.values())) == interrupts.times == times
+def test_repeated_signals_count_as_one_request(signals: dict[float, int], times: int) -> None:
+    interrupts = InterruptCounter(clock=iter(signals).__next__)
+    assert sum(map(interrupts.record_signal, signals.values())) == interrupts.num_stop_requests == times
 
 
-def test_a_forwarded_ctrl_c_does_not_interrupt_the_cleanup() -> None:
-    interrupts = Interrupts(now=iter([0.0, 0.07]).__next__)
+def test_forwarded_ctrl_c_does_not_interrupt_cleanup() -> None:
+    interrupts = InterruptCounter(clock=iter([0.0, 0.07]).__next__)
     with pytest.raises(KeyboardInterrupt):
-        interrupts.raise_if_new(SIGINT, None)
-    interrupts.raise_if_new(SIGINT, None)
+        interrupts.raise_if_new_request(SIGINT, None)
+    interrupts.raise_if_new_request(SIGINT, None)

@@ -2,21 +2,23 @@
 
 from typing import Any
 
-from paceline.core.launcher.merge_traces import events_of
+from paceline.core.launcher.merge_traces import relabel_events
 
 
-def traced(own: int) -> list[dict[str, Any]]:
+def make_trace_events(own: int) -> list[dict[str, Any]]:
     labels = {own: "CPU", 0: "GPU 0", 1: "GPU 1"}
-    told = [{"ph": "M", "name": "process_labels", "pid": p, "ts": 5.0, "args": {"labels": labels[p]}} for p in labels]
+    metadata = [
+        {"ph": "M", "name": "process_labels", "pid": p, "ts": 5.0, "args": {"labels": labels[p]}} for p in labels
+    ]
     launch = {"ph": "X", "name": "launch", "pid": own, "tid": own, "ts": 5.0, "dur": 1.0}
     kernel = {"ph": "X", "name": "kernel", "pid": 0, "tid": 7, "ts": 7.0, "dur": 1.0}
     arrow = [{"ph": ph, "name": "ac2g", "id": 3, "pid": p, "tid": 7, "ts": 5.0} for ph, p in (("s", own), ("f", 0))]
     rest = {"ph": "X", "name": "PyTorch Profiler (0)", "pid": "Spans", "tid": "PyTorch Profiler", "ts": 5.0, "dur": 9.0}
-    return [*told, launch, kernel, *arrow, rest]
+    return [*metadata, launch, kernel, *arrow, rest]
 
 
-def test_each_worker_and_each_used_gpu_is_a_process_and_arrows_stay_in_their_worker() -> None:
-    events = [*events_of(traced(812), 0, 0.0), *events_of(traced(813), 1, 20.0)]
+def test_merged_trace_separates_workers_gpus_and_flows() -> None:
+    events = [*relabel_events(make_trace_events(812), 0, 0.0), *relabel_events(make_trace_events(813), 1, 20.0)]
 
     names = {event["pid"]: event["args"]["name"] for event in events if event["name"] == "process_name"}
     assert list(names.values()) == ["worker 0", "worker 0, GPU 0", "worker 1", "worker 1, GPU 0"]

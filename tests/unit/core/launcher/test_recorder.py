@@ -16,28 +16,28 @@ from hypothesis import strategies as st
 
 from paceline import events
 from paceline.config import Job
-from paceline.core.launcher.recorder import Recorder, new_directory
+from paceline.core.launcher.recorder import RunRecorder, create_run_directory
 from paceline.errors import HostError
 
 Watch = Callable[[events.Record], None]
 
 
-Make = Callable[..., Recorder]
+MakeRecorder = Callable[..., RunRecorder]
 
 
 @pytest.fixture
-def make(tmp_path: Path) -> Iterator[Make]:
+def make_recorder(tmp_path: Path) -> Iterator[MakeRecorder]:
     """Makes recorders of runs in ``tmp_path``, and closes after the test those that are still open."""
-    made: list[Recorder] = []
+    made: list[RunRecorder] = []
 
-    def record(watch: Watch = lambda record: None, *, runs: Path = tmp_path, **options: Any) -> Recorder:
+    def record(watch: Watch = lambda record: None, *, runs: Path = tmp_path, **options: Any) -> RunRecorder:
         job = Job(name="text", runs=runs, **options)
-        made.append(Recorder(job, new_directory(job), watch, ["paceline", "run", "train.py"]))
+        made.append(RunRecorder(job, create_run_directory(job), watch, ["paceline", "run", "train.py"]))
         return made[-1]
 
     yield record
     for one in made:
-        if not one._metrics.closed:
+        if not one._metrics_writer.closed:
             one.close("failed", "the test is over", 1, 0.0)
 
 
@@ -47,19 +47,19 @@ def metric(step: int, **values: Any) -> events.Metric:
     return events.Metric(step=step, **(given_ | durations | values))
 
 
-def lines(path: Path, kind: Any) -> list[Any]:
+def read_jsonl(path: Path, kind: Any) -> list[Any]:
     return [msgspec.json.decode(line, type=kind) for line in path.read_bytes().splitlines()]
 
 
-def decoded(path: Path, kind: Any) -> Any:
+def read_json(path: Path, kind: Any) -> Any:
     return msgspec.json.decode(path.read_bytes(), type=kind)
 
 
 # --- the directory ---
 
 
-def test_a_run_has_a_directory_of_its_own_named_by_time_job_and_pace(make: Make, tmp_path: Path) -> None:
-    found = [make(runs=tmp_path / "deep" / "runs").directory for _ in range(3)]
+def test_run_directory_is_named_by_time_job_and_pace(make_recorder: MakeRecorder, tmp_path: Path) -> None:
+    found = [make_recorder(runs=tmp_path / "deep" / "runs").directory for _ in range(3)]
     assert len(set(found)) == 3
     assert all(re.fullmatch(r"\d{8}-\d{4}-text-sync(-\d+)?", path.name) for path in found)
     for path in found:
@@ -67,22 +67,22 @@ def test_a_run_has_a_directory_of_its_own_named_by_time_job_and_pace(make: Make,
         assert (path / "plots").is_dir()
 
 
-def test_a_run_does_not_overwrite_the_files_of_another(make: Make) -> None:
-    first = make()
+def test_run_does_not_overwrite_other_run(make_recorder: MakeRecorder) -> None:
+    first = make_recorder()
     first.write(metric(1))
     first.close("done", "", 0, 0.0)
     before = {path: path.read_bytes() for path in first.directory.iterdir() if path.is_file()}
-    second = make()
+    second = make_recorder()
     second.write(metric(1, loss=9.0))
     second.close("failed", "", 1, 0.0)
     assert {path: path.read_bytes() for path in before} == before
 
 
 @pytest.mark.parametrize("inside", ["", "deeper"])
-def test_an_error_names_a_place_where_no_run_directory_can_be_made(make: Make, tmp_path: Path, inside: str) -> None:
+def test_uncreatable_run_directory_is_reported(make_recorder: MakeRecorder, tmp_path: Path, inside: str) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(HostError) as caught:
-        make(runs=tmp_path / "file" / inside)
+        make_recorder(runs=tmp_path / "file" / inside)
     assert str(tmp_path / "file") in caught.value.what
     assert "run_dir=" in caught.value.fix
 
@@ -90,9 +90,9 @@ def test_an_error_names_a_place_where_no_run_directory_can_be_made(make: Make, t
 # --- run.json ---
 
 
-def test_run_json_says_what_was_started(make: Make) -> None:
-    made = make(workers=3, servers=1, seed=7)
-    info = decoded(made.directory / "run.json", events.RunInfo)
+def test_run_json_describes_job(make_recorder: MakeRecorder) -> None:
+    made = make_recorder(workers=3, servers=1, seed=7)
+    info = read_json(made.directory / "run.json", events.RunInfo)
     assert (info.status, info.pace, info.workers, info.servers, info.seed) == ("starting", "sync", 3, 1, 7)
     assert info.argv == ["paceline", "run", "train.py"]
     assert info.run == made.directory.name
@@ -100,30 +100,30 @@ def test_run_json_says_what_was_started(make: Make) -> None:
     assert info.machines[0]["host"]
 
 
-def test_run_json_is_rewritten_when_something_changes(make: Make) -> None:
-    made = make()
-    made.info.status = "running"
-    made.info.processes.append(events.Process("worker", 0, 77, "here"))
-    made.write_info()
-    info = decoded(made.directory / "run.json", events.RunInfo)
+def test_run_json_is_rewritten_on_change(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
+    made.run_info.status = "running"
+    made.run_info.processes.append(events.Process("worker", 0, 77, "here"))
+    made.write_run_info()
+    info = read_json(made.directory / "run.json", events.RunInfo)
     assert (info.status, info.processes) == ("running", [events.Process("worker", 0, 77, "here")])
     made.close("failed", "no", 3, 0.0)
-    info = decoded(made.directory / "run.json", events.RunInfo)
+    info = read_json(made.directory / "run.json", events.RunInfo)
     assert (info.status, info.exit_code) == ("failed", 3)
 
 
-def test_processes_of_one_run_are_not_those_of_another(make: Make) -> None:
-    one, other = make(), make()
-    one.info.processes.append(events.Process("worker", 0, 77, "here"))
-    assert other.info.processes == []
+def test_process_lists_are_not_shared_between_runs(make_recorder: MakeRecorder) -> None:
+    one, other = make_recorder(), make_recorder()
+    one.run_info.processes.append(events.Process("worker", 0, 77, "here"))
+    assert other.run_info.processes == []
 
 
-def test_a_reader_never_sees_half_a_file(make: Make) -> None:
+def test_reader_never_sees_partial_file(make_recorder: MakeRecorder) -> None:
     """A file is written beside the old one and then replaces it. A reader that has the old one open can read on."""
-    made = make()
+    made = make_recorder()
     with (made.directory / "run.json").open("rb") as old:
-        made.info.status = "running"
-        made.write_info()
+        made.run_info.status = "running"
+        made.write_run_info()
         assert msgspec.json.decode(old.read(), type=events.RunInfo).status == "starting"
     assert sorted(path.name for path in made.directory.glob("*.tmp")) == []
 
@@ -131,9 +131,9 @@ def test_a_reader_never_sees_half_a_file(make: Make) -> None:
 # --- records ---
 
 
-def test_each_record_goes_to_its_file_and_all_to_the_watcher(make: Make) -> None:
+def test_records_reach_files_and_watcher(make_recorder: MakeRecorder) -> None:
     seen: list[events.Record] = []
-    made = make(seen.append)
+    made = make_recorder(seen.append)
     records: list[events.Record] = [
         events.Started("runs/x", []),
         events.Wrapped(0.1, 1000, 4000, "AdamW"),
@@ -147,24 +147,24 @@ def test_each_record_goes_to_its_file_and_all_to_the_watcher(make: Make) -> None
         made.write(record)
     summary = made.close("done", "2 steps done", 0, 0.0)
     assert seen == [*records, summary]
-    assert lines(made.directory / "metrics.jsonl", events.Metric) == [records[3], records[5]]
-    told = lines(made.directory / "events.jsonl", events.Wrapped | events.Epoch | events.Notice)
-    assert told == [records[1], records[2], records[6]]
-    assert decoded(made.directory / "summary.json", events.Summary) == summary
+    assert read_jsonl(made.directory / "metrics.jsonl", events.Metric) == [records[3], records[5]]
+    logged_events = read_jsonl(made.directory / "events.jsonl", events.Wrapped | events.Epoch | events.Notice)
+    assert logged_events == [records[1], records[2], records[6]]
+    assert read_json(made.directory / "summary.json", events.Summary) == summary
 
 
-def test_events_are_on_disk_at_once_and_metrics_when_flushed(make: Make) -> None:
-    made = make()
+def test_events_are_written_immediately_and_metrics_on_flush(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
     made.write(events.Notice(0.1, "stop", "now"))
-    assert len(lines(made.directory / "events.jsonl", events.Notice)) == 1
+    assert len(read_jsonl(made.directory / "events.jsonl", events.Notice)) == 1
     made.write(metric(1))
     made.flush()
-    assert len(lines(made.directory / "metrics.jsonl", events.Metric)) == 1
+    assert len(read_jsonl(made.directory / "metrics.jsonl", events.Metric)) == 1
     made.flush()
 
 
-def test_many_metrics_reach_the_disk_without_being_asked(make: Make) -> None:
-    made = make()
+def test_many_metrics_are_flushed_automatically(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
     for step in range(1, 2001):
         made.write(metric(step))
     assert len((made.directory / "metrics.jsonl").read_bytes().splitlines()) > 1000
@@ -175,13 +175,13 @@ VALUES = st.dictionaries(st.text(max_size=5), st.floats(), max_size=3)
 
 @settings(max_examples=50, suppress_health_check=[HealthCheck.function_scoped_fixture])  # each makes a run of its own
 @given(st.lists(st.tuples(st.floats() | st.none(), VALUES), max_size=5))
-def test_whatever_was_logged_can_be_read_again(make: Make, logged: list[Any]) -> None:
+def test_logged_values_round_trip(make: MakeRecorder, logged: list[Any]) -> None:
     """JSON has no form for NaN and infinity. A loss like that must not make its line unreadable."""
     made = make()
     for step, (loss, values) in enumerate(logged, start=1):
         made.write(metric(step, loss=loss, values=values))
     made.close("done", "", 0, 0.0)
-    read = lines(made.directory / "metrics.jsonl", events.Metric)
+    read = read_jsonl(made.directory / "metrics.jsonl", events.Metric)
     assert [one.step for one in read] == list(range(1, len(logged) + 1))
     for one, (loss, values) in zip(read, logged, strict=True):
         if loss is not None and math.isfinite(loss):
@@ -189,11 +189,11 @@ def test_whatever_was_logged_can_be_read_again(make: Make, logged: list[Any]) ->
         for name, value in values.items():
             if math.isfinite(value):
                 assert one.values[name] == value
-    assert decoded(made.directory / "summary.json", events.Summary).steps == len(logged)
+    assert read_json(made.directory / "summary.json", events.Summary).steps == len(logged)
 
 
-def test_files_are_json_for_any_reader(make: Make) -> None:
-    made = make()
+def test_files_are_strict_json(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
     made.write(metric(1, loss=math.nan, values={"a": math.inf}))
     made.close("done", "", 0, 0.0)
     for name in ("run.json", "summary.json"):
@@ -205,11 +205,11 @@ def test_files_are_json_for_any_reader(make: Make) -> None:
 # --- the summary ---
 
 
-def test_the_summary_adds_up(make: Make) -> None:
-    made = make(workers=2, servers=1)
+def test_summary_totals_are_correct(make_recorder: MakeRecorder) -> None:
+    made = make_recorder(workers=2, servers=1)
     for step in range(1, 11):
         made.write(metric(step, epoch=1 + step // 6, bytes_sent=100, loss=float(step)))
-    summary = made.close("done", "10 steps done", 0, begun_s=1.0)
+    summary = made.close("done", "10 steps done", 0, first_batch_s=1.0)
     used = {name: getattr(summary, name) for name in summary.__struct_fields__ if "cpu" in name or "energy" in name}
     assert used["cpu_s_per_1000"] == pytest.approx(1000 * used["cpu_s"] / 80, abs=0.01)  # test_energy.py has the rest
     assert summary == events.Summary(
@@ -232,24 +232,24 @@ def test_the_summary_adds_up(make: Make) -> None:
     )
 
 
-def test_the_loss_of_a_run_is_the_mean_of_its_last_twentieth(make: Make) -> None:
-    made = make()
+def test_run_loss_is_mean_of_last_twentieth(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
     for step in range(1, 101):
         made.write(metric(step, loss=float(step)))
     assert made.close("done", "", 0, 0.0).loss == 98.0  # 96 to 100
 
 
-def test_rounds_without_a_loss_do_not_change_the_loss_of_a_run(make: Make) -> None:
-    made = make()
+def test_steps_without_loss_do_not_affect_run_loss(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
     for step in range(1, 41):
         made.write(metric(step, loss=float(step) if step <= 20 else None))
     summary = made.close("done", "", 0, 0.0)
     assert (summary.steps, summary.loss) == (40, 20.0)
 
 
-def test_a_run_without_a_step_has_a_summary_too(make: Make) -> None:
-    made = make()
-    summary = made.close("failed", "worker 0 raised", 1, begun_s=0.0)
+def test_run_without_steps_has_summary(make_recorder: MakeRecorder) -> None:
+    made = make_recorder()
+    summary = made.close("failed", "worker 0 raised", 1, first_batch_s=0.0)
     assert (summary.steps, summary.seconds, summary.samples_per_s, summary.waiting, summary.loss) == (0, 0, 0, 0, None)
     assert (summary.status, summary.reason, summary.exit_code) == ("failed", "worker 0 raised", 1)
 
@@ -258,9 +258,9 @@ def test_a_run_without_a_step_has_a_summary_too(make: Make) -> None:
 
 
 @pytest.mark.parametrize("torn", ["", '{"step"'])
-def test_a_resumed_run_continues_files_and_clock(make: Make, torn: str) -> None:
+def test_resumed_run_continues_files_and_clock(make_recorder: MakeRecorder, torn: str) -> None:
     """``torn``: a line that a killed launcher has begun."""
-    made = make()
+    made = make_recorder()
     for step in range(1, 11):
         made.write(metric(step))
     died = events.Notice(0.3, "died", "worker 1 was killed")
@@ -268,29 +268,29 @@ def test_a_resumed_run_continues_files_and_clock(make: Make, torn: str) -> None:
     for name in ("metrics.jsonl", "events.jsonl"):
         with (made.directory / name).open("a") as end:
             end.write(torn)
-    resumed = Recorder(Job(name="text"), made.directory, lambda record: None, [], resume=6)
-    assert resumed.offset_s == 3.0
+    resumed = RunRecorder(Job(name="text"), made.directory, lambda record: None, [], resume_step=6)
+    assert resumed.resume_offset_s == 3.0
     resumed.write(metric(7))
     left = events.Notice(3.5, "leave", "worker 1 has finished")
     resumed.write(left)
     summary = resumed.close("done", "", 0, 3.25)
-    assert [one.step for one in lines(made.directory / "metrics.jsonl", events.Metric)] == [1, 2, 3, 4, 5, 6, 7]
-    assert lines(made.directory / "events.jsonl", events.Notice) == [died, left]
+    assert [one.step for one in read_jsonl(made.directory / "metrics.jsonl", events.Metric)] == [1, 2, 3, 4, 5, 6, 7]
+    assert read_jsonl(made.directory / "events.jsonl", events.Notice) == [died, left]
     assert (summary.steps, summary.seconds) == (7, 2.5 + 0.25)  # of steps 1 to 6, and since then
 
 
-def test_the_epoch_that_a_resumed_run_continues_tells_its_trained_samples(make: Make) -> None:
-    made, shown = make(), list[events.Record]()
+def test_resumed_epoch_reports_trained_samples(make_recorder: MakeRecorder) -> None:
+    made, shown = make_recorder(), list[events.Record]()
     for step in range(1, 10):
         made.write(metric(step, epoch=1 + (step - 1) // 5))
     made.flush()
-    resumed = Recorder(Job(name="text"), made.directory, shown.append, [], resume=8)
+    resumed = RunRecorder(Job(name="text"), made.directory, shown.append, [], resume_step=8)
     resumed.write(events.Epoch(4.0, 2, 5))
     resumed.write(events.Epoch(5.0, 3, 5))
     resumed.close("done", "", 0, 4.0)
     assert [one.samples_done for one in shown if isinstance(one, events.Epoch)] == [3 * 8, 0]
 
 
-def test_a_script_may_have_the_longest_name(tmp_path: Path) -> None:
-    directory = new_directory(Job(name="ü" * 126, run_dir=tmp_path))
+def test_longest_script_name_is_accepted(tmp_path: Path) -> None:
+    directory = create_run_directory(Job(name="ü" * 126, run_dir=tmp_path))
     assert "-üüü" in directory.name

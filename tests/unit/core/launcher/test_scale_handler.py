@@ -6,68 +6,73 @@ import pytest
 
 from paceline.config import Job
 from paceline.core.launcher import scale_handler
-from paceline.core.launcher.scale_handler import ScaleAnswers
+from paceline.core.launcher.scale_handler import ScaleHandler
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.messages import Scale
+from paceline.protocol.messages import ScaleRequest
 
 
 @pytest.mark.parametrize("servers", [2, 3, 4])
-def test_the_number_of_servers_on_several_hosts_cannot_change(servers: int) -> None:
+def test_multi_host_server_count_cannot_change(servers: int) -> None:
     job = Job("a", servers=3, engine="ray", servers_apart=True, server_hosts=2)
-    answer = ScaleAnswers(job, Coordinator(2, 3)).answer(Scale(servers=servers))
-    assert (answer.kind, answer.told) == ("UsageError", ())
+    answer = ScaleHandler(job, Coordinator(2, 3)).describe_or_refuse(ScaleRequest(servers=servers))
+    assert (answer.error_class, answer.output_lines) == ("UsageError", ())
     assert answer.what == "the number of servers on 2 machines cannot change while the run goes on"
     assert answer.fix.endswith(f": paceline resume --servers {servers}")
 
 
-def test_workers_may_join_and_leave_with_servers_on_several_hosts() -> None:
+def test_workers_can_scale_with_multi_host_servers() -> None:
     job = Job("a", servers=3, engine="ray", servers_apart=True, server_hosts=2)
-    answers = ScaleAnswers(job, Coordinator(2, 3))
-    assert answers.answer(Scale(workers=3)).told[0] == "3 workers instead of 2"
-    assert answers.answer(Scale()).told == ("the run has 2 workers and 3 servers",)
+    answers = ScaleHandler(job, Coordinator(2, 3))
+    assert answers.describe_or_refuse(ScaleRequest(workers=3)).output_lines[0] == "3 workers instead of 2"
+    assert answers.describe_or_refuse(ScaleRequest()).output_lines == ("the run has 2 workers and 3 servers",)
 
 
-def test_workers_whose_layers_are_on_several_machines_stay_as_many() -> None:
+def test_multi_host_pipeline_workers_cannot_scale() -> None:
     job = Job("a", engine="ray", layout="pipeline:2")
-    answer = ScaleAnswers(job, Coordinator(2, 0)).answer(Scale(workers=3))
-    assert (answer.kind, answer.what) == ("UsageError", "the number of workers of this run cannot change")
+    answer = ScaleHandler(job, Coordinator(2, 0)).describe_or_refuse(ScaleRequest(workers=3))
+    assert (answer.error_class, answer.what) == ("UsageError", "the number of workers of this run cannot change")
     assert answer.fix.endswith(": paceline resume --workers 3")
 
 
-def test_a_worker_whose_gradients_stay_on_several_gpus_stays_alone() -> None:
-    answers = ScaleAnswers(Job("a", workers=1, layout="pipeline:2"), Coordinator(1, 0))
-    assert answers.answer(Scale(workers=2)).told[0] == "2 workers instead of 1"
-    answers.groups = "nccl"
-    assert answers.answer(Scale(workers=2)).fix.endswith(": paceline resume --workers 2")
+def test_multi_gpu_single_worker_cannot_scale() -> None:
+    answers = ScaleHandler(Job("a", workers=1, layout="pipeline:2"), Coordinator(1, 0))
+    assert answers.describe_or_refuse(ScaleRequest(workers=2)).output_lines[0] == "2 workers instead of 1"
+    answers.process_group_backend = "nccl"
+    assert answers.describe_or_refuse(ScaleRequest(workers=2)).fix.endswith(": paceline resume --workers 2")
 
 
-def test_workers_that_use_nccl_need_a_gpu_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = ScaleAnswers(Job("a", workers=1), Coordinator(1, 0))
+def test_nccl_workers_need_one_gpu_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = ScaleHandler(Job("a", workers=1), Coordinator(1, 0))
     monkeypatch.setattr(scale_handler, "count_gpus", lambda: 2)
-    answers.groups = "nccl"
-    assert answers.answer(Scale(workers=2)).told[0] == "2 workers instead of 1"
-    assert answers.answer(Scale(workers=3)).why.endswith("needs a GPU for each worker; this run has 2")
+    answers.process_group_backend = "nccl"
+    assert answers.describe_or_refuse(ScaleRequest(workers=2)).output_lines[0] == "2 workers instead of 1"
+    assert answers.describe_or_refuse(ScaleRequest(workers=3)).why.endswith(
+        "needs a GPU for each worker; this run has 2"
+    )
 
 
 @pytest.mark.parametrize(
     ("servers", "scale", "what"),
     [
-        (1, Scale(workers=0), "workers is 0"),
-        (1, Scale(workers=1), "--min-workers 2"),
-        (1, Scale(servers=0), "servers is 0"),
-        (0, Scale(servers=1), "no servers can be added"),
-        (0, Scale(workers=2), ""),
-        (1, Scale(workers=4, servers=2), ""),
+        (1, ScaleRequest(workers=0), "workers is 0"),
+        (1, ScaleRequest(workers=1), "--min-workers 2"),
+        (1, ScaleRequest(servers=0), "servers is 0"),
+        (0, ScaleRequest(servers=1), "no servers can be added"),
+        (0, ScaleRequest(workers=2), ""),
+        (1, ScaleRequest(workers=4, servers=2), ""),
     ],
 )
-def test_numbers_that_the_run_cannot_have_are_refused(servers: int, scale: Scale, what: str) -> None:
+def test_invalid_counts_are_rejected(servers: int, scale: ScaleRequest, what: str) -> None:
     job = Job("a", workers=3, servers=servers, min_workers=2)
-    answer = ScaleAnswers(job, Coordinator(3, servers)).answer(scale)
-    assert bool(answer.kind) == bool(what)
+    answer = ScaleHandler(job, Coordinator(3, servers)).describe_or_refuse(scale)
+    assert bool(answer.error_class) == bool(what)
     assert what in answer.what
 
 
-def test_with_batches_per_step_the_result_stays_and_an_audit_keeps_two_workers() -> None:
-    answers = ScaleAnswers(Job("a", batches_per_step=4, audit=0.1), Coordinator(2, 0))
-    assert answers.answer(Scale(workers=3)).told[-1] == "each step still has 4 batches, so the result stays the same"
-    assert answers.answer(Scale(workers=1)).fix == "--workers 2"
+def test_batches_per_step_keeps_result_and_audit_needs_two_workers() -> None:
+    answers = ScaleHandler(Job("a", batches_per_step=4, audit=0.1), Coordinator(2, 0))
+    assert (
+        answers.describe_or_refuse(ScaleRequest(workers=3)).output_lines[-1]
+        == "each step still has 4 batches, so the result stays the same"
+    )
+    assert answers.describe_or_refuse(ScaleRequest(workers=1)).fix == "--workers 2"

@@ -20,9 +20,9 @@ needs_compiler = pytest.mark.skipif(not COMPILED.exists(), reason="paceline was 
 
 
 @needs_compiler
-def test_they_are_the_same_words() -> None:
+def test_atomic_words_alias_raw_memory() -> None:
     raw = memoryview(bytearray(5 * 8)).cast("Q")
-    words = atomics.Ordered(raw)
+    words = atomics.AtomicWords(raw)
     words[1], raw[2], words[4] = 2**64 - 1, 7, 1
     assert list(words) == list(raw) == [0, 2**64 - 1, 7, 0, 1]
     part = words[2:4]
@@ -53,23 +53,23 @@ def train(run: object) -> list[torch.Tensor]:
 @needs_compiler
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize(("pace", "workers"), [(Sync(), 3), (Async(), 1)], ids=str)
-def test_training_comes_to_the_same_bits(
+def test_training_with_atomics_is_bitwise_identical(
     pace: Pace, workers: int, servers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = {"workers": workers, "servers": servers, "pace": pace, "assign": "round_robin"}
     expected = run_job(train, **options)  # type: ignore[arg-type]
-    monkeypatch.setattr(atomics, "_KEEPS_ORDER", False)
-    for mine, theirs in zip(run_job(train, **options), expected, strict=True):  # type: ignore[arg-type]
-        assert all(map(torch.equal, mine, theirs))
+    monkeypatch.setattr(atomics, "_HAS_STRONG_MEMORY_ORDER", False)
+    for actual, reference in zip(run_job(train, **options), expected, strict=True):  # type: ignore[arg-type]
+        assert all(map(torch.equal, actual, reference))
 
 
-def test_without_the_compiled_part_that_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(atomics, "_KEEPS_ORDER", False)
+def test_missing_compiled_library_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(atomics, "_HAS_STRONG_MEMORY_ORDER", False)
     monkeypatch.setattr(atomics, "__file__", str(tmp_path / "ordered.py"))
-    atomics._library.cache_clear()
+    atomics._load_library.cache_clear()
     try:
         with pytest.raises(HostError, match="need the compiled part of paceline") as raised:
-            atomics.ordered(memoryview(bytearray(8)).cast("Q"))
+            atomics.atomic_view(memoryview(bytearray(8)).cast("Q"))
         assert "C compiler" in raised.value.fix
     finally:
-        atomics._library.cache_clear()
+        atomics._load_library.cache_clear()

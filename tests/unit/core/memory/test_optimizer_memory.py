@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
-from paceline.core.memory.worker_slot import Slot
-from paceline.core.params.flat_layout import DTYPES
-from paceline.core.params.optimizers import StateItem
-from paceline.protocol.partition import Piece, padded
+from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.core.params.optimizers import OptimizerStateItem
+from paceline.protocol.partition import ParamSlice, padded_size
 from paceline.protocol.update_log import STEP
 from paceline.system import segment
 from tests.support.slot_specs import make_spec, make_table
@@ -39,7 +39,7 @@ def specs(draw: st.DrawFn) -> OptimizerSpec:
             kind = draw(st.sampled_from(["like", "tensor", "int", "float"]))
             dtype = "float64" if kind in ("int", "float") else draw(st.sampled_from(["float32", entry.dtype, "int64"]))
             shape = {"like": entry.shape, "tensor": draw(shapes)}.get(kind, ())
-            items.append(StateItem(number, key, kind, dtype, shape))
+            items.append(OptimizerStateItem(number, key, kind, dtype, shape))
     return make_spec(
         table,
         items,
@@ -51,7 +51,7 @@ def specs(draw: st.DrawFn) -> OptimizerSpec:
     )
 
 
-class Mapped:
+class MappedMemory:
     """An exchange's memory, mapped ``views`` times."""
 
     def __init__(self, spec: OptimizerSpec, views: int = 1) -> None:
@@ -64,31 +64,34 @@ def regions(memory: OptimizerMemory, spec: OptimizerSpec) -> Iterator[tuple[str,
     """Every range of bytes that has a meaning of its own, as uint8 over the shared memory."""
     for name in ("pushed", "stepped", "asked", "answered"):
         yield name, words_as_bytes(getattr(memory, name))
-    yield "clocks", words_as_bytes(memory.clocks)
-    if spec.parts:
-        yield "log", words_as_bytes(memory.log.words)
-        yield "applied", words_as_bytes(memory.applied)
+    yield "clocks", words_as_bytes(memory.worker_clocks)
+    if spec.num_async_shards:
+        yield "log", words_as_bytes(memory.update_log.words)
+        yield "applied", words_as_bytes(memory.last_applied_entry)
     for dtype, vector in memory.params.items():
         yield f"params {dtype}", as_bytes(vector)
-    for runtime, undo in enumerate(memory.undo):
-        yield f"undo header {runtime}", torch.frombuffer(undo._words, dtype=torch.uint8)
-        yield f"undo {runtime}", undo.area
-    yield "present", memory.state.present
-    for param, items in memory.state._items.items():
+    for runtime, undo in enumerate(memory.undo_buffers):
+        yield f"undo header {runtime}", torch.frombuffer(undo._header, dtype=torch.uint8)
+        yield f"undo {runtime}", undo.backup
+    yield "present", memory.state.block_has_state
+    for param, items in memory.state._items_by_param.items():
         for item, tensors in items:
             for start, tensor in tensors.items():
                 yield f"state {param} {start} {item.key}", as_bytes(tensor)
-    for worker, slot in enumerate(memory.slots):
+    for worker, slot in enumerate(memory.worker_slots):
         yield f"header {worker}", words_as_bytes(slot._words)
         for name in ("mask", "chosen"):
             yield f"{name} {worker}", torch.frombuffer(getattr(slot, name), dtype=torch.uint8)
-        if spec.settings_bytes:
-            yield f"settings {worker}", torch.frombuffer(slot._settings, dtype=torch.uint8, count=spec.settings_bytes)
+        if spec.max_hyperparameter_bytes:
+            yield (
+                f"settings {worker}",
+                torch.frombuffer(slot._hyperparameter_buffer, dtype=torch.uint8, count=spec.max_hyperparameter_bytes),
+            )
         for dtype, vector in slot.gradient.items():
             yield f"gradient {worker} {dtype}", as_bytes(vector)
-        for param, rows in slot.rows.items():
+        for param, rows in slot.sparse_indices.items():
             yield f"rows {worker} {param}", as_bytes(rows)
-        for dtype, vector in slot.copy.items():
+        for dtype, vector in slot.param_copy.items():
             yield f"copy {worker} {dtype}", as_bytes(vector)
 
 
@@ -103,9 +106,9 @@ def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
 
 @settings(max_examples=50)
 @given(specs())
-def test_no_region_overlaps_another(spec: OptimizerSpec) -> None:
+def test_regions_do_not_overlap(spec: OptimizerSpec) -> None:
     """Every region is filled with a number of its own, then all are read through another mapping."""
-    mapped = Mapped(spec, views=2)
+    mapped = MappedMemory(spec, views=2)
     names = []
     for number, (name, region) in enumerate(regions(mapped.views[0], spec)):
         names.append(name)
@@ -118,11 +121,11 @@ def test_no_region_overlaps_another(spec: OptimizerSpec) -> None:
 @pytest.mark.slow
 @settings(max_examples=50)
 @given(specs())
-def test_everything_lies_within_the_size_that_was_asked_for_and_is_aligned(spec: OptimizerSpec) -> None:
+def test_regions_are_in_bounds_and_aligned(spec: OptimizerSpec) -> None:
     fd = segment.create("test", size_bytes(spec))
     memory = segment.attach(fd)
     os.close(fd)
-    start, end = segment.address(memory), segment.address(memory) + size_bytes(spec)
+    start, end = segment.mapped_address(memory), segment.mapped_address(memory) + size_bytes(spec)
     dist_optimizer = OptimizerMemory(memory, spec)
     for name, region in regions(dist_optimizer, spec):
         if region.numel():
@@ -130,22 +133,22 @@ def test_everything_lies_within_the_size_that_was_asked_for_and_is_aligned(spec:
             assert region.data_ptr() + region.numel() <= end, name
     vectors = [
         dist_optimizer.params,
-        *(slot.gradient for slot in dist_optimizer.slots),
-        *(slot.copy for slot in dist_optimizer.slots),
+        *(slot.gradient for slot in dist_optimizer.worker_slots),
+        *(slot.param_copy for slot in dist_optimizer.worker_slots),
     ]
     assert all(vector.data_ptr() % 64 == 0 for by_dtype in vectors for vector in by_dtype.values() if vector.numel())
 
 
-def test_a_segment_that_is_too_small_is_refused() -> None:
+def test_undersized_segment_is_rejected() -> None:
     spec = make_spec(make_table([((5000,), "float64")]), [], 2, 0, 0)
-    fd = segment.create("test", size_bytes(spec) - 1 - segment.PAGE)
+    fd = segment.create("test", size_bytes(spec) - 1 - segment.PAGE_BYTES)
     with pytest.raises(AssertionError, match="smaller than its spec"):
         OptimizerMemory(segment.attach(fd), spec)
     os.close(fd)
 
 
 @pytest.mark.parametrize("is_allowed", [True, False])
-def test_a_worker_pins_the_parameters_and_its_own_slot_once(is_allowed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_pins_parameters_and_local_slot_once(is_allowed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """CUDA's runtime is imitated. If it refuses, training continues."""
     pinned: list[range] = []
 
@@ -160,174 +163,191 @@ def test_a_worker_pins_the_parameters_and_its_own_slot_once(is_allowed: bool, mo
     runtime = SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=lambda start: None)
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
     monkeypatch.setattr(torch.cuda, "check_error", check)
-    (memory,) = Mapped(make_spec(make_table([((5000,), "float32")]), [], 3, 0, 0)).views
+    (memory,) = MappedMemory(make_spec(make_table([((5000,), "float32")]), [], 3, 0, 0)).views
     for _ in range(2):
-        memory.pin(1, torch.device("cpu"))
-    vectors = [memory.params, *(slot.gradient for slot in memory.slots)]
+        memory.pin_memory(1, torch.device("cpu"))
+    vectors = [memory.params, *(slot.gradient for slot in memory.worker_slots)]
     found = [[vector["float32"].data_ptr() in part for vector in vectors] for part in pinned]
     assert found == [[True, False, False, False], [False, False, True, False]]
 
 
-def test_tables_with_rows_have_numbers_in_every_slot_and_no_copies() -> None:
+def test_sparse_tables_have_indices_per_slot_and_no_copies() -> None:
     table = make_table([((5, 3), "float32"), ((7,), "float32"), ((4, 2), "float64")], with_rows=True)
-    spec = msgspec.structs.replace(make_spec(table, [], 2, 0, 0), parts=2)
-    (memory,) = Mapped(spec).views
-    for slot in memory.slots:
-        assert {param: len(rows) for param, rows in slot.rows.items()} == {0: 6, 2: 5}
+    spec = msgspec.structs.replace(make_spec(table, [], 2, 0, 0), num_async_shards=2)
+    (memory,) = MappedMemory(spec).views
+    for slot in memory.worker_slots:
+        assert {param: len(rows) for param, rows in slot.sparse_indices.items()} == {0: 6, 2: 5}
         assert list(slot.gradient) == ["float32 rows", "float32", "float64 rows"]
-        assert list(slot.copy) == ["float32"]
+        assert list(slot.param_copy) == ["float32"]
     assert list(memory.params) == ["float32 rows", "float32", "float64 rows"]
 
 
-def test_columns_have_a_cell_for_each_member() -> None:
-    (memory,) = Mapped(make_spec(make_table([((3,), "float32")]), [], 3, 2, 0)).views
+def test_columns_have_one_cell_per_member() -> None:
+    (memory,) = MappedMemory(make_spec(make_table([((3,), "float32")]), [], 3, 2, 0)).views
     lengths = [len(getattr(memory, name)) for name in ("pushed", "stepped", "asked", "answered")]
     assert lengths == [3, 5, 3, 3]
-    assert len(memory.slots) == 3
+    assert len(memory.worker_slots) == 3
 
 
-def test_only_with_parts_are_there_a_log_and_copies() -> None:
+def test_log_and_copies_exist_only_with_param_ranges() -> None:
     table = make_table([((3,), "float32"), ((200,), "float64")])
-    (without,) = Mapped(make_spec(table, [], 3, 2, 0)).views
-    assert (list(without.applied), len(without.clocks)) == ([], 3)
-    assert all(slot.copy == {} for slot in without.slots)
-    (memory,) = Mapped(make_spec(table, [], 3, 2, 0, 4)).views
-    assert (list(memory.applied), len(memory.clocks)) == ([0] * 4, 3)
-    for slot in memory.slots:
-        assert {dtype: vector.numel() for dtype, vector in slot.copy.items()} == table.sizes
-    assert memory.log.appended == 0
+    (without,) = MappedMemory(make_spec(table, [], 3, 2, 0)).views
+    assert (list(without.last_applied_entry), len(without.worker_clocks)) == ([], 3)
+    assert all(slot.param_copy == {} for slot in without.worker_slots)
+    (memory,) = MappedMemory(make_spec(table, [], 3, 2, 0, 4)).views
+    assert (list(memory.last_applied_entry), len(memory.worker_clocks)) == ([0] * 4, 3)
+    for slot in memory.worker_slots:
+        assert {dtype: vector.numel() for dtype, vector in slot.param_copy.items()} == table.vector_sizes
+    assert memory.update_log.last_appended_seq == 0
 
 
 @given(specs())
-def test_parts_cut_all_values_once(spec: OptimizerSpec) -> None:
+def test_param_ranges_cover_all_values_once(spec: OptimizerSpec) -> None:
     for parts in (1, 2, 5):
-        cut = spec.cut(parts)
+        cut = spec.split_into_shards(parts)
         assert len(cut) == parts
-        for param, entry in enumerate(spec.table.entries):
-            pieces = sorted((piece.start, piece.stop) for part in cut for piece in part if piece.param == param)
-            assert [stop for _, stop in pieces] == [*[start for start, _ in pieces[1:]], padded(entry.size)][
+        for param, entry in enumerate(spec.param_layout.entries):
+            pieces = sorted((piece.start, piece.stop) for part in cut for piece in part if piece.param_index == param)
+            assert [stop for _, stop in pieces] == [*[start for start, _ in pieces[1:]], padded_size(entry.numel)][
                 : len(pieces)
             ]
-            assert not spec.whole or len(pieces) <= 1
-            assert sum(stop - start for start, stop in pieces) == padded(entry.size)
+            assert not spec.keep_params_whole or len(pieces) <= 1
+            assert sum(stop - start for start, stop in pieces) == padded_size(entry.numel)
 
 
-def test_an_entry_appended_by_one_process_is_read_by_another() -> None:
-    mapped = Mapped(make_spec(make_table([((3,), "float32")]), [], 70, 0, 0, 2), views=2)
-    mine, its = mapped.views
-    entry = mine.log.append(STEP, 69, (0, 68, 69), 5)
-    assert (its.log.appended, its.log.version, its.log.entry(1)) == (1, 1, entry)
-    assert its.log.fate(68).number == 1
-    mine.applied[1] = 1
-    mine.clocks[69] = 7
-    assert (list(its.applied), its.clocks[69], its.clocks[68]) == ([0, 1], 7, 0)
+def test_log_entry_is_visible_to_other_process() -> None:
+    mapped = MappedMemory(make_spec(make_table([((3,), "float32")]), [], 70, 0, 0, 2), views=2)
+    writer, reader = mapped.views
+    entry = writer.update_log.append(STEP, 69, (0, 68, 69), 5)
+    assert (reader.update_log.last_appended_seq, reader.update_log.param_version, reader.update_log.read_entry(1)) == (
+        1,
+        1,
+        entry,
+    )
+    assert reader.update_log.last_entry(68).seq == 1
+    writer.last_applied_entry[1] = 1
+    writer.worker_clocks[69] = 7
+    assert (list(reader.last_applied_entry), reader.worker_clocks[69], reader.worker_clocks[68]) == ([0, 1], 7, 0)
 
 
 # --- one slot ---
 
 
 @pytest.fixture
-def pair() -> tuple[Slot, Slot]:
+def slot_views() -> tuple[WorkerSlot, WorkerSlot]:
     """Worker 1's slot, as two processes see it."""
-    mapped = Mapped(make_spec(make_table([((3, 2), "float32"), ((), "float64")]), [], 2, 0, 64), views=2)
-    return mapped.views[0].slots[1], mapped.views[1].slots[1]
+    mapped = MappedMemory(make_spec(make_table([((3, 2), "float32"), ((), "float64")]), [], 2, 0, 64), views=2)
+    return mapped.views[0].worker_slots[1], mapped.views[1].worker_slots[1]
 
 
 NUMBERS = st.floats(allow_nan=False)
 
 
 @given(NUMBERS, NUMBERS, NUMBERS, st.integers(0, 2), NUMBERS, st.integers(1, 2**53))
-def test_the_header_comes_back(weight: float, loss: float, samples: float, then: int, norm: float, steps: int) -> None:
-    mapped = Mapped(make_spec(make_table([((1,), "float32")]), [], 1, 0, 64), views=2)
-    mine, its = mapped.views[0].slots[0], mapped.views[1].slots[0]
-    mine.write_settings(b"lr")
-    mine.write_norm(norm)
-    mine.write_header(7, weight, (loss, samples), then, steps)
-    mine.write_header(8, 0.5, (1.5, 2.5), 2 - then)
-    assert (its.weight(7), its.loss(7), its.then(7), its.norm_term) == (weight, (loss, samples), then, norm)
-    assert (its.steps(7), its.steps(8)) == (steps, 1)
-    assert its.pushed_in(7)
-    assert its.pushed_in(8)
-    assert not its.pushed_in(6)
-    assert its.settings == b"lr"
+def test_slot_header_round_trips(
+    weight: float, loss: float, samples: float, then: int, norm: float, steps: int
+) -> None:
+    mapped = MappedMemory(make_spec(make_table([((1,), "float32")]), [], 1, 0, 64), views=2)
+    writer, reader = mapped.views[0].worker_slots[0], mapped.views[1].worker_slots[0]
+    writer.write_hyperparameters(b"lr")
+    writer.write_partial_norm(norm)
+    writer.write_header(7, weight, (loss, samples), then, steps)
+    writer.write_header(8, 0.5, (1.5, 2.5), 2 - then)
+    assert (
+        reader.averaging_weight(7),
+        reader.loss_and_samples(7),
+        reader.next_action(7),
+        reader.partial_grad_norm,
+    ) == (weight, (loss, samples), then, norm)
+    assert (reader.num_local_steps(7), reader.num_local_steps(8)) == (steps, 1)
+    assert reader.has_pushed(7)
+    assert reader.has_pushed(8)
+    assert not reader.has_pushed(6)
+    assert reader.hyperparameters == b"lr"
 
 
-def test_a_factor_is_one_where_none_was_given(pair: tuple[Slot, Slot]) -> None:
-    mine, its = pair
-    mine.write_header(7, 1.0, (0.0, 0.0), 0, factor=0.25)
-    mine.write_header(8, 1.0, (0.0, 0.0), 0)
-    assert [(its.factor(n), its.has_known_norm(n)) for n in (7, 8)] == [(0.25, True), (1.0, False)]
-    mine.write_header(9, 1.0, (0.0, 0.0), 0)
-    assert (its.factor(9), its.has_known_norm(9)) == (1.0, False)
+def test_clip_coef_defaults_to_one(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
+    writer, reader = slot_views
+    writer.write_header(7, 1.0, (0.0, 0.0), 0, clip_coef=0.25)
+    writer.write_header(8, 1.0, (0.0, 0.0), 0)
+    assert [(reader.clip_coef(n), reader.was_norm_computed(n)) for n in (7, 8)] == [(0.25, True), (1.0, False)]
+    writer.write_header(9, 1.0, (0.0, 0.0), 0)
+    assert (reader.clip_coef(9), reader.was_norm_computed(9)) == (1.0, False)
 
 
-def test_a_gradient_that_no_step_has_used_is_not_the_one_before_the_next(pair: tuple[Slot, Slot]) -> None:
+def test_withdrawn_gradient_is_not_counted_as_previous(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
     """A worker dies in step 6, and its replacement in step 7: the data counts as trained on up to step 5."""
-    slot, _ = pair
-    slot.write_header(5, 1.0, (0.0, 0.0), 0, place=(1, 4))
+    slot, _ = slot_views
+    slot.write_header(5, 1.0, (0.0, 0.0), 0, data_position=(1, 4))
     for number in (6, 7):
-        slot.write_header(number, 1.0, (0.0, 0.0), 0, place=(1, 5))
-        assert slot.withdraw(number) == 5
-        slot.forget_after(5)
-    assert slot.place(5) == (1, 4)
+        slot.write_header(number, 1.0, (0.0, 0.0), 0, data_position=(1, 5))
+        assert slot.withdraw_gradient(number) == 5
+        slot.drop_later_positions(5)
+    assert slot.data_position(5) == (1, 4)
 
 
-def test_a_new_slot_is_empty(pair: tuple[Slot, Slot]) -> None:
-    _, its = pair
-    assert (its.weight(1), its.loss(1), its.then(1), its.settings, its.settings_version) == (0, (0, 0), 0, b"", 0)
-    assert bytes(its.mask) == bytes(2) == bytes(its.chosen)
+def test_new_slot_is_empty(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
+    _, reader = slot_views
+    assert (
+        reader.averaging_weight(1),
+        reader.loss_and_samples(1),
+        reader.next_action(1),
+        reader.hyperparameters,
+        reader.hyperparameters_version,
+    ) == (0, (0, 0), 0, b"", 0)
+    assert bytes(reader.gradient_mask) == bytes(2) == bytes(reader.norm_mask)
 
 
-def test_settings_come_back_with_a_new_version_each_time(pair: tuple[Slot, Slot]) -> None:
-    mine, its = pair
+def test_settings_round_trip_with_new_version(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
+    writer, reader = slot_views
     for version, data in enumerate([b"x" * 64, b"short", b"", b"y" * 63], start=1):
-        mine.write_settings(data)
-        assert (its.settings, its.settings_version) == (data, version)
+        writer.write_hyperparameters(data)
+        assert (reader.hyperparameters, reader.hyperparameters_version) == (data, version)
 
 
-def test_settings_larger_than_their_room_are_refused(pair: tuple[Slot, Slot]) -> None:
+def test_oversized_settings_are_rejected(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
     with pytest.raises(AssertionError, match="settings of 65 bytes in room for 64"):
-        pair[0].write_settings(bytes(65))
+        slot_views[0].write_hyperparameters(bytes(65))
 
 
-def test_masks_and_gradients_come_back(pair: tuple[Slot, Slot]) -> None:
-    mine, its = pair
-    mine.mask[:] = b"\x01\x00"
-    mine.chosen[:] = b"\x00\x01"
-    mine.gradient["float32"][:6] = torch.arange(6.0)
-    mine.gradient["float64"][0] = 7.0
-    assert (bytes(its.mask), bytes(its.chosen)) == (b"\x01\x00", b"\x00\x01")
-    assert its.gradient["float32"][:7].tolist() == [0, 1, 2, 3, 4, 5, 0]
-    assert its.gradient["float64"][0].item() == 7.0
+def test_masks_and_gradients_round_trip(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
+    writer, reader = slot_views
+    writer.gradient_mask[:] = b"\x01\x00"
+    writer.norm_mask[:] = b"\x00\x01"
+    writer.gradient["float32"][:6] = torch.arange(6.0)
+    writer.gradient["float64"][0] = 7.0
+    assert (bytes(reader.gradient_mask), bytes(reader.norm_mask)) == (b"\x01\x00", b"\x00\x01")
+    assert reader.gradient["float32"][:7].tolist() == [0, 1, 2, 3, 4, 5, 0]
+    assert reader.gradient["float64"][0].item() == 7.0
 
 
-def test_other_workers_slots_are_others() -> None:
-    (memory,) = Mapped(make_spec(make_table([((3,), "float32")]), [], 3, 0, 64)).views
-    for worker, slot in enumerate(memory.slots):
+def test_slots_do_not_overlap() -> None:
+    (memory,) = MappedMemory(make_spec(make_table([((3,), "float32")]), [], 3, 0, 64)).views
+    for worker, slot in enumerate(memory.worker_slots):
         slot.write_header(1, float(worker), (0.0, 0.0), False)
         slot.gradient["float32"].fill_(worker)
-    assert [slot.weight(1) for slot in memory.slots] == [0.0, 1.0, 2.0]
-    assert [slot.gradient["float32"].sum().item() for slot in memory.slots] == [0.0, 64.0, 128.0]
+    assert [slot.averaging_weight(1) for slot in memory.worker_slots] == [0.0, 1.0, 2.0]
+    assert [slot.gradient["float32"].sum().item() for slot in memory.worker_slots] == [0.0, 64.0, 128.0]
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
-def test_state_written_by_one_process_is_loaded_by_another(dtype: str) -> None:
+def test_optimizer_state_is_visible_to_other_process(dtype: str) -> None:
     table = make_table([((2, 3), dtype), ((4,), dtype)])
-    items: list[StateItem] = []
+    items: list[OptimizerStateItem] = []
     for param, entry in enumerate(table.entries):
-        items.append(StateItem(param, "mean", "like", dtype, entry.shape))
-        items.append(StateItem(param, "step", "tensor", "float32", ()))
-    mapped = Mapped(make_spec(table, items, 1, 0, 0), views=2)
-    mine, its = (view.state for view in mapped.views)
-    state: dict[str, Any] = {"mean": torch.full((2, 3), 2.5).to(DTYPES[dtype]), "step": torch.tensor(3.0)}
-    mine.save(Piece(0, 0, 64), state, whole=True)
-    loaded = its.view(0)
-    assert torch.equal(loaded["mean"], torch.full((2, 3), 2.5).to(DTYPES[dtype]))
+        items.append(OptimizerStateItem(param, "mean", "like", dtype, entry.shape))
+        items.append(OptimizerStateItem(param, "step", "tensor", "float32", ()))
+    mapped = MappedMemory(make_spec(table, items, 1, 0, 0), views=2)
+    writer, reader = (view.state for view in mapped.views)
+    state: dict[str, Any] = {"mean": torch.full((2, 3), 2.5).to(DTYPES_BY_NAME[dtype]), "step": torch.tensor(3.0)}
+    writer.save_block_state(ParamSlice(0, 0, 64), state, keep_shapes=True)
+    loaded = reader.param_state(0)
+    assert torch.equal(loaded["mean"], torch.full((2, 3), 2.5).to(DTYPES_BY_NAME[dtype]))
     assert loaded["step"].item() == 3.0
-    assert its.view(1) == {}
+    assert reader.param_state(1) == {}
 
 
-def test_cuda_forgets_pinned_memory_before_it_is_unmapped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pinned_memory_is_unregistered_before_unmap(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other memory may be mapped at the same addresses later."""
     pinned: list[int] = []
     runtime = SimpleNamespace(
@@ -337,11 +357,11 @@ def test_cuda_forgets_pinned_memory_before_it_is_unmapped(monkeypatch: pytest.Mo
     monkeypatch.setattr(torch.cuda, "check_error", lambda result: None)
     monkeypatch.setattr(torch.cuda, "device", lambda device: nullcontext())
     spec = make_spec(make_table([((1000, 100), "float32")]), [], 2, 0, 0)
-    memory = OptimizerMemory.private(spec)
-    memory.pin(1, torch.device("cuda", 0))
+    memory = OptimizerMemory.create_private(spec)
+    memory.pin_memory(1, torch.device("cuda", 0))
     assert len(pinned) == 2  # the parameters, and the worker's slot
     del memory
     assert not pinned
-    memory = OptimizerMemory.private(msgspec.structs.replace(spec, groups="nccl"))
-    memory.pin(1, torch.device("cuda", 0))
+    memory = OptimizerMemory.create_private(msgspec.structs.replace(spec, process_group_backend="nccl"))
+    memory.pin_memory(1, torch.device("cuda", 0))
     assert not pinned  # nothing is copied there in a step

@@ -7,79 +7,79 @@ from collections.abc import Iterator
 
 import pytest
 
-from paceline.core.memory.lock import Lock
+from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
-from paceline.protocol.sync_steps import AWAY, LEFT, PRESENT
+from paceline.protocol.sync_steps import ALIVE, EXITED, RESTARTING
 from paceline.system import segment
 
 
 @pytest.fixture
-def shared() -> Iterator[tuple[RunState, Lock]]:
+def state_and_lock() -> Iterator[tuple[RunState, InterProcessLock]]:
     """A board of three workers, with room for a fourth, and its lock."""
-    fd = RunState.create(3, 0, places=(4, 0))
+    fd = RunState.create(3, 0, capacity=(4, 0))
     run_state = RunState(segment.attach(fd))
-    yield run_state, Lock(fd, run_state.journal)
+    yield run_state, InterProcessLock(fd, run_state.journal)
     os.close(fd)
 
 
-def park_at_end(run_state: RunState, lock: Lock, worker: int) -> None:
+def enter_epoch_barrier(run_state: RunState, lock: InterProcessLock, worker: int) -> None:
     with lock:
-        run_state.passes(0)[worker] += 1
-        run_state.roll.enter_barrier(worker, 1)
+        run_state.finished_epochs(0)[worker] += 1
+        run_state.participants.enter_barrier(worker, 1)
 
 
-def test_the_last_worker_to_finish_an_epoch_lets_all_others_in(shared: tuple[RunState, Lock]) -> None:
-    run_state, lock = shared
-    park_at_end(run_state, lock, 0)
-    park_at_end(run_state, lock, 2)
-    assert list(run_state.out) == [1, 0, 1, 1]
-    park_at_end(run_state, lock, 1)
-    assert list(run_state.out) == [0, 0, 0, 1]
+def test_last_worker_at_epoch_barrier_readmits_all(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
+    run_state, lock = state_and_lock
+    enter_epoch_barrier(run_state, lock, 0)
+    enter_epoch_barrier(run_state, lock, 2)
+    assert list(run_state.excluded) == [1, 0, 1, 1]
+    enter_epoch_barrier(run_state, lock, 1)
+    assert list(run_state.excluded) == [0, 0, 0, 1]
 
 
-@pytest.mark.parametrize(("presence", "out"), [(LEFT, [0, 0, 1, 1]), (AWAY, [1, 1, 1, 1])])
-def test_the_end_of_an_epoch_waits_for_a_replacement_but_not_for_a_worker_that_has_left(
-    shared: tuple[RunState, Lock], presence: int, out: list[int]
+@pytest.mark.parametrize(("presence", "out"), [(EXITED, [0, 0, 1, 1]), (RESTARTING, [1, 1, 1, 1])])
+def test_epoch_barrier_waits_for_restarting_but_not_exited_worker(
+    state_and_lock: tuple[RunState, InterProcessLock], presence: int, out: list[int]
 ) -> None:
-    run_state, lock = shared
-    park_at_end(run_state, lock, 0)
-    park_at_end(run_state, lock, 1)
+    run_state, lock = state_and_lock
+    enter_epoch_barrier(run_state, lock, 0)
+    enter_epoch_barrier(run_state, lock, 1)
     with lock:
-        run_state.roll.set_worker_state(2, presence)
-        assert list(run_state.out) == [1, 1, 0, 1]  # steps see no change that may still be undone
-    assert list(run_state.out) == out
+        run_state.participants.set_worker_state(2, presence)
+        assert list(run_state.excluded) == [1, 1, 0, 1]  # steps see no change that may still be undone
+    assert list(run_state.excluded) == out
 
 
-def test_a_change_that_is_undone_lets_no_worker_out(shared: tuple[RunState, Lock]) -> None:
-    run_state, lock = shared
-    run_state.roll.set_worker_state(2, LEFT)  # and the holder of the lock is killed
+def test_rolled_back_change_excludes_no_worker(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
+    run_state, lock = state_and_lock
+    run_state.participants.set_worker_state(2, EXITED)  # and the holder of the lock is killed
     with lock:
-        assert (run_state.gone[2], run_state.out[2]) == (PRESENT, 0)
+        assert (run_state.worker_state[2], run_state.excluded[2]) == (ALIVE, 0)
 
 
-def test_steps_wait_for_a_dead_worker_only_while_they_are_held(shared: tuple[RunState, Lock]) -> None:
-    run_state, lock = shared
+def test_steps_wait_for_dead_worker_only_while_held(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
+    run_state, lock = state_and_lock
     with lock:
-        run_state.roll.set_worker_state(2, AWAY)
+        run_state.participants.set_worker_state(2, RESTARTING)
     with lock:
-        run_state.roll.hold_steps_for(2)
-        assert not run_state.out[2]
-    assert run_state.out[2]
+        run_state.participants.block_steps_on_worker(2)
+        assert not run_state.excluded[2]
+    assert run_state.excluded[2]
 
 
-def test_the_roll_is_skipped_once_no_worker_is_parked(shared: tuple[RunState, Lock]) -> None:
-    run_state, lock = shared
+def test_participant_update_is_skipped_once_barrier_is_empty(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
+    run_state, lock = state_and_lock
     for worker in range(3):
-        park_at_end(run_state, lock, worker)
+        enter_epoch_barrier(run_state, lock, worker)
     for worker in range(3):
-        assert run_state.roll_is_due[0]
+        assert run_state.exclusions_outdated[0]
         with lock:
-            run_state.roll.unpark(worker)
-    assert not run_state.roll_is_due[0]
+            run_state.participants.leave_barrier(worker)
+    assert not run_state.exclusions_outdated[0]
 
 
-def test_a_reader_can_tell_that_a_worker_has_gone_out(shared: tuple[RunState, Lock]) -> None:
-    run_state, lock = shared
-    before = run_state.exits[0]
-    park_at_end(run_state, lock, 0)
-    assert run_state.exits[0] > before
+def test_exclusion_increments_exit_counter(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
+    run_state, lock = state_and_lock
+    before = run_state.num_exclusions[0]
+    enter_epoch_barrier(run_state, lock, 0)
+    assert run_state.num_exclusions[0] > before

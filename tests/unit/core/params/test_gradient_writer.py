@@ -7,56 +7,58 @@ import math
 import pytest
 import torch
 
-from paceline.core.params import compiled, steps
-from paceline.core.params.compiled import Unaveraged
-from paceline.core.params.flat_layout import same_bits, tabulate
+from paceline.core.params import compiled, compiled_optimizer
+from paceline.core.params.compiled import UnaveragedGradients
+from paceline.core.params.flat_layout import build_layout, is_bitwise_equal
 from paceline.core.params.gradient_writer import GradientWriter
 
-pytestmark = pytest.mark.skipif(compiled.native is None, reason="the C code is not compiled")
+pytestmark = pytest.mark.skipif(compiled.c_library is None, reason="the C code is not compiled")
 SHAPES = ((40, 16), (3,), (7, 19))
-TABLE = tabulate((f"p{place}", 0, torch.zeros(shape)) for place, shape in enumerate(SHAPES))
+TABLE = build_layout((f"p{place}", 0, torch.zeros(shape)) for place, shape in enumerate(SHAPES))
 
 
-def _writer() -> tuple[GradientWriter, torch.Tensor, torch.Tensor]:
-    vector = torch.zeros(TABLE.sizes["float32"])
+def _make_writer() -> tuple[GradientWriter, torch.Tensor, torch.Tensor]:
+    vector = torch.zeros(TABLE.vector_sizes["float32"])
     is_zero = torch.zeros(len(vector) // 64, dtype=torch.uint8)
     return GradientWriter(TABLE, vector, is_zero), vector, is_zero
 
 
-def _drawn(shape: tuple[int, ...], luck: torch.Generator) -> torch.Tensor | None:
+def _random_gradient(shape: tuple[int, ...], luck: torch.Generator) -> torch.Tensor | None:
     """Most values are zero, some of them negative."""
     kind = torch.rand(shape, generator=luck)
     values = torch.where(kind < 0.01, torch.randn(shape, generator=luck), torch.where(kind < 0.015, -0.0, 0.0))
     return None if torch.rand((), generator=luck) < 0.2 else values
 
 
-def test_slot_has_the_bits_of_each_gradient_and_flags_exactly_its_blocks_of_zeros() -> None:
-    (writer, vector, is_zero), luck = _writer(), torch.Generator().manual_seed(0)
+def test_slot_matches_gradient_and_flags_zero_blocks() -> None:
+    (writer, vector, is_zero), luck = _make_writer(), torch.Generator().manual_seed(0)
     for _ in range(50):
-        gradients = [_drawn(shape, luck) for shape in SHAPES]
+        gradients = [_random_gradient(shape, luck) for shape in SHAPES]
         assert writer.write(gradients) is True
         for entry, gradient in zip(TABLE.entries, gradients, strict=True):
-            assert same_bits(TABLE.view(entry, vector), torch.zeros(entry.shape) if gradient is None else gradient)
+            assert is_bitwise_equal(
+                TABLE.param_view(entry, vector), torch.zeros(entry.shape) if gradient is None else gradient
+            )
         assert is_zero.bool().tolist() == vector.view(torch.int32).view(-1, 64).eq(0).all(1).tolist()
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, 3.4e38])
 @pytest.mark.parametrize("place", [0, -1])
-def test_values_that_are_not_finite_are_found(value: float, place: int) -> None:
+def test_nonfinite_values_are_detected(value: float, place: int) -> None:
     gradients = [torch.ones(shape) for shape in SHAPES]
     gradients[place].view(-1)[place] = value
-    assert _writer()[0].write(gradients) is math.isfinite(value)
+    assert _make_writer()[0].write(gradients) is math.isfinite(value)
 
 
-def test_gradient_of_another_form_is_left_to_torch() -> None:
-    writer, vector, _ = _writer()
+def test_unsupported_gradient_falls_back_to_torch() -> None:
+    writer, vector, _ = _make_writer()
     assert writer.write([torch.ones(40, 16), None, torch.ones(19, 7).T]) is None
     assert writer.write([torch.ones(40, 16).to_sparse(), None, None]) is None
     assert not vector.any()
 
 
-def test_flagged_blocks_are_neither_written_again_nor_read() -> None:
-    (writer, vector, is_zero), gradient = _writer(), torch.zeros(SHAPES[0])
+def test_zero_blocks_are_neither_rewritten_nor_read() -> None:
+    (writer, vector, is_zero), gradient = _make_writer(), torch.zeros(SHAPES[0])
     gradient[9] = 2.0
     writer.write([gradient, None, None])
     expected = 1 - vector
@@ -64,5 +66,7 @@ def test_flagged_blocks_are_neither_written_again_nor_read() -> None:
     writer.write([gradient, None, None])
     assert vector.isnan().sum() == len(vector) - 64
     parameter = torch.ones_like(vector)
-    steps.CompiledSteps([{"params": [parameter], "lr": 1.0, "momentum": 0}], {})(Unaveraged([[[vector]]], [[is_zero]]))
+    compiled_optimizer.CompiledOptimizerStep([{"params": [parameter], "lr": 1.0, "momentum": 0}], {})(
+        UnaveragedGradients([[[vector]]], [[is_zero]])
+    )
     assert torch.equal(parameter, expected)

@@ -18,14 +18,14 @@ from torch.distributed.fsdp import fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from paceline.core.params import optimizer_probe, optimizers
-from paceline.core.params.flat_layout import FlatLayout, tabulate
-from paceline.core.params.optimizers import StateItem
+from paceline.core.params.flat_layout import FlatLayout, build_layout
+from paceline.core.params.optimizers import OptimizerStateItem
 from paceline.errors import ConfigError
 
-Made = Callable[[Any], optim.Optimizer]
+OptimizerFactory = Callable[[Any], optim.Optimizer]
 
 # class -> how to make one that keeps all the state it can
-KINDS: dict[str, Made] = {
+OPTIMIZERS: dict[str, OptimizerFactory] = {
     "SGD": lambda p: optim.SGD(p, lr=0.1, momentum=0.9, nesterov=True),
     "Adam": lambda p: optim.Adam(p, amsgrad=True),
     "AdamW": lambda p: optim.AdamW(p, amsgrad=True),
@@ -40,9 +40,9 @@ KINDS: dict[str, Made] = {
     "Adafactor": lambda p: optim.Adafactor(p),
 }
 if hasattr(optim, "Muon"):
-    KINDS["Muon"] = lambda p: optim.Muon(p)  # matrices only
-WHOLE = {"Adafactor", "Muon"}
-REFUSED = {"LBFGS", "SparseAdam"}
+    OPTIMIZERS["Muon"] = lambda p: optim.Muon(p)  # matrices only
+NON_ELEMENTWISE = {"Adafactor", "Muon"}
+REJECTED = {"LBFGS", "SparseAdam"}
 
 
 def parameters(kind: str) -> list[torch.Tensor]:
@@ -54,39 +54,39 @@ def parameters(kind: str) -> list[torch.Tensor]:
     return found
 
 
-def table_of(optimizer: optim.Optimizer) -> FlatLayout:
+def make_layout(optimizer: optim.Optimizer) -> FlatLayout:
     numbered = [(g, p) for g, group in enumerate(optimizer.param_groups) for p in group["params"]]
-    return tabulate((f"p{i}", g, p.detach()) for i, (g, p) in enumerate(numbered))
+    return build_layout((f"p{i}", g, p.detach()) for i, (g, p) in enumerate(numbered))
 
 
-def described(optimizer: optim.Optimizer) -> tuple[StateItem, ...]:
+def state_items(optimizer: optim.Optimizer) -> tuple[OptimizerStateItem, ...]:
     kind = type(optimizer)
     flat = [p for group in optimizer.param_groups for p in group["params"]]
     return optimizer_probe.describe_state(
-        table_of(optimizer),
-        optimizers.decode(optimizers.encode(optimizers.settings(optimizer))),
-        lambda groups: optimizers.clone(vars(optimizer), kind, groups),
+        make_layout(optimizer),
+        optimizers.decode_hyperparameters(optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer))),
+        lambda groups: optimizers.clone_optimizer(vars(optimizer), kind, groups),
         [optimizer.state.get(p) or {} for p in flat],
         elementwise=optimizers.is_elementwise(kind),
     )
 
 
-def test_every_class_of_torch_is_known_or_refused() -> None:
+def test_every_torch_optimizer_is_supported_or_rejected() -> None:
     classes = {name for name in dir(optim) if isinstance(getattr(optim, name), type)} - {"Optimizer"}
-    assert classes == {*KINDS, *REFUSED}, "a class of torch.optim is neither in the tests nor refused"
+    assert classes == {*OPTIMIZERS, *REJECTED}, "a class of torch.optim is neither in the tests nor refused"
 
 
-@pytest.mark.parametrize("name", KINDS)
-def test_only_classes_that_step_values_apart_are_cut_within_parameters(name: str) -> None:
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_only_elementwise_optimizers_split_parameters(name: str) -> None:
     """Stepping two halves is stepping the whole, for exactly the classes said to be elementwise."""
     kind = getattr(optim, name)
-    assert optimizers.is_elementwise(kind) is (name not in WHOLE)
-    if name in WHOLE:
+    assert optimizers.is_elementwise(kind) is (name not in NON_ELEMENTWISE)
+    if name in NON_ELEMENTWISE:
         return
     torch.manual_seed(0)
     whole = torch.randn(128, dtype=torch.float64)
     halves = [whole[:64].clone(), whole[64:].clone()]
-    one, two = KINDS[name]([whole]), KINDS[name](halves)
+    one, two = OPTIMIZERS[name]([whole]), OPTIMIZERS[name](halves)
     for _ in range(4):
         whole.grad = torch.randn(128, dtype=torch.float64)
         for half, part in zip(halves, (whole.grad[:64], whole.grad[64:]), strict=True):
@@ -96,27 +96,27 @@ def test_only_classes_that_step_values_apart_are_cut_within_parameters(name: str
     assert torch.equal(whole, torch.cat(halves))
 
 
-def test_a_subclass_may_do_anything() -> None:
-    class Mine(optim.SGD):
+def test_subclass_is_not_elementwise() -> None:
+    class Subclass(optim.SGD):
         pass
 
-    assert not optimizers.is_elementwise(Mine)
+    assert not optimizers.is_elementwise(Subclass)
 
 
 # --- state ---
 
 
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("stepped", [False, True])
-def test_what_a_class_keeps_is_found_before_and_after_its_first_step(name: str, stepped: bool) -> None:
+def test_state_is_described_before_and_after_first_step(name: str, stepped: bool) -> None:
     """The oracle is the class itself: keys, dtypes and shapes as they are after a real step."""
     torch.manual_seed(0)
-    asked = KINDS[name](parameters(name))
+    asked = OPTIMIZERS[name](parameters(name))
     if stepped:
         asked.step()
-    items = described(asked)
+    items = state_items(asked)
     torch.manual_seed(0)
-    real = KINDS[name](parameters(name))
+    real = OPTIMIZERS[name](parameters(name))
     real.step()
     flat = [p for group in real.param_groups for p in group["params"]]
     expected = {}
@@ -124,16 +124,20 @@ def test_what_a_class_keeps_is_found_before_and_after_its_first_step(name: str, 
         for key, value in real.state[parameter].items():
             if value is not None:
                 expected[index, key] = value
-    assert {(item.param, item.key) for item in items} == set(expected)
+    assert {(item.param_index, item.key) for item in items} == set(expected)
     for item in items:
-        value = expected[item.param, item.key]
+        value = expected[item.param_index, item.key]
         if isinstance(value, torch.Tensor):
             assert getattr(torch, item.dtype) == value.dtype
             assert item.shape == tuple(value.shape)
             numbers = (
-                SCALARS if name not in WHOLE else ("step", "variance") if flat[item.param].ndim == 0 else ("step",)
+                SCALARS
+                if name not in NON_ELEMENTWISE
+                else ("step", "variance")
+                if flat[item.param_index].ndim == 0
+                else ("step",)
             )
-            assert (item.kind == "like") is (value.shape == flat[item.param].shape and item.key not in numbers)
+            assert (item.kind == "like") is (value.shape == flat[item.param_index].shape and item.key not in numbers)
         else:
             assert item.kind == {int: "int", float: "float", bool: "int"}[type(value)]
 
@@ -141,15 +145,18 @@ def test_what_a_class_keeps_is_found_before_and_after_its_first_step(name: str, 
 SCALARS = ("step", "eta", "mu", "mu_product")  # one number a parameter, also of a parameter that is one number
 
 
-def test_settings_decide_what_is_kept() -> None:
+def test_state_keys_depend_on_settings() -> None:
     plain = optim.SGD(parameters("SGD"), lr=0.1)
-    assert described(plain) == ()
+    assert state_items(plain) == ()
     groups = [{"params": [p], "momentum": m} for p, m in zip(parameters("SGD"), (0.0, 0.9, 0.0, 0.5), strict=True)]
     mixed = optim.SGD(groups, lr=0.1)
-    assert [(item.param, item.key) for item in described(mixed)] == [(1, "momentum_buffer"), (3, "momentum_buffer")]
+    assert [(item.param_index, item.key) for item in state_items(mixed)] == [
+        (1, "momentum_buffer"),
+        (3, "momentum_buffer"),
+    ]
 
 
-def test_asking_changes_nothing_of_the_users() -> None:
+def test_probing_does_not_modify_optimizer() -> None:
     torch.manual_seed(0)
     given_ = parameters("AdamW")
     optimizer = optim.AdamW(given_)
@@ -158,24 +165,24 @@ def test_asking_changes_nothing_of_the_users() -> None:
         [p.grad.clone() for p in given_],
         copy.deepcopy(optimizer.state_dict()),
     )
-    described(optimizer)
+    state_items(optimizer)
     assert all(torch.equal(p, was) for p, was in zip(given_, before[0], strict=True))
     assert all(torch.equal(p.grad, was) for p, was in zip(given_, before[1], strict=True))
     assert optimizer.state_dict() == before[2]
     assert not optimizer.state
 
 
-def test_a_fused_kernels_step_is_float32_whatever_the_default_dtype() -> None:
+def test_fused_step_is_float32_for_any_default_dtype() -> None:
     before = torch.get_default_dtype()
     torch.set_default_dtype(torch.float64)
     try:
-        items = described(optim.AdamW(parameters("AdamW"), fused=True))
+        items = state_items(optim.AdamW(parameters("AdamW"), fused=True))
     finally:
         torch.set_default_dtype(before)
     assert {item.dtype for item in items if item.key == "step"} == {"float32"}
 
 
-class Odd(optim.Optimizer):
+class CustomStateOptimizer(optim.Optimizer):
     """Keeps a Python int, a float, and a tensor of a shape of its own."""
 
     def __init__(self, params: Any, extra: Any = None) -> None:
@@ -194,48 +201,48 @@ class Odd(optim.Optimizer):
                     state["extra"] = self.extra
 
 
-def test_numbers_and_tensors_of_any_shape_are_kept_by_unknown_classes() -> None:
-    optimizer = Odd([torch.zeros(4, 3)])
-    assert described(optimizer) == (
-        StateItem(0, "count", "int", "float64", ()),
-        StateItem(0, "rate", "float", "float64", ()),
-        StateItem(0, "rows", "tensor", "float32", (4,)),
+def test_custom_optimizer_state_may_have_scalars_and_any_shape() -> None:
+    optimizer = CustomStateOptimizer([torch.zeros(4, 3)])
+    assert state_items(optimizer) == (
+        OptimizerStateItem(0, "count", "int", "float64", ()),
+        OptimizerStateItem(0, "rate", "float", "float64", ()),
+        OptimizerStateItem(0, "rows", "tensor", "float32", (4,)),
     )
 
 
-def test_state_that_cannot_be_shared_is_refused_by_key() -> None:
+def test_unshareable_state_is_rejected_by_key() -> None:
     with pytest.raises(ConfigError, match="the optimizer's state 'extra' is a list; it must be a tensor or a number"):
-        described(Odd([torch.zeros(4, 3)], extra=[1, 2]))
+        state_items(CustomStateOptimizer([torch.zeros(4, 3)], extra=[1, 2]))
 
 
-def test_lbfgs_is_refused_with_another_to_take() -> None:
+def test_lbfgs_is_rejected_with_alternative() -> None:
     with pytest.raises(ConfigError, match="LBFGS") as caught:
-        optimizers.check(optim.LBFGS([torch.zeros(1)]))
+        optimizers.check_optimizer(optim.LBFGS([torch.zeros(1)]))
     assert "Adam" in caught.value.fix
 
 
-def test_a_model_that_fsdp2_has_divided_is_refused_by_its_name() -> None:
+def test_fsdp2_model_is_rejected_by_name() -> None:
     distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=4)
     try:
         model = nn.Linear(8, 16)
         fully_shard(model, mesh=init_device_mesh("cpu", (4,)))
         with pytest.raises(ConfigError, match="fully_shard"):
-            optimizers.check(optim.SGD(model.parameters(), lr=0.1))
+            optimizers.check_optimizer(optim.SGD(model.parameters(), lr=0.1))
     finally:
         distributed.destroy_process_group()
 
 
-def test_sparse_adam_of_a_dense_parameter_is_refused_by_its_name() -> None:
+def test_sparse_adam_with_dense_parameter_is_rejected_by_name() -> None:
     optimizer = optim.SparseAdam([torch.zeros(4, 2), torch.zeros(5)])
     table, bias = optimizer.param_groups[0]["params"]
-    both = tabulate([("table", 0, table), ("bias", 0, bias)], {id(table)})
+    both = build_layout([("table", 0, table), ("bias", 0, bias)], {id(table)})
     with pytest.raises(ConfigError, match="SparseAdam has bias, whose gradient is dense") as caught:
-        optimizers.check_rows(optimizer, both)
+        optimizers.check_sparse_adam(optimizer, both)
     assert "Adam for the other parameters" in caught.value.fix
-    optimizers.check_rows(optimizer, tabulate([("table", 0, table)], {id(table)}))
+    optimizers.check_sparse_adam(optimizer, build_layout([("table", 0, table)], {id(table)}))
 
 
-BY_ROWS: dict[str, tuple[Callable[[Any], optim.Optimizer], bool]] = {
+SPARSE_OPTIMIZERS: dict[str, tuple[Callable[[Any], optim.Optimizer], bool]] = {
     "SGD": (lambda p: optim.SGD(p, lr=0.1), True),
     "SGD foreach": (lambda p: optim.SGD(p, lr=0.1, foreach=True), True),
     "SGD with momentum": (lambda p: optim.SGD(p, lr=0.1, momentum=0.9), False),
@@ -245,16 +252,16 @@ BY_ROWS: dict[str, tuple[Callable[[Any], optim.Optimizer], bool]] = {
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-@pytest.mark.parametrize("name", BY_ROWS)
+@pytest.mark.parametrize("name", SPARSE_OPTIMIZERS)
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")
-def test_rows_are_stepped_by_the_classes_that_keep_dense_state_for_them(name: str, dtype: torch.dtype) -> None:
+def test_sparse_gradients_are_accepted_with_dense_state(name: str, dtype: torch.dtype) -> None:
     """SGD's momentum would be a sparse tensor that grows: such gradients are exchanged dense."""
-    make, expected = BY_ROWS[name]
+    make, expected = SPARSE_OPTIMIZERS[name]
     table = torch.zeros(4, 2, dtype=dtype)
     optimizer = make([table])
-    group = optimizers.settings(optimizer)[0]
+    group = optimizers.get_hyperparameters(optimizer)[0]
     before = copy.deepcopy(optimizer.state[table])
-    assert optimizer_probe.takes_rows(optimizer, table, group) is expected
+    assert optimizer_probe.supports_sparse_update(optimizer, table, group) is expected
     assert optimizer.state[table].keys() == before.keys()
     assert all(torch.equal(value, before[key]) for key, value in optimizer.state[table].items())
     for row in (1, 3):
@@ -262,30 +269,32 @@ def test_rows_are_stepped_by_the_classes_that_keep_dense_state_for_them(name: st
         gradient[row] = 1.0
         table.grad = gradient.to_sparse(1)
         optimizer.step()
-    assert optimizer_probe.takes_rows(optimizer, table, group) is expected, "after steps alone the answer is another"
+    assert optimizer_probe.supports_sparse_update(optimizer, table, group) is expected, (
+        "after steps alone the answer is another"
+    )
 
 
-REFUSES_ROWS: dict[str, Callable[[Any], optim.Optimizer]] = {
-    **{name: KINDS[name] for name in KINDS if name not in ("SGD", "Adagrad")},
+DENSE_ONLY_OPTIMIZERS: dict[str, Callable[[Any], optim.Optimizer]] = {
+    **{name: OPTIMIZERS[name] for name in OPTIMIZERS if name not in ("SGD", "Adagrad")},
     "SGD with weight decay": lambda p: optim.SGD(p, lr=0.1, weight_decay=0.1),
     "Adagrad with weight decay": lambda p: optim.Adagrad(p, weight_decay=0.1),
     "Adagrad fused": lambda p: optim.Adagrad(p, fused=True),
 }
 
 
-@pytest.mark.parametrize("name", REFUSES_ROWS)
-def test_what_torch_does_not_step_by_rows_is_refused_with_what_to_take(name: str) -> None:
+@pytest.mark.parametrize("name", DENSE_ONLY_OPTIMIZERS)
+def test_unsupported_sparse_optimizer_is_rejected_with_alternative(name: str) -> None:
     table = torch.zeros(4, 2)
-    optimizer = REFUSES_ROWS[name]([table])
+    optimizer = DENSE_ONLY_OPTIMIZERS[name]([table])
     with pytest.raises(ConfigError, match="cannot train an embedding with sparse=True") as caught:
-        optimizer_probe.takes_rows(optimizer, table, optimizers.settings(optimizer)[0])
+        optimizer_probe.supports_sparse_update(optimizer, table, optimizers.get_hyperparameters(optimizer)[0])
     assert type(optimizer).__name__ in caught.value.what
     assert "SparseAdam" in caught.value.fix
 
 
-@pytest.mark.parametrize("name", KINDS)
-def test_the_others_are_not_refused(name: str) -> None:
-    optimizers.check(KINDS[name](parameters(name)))
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_supported_optimizers_are_accepted(name: str) -> None:
+    optimizers.check_optimizer(OPTIMIZERS[name](parameters(name)))
 
 
 # --- settings ---
@@ -298,26 +307,31 @@ SETTINGS = st.dictionaries(NAMES, PLAIN | st.lists(PLAIN, max_size=3).map(tuple)
 
 
 @given(st.lists(SETTINGS, max_size=3))
-def test_settings_come_back_from_the_wire_tuples_included(groups: list[dict[str, Any]]) -> None:
+def test_settings_round_trip_including_tuples(groups: list[dict[str, Any]]) -> None:
     optimizer = optim.SGD([torch.zeros(1)], lr=0.1)
     optimizer.param_groups = [{"params": [], "param_names": [], **group} for group in groups]
-    assert optimizers.decode(optimizers.encode(optimizers.settings(optimizer))) == groups
+    assert (
+        optimizers.decode_hyperparameters(optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer)))
+        == groups
+    )
 
 
-@pytest.mark.parametrize("name", KINDS)
-def test_every_class_steps_with_settings_from_the_wire(name: str) -> None:
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_every_optimizer_steps_with_decoded_settings(name: str) -> None:
     torch.manual_seed(0)
-    mine = KINDS[name](parameters(name))
+    original = OPTIMIZERS[name](parameters(name))
     torch.manual_seed(0)
-    its = KINDS[name](parameters(name))
+    reference = OPTIMIZERS[name](parameters(name))
     for group, wired in zip(
-        its.param_groups, optimizers.decode(optimizers.encode(optimizers.settings(its))), strict=True
+        reference.param_groups,
+        optimizers.decode_hyperparameters(optimizers.encode_hyperparameters(optimizers.get_hyperparameters(reference))),
+        strict=True,
     ):
         assert {key: value for key, value in group.items() if key != "params"} == wired
         group.update(wired)
-    mine.step()
-    its.step()
-    pairs = zip(mine.param_groups[0]["params"], its.param_groups[0]["params"], strict=True)
+    original.step()
+    reference.step()
+    pairs = zip(original.param_groups[0]["params"], reference.param_groups[0]["params"], strict=True)
     assert all(torch.equal(a, b) for a, b in pairs)
 
 
@@ -330,26 +344,35 @@ NUMBERS = {
 
 
 @pytest.mark.parametrize("kind", NUMBERS)
-def test_numbers_of_other_kinds_travel_as_numbers(kind: str) -> None:
+def test_tensor_and_numpy_settings_encode_as_numbers(kind: str) -> None:
     optimizer = optim.AdamW([torch.zeros(1)])
     optimizer.param_groups[0] |= {"lr": NUMBERS[kind], "betas": (NUMBERS[kind], 0.999)}
-    (wired,) = optimizers.decode(optimizers.encode(optimizers.settings(optimizer)))
+    (wired,) = optimizers.decode_hyperparameters(
+        optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer))
+    )
     assert (wired["lr"], wired["betas"]) == (0.25, (0.25, 0.999))
 
 
-def test_a_whole_number_of_numpy_stays_whole() -> None:
+def test_numpy_integer_setting_stays_int() -> None:
     optimizer = optim.SGD([torch.zeros(1)], lr=0.1)
     optimizer.param_groups[0]["every"] = np.int64(7)
-    (wired,) = optimizers.decode(optimizers.encode(optimizers.settings(optimizer)))
+    (wired,) = optimizers.decode_hyperparameters(
+        optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer))
+    )
     assert wired["every"] == 7
     assert isinstance(wired["every"], int)
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, 1e-300])
-def test_extreme_rates_travel(value: float) -> None:
+def test_extreme_learning_rates_round_trip(value: float) -> None:
     optimizer = optim.SGD([torch.zeros(1)], lr=0.1)
     optimizer.param_groups[0]["lr"] = value
-    assert optimizers.decode(optimizers.encode(optimizers.settings(optimizer)))[0]["lr"] == value
+    assert (
+        optimizers.decode_hyperparameters(optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer)))[
+            0
+        ]["lr"]
+        == value
+    )
 
 
 @pytest.mark.parametrize(
@@ -357,28 +380,30 @@ def test_extreme_rates_travel(value: float) -> None:
     [object(), lambda step: step, 2**80, torch.zeros(2)],
     ids=["an object", "a function", "a number of 80 bits", "a tensor of two values"],
 )
-def test_a_setting_that_cannot_travel_is_a_config_error(value: Any) -> None:
+def test_unserializable_setting_raises_config_error(value: Any) -> None:
     optimizer = optim.SGD([torch.zeros(1)], lr=0.1)
     optimizer.param_groups[0]["mine"] = value
     with pytest.raises(ConfigError, match="a value that cannot be sent"):
-        optimizers.encode(optimizers.settings(optimizer))
+        optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer))
 
 
 # --- clones ---
 
 
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("as_server", [False, True])
-def test_a_clone_steps_as_the_original_and_shares_nothing_with_it(name: str, as_server: bool) -> None:
+def test_clone_steps_identically_and_shares_nothing(name: str, as_server: bool) -> None:
     torch.manual_seed(0)
-    mine = KINDS[name](parameters(name))
-    wired = optimizers.decode(optimizers.encode(optimizers.settings(mine)))
-    others = [p.detach().clone().requires_grad_() for p in mine.param_groups[0]["params"]]
-    source = {} if as_server else vars(mine)
-    clone = optimizers.clone(source, type(mine), [{**wired[0], "params": others}])
-    assert type(clone) is type(mine)
+    original = OPTIMIZERS[name](parameters(name))
+    wired = optimizers.decode_hyperparameters(
+        optimizers.encode_hyperparameters(optimizers.get_hyperparameters(original))
+    )
+    others = [p.detach().clone().requires_grad_() for p in original.param_groups[0]["params"]]
+    source = {} if as_server else vars(original)
+    clone = optimizers.clone_optimizer(source, type(original), [{**wired[0], "params": others}])
+    assert type(clone) is type(original)
     assert not clone.state
-    before = copy.deepcopy(mine.state_dict()), [p.detach().clone() for p in mine.param_groups[0]["params"]]
+    before = copy.deepcopy(original.state_dict()), [p.detach().clone() for p in original.param_groups[0]["params"]]
     gradients = [[torch.randn_like(p) for p in others] for _ in range(3)]
     for step in gradients:
         for p, gradient in zip(others, step, strict=True):
@@ -387,41 +412,45 @@ def test_a_clone_steps_as_the_original_and_shares_nothing_with_it(name: str, as_
             clone.step()
         else:
             for p in others:
-                clone.state[p] = copy.deepcopy(mine.state[mine.param_groups[0]["params"][len(clone.state)]])
+                clone.state[p] = copy.deepcopy(original.state[original.param_groups[0]["params"][len(clone.state)]])
             clone.step()
-    assert mine.state_dict()["param_groups"] == before[0]["param_groups"]
-    assert all(torch.equal(p, was) for p, was in zip(mine.param_groups[0]["params"], before[1], strict=True))
+    assert original.state_dict()["param_groups"] == before[0]["param_groups"]
+    assert all(torch.equal(p, was) for p, was in zip(original.param_groups[0]["params"], before[1], strict=True))
     for step in gradients:
-        for p, gradient in zip(mine.param_groups[0]["params"], step, strict=True):
+        for p, gradient in zip(original.param_groups[0]["params"], step, strict=True):
             p.grad = gradient.clone()
-        mine.step()
-    assert all(torch.equal(p, other) for p, other in zip(mine.param_groups[0]["params"], others, strict=True))
+        original.step()
+    assert all(torch.equal(p, other) for p, other in zip(original.param_groups[0]["params"], others, strict=True))
 
 
-def test_a_clone_has_none_of_the_originals_hooks_and_no_replaced_step() -> None:
+def test_clone_drops_hooks_and_patched_step() -> None:
     called = []
-    mine = optim.SGD([torch.zeros(1)], lr=0.1)
-    mine.register_step_pre_hook(lambda *_: called.append("pre"))
-    mine.register_step_post_hook(lambda *_: called.append("post"))
-    mine.register_state_dict_pre_hook(lambda *_: called.append("state"))
-    mine.step = lambda closure=None: called.append("step")  # type: ignore[method-assign]  # what wrap does
-    clone = optimizers.clone(vars(mine), type(mine), [{**mine.param_groups[0], "params": [torch.zeros(1)]}])
+    original = optim.SGD([torch.zeros(1)], lr=0.1)
+    original.register_step_pre_hook(lambda *_: called.append("pre"))
+    original.register_step_post_hook(lambda *_: called.append("post"))
+    original.register_state_dict_pre_hook(lambda *_: called.append("state"))
+    original.step = lambda closure=None: called.append("step")  # type: ignore[method-assign]  # what wrap does
+    clone = optimizers.clone_optimizer(
+        vars(original), type(original), [{**original.param_groups[0], "params": [torch.zeros(1)]}]
+    )
     clone.step()
     clone.state_dict()
     assert called == []
 
 
-def test_hooks_of_a_clone_are_its_own() -> None:
-    mine = optim.SGD([torch.zeros(1)], lr=0.1)
-    clone = optimizers.clone(vars(mine), type(mine), [{**mine.param_groups[0], "params": [torch.zeros(1)]}])
+def test_clone_hooks_do_not_affect_original() -> None:
+    original = optim.SGD([torch.zeros(1)], lr=0.1)
+    clone = optimizers.clone_optimizer(
+        vars(original), type(original), [{**original.param_groups[0], "params": [torch.zeros(1)]}]
+    )
     clone.register_step_pre_hook(lambda *_: None)
-    assert not mine._optimizer_step_pre_hooks
+    assert not original._optimizer_step_pre_hooks
 
 
-def test_a_clone_has_the_attributes_a_class_of_the_users_needs() -> None:
-    mine = Odd([torch.zeros(4, 3)], extra=2.5)
+def test_clone_keeps_custom_attributes() -> None:
+    original = CustomStateOptimizer([torch.zeros(4, 3)], extra=2.5)
     other = torch.zeros(4, 3)
-    clone = optimizers.clone(vars(mine), Odd, [{"lr": 0.1, "params": [other]}])
+    clone = optimizers.clone_optimizer(vars(original), CustomStateOptimizer, [{"lr": 0.1, "params": [other]}])
     clone.step()
     assert clone.state[other]["extra"] == 2.5
 
@@ -429,15 +458,15 @@ def test_a_clone_has_the_attributes_a_class_of_the_users_needs() -> None:
 # --- classes by name ---
 
 
-@pytest.mark.parametrize("name", KINDS)
-def test_a_server_finds_the_class_by_its_path(name: str) -> None:
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_find_class_resolves_class_path(name: str) -> None:
     kind = getattr(optim, name)
-    assert optimizers.find_class(optimizers.class_path(kind)) is kind
+    assert optimizers.import_optimizer_class(optimizers.class_path(kind)) is kind
 
 
-def test_a_class_within_a_class_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_class_resolves_nested_class(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(optim, "Outer", type("Outer", (), {"Inner": optim.SGD}), raising=False)
-    assert optimizers.find_class("torch.optim:Outer.Inner") is optim.SGD
+    assert optimizers.import_optimizer_class("torch.optim:Outer.Inner") is optim.SGD
 
 
 @pytest.mark.parametrize(
@@ -450,9 +479,9 @@ def test_a_class_within_a_class_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
         "torch.optim:make.<locals>.Mine",
     ],
 )
-def test_a_class_that_cannot_be_imported_is_a_config_error(path: str) -> None:
+def test_unimportable_class_raises_config_error(path: str) -> None:
     with pytest.raises(ConfigError, match="servers cannot import the optimizer class") as caught:
-        optimizers.find_class(path)
+        optimizers.import_optimizer_class(path)
     assert "--servers 0" in caught.value.fix
 
 
@@ -479,7 +508,7 @@ def test_a_class_that_cannot_be_imported_is_a_config_error(path: str) -> None:
         (type("Mine", (optim.AdamW,), {}), {}, [torch.float32], "cpu", False),
     ],
 )
-def test_the_fused_kernel_is_chosen_where_there_is_one_and_nothing_speaks_against_it(
+def test_fused_kernel_is_chosen_when_applicable(
     kind: type, group: dict[str, Any], dtypes: list[torch.dtype], device: str, chosen: bool
 ) -> None:
     assert bool(optimizers.choose_fused(kind, group, dtypes, torch.device(device))) is chosen

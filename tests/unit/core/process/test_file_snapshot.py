@@ -9,8 +9,8 @@ import pytest
 
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.file_snapshot import FileChanges, FileSnapshot, file_changes, take_snapshot
-from paceline.core.process.named_files import FILE_BYTES, TOTAL_BYTES
+from paceline.core.process.file_snapshot import FileChanges, FileSnapshot, diff_file_snapshots, take_file_snapshot
+from paceline.core.process.referenced_files import MAX_FILE_BYTES, MAX_TOTAL_BYTES
 
 
 @pytest.fixture(autouse=True)
@@ -24,11 +24,11 @@ def snapshot(files: dict[str, str], *command: str) -> FileSnapshot:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
     script, *args = command or ("train.py",)
-    return take_snapshot(Script(Path(script), tuple(args)))
+    return take_file_snapshot(Script(Path(script), tuple(args)))
 
 
-def kept(found: FileSnapshot) -> set[str]:
-    return {found.name(path) for path in found.contents} - {"train.py"}
+def stored_names(found: FileSnapshot) -> set[str]:
+    return {found.relative_path(path) for path in found.contents} - {"train.py"}
 
 
 @pytest.mark.parametrize(
@@ -53,42 +53,45 @@ def kept(found: FileSnapshot) -> set[str]:
         ("this is no Python", {}),
     ],
 )
-def test_the_snapshot_has_the_files_that_the_script_names(
+def test_snapshot_includes_files_named_in_script(
     source: str, files: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("THE_SETTINGS", "chosen.ini")
-    assert kept(snapshot({"train.py": source, "other.py": "", "secret.json": "", **files})) == set(files)
+    assert stored_names(snapshot({"train.py": source, "other.py": "", "secret.json": "", **files})) == set(files)
 
 
-def test_arguments_name_files_too() -> None:
+def test_snapshot_includes_files_named_in_arguments() -> None:
     files = {"train.py": "", "a.json": "", "b.json": ""}
-    assert kept(snapshot(files, "train.py", "a.json", "--more=b.json", "x" * 5000)) == {"a.json", "b.json"}
+    assert stored_names(snapshot(files, "train.py", "a.json", "--more=b.json", "x" * 5000)) == {"a.json", "b.json"}
 
 
-def test_binary_and_large_files_have_only_a_hash() -> None:
-    large = {f"{number}.txt": "x" * FILE_BYTES for number in range(5)}
-    files = {"a.pt": "\0", "huge.csv": "x" * (FILE_BYTES + 1), **large}
+def test_binary_and_large_files_are_only_hashed() -> None:
+    large = {f"{number}.txt": "x" * MAX_FILE_BYTES for number in range(5)}
+    files = {"a.pt": "\0", "huge.csv": "x" * (MAX_FILE_BYTES + 1), **large}
     found = snapshot({"train.py": repr(list(files)), **files})
-    assert sum(map(len, found.contents.values())) <= TOTAL_BYTES
-    assert set(map(found.name, found.data_hashes)) == {"a.pt", "huge.csv", "3.txt", "4.txt"}
+    assert sum(map(len, found.contents.values())) <= MAX_TOTAL_BYTES
+    assert set(map(found.relative_path, found.data_hashes)) == {"a.pt", "huge.csv", "3.txt", "4.txt"}
 
 
-def test_machines_with_their_own_data_get_only_modules() -> None:
+def test_hosts_with_local_data_get_only_modules() -> None:
     found = snapshot({"train.py": "import model; 'a.csv', 'a.yaml'", "model.py": "", "a.csv": "", "a.yaml": ""})
-    sent = found.for_other_machines(Job("train", data="own"))
-    assert (kept(sent), set(map(sent.name, sent.hashes))) == ({"model.py"}, {"train.py", "model.py", "a.yaml"})
+    sent = found.for_remote_hosts(Job("train", data="own"))
+    assert (stored_names(sent), set(map(sent.relative_path, sent.hashes))) == (
+        {"model.py"},
+        {"train.py", "model.py", "a.yaml"},
+    )
 
 
-def test_other_machines_keep_their_files_without_a_suffix() -> None:
+def test_files_without_suffix_are_not_sent_to_hosts() -> None:
     found = snapshot({"train.py": "'a.csv', 'node'", "a.csv": "", "node": ""})
-    assert (kept(found), kept(found.for_other_machines(Job("train")))) == ({"a.csv", "node"}, {"a.csv"})
+    assert (stored_names(found), stored_names(found.for_remote_hosts(Job("train")))) == ({"a.csv", "node"}, {"a.csv"})
 
 
-def test_changes_are_named_also_in_a_moved_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_are_detected_in_moved_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {"train.py": "import model; 'a.json', 'b.json', 'c.json'", "model.py": "", "a.json": "", "b.json": ""}
     before = snapshot(files)
     monkeypatch.chdir(shutil.copytree(".", tmp_path / "moved"))
-    assert file_changes(before, snapshot({}), tmp_path) == FileChanges([], [], [])
+    assert diff_file_snapshots(before, snapshot({}), tmp_path) == FileChanges([], [], [])
     Path("b.json").unlink()
     now = snapshot({"model.py": "width = 2", "c.json": ""})
-    assert file_changes(before, now, tmp_path) == FileChanges(["model.py"], ["c.json"], ["b.json"])
+    assert diff_file_snapshots(before, now, tmp_path) == FileChanges(["model.py"], ["c.json"], ["b.json"])

@@ -23,7 +23,7 @@ from torch import nn
 
 from paceline.core.process import lazy_dynamo as dynamo
 
-dynamo.put_off()
+dynamo.defer_dynamo_import()
 net = nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 1))
 optimizer = torch.optim.Adam(net.parameters())
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)
@@ -83,16 +83,16 @@ for name, use in USES.items():
 
 
 @pytest.mark.long
-def test_the_compiler_is_imported_when_a_script_uses_it() -> None:
+def test_dynamo_is_imported_on_first_use() -> None:
     script = f"{BEGIN}USES = {USES!r}{EACH}"
     ended = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
 
 
-def test_other_versions_of_torch_keep_their_own_modules(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_torch_versions_are_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "torch._dynamo", raising=False)
     monkeypatch.setattr(torch, "__version__", "2.14.0")
     finders = list(sys.meta_path)
-    lazy_dynamo.put_off()
+    lazy_dynamo.defer_dynamo_import()
     assert "torch._dynamo" not in sys.modules
     assert sys.meta_path == finders

@@ -9,11 +9,11 @@ import subprocess
 
 import pytest
 
-from paceline.core.process.loader_processes import end_with
+from paceline.core.process.loader_processes import exit_with_process
 
 
 @pytest.mark.parametrize("error", [errno.ENOSYS, errno.EPERM])
-def test_a_process_ends_with_another_where_the_kernel_has_no_pidfd(monkeypatch: pytest.MonkeyPatch, error: int) -> None:
+def test_loader_process_exits_with_worker_without_pidfd(monkeypatch: pytest.MonkeyPatch, error: int) -> None:
     def refuse(pid: int) -> int:
         raise OSError(error, os.strerror(error))
 
@@ -23,7 +23,7 @@ def test_a_process_ends_with_another_where_the_kernel_has_no_pidfd(monkeypatch: 
             try:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
                 signal.alarm(60)
-                end_with(worker.pid)
+                exit_with_process(worker.pid)
                 os.kill(worker.pid, signal.SIGKILL)
                 signal.pause()
             finally:

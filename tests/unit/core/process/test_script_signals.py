@@ -8,21 +8,21 @@ from collections.abc import Iterator
 
 import pytest
 
-from paceline.core.data.loader_iterator import length_of
-from paceline.core.process.script_signals import call_late_handlers, keep_handlers
-from paceline.system.process_stats import handles
+from paceline.core.data.loader_iterator import length_or_none
+from paceline.core.process.script_signals import call_deferred_handlers, defer_script_handlers
+from paceline.system.process_stats import has_signal_handler
 
 
 @pytest.fixture(autouse=True)
-def as_in_a_worker() -> Iterator[None]:
+def patch_signals() -> Iterator[None]:
     functions, before = (signal.signal, signal.getsignal), signal.getsignal(signal.SIGUSR1)
-    keep_handlers()
+    defer_script_handlers()
     yield
     signal.signal(signal.SIGUSR1, before)
     signal.signal, signal.getsignal = functions
 
 
-class Signals:
+class SignallingLoader:
     """Gets a signal while paceline asks for its length."""
 
     def __len__(self) -> int:
@@ -30,23 +30,23 @@ class Signals:
         return 3
 
 
-def test_a_handler_is_called_at_once_in_the_script_and_later_within_a_call_of_paceline() -> None:
+def test_signal_handler_is_deferred_only_inside_paceline_calls() -> None:
     got: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, _: got.append(number))
     signal.raise_signal(signal.SIGUSR1)
     assert got == [signal.SIGUSR1]
-    assert length_of(Signals()) == 3
+    assert length_or_none(SignallingLoader()) == 3
     assert got == [signal.SIGUSR1]
-    call_late_handlers()
+    call_deferred_handlers()
     assert got == [signal.SIGUSR1] * 2
 
 
-def test_the_script_sees_the_handlers_that_it_has_set() -> None:
+def test_getsignal_returns_script_handlers() -> None:
     def handler(*_: object) -> None: ...
 
     before = signal.signal(signal.SIGUSR1, handler)
-    assert handles(os.getpid(), signal.SIGUSR1)
+    assert has_signal_handler(os.getpid(), signal.SIGUSR1)
     assert signal.getsignal(signal.SIGUSR1) is handler
     assert signal.signal(signal.SIGUSR1, signal.SIG_DFL) is handler
     assert signal.getsignal(signal.SIGUSR1) is before is signal.SIG_DFL
-    assert not handles(os.getpid(), signal.SIGUSR1)
+    assert not has_signal_handler(os.getpid(), signal.SIGUSR1)

@@ -12,18 +12,18 @@ import msgspec
 import pytest
 
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.file_snapshot import take_snapshot
+from paceline.core.process.file_snapshot import take_file_snapshot
 
 WORKER = """
 import pathlib, sys, msgspec
 from paceline.core.process import file_snapshot, main_module, snapshot_reads
-from paceline.core.process.user_traceback import user_traceback
+from paceline.core.process.user_traceback import format_user_traceback
 snapshot = msgspec.json.decode(sys.stdin.read(), type=file_snapshot.FileSnapshot)
-snapshot_reads.read_from(snapshot, pathlib.Path(sys.argv[1]), "worker 1")
+snapshot_reads.install_snapshot_reads(snapshot, pathlib.Path(sys.argv[1]), "worker 1")
 try:
-    main_module.run(sys.argv[2], sys.argv[3:])
+    main_module.run_as_main(sys.argv[2], sys.argv[3:])
 except ZeroDivisionError as error:
-    sys.exit(user_traceback(error))
+    sys.exit(format_user_traceback(error))
 """
 
 READS = {
@@ -55,7 +55,7 @@ class Project:
         self.write(files)
         self._command, self._directory = command or ("train.py",), Path.cwd().parent / "run"
         self._directory.mkdir()
-        self._snapshot = msgspec.json.encode(take_snapshot(Script(Path(self._command[0]), self._command[1:])))
+        self._snapshot = msgspec.json.encode(take_file_snapshot(Script(Path(self._command[0]), self._command[1:])))
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -69,13 +69,13 @@ class Project:
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
 
 
 @pytest.mark.parametrize("change", ["none", "edited", "deleted"])
-def test_a_new_process_does_what_python_did_at_the_start(change: str) -> None:
+def test_new_process_reads_snapshot_like_original_python(change: str) -> None:
     project = Project(READS)
     plain = subprocess.run([sys.executable, "train.py"], capture_output=True, text=True)
     assert "ZeroDivisionError" in plain.stderr
@@ -92,14 +92,14 @@ def test_a_new_process_does_what_python_did_at_the_start(change: str) -> None:
     assert "paceline: " not in project.worker()[1]  # each file is named once in a run
 
 
-def test_python_gets_the_edited_module_after_a_worker_has_run_the_old_one() -> None:
+def test_plain_python_sees_edit_after_worker_ran_old_module() -> None:
     project = Project({"tool/__main__.py": "from . import a", "tool/a.py": "print(1)"}, "-m", "tool")
     project.write({"tool/__main__.py": "from . import a; print(3)", "tool/a.py": "print(2)"})
     assert project.worker()[0] == "1\n"
     assert subprocess.run([sys.executable, "-m", "tool"], capture_output=True, text=True).stdout == "2\n3\n"
 
 
-def test_a_module_that_is_edited_before_its_lazy_import_is_the_old_one() -> None:
+def test_lazy_import_uses_snapshot_of_edited_module() -> None:
     project = Project({"train.py": "import os; os.system('echo print\\(22\\) >a.py'); import a", "a.py": "print(1)"})
     assert project.worker()[0] == "1\n"
 
@@ -113,7 +113,7 @@ def test_a_module_that_is_edited_before_its_lazy_import_is_the_old_one() -> None
         "os.system('printf new > out/a.json')",
     ],
 )
-def test_a_file_that_the_run_has_written_is_read_as_it_is(write: str) -> None:
+def test_file_written_by_run_is_read_from_disk(write: str) -> None:
     script = (
         f"import os, shutil, sys\nfrom pathlib import Path\nif sys.argv[1:]: {write}\nprint(open('out/a.json').read())"
     )
@@ -123,13 +123,13 @@ def test_a_file_that_the_run_has_written_is_read_as_it_is(write: str) -> None:
     assert project.worker() == ("new\n", "")
 
 
-def test_a_module_that_the_run_generates_is_imported_as_it_is() -> None:
+def test_module_generated_by_run_is_imported_from_disk() -> None:
     script = "import sys\nif sys.argv[1:]: open('made.py', 'w').write('print(22)')\nimport made"
     project = Project({"train.py": script, "made.py": "print(1)"})
     assert project.worker("writes") == project.worker() == ("22\n", "")
 
 
-def test_a_script_that_polls_a_file_sees_it_change() -> None:
+def test_polled_file_shows_changes() -> None:
     script = "import os\nprint(open('go.txt').read())\nos.system('printf yes > go.txt')\nprint(open('go.txt').read())"
     project = Project({"train.py": script, "go.txt": "no"})
     project.write({"go.txt": "not yet"})
@@ -145,7 +145,7 @@ def test_a_script_that_polls_a_file_sees_it_change() -> None:
         ("exec('import a')", "a.py", "1"),
     ],
 )
-def test_a_changed_file_that_cannot_be_replaced_is_named_once(script: str, name: str, text: str) -> None:
+def test_unreplaceable_changed_file_is_reported_once(script: str, name: str, text: str) -> None:
     project = Project({"train.py": f"{script}\n{script}", name: text})
     assert project.worker() == ("", "")
     project.write({name: text * 2})

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from paceline.core.variables.frames import running_scopes
-from paceline.core.variables.loop_positions import loop_positions, restore_loop_positions, without_epoch
+from paceline.core.variables.loop_positions import loop_positions, restore_loop_positions, split_off_epoch_state
+from paceline.core.variables.stack_frames import running_scopes
 
 PROGRESS_BAR = {}
 exec(compile("def bar(items):\n for item in items:\n  yield item", "/site-packages/bar.py", "exec"), PROGRESS_BAR)
@@ -60,42 +60,42 @@ def limited(loader):
     return numbers
 
 
-def scopes_of(function):
+def function_scopes(function):
     return {name: scope for name, scope in running_scopes().items() if f":{function.__qualname__}" in name}
 
 
-def interrupted(function):
+def run_interrupted(function):
     """Returns the numbers of a loop over 9 batches, those of one that continues after 5, and the loops it names."""
     saved, named = {}, []
 
     def whole():
         for batch in range(9):
             if batch == 5:
-                saved.update(loop_positions(scopes_of(function)))
+                saved.update(loop_positions(function_scopes(function)))
             yield batch
 
     def rest():
-        named.extend(restore_loop_positions(scopes_of(function), saved, is_within_epoch=True))
+        named.extend(restore_loop_positions(function_scopes(function), saved, is_within_epoch=True))
         yield from range(5, 9)
 
     return function(whole()), function(rest()), named
 
 
 @pytest.mark.parametrize("function", [plain, with_bar_inside, with_bar_outside, by_steps, limited])
-def test_a_loop_continues_with_its_numbers(function):
-    whole, rest, named = interrupted(function)
+def test_resumed_loop_continues_counters(function):
+    whole, rest, named = run_interrupted(function)
     assert (rest, named) == (whole[5:], [])
 
 
-def test_a_loop_that_cannot_continue_exactly_is_named():
-    assert [text.startswith("the for loop in line") for text in interrupted(zipped)[2]] == [True]
+def test_inexactly_resumed_loop_is_reported():
+    assert [text.startswith("the for loop in line") for text in run_interrupted(zipped)[2]] == [True]
 
 
-def test_sums_of_an_epoch_are_told_from_counters_of_the_run():
+def test_epoch_sums_are_distinguished_from_run_counters():
     found = []
 
     def loader():
-        found.append({name for _, name in without_epoch(scopes_of(train), {})[0]})
+        found.append({name for _, name in split_off_epoch_state(function_scopes(train), {})[0]})
         yield 1
 
     def train():

@@ -13,7 +13,7 @@ import safetensors.torch
 import torch
 
 from paceline.core.variables.restore_report import RestoreReport
-from paceline.core.variables.script_files import ScriptFiles
+from paceline.core.variables.script_files import ScriptFileTracker
 
 REPLACED = {
     os: ("truncate", "remove", "unlink", "rename", "replace", "link", "symlink", "mkdir", "rmdir"),
@@ -32,7 +32,7 @@ os.symlink("best.pt", "link.pt")
 
 
 @pytest.fixture
-def start(tmp_path, monkeypatch):
+def run_script(tmp_path, monkeypatch):
     """Runs a script in a folder, and returns the names in its warning."""
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
@@ -44,14 +44,18 @@ def start(tmp_path, monkeypatch):
             for module, names in REPLACED.items():
                 for name in names:
                     patch.setattr(module, name, getattr(module, name))
-            files, report, variables = ScriptFiles(tmp_path), RestoreReport(), {"repeats": False, "is_behind": True}
+            files, report, variables = (
+                ScriptFileTracker(tmp_path),
+                RestoreReport(),
+                {"repeats": False, "is_behind": True},
+            )
             if is_restarted:
-                writes = files.protect(None)
-                writes.is_active, writes.is_repeating = lambda: variables["is_behind"], lambda: variables["repeats"]
+                writes = files.start_write_protection(None)
+                writes.is_active, writes.is_replaying = lambda: variables["is_behind"], lambda: variables["repeats"]
             exec(IMPORTS + script, variables)
             if is_restarted:
-                writes.name_new_files(report)
-        return set(re.findall(r"[\w./]+", report.take_warning("").partition("\n")[0].partition(" run in ")[2]))
+                writes.report_new_files(report)
+        return set(re.findall(r"[\w./]+", report.pop_warning("").partition("\n")[0].partition(" run in ")[2]))
 
     return run
 
@@ -83,19 +87,19 @@ def contents():
         "os.mkdir('tmp'); torch.save(0, 'tmp/weights'); shutil.rmtree('model'); shutil.move('tmp', 'model')",
     ],
 )
-def test_the_files_of_the_run_stay_as_they_are(script, repeats, start):
-    start(FILES, is_restarted=False)
+def test_replay_leaves_run_files_unchanged(script, repeats, run_script):
+    run_script(FILES, is_restarted=False)
     before = contents()
-    assert (start(f"repeats = {repeats}\n{script}"), contents()) == (set(), before)
+    assert (run_script(f"repeats = {repeats}\n{script}"), contents()) == (set(), before)
 
 
-def test_a_script_that_has_caught_up_writes_and_renames(start):
-    start(FILES, is_restarted=False)
-    start("is_behind = False; Path('tmp').write_text('new'); os.replace('tmp', 'best.pt')")
+def test_writes_and_renames_work_after_replay(run_script):
+    run_script(FILES, is_restarted=False)
+    run_script("is_behind = False; Path('tmp').write_text('new'); os.replace('tmp', 'best.pt')")
     assert Path("best.pt").read_text() == "new"
 
 
-def test_new_logs_and_new_files_of_repeated_epochs_are_named(start):
+def test_new_files_written_during_replay_are_reported(run_script):
     script = """
 Path("settings.json").write_text("{}")
 Path("history.csv").write_text("loss")
@@ -106,16 +110,16 @@ for name in ("history.csv", "deleted.pt", ".cache.pt", "tmp"):
 os.remove("deleted.pt")
 os.rename("tmp", "best.pt")
 """
-    assert start(script) == {"history.csv", "log.txt", "best.pt"}
+    assert run_script(script) == {"history.csv", "log.txt", "best.pt"}
 
 
-def test_a_new_output_folder_is_named(start):
+def test_new_output_directory_is_reported(run_script):
     script = "os.mkdir(f'exp{len(os.listdir())}')"
-    start(script, is_restarted=False)
-    assert start(script) == {"exp1"}
+    run_script(script, is_restarted=False)
+    assert run_script(script) == {"exp1"}
 
 
-def test_a_script_that_looks_for_a_free_name_gets_its_own_folder_again(start):
+def test_free_name_search_finds_same_directory_again(run_script):
     script = """
 for number in range(9):
     try:
@@ -128,6 +132,6 @@ with open(f"exp{number}/log.txt", "a") as log:
     log.write("line ")
 """
     Path("exp0").mkdir()
-    start(script, is_restarted=False)
-    start(script)
+    run_script(script, is_restarted=False)
+    run_script(script)
     assert contents() == {"exp0": False, "exp1": False, "exp1/log.txt": (False, b"line line ")}

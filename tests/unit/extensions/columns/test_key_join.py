@@ -30,24 +30,24 @@ def columns(rows: list[tuple[Any, ...]], kind: type) -> list[list[Any]]:
 
 
 @given(tables, st.sampled_from([int, str]))
-def test_finds_what_a_dictionary_finds(both: tuple[list[tuple[Any, ...]], ...], kind: type) -> None:
+def test_key_lookup_matches_dict(both: tuple[list[tuple[Any, ...]], ...], kind: type) -> None:
     asked, others = (columns(rows, kind) for rows in both)
     row_of: dict[tuple[Any, ...], int] = {}
     for row, key in enumerate(zip(*others, strict=True)):
         row_of.setdefault(key, row)
     kept = sorted(row_of.values())
-    index = KeyIndex(Keys.of([[column[row] for row in kept] for column in others]))
+    index = KeyIndex(Keys.from_columns([[column[row] for row in kept] for column in others]))
     expected = [
         kept.index(row_of[key]) if key in row_of and None not in key else -1 for key in zip(*asked, strict=True)
     ]
-    keys = Keys.of(asked)
-    sent = Keys.from_tensors(keys.described, keys.tensors())
-    assert index.find(keys).rows.tolist() == expected
-    assert index.find(sent).rows.tolist() == index.find(keys).rows.tolist()
+    keys = Keys.from_columns(asked)
+    sent = Keys.from_tensors(keys.column_kinds, keys.to_tensors())
+    assert index.find_rows(keys).row_indices.tolist() == expected
+    assert index.find_rows(sent).row_indices.tolist() == index.find_rows(keys).row_indices.tolist()
 
 
 @pytest.mark.parametrize(
-    ("asked", "others", "rows", "told"),
+    ("asked", "others", "rows", "message"),
     [
         ([7, 8], [7.0, 8.0], [0, 1], "holds whole numbers here and fractions in weather"),
         (["007", "8"], [8, 7], [1, 0], '"007" here is 7 there'),
@@ -64,10 +64,12 @@ def test_finds_what_a_dictionary_finds(both: tuple[list[tuple[Any, ...]], ...], 
         ([1], HOURS, [-1], "no value in common with weather: 1 here, 2013-01-01 05:00"),
     ],
 )
-def test_compares_as_a_person_would_and_says_how(asked: Any, others: Any, rows: list[int], told: str) -> None:
-    found = KeyIndex(Keys.of([others]), "weather").find(Keys.of([asked]))
-    assert found.rows.tolist() == rows
-    assert told in found.told if told else not found.told
+def test_key_lookup_normalizes_keys_and_reports_conversion(
+    asked: Any, others: Any, rows: list[int], message: str
+) -> None:
+    found = KeyIndex(Keys.from_columns([others]), "weather").find_rows(Keys.from_columns([asked]))
+    assert found.row_indices.tolist() == rows
+    assert message in found.notice if message else not found.notice
 
 
 @pytest.mark.parametrize(
@@ -81,31 +83,31 @@ def test_compares_as_a_person_would_and_says_how(asked: Any, others: Any, rows: 
         [True + 2, True, 2],
     ],
 )
-def test_takes_whole_numbers_from_any_column(column: Any) -> None:
-    found = KeyIndex(Keys.of(np.array([1, 2, 3]))).find(Keys.of([column]))
-    assert (found.rows.tolist(), found.told) == ([2, 0, 1], "")
+def test_integer_keys_match_across_column_types(column: Any) -> None:
+    found = KeyIndex(Keys.from_columns(np.array([1, 2, 3]))).find_rows(Keys.from_columns([column]))
+    assert (found.row_indices.tolist(), found.notice) == ([2, 0, 1], "")
 
 
-def test_says_how_many_rows_have_no_match_with_examples() -> None:
-    index = KeyIndex(Keys.of([["EWR", "JFK"], HOURS[:2]]), "weather")
-    found = index.find(Keys.of([["EWR", "JFK", "EWR", "JFK"], HOURS[[0, 0, 1, 1]]]))
-    assert found.rows.tolist() == [0, -1, -1, 1]
-    assert found.told == (
+def test_unmatched_rows_are_reported_with_examples() -> None:
+    index = KeyIndex(Keys.from_columns([["EWR", "JFK"], HOURS[:2]]), "weather")
+    found = index.find_rows(Keys.from_columns([["EWR", "JFK", "EWR", "JFK"], HOURS[[0, 0, 1, 1]]]))
+    assert found.row_indices.tolist() == [0, -1, -1, 1]
+    assert found.notice == (
         '2 of 4 rows have no match in weather, such as ("JFK", 2013-01-01 05:00), ("EWR", 2013-01-01 06:00).'
     )
 
 
-def test_refuses_doubled_keys_with_examples() -> None:
+def test_duplicate_keys_are_rejected_with_examples() -> None:
     with pytest.raises(ConfigError, match='2 keys of planes belong to several rows, such as "a", "b"\n') as caught:
-        KeyIndex(Keys.of([["a", "b", "a", "b", "c", None, None]]), "planes")
+        KeyIndex(Keys.from_columns([["a", "b", "a", "b", "c", None, None]]), "planes")
     assert caught.value.fix
 
 
-def test_refuses_columns_of_different_lengths() -> None:
+def test_key_columns_of_different_lengths_are_rejected() -> None:
     with pytest.raises(ConfigError, match="2 and 1 rows"):
-        Keys.of([[1, 2], [1]])
+        Keys.from_columns([[1, 2], [1]])
     with pytest.raises(ConfigError, match="1 columns here and 2 in weather"):
-        KeyIndex(Keys.of([[1], [2]]), "weather").find(Keys.of([[1]]))
+        KeyIndex(Keys.from_columns([[1], [2]]), "weather").find_rows(Keys.from_columns([[1]]))
 
 
 @pytest.mark.parametrize(
@@ -123,11 +125,11 @@ def test_refuses_columns_of_different_lengths() -> None:
         (2, torch.tensor([97], dtype=torch.uint8)),
     ],
 )
-def test_refuses_damaged_tensors(place: int, tensor: torch.Tensor) -> None:
-    keys = Keys.of([["a", "b"]])
-    sent = keys.tensors()
+def test_damaged_key_tensors_are_rejected(place: int, tensor: torch.Tensor) -> None:
+    keys = Keys.from_columns([["a", "b"]])
+    sent = keys.to_tensors()
     sent[place] = tensor
     with pytest.raises(ConfigError, match="damaged"):
-        Keys.from_tensors(keys.described, sent)
+        Keys.from_tensors(keys.column_kinds, sent)
     with pytest.raises(ConfigError, match="damaged"):
         Keys.from_tensors(["pickle"], sent)

@@ -7,82 +7,84 @@ from queue import SimpleQueue
 
 import pytest
 
-from paceline.core.memory.channel import Closed
+from paceline.core.memory.channel import ChannelClosedError
 from paceline.extensions.columns import party_messages
-from paceline.extensions.columns.party_channels import LocalSockets, PartyLine
+from paceline.extensions.columns.party_channels import LocalSocketTransport, PartyChannel
 from paceline.extensions.columns.party_connection import PartyConnection
-from paceline.network.listener import hold
+from paceline.network.listener import reserve_port
 from paceline.network.remote_tensor_channel import Address
 from paceline.network.tensor_channel import TensorHeader
 
-WAY = LocalSockets("secret")
-HERE = party_messages.encode(party_messages.PartyDescription("weather", -1, [], [], "open", False, start_s=100.0))
+TRANSPORT = LocalSocketTransport("secret")
+PARTY_DESCRIPTION = party_messages.encode_argument(
+    party_messages.PartyDescription("weather", -1, [], [], "open", False, startup_time_s=100.0)
+)
 
 
 @pytest.fixture
 def address() -> Iterator[Address]:
-    with hold("127.0.0.1") as held:
+    with reserve_port("127.0.0.1") as held:
         yield held.getsockname()
 
 
-def worker(address: Address, say: Callable[[str], None] = print) -> PartyConnection:
+def worker(address: Address, notify_user: Callable[[str], None] = print) -> PartyConnection:
     welcome = party_messages.PartyWelcome("weather", "run", "launch", [address[1]])
-    return PartyConnection(welcome, WAY, address, say, nullcontext)
+    return PartyConnection(welcome, TRANSPORT, address, notify_user, nullcontext)
 
 
-def come(address: Address) -> PartyLine:
+def connect_party(address: Address) -> PartyChannel:
     """What a party's process does until the worker has introduced itself."""
-    line = WAY.reach(address, 10.0)
-    assert line.receive()[0].order == party_messages.WELCOME
+    line = TRANSPORT.connect(address, 10.0)
+    assert line.receive()[0].command == party_messages.WELCOME
     return line
 
 
-def introduce(line: PartyLine) -> PartyLine:
-    line.send(TensorHeader(0, 0, 1, order=party_messages.HERE, told=HERE))
+def finish_handshake(line: PartyChannel) -> PartyChannel:
+    line.send(TensorHeader(0, 0, 1, command=party_messages.PARTY_DESCRIPTION, argument=PARTY_DESCRIPTION))
     return line
 
 
-def assert_was_left(line: PartyLine) -> None:
-    with pytest.raises(Closed):
+def assert_closed_by_worker(line: PartyChannel) -> None:
+    with pytest.raises(ChannelClosedError):
         line.receive()
-    assert line.peer_left
+    assert line.closed_by_peer
     line.close()
 
 
-def test_connection_is_closed_that_was_replaced_before_its_loss_was_noticed(address: Address) -> None:
+def test_connection_replaced_before_detected_loss_is_closed(address: Address) -> None:
     is_back = threading.Event()
     connection = worker(address, lambda text: is_back.set())
-    first = introduce(come(address))
-    connection.wait()
-    second = introduce(come(address))
+    first = finish_handshake(connect_party(address))
+    connection.wait_until_connected()
+    second = finish_handshake(connect_party(address))
     assert is_back.wait(60)
     connection.close()
-    assert_was_left(first)
-    assert_was_left(second)
+    assert_closed_by_worker(first)
+    assert_closed_by_worker(second)
 
 
-def test_connection_is_closed_that_is_completed_after_the_worker_has_left(address: Address) -> None:
+def test_connection_completed_after_worker_exit_is_closed(address: Address) -> None:
     connection = worker(address)
-    line = come(address)
+    line = connect_party(address)
     connection.close()
-    assert_was_left(introduce(line))
+    assert_closed_by_worker(finish_handshake(line))
 
 
-def test_lost_party_has_the_time_that_its_start_takes(address: Address) -> None:
-    said: SimpleQueue[str] = SimpleQueue()
-    connection = worker(address, said.put)
-    lost = introduce(come(address))
-    connection.wait()
+def test_lost_party_timeout_includes_startup_time(address: Address) -> None:
+    notices: SimpleQueue[str] = SimpleQueue()
+    connection = worker(address, notices.put)
+    lost = finish_handshake(connect_party(address))
+    connection.wait_until_connected()
     asking = threading.Thread(
-        target=connection.ask, args=(party_messages.ROWS, party_messages.AskedRows([])), daemon=True
+        target=connection.request, args=(party_messages.LOOKUP_ROWS, party_messages.RowLookupRequest([])), daemon=True
     )
     asking.start()
     lost.receive()
     lost.close()
-    assert said.get(timeout=60) == "party weather is lost; the run waits 260 s for it"
-    back = introduce(come(address))
+    assert notices.get(timeout=60) == "party weather is lost; the run waits 260 s for it"
+    back = finish_handshake(connect_party(address))
     note, _ = back.receive()
-    back.send(TensorHeader(note.call, 0, 1, order=party_messages.ANSWERED))
+    back.send(TensorHeader(note.forward_id, 0, 1, command=party_messages.RESPONSE))
     asking.join(60)
     assert not asking.is_alive()
     connection.close()

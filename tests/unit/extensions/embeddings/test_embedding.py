@@ -22,53 +22,55 @@ IDS = torch.cat([torch.randint(-(2**63), 2**63 - 1, (60,)), torch.tensor([0, -1,
 DIM = 4
 
 
-class Known(nn.Module):
-    """The same lookups in tables of known size, which begin with the values of ``ours``."""
+class ReferenceEmbedding(nn.Module):
+    """The same lookups in tables of known size, which begin with the values of ``dynamic``."""
 
-    def __init__(self, ours: paceline.Embedding, *, sparse: bool) -> None:
+    def __init__(self, dynamic: paceline.Embedding, *, sparse: bool) -> None:
         super().__init__()
-        self.table = nn.Embedding.from_pretrained(ours.window.rows.read(IDS)[0].clone(), freeze=False, sparse=sparse)
+        self.table = nn.Embedding.from_pretrained(
+            dynamic.window.row_source.read(IDS)[0].clone(), freeze=False, sparse=sparse
+        )
 
-    def forward(self, places: Tensor) -> Tensor:
-        return self.table(places)
+    def forward(self, indices: Tensor) -> Tensor:
+        return self.table(indices)
 
 
-def bags(table: nn.Module, places: Tensor, weights: Tensor) -> Tensor:
-    if isinstance(table, Known):
+def bags(table: nn.Module, indices: Tensor, weights: Tensor) -> Tensor:
+    if isinstance(table, ReferenceEmbedding):
         w = table.table.weight
-        return F.embedding_bag(places, w, mode="sum", per_sample_weights=weights, sparse=table.table.sparse)
-    return (table(IDS[places]) * weights[..., None]).sum(1)
+        return F.embedding_bag(indices, w, mode="sum", per_sample_weights=weights, sparse=table.table.sparse)
+    return (table(IDS[indices]) * weights[..., None]).sum(1)
 
 
 def train(table: nn.Module, optimizer: optim.Optimizer, steps: int = 12, *, clip: float = 0.0, all_ids: bool = False):
     """Two lookups and a weighted bag a step. Every other step accumulates the gradients of two batches."""
     generator = torch.Generator().manual_seed(1)
-    as_ids = (lambda places: places) if isinstance(table, Known) else IDS.__getitem__
+    as_ids = (lambda indices: indices) if isinstance(table, ReferenceEmbedding) else IDS.__getitem__
     for step in range(steps):
         optimizer.zero_grad(set_to_none=step % 3 > 0)
         for _ in range(1 + step % 2):
-            places = torch.randint(len(IDS), (2, 9), generator=generator)
+            indices = torch.randint(len(IDS), (2, 9), generator=generator)
             if all_ids:
-                places = torch.randperm(len(IDS), generator=generator).view(2, -1)
-            many = torch.randint(len(IDS), (places.shape[1], 3), generator=generator)
+                indices = torch.randperm(len(IDS), generator=generator).view(2, -1)
+            many = torch.randint(len(IDS), (indices.shape[1], 3), generator=generator)
             weights = torch.rand(many.shape, dtype=torch.float64, generator=generator)
-            out = table(as_ids(places[0])) * table(as_ids(places[1])) + bags(table, many, weights)
+            out = table(as_ids(indices[0])) * table(as_ids(indices[1])) + bags(table, many, weights)
             (out - 1).square().sum().backward()
         if clip:
             nn.utils.clip_grad_norm_(table.parameters(), clip)
-        with sparse_gradients.unchecked():
+        with sparse_gradients.no_invariant_checks():
             optimizer.step()
 
 
-def compare(make: Callable[[Any], optim.Optimizer], *, sparse: bool = True, **how: Any) -> None:
-    ours = paceline.Embedding(DIM, dtype=torch.float64)
-    theirs = Known(ours, sparse=sparse)
-    before = theirs.table.weight.detach().clone()
-    train(ours, make(ours.parameters()), **how)
-    train(theirs, make(theirs.parameters()), **how)
-    found = theirs.table.weight.detach()
+def assert_matches_torch(make: Callable[[Any], optim.Optimizer], *, sparse: bool = True, **options: Any) -> None:
+    dynamic = paceline.Embedding(DIM, dtype=torch.float64)
+    reference = ReferenceEmbedding(dynamic, sparse=sparse)
+    before = reference.table.weight.detach().clone()
+    train(dynamic, make(dynamic.parameters()), **options)
+    train(reference, make(reference.parameters()), **options)
+    found = reference.table.weight.detach()
     assert (found - before).abs().max() > 1e-3
-    torch.testing.assert_close(ours.window.rows.read(IDS)[0], found, rtol=0, atol=1e-12)
+    torch.testing.assert_close(dynamic.window.row_source.read(IDS)[0], found, rtol=0, atol=1e-12)
 
 
 SPARSE = {
@@ -80,25 +82,25 @@ SPARSE = {
 
 
 @pytest.mark.parametrize("name", SPARSE)
-def test_equals_a_sparse_embedding(name: str) -> None:
-    compare(SPARSE[name])
+def test_embedding_matches_torch_sparse(name: str) -> None:
+    assert_matches_torch(SPARSE[name])
 
 
-def test_equals_a_sparse_embedding_without_compiled_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookup_kernels, "native", None)
-    compare(SPARSE["adagrad"])
+def test_embedding_matches_torch_sparse_without_compiled_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookup_kernels, "native_library", None)
+    assert_matches_torch(SPARSE["adagrad"])
 
 
 @pytest.mark.parametrize("kind", [optim.Adam, optim.AdamW, optim.RMSprop, optim.NAdam])
-def test_equals_a_dense_embedding_if_each_step_has_all_ids(kind: type[optim.Optimizer]) -> None:
-    compare(lambda p: kind(p, lr=0.01, weight_decay=0.1), sparse=False, all_ids=True)
+def test_embedding_matches_torch_dense_if_steps_use_all_ids(kind: type[optim.Optimizer]) -> None:
+    assert_matches_torch(lambda p: kind(p, lr=0.01, weight_decay=0.1), sparse=False, all_ids=True)
 
 
-def test_equals_a_dense_embedding_with_clipped_gradients() -> None:
-    compare(SPARSE["sgd"], sparse=False, clip=0.5)
+def test_embedding_matches_torch_dense_with_clipping() -> None:
+    assert_matches_torch(SPARSE["sgd"], sparse=False, clip=0.5)
 
 
-def test_a_closure_and_two_optimizers_step_the_right_rows() -> None:
+def test_closure_and_two_optimizers_update_correct_rows() -> None:
     def train_twice(table: nn.Module, ids: Tensor) -> None:
         first = optim.Adagrad(table.parameters(), lr=0.1)
         for _ in range(3):
@@ -113,31 +115,35 @@ def test_a_closure_and_two_optimizers_step_the_right_rows() -> None:
         second = optim.Adagrad(table.parameters(), lr=0.1)
         second.step()
 
-    ours = paceline.Embedding(DIM, dtype=torch.float64)
-    theirs = Known(ours, sparse=True)
-    train_twice(ours, IDS[:5])
-    train_twice(theirs, torch.arange(5))
-    torch.testing.assert_close(ours.window.rows.read(IDS)[0], theirs.table.weight.detach(), rtol=0, atol=1e-12)
+    dynamic = paceline.Embedding(DIM, dtype=torch.float64)
+    reference = ReferenceEmbedding(dynamic, sparse=True)
+    train_twice(dynamic, IDS[:5])
+    train_twice(reference, torch.arange(5))
+    torch.testing.assert_close(
+        dynamic.window.row_source.read(IDS)[0], reference.table.weight.detach(), rtol=0, atol=1e-12
+    )
 
 
 @pytest.mark.parametrize("mode", ["sum", "mean", "max"])
-def test_bags_and_padding_equal_torchs(mode: str) -> None:
-    ours = paceline.EmbeddingBag(DIM, mode=mode, padding_idx=-1, dtype=torch.float64)
+def test_bags_and_padding_match_torch(mode: str) -> None:
+    dynamic = paceline.EmbeddingBag(DIM, mode=mode, padding_idx=-1, dtype=torch.float64)
     known = torch.tensor([7, 8, 9, -1])
-    theirs = nn.EmbeddingBag.from_pretrained(
-        ours.window.rows.read(known)[0].clone(), freeze=False, mode=mode, padding_idx=3, sparse=mode != "max"
+    reference = nn.EmbeddingBag.from_pretrained(
+        dynamic.window.row_source.read(known)[0].clone(), freeze=False, mode=mode, padding_idx=3, sparse=mode != "max"
     )
-    optimizers = [optim.SGD(one.parameters(), lr=0.5) for one in (ours, theirs)]
-    places, offsets = torch.tensor([0, 3, 1, 2, 2, 3]), torch.tensor([0, 2, 2, 5])
-    for ids, begins in ((places, offsets), (places.view(3, 2), None), (places[:0], torch.tensor([0]))):
-        got, expected = ours(known[ids], begins), theirs(ids, begins)
+    optimizers = [optim.SGD(module.parameters(), lr=0.5) for module in (dynamic, reference)]
+    indices, offsets = torch.tensor([0, 3, 1, 2, 2, 3]), torch.tensor([0, 2, 2, 5])
+    for ids, begins in ((indices, offsets), (indices.view(3, 2), None), (indices[:0], torch.tensor([0]))):
+        got, expected = dynamic(known[ids], begins), reference(ids, begins)
         torch.testing.assert_close(got, expected, rtol=0, atol=1e-12)
         for loss, optimizer in zip((got, expected), optimizers, strict=True):
             optimizer.zero_grad()
             loss.square().sum().backward()
             optimizer.step()
-    torch.testing.assert_close(ours.window.rows.read(known[:3])[0], theirs.weight.detach()[:3], rtol=0, atol=1e-12)
-    assert len(ours.window.rows) == 3  # none for padding
+    torch.testing.assert_close(
+        dynamic.window.row_source.read(known[:3])[0], reference.weight.detach()[:3], rtol=0, atol=1e-12
+    )
+    assert len(dynamic.window.row_source) == 3  # none for padding
 
 
 def test_only_training_creates_rows() -> None:
@@ -145,15 +151,15 @@ def test_only_training_creates_rows() -> None:
     with torch.no_grad():
         first = table(IDS)
     table(IDS[:4]).sum().backward()
-    assert len(table.window.rows) == 0
+    assert len(table.window.row_source) == 0
     assert torch.equal(first, table(IDS))
     assert first.abs().max() <= 0.05
     assert len(first.unique(dim=0)) == len(IDS)
     optim.SGD(table.parameters(), lr=1.0).step()
-    assert len(table.window.rows) == 4
+    assert len(table.window.row_source) == 4
 
 
-def test_training_goes_on_from_a_saved_state() -> None:
+def test_training_resumes_from_state_dict() -> None:
     def make() -> tuple[nn.Module, optim.Optimizer]:
         model = paceline.Embedding(DIM, dtype=torch.float64)
         return model, optim.Adam(model.parameters(), lr=0.01)
@@ -162,13 +168,13 @@ def test_training_goes_on_from_a_saved_state() -> None:
     train(model, optimizer, 5)
     saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
     train(model, optimizer, 5)
-    expected = model.window.rows.read(IDS)[0]
-    for again, its in (make(), (model, optimizer)):
+    expected = model.window.row_source.read(IDS)[0]
+    for again, resumed_optimizer in (make(), (model, optimizer)):
         weights, state = copy.deepcopy(saved)  # optimizers change what they have loaded
         again.load_state_dict(weights)
-        its.load_state_dict(state)
-        train(again, its, 5)
-        assert torch.equal(again.window.rows.read(IDS)[0], expected)
+        resumed_optimizer.load_state_dict(state)
+        train(again, resumed_optimizer, 5)
+        assert torch.equal(again.window.row_source.read(IDS)[0], expected)
 
 
 def test_equal_texts_have_equal_ids() -> None:
@@ -180,7 +186,7 @@ def test_equal_texts_have_equal_ids() -> None:
         paceline.ids(["u17", None])
 
 
-def test_mistakes_with_texts_get_a_fix_that_fits() -> None:
+def test_text_input_errors_suggest_matching_fix() -> None:
     for texts, fix in (["u17", 17], "torch.tensor"), (["u17", torch.nan], "empty cells"), ([["a"], ["b", "c"]], "pad"):
         with pytest.raises(ConfigError, match=fix):
             paceline.ids(texts)
@@ -190,7 +196,7 @@ def test_mistakes_with_texts_get_a_fix_that_fits() -> None:
         paceline.Embedding(DIM, padding_idx="")
 
 
-def test_what_cannot_work_is_refused() -> None:
+def test_embedding_rejects_unsupported_use() -> None:
     table = paceline.Embedding(DIM)
     table(IDS).sum().backward()
     with pytest.raises(ConfigError, match="ASGD cannot step"):
@@ -213,7 +219,7 @@ def test_what_cannot_work_is_refused() -> None:
         adam.step()
 
 
-def test_a_penalty_on_the_weight_is_refused() -> None:
+def test_weight_penalty_is_rejected() -> None:
     table = paceline.Embedding(DIM)
     table(IDS[:3]).sum().backward()
     table.zero_grad()
@@ -221,7 +227,7 @@ def test_a_penalty_on_the_weight_is_refused() -> None:
         (table(IDS[3:]).sum() + table.weight.square().sum()).backward()
 
 
-def test_rows_that_have_left_the_memory_are_read_again() -> None:
+def test_evicted_rows_are_reloaded() -> None:
     both = []
     for drops in (False, True):
         torch.manual_seed(5)
@@ -230,13 +236,13 @@ def test_rows_that_have_left_the_memory_are_read_again() -> None:
         for _ in range(3):
             train(table, optimizer, 2)
             if drops:
-                table.window.rows.store.drop_from_memory()
-        both.append(table.window.rows.read(IDS)[0])
+                table.window.row_source.store.drop_from_memory()
+        both.append(table.window.row_source.read(IDS)[0])
     assert torch.equal(*both)
 
 
 @pytest.mark.long
-def test_a_table_may_be_larger_than_the_memory_that_the_process_may_have() -> None:
+def test_table_may_exceed_process_memory_limit() -> None:
     code = """
 import resource, torch, paceline
 from pathlib import Path

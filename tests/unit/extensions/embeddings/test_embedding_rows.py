@@ -12,75 +12,76 @@ from torch import Tensor, nn, optim
 
 import paceline
 from paceline.errors import ConfigError
-from paceline.extensions.embeddings.active_rows import save_rows_with
+from paceline.extensions.embeddings.active_rows import register_state_dict_hooks
 from paceline.extensions.embeddings.local_rows import LocalRows
 from paceline.extensions.embeddings.row_store import RowStore
 from paceline.extensions.embeddings.table_spec import parse_expiry
-from tests.support.embeddings.stores import POOL, batch, restored, saved
+from tests.support.embeddings.stores import ID_POOL, random_ids, restore_stores, snapshot_records
 
 
 def train(table: nn.Module, optimizer: optim.Optimizer, numbers: range) -> None:
     for number in numbers:
         optimizer.zero_grad()
-        (table(batch(number, 30, 60)) - 1).square().sum().backward()
+        (table(random_ids(number, 30, 60)) - 1).square().sum().backward()
         optimizer.step()
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_admission_equals_a_table_with_a_shared_row(set_to_none: bool) -> None:
+def test_admission_matches_table_with_shared_row(set_to_none: bool) -> None:
     torch.manual_seed(0)
-    ours, ids = paceline.EmbeddingBag(3, admit=3, padding_idx=-1, dtype=torch.float64), POOL[:30]  # ids[1] is padding
-    rows = torch.cat([ours.window.rows.read(ids)[0], ours.rare.detach()[None]])
-    theirs = nn.EmbeddingBag.from_pretrained(rows, freeze=False, padding_idx=1)
-    optimizers = [optim.Adagrad(one.parameters(), lr=0.1) for one in (ours, theirs)]
+    # ids[1] is padding.
+    dynamic, ids = paceline.EmbeddingBag(3, admit=3, padding_idx=-1, dtype=torch.float64), ID_POOL[:30]
+    rows = torch.cat([dynamic.window.row_source.read(ids)[0], dynamic.rare.detach()[None]])
+    reference = nn.EmbeddingBag.from_pretrained(rows, freeze=False, padding_idx=1)
+    optimizers = [optim.Adagrad(module.parameters(), lr=0.1) for module in (dynamic, reference)]
     seen = torch.zeros(30, dtype=torch.int64)
     for _ in range(10):
         is_rare = (seen < 3) & (ids != -1)
         for places in torch.randint(30, (2, 2, 4)):
             seen += places.flatten().bincount(minlength=30)
-            (ours(ids[places]) - 1).square().sum().backward()
-            (theirs(torch.where(is_rare[places], 30, places)) - 1).square().sum().backward()
+            (dynamic(ids[places]) - 1).square().sum().backward()
+            (reference(torch.where(is_rare[places], 30, places)) - 1).square().sum().backward()
         with torch.no_grad():
-            ours(ids[None])
+            dynamic(ids[None])
         for optimizer in optimizers:
             optimizer.step()
             optimizer.zero_grad(set_to_none)
-    got = torch.cat([ours.window.rows.read(ids)[0], ours.rare[None]])
-    torch.testing.assert_close(got, theirs.weight, rtol=0, atol=1e-12)
-    assert len(ours.window.rows) == ((seen >= 3) & (ids != -1)).sum()
-    assert ours(ids[:0], torch.tensor([0])).tolist() == [[0, 0, 0]]
+    got = torch.cat([dynamic.window.row_source.read(ids)[0], dynamic.rare[None]])
+    torch.testing.assert_close(got, reference.weight, rtol=0, atol=1e-12)
+    assert len(dynamic.window.row_source) == ((seen >= 3) & (ids != -1)).sum()
+    assert dynamic(ids[:0], torch.tensor([0])).tolist() == [[0, 0, 0]]
     assert not hasattr(paceline.Embedding(3, admit=1), "rare")
 
 
-def test_the_window_counts_each_occurrence_once() -> None:
-    table, looked_up = paceline.Embedding(2, admit=2), []
+def test_active_rows_count_each_occurrence_once() -> None:
+    table, lookups = paceline.Embedding(2, admit=2), []
     window, ids = table.window, torch.tensor([[5, 7], [5, 5]], dtype=torch.int32)
-    window.on_lookup = looked_up.append
+    window.on_lookup = lookups.append
     loss = table(ids).sum()
-    assert window.gradient() is None
-    assert looked_up[0] is ids
+    assert window.row_gradient() is None
+    assert lookups[0] is ids
     loss.backward(retain_graph=True)
     loss.backward()
     table(torch.tensor([7, 8])).sum().backward()
     for _ in range(2):
-        assert [one.tolist() for one in window.gradient()] == [[], [], [5, 7, 8], [3, 2, 1]]
-    window.stepped()
-    assert window.gradient().counts.sum() == 0
+        assert [tensor.tolist() for tensor in window.row_gradient()] == [[], [], [5, 7, 8], [3, 2, 1]]
+    window.after_step()
+    assert window.row_gradient().lookup_counts.sum() == 0
 
 
-def test_a_gradient_that_is_zeroed_through_data_keeps_no_rows() -> None:
+def test_gradient_zeroed_through_data_keeps_no_rows() -> None:
     table = paceline.Embedding(2)
     optimizer = optim.Adam(table.parameters())
     train(table, optimizer, range(1))
     table.weight.grad.data.zero_()
     table(torch.tensor([7])).sum().backward()
-    assert table.window.gradient().ids.tolist() == [7]
+    assert table.window.row_gradient().ids.tolist() == [7]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [optim.Adagrad, optim.NAdam, paceline.RowAdagrad])
 @pytest.mark.parametrize("steps", [0, 6])
-def test_a_state_dict_keeps_counts_last_use_and_admission(kind: Any, steps: int) -> None:
+def test_state_dict_keeps_counts_last_use_and_admission(kind: Any, steps: int) -> None:
     def make() -> tuple[paceline.Embedding, optim.Optimizer]:
         table = paceline.Embedding(3, admit=2, expire=3)
         return table, kind(table.parameters(), lr=0.1)
@@ -90,56 +91,56 @@ def test_a_state_dict_keeps_counts_last_use_and_admission(kind: Any, steps: int)
     weights, state = copy.deepcopy((table.state_dict(), optimizer.state_dict()))
     train(table, optimizer, range(6, 12))
     expected = table.state_dict()
-    for again, its in (make(), (table, optimizer)):
+    for again, resumed_optimizer in (make(), (table, optimizer)):
         again.load_state_dict(weights)
-        its.load_state_dict(copy.deepcopy(state))
-        train(again, its, range(6, 12))
+        resumed_optimizer.load_state_dict(copy.deepcopy(state))
+        train(again, resumed_optimizer, range(6, 12))
         found = again.state_dict()
         for name in ("ids", "weight", "count", "last_step"):
             assert torch.equal(found[name][found["ids"].argsort()], expected[name][expected["ids"].argsort()])
         assert all(torch.equal(found[name], expected[name]) for name in ("rare", "sketch", "steps", "seed"))
 
 
-class Divided:
+class ShardedRowSource:
     """A ``RowSource`` of three stores."""
 
     def __init__(self, store: RowStore) -> None:
         self.spec, self.read = store.spec, store.read
-        self.stores = restored([store], [RowStore(store.spec, None) for _ in range(3)])
+        self.stores = restore_stores([store], [RowStore(store.spec, None) for _ in range(3)])
 
     def __len__(self) -> int:
         return sum(map(len, self.stores))
 
-    def parts(self) -> Iterator[tuple[bytes, Iterator[Any]]]:
-        for head, records in (saved(store.snapshot()) for store in self.stores):
+    def iter_partitions(self) -> Iterator[tuple[bytes, Iterator[Any]]]:
+        for head, records in (snapshot_records(store.snapshot()) for store in self.stores):
             yield head, iter([records[:4], records[4:]])
 
 
-def test_another_source_is_saved_but_not_stepped() -> None:
+def test_custom_row_source_is_saved_but_not_stepped() -> None:
     table, again = paceline.Embedding(3, expire=3), paceline.Embedding(3, expire=3)
-    optimizer, its = optim.SparseAdam(table.parameters()), optim.SparseAdam(again.parameters())
+    optimizer, resumed_optimizer = optim.SparseAdam(table.parameters()), optim.SparseAdam(again.parameters())
     train(table, optimizer, range(5))
-    local, table.window.rows = table.window.rows, Divided(table.window.rows.store)
-    save_rows_with(optimizer)
+    local, table.window.row_source = table.window.row_source, ShardedRowSource(table.window.row_source.store)
+    register_state_dict_hooks(optimizer)
     again.load_state_dict(table.state_dict())
-    its.load_state_dict(optimizer.state_dict())
+    resumed_optimizer.load_state_dict(optimizer.state_dict())
     train(table, optim.SGD(table.parameters()), range(1))
-    assert local.store.steps == 5
+    assert local.store.num_steps == 5
     table.load_state_dict(again.state_dict())
-    assert isinstance(table.window.rows, LocalRows)
-    table.window.rows = local
+    assert isinstance(table.window.row_source, LocalRows)
+    table.window.row_source = local
     train(table, optimizer, range(5, 9))
-    train(again, its, range(5, 9))
-    assert torch.equal(table(POOL[:60]), again(POOL[:60]))
+    train(again, resumed_optimizer, range(5, 9))
+    assert torch.equal(table(ID_POOL[:60]), again(ID_POOL[:60]))
 
 
-def test_a_converted_model_keeps_its_rows_and_state() -> None:
+def test_dtype_conversion_keeps_rows_and_state() -> None:
     table = paceline.Embedding(3)
     optimizer = optim.Adagrad(table.parameters())
     train(table, optimizer, range(2))
     rows, sums = table.state_dict()["weight"], optimizer.state_dict()["state"][0]["sum"]
     table.double()
-    assert table.window.rows.spec.dtype == "float64"
+    assert table.window.row_source.spec.dtype == "float64"
     assert torch.equal(table.state_dict()["weight"], rows.double())
     assert torch.equal(optimizer.state_dict()["state"][0]["sum"], sums.double())
 
@@ -152,21 +153,21 @@ def test_a_converted_model_keeps_its_rows_and_state() -> None:
         ({"count": torch.ones(3)}, "shape"),
     ],
 )
-def test_a_wrong_state_dict_is_refused(change: dict[str, Tensor], message: str) -> None:
+def test_invalid_state_dict_is_rejected(change: dict[str, Tensor], message: str) -> None:
     table = paceline.Embedding(3)
     table(torch.tensor([1, 2])).sum().backward()
     optim.SGD(table.parameters()).step()
     with pytest.raises(RuntimeError, match=message):
         table.load_state_dict(table.state_dict() | change)
-    assert len(table.window.rows) == 2
+    assert len(table.window.row_source) == 2
 
 
-def test_a_table_without_admission_does_not_drop_the_shared_row_in_silence() -> None:
+def test_shared_row_is_unexpected_key_without_admission() -> None:
     with pytest.raises(RuntimeError, match=r'Unexpected key.*"0\.rare"'):
         nn.Sequential(paceline.Embedding(3)).load_state_dict(nn.Sequential(paceline.Embedding(3, admit=2)).state_dict())
 
 
-def test_parameters_of_a_subclass_are_loaded() -> None:
+def test_subclass_parameters_are_loaded() -> None:
     class Scaled(paceline.Embedding):
         def __init__(self, gain: float) -> None:
             super().__init__(3)
@@ -177,8 +178,8 @@ def test_parameters_of_a_subclass_are_loaded() -> None:
     assert table.gain == 2.0
 
 
-def test_options_are_checked() -> None:
-    found = [parse_expiry(one) for one in (None, 1000, "30 days", "12h", "1.5 Hours")]
+def test_options_are_validated() -> None:
+    found = [parse_expiry(expiry) for expiry in (None, 1000, "30 days", "12h", "1.5 Hours")]
     assert found == [(0, 0), (1000, 0), (0, 2_592_000), (0, 43_200), (0, 5400)]
     for expire in (0, -1, 2.5, True, "30", "3 m", "0 days", "soon", 2**70):
         with pytest.raises(ConfigError, match="expire"):
@@ -189,7 +190,7 @@ def test_options_are_checked() -> None:
 
 
 @pytest.mark.long
-def test_a_table_that_is_larger_than_the_memory_is_saved_and_loaded() -> None:
+def test_table_larger_than_memory_is_saved_and_loaded() -> None:
     code = """
 import resource, torch, paceline
 from pathlib import Path

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 
-from paceline.extensions.embeddings.id_prefetch import BatchIds
+from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
 
 Script = Callable[[Any], list[tuple[int, Tensor]]]  # batch -> (table, ids) of each lookup
 
@@ -29,23 +29,25 @@ def ids(*shape: int, dtype: torch.dtype = torch.int64) -> Tensor:
     return torch.randint(2**23, shape).to(dtype)
 
 
-def train(learner: BatchIds, script: Script, *batches: Any) -> None:
+def train(learner: BatchIdPredictor, script: Script, *batches: Any) -> None:
     for batch in batches:
-        learner.note_batch(batch)
-        for table, looked_up in script(batch):
-            learner.note_lookup(table, looked_up)
+        learner.on_batch(batch)
+        for table, lookup_ids in script(batch):
+            learner.on_lookup(table, lookup_ids)
 
 
-def assert_guessed(learner: BatchIds, script: Script, batch: Any) -> None:
+def assert_guessed(learner: BatchIdPredictor, script: Script, batch: Any) -> None:
     expected: dict[int, set[int]] = {}
-    for table, looked_up in script(batch):
-        expected.setdefault(table, set()).update(looked_up.reshape(-1).tolist())
-    guessed = learner.guess(batch)
-    assert all(one.dtype == torch.int64 for one in guessed.values())
-    assert {table: one.tolist() for table, one in guessed.items()} == {k: sorted(v) for k, v in expected.items()}
+    for table, lookup_ids in script(batch):
+        expected.setdefault(table, set()).update(lookup_ids.reshape(-1).tolist())
+    guessed = learner.predict_ids(batch)
+    assert all(guessed_ids.dtype == torch.int64 for guessed_ids in guessed.values())
+    assert {table: guessed_ids.tolist() for table, guessed_ids in guessed.items()} == {
+        k: sorted(v) for k, v in expected.items()
+    }
 
 
-def of_table_0(*parts: Callable[[Any], Tensor]) -> Script:
+def table_0_script(*parts: Callable[[Any], Tensor]) -> Script:
     return lambda batch: [(0, part(batch)) for part in parts]
 
 
@@ -69,33 +71,33 @@ LEAVES: dict[str, Callable[[int], Tensor]] = {
 
 @pytest.mark.parametrize("leaf", LEAVES)
 @pytest.mark.parametrize("view", VIEWS)
-def test_a_view_is_found_for_batches_of_any_size(view: str, leaf: str) -> None:
-    learner, script = BatchIds(), of_table_0(lambda batch: VIEWS[view](batch[1]))
+def test_view_is_detected_for_any_batch_size(view: str, leaf: str) -> None:
+    learner, script = BatchIdPredictor(), table_0_script(lambda batch: VIEWS[view](batch[1]))
     train(learner, script, (torch.rand(8), LEAVES[leaf](8)))
     for size in (8, 3, 1, 0, 20):
         assert_guessed(learner, script, (torch.rand(size), LEAVES[leaf](size)))
 
 
 @given(st.data(), st.lists(st.integers(1, 5), min_size=1, max_size=3))
-def test_any_slice_is_found(data: st.DataObject, shape: list[int]) -> None:
+def test_any_slice_is_detected(data: st.DataObject, shape: list[int]) -> None:
     index = tuple(slice(data.draw(st.integers(0, n - 1)), None, data.draw(st.integers(1, 3))) for n in shape)
     order = data.draw(st.permutations(range(len(shape))))
-    learner, script = BatchIds(), of_table_0(lambda x: x[index].permute(*order))
+    learner, script = BatchIdPredictor(), table_0_script(lambda x: x[index].permute(*order))
     train(learner, script, ids(*shape))
     assert_guessed(learner, script, ids(*shape))
 
 
 @pytest.mark.parametrize("dtype", [torch.int32, torch.float32])
 @pytest.mark.parametrize("view", ["leaf", "column", "columns", "flat", "transposed"])
-def test_a_copy_is_found_and_stays_known(view: str, dtype: torch.dtype) -> None:
-    learner, script = BatchIds(), of_table_0(lambda x: VIEWS[view](x.long()))
+def test_copy_is_detected_and_remembered(view: str, dtype: torch.dtype) -> None:
+    learner, script = BatchIdPredictor(), table_0_script(lambda x: VIEWS[view](x.long()))
     train(learner, script, ids(8, 6, dtype=dtype))
     for _ in range(140):
         assert_guessed(learner, script, ids(5, 6, dtype=dtype))
         train(learner, script, ids(8, 6, dtype=dtype))
 
 
-def test_tables_are_found_in_any_structure_and_in_several_places() -> None:
+def test_ids_are_found_in_any_structure_and_several_locations() -> None:
     def make() -> Any:
         shared = ids(8, 2)
         return {"pair": Pair(shared[:, 0], shared[:, 1]), "more": [SimpleNamespace(x=ids(8, 3)), "text"], "n": 3}
@@ -104,39 +106,43 @@ def test_tables_are_found_in_any_structure_and_in_several_places() -> None:
         pair, x = batch["pair"], batch["more"][0].x
         return [(0, pair.user), (1, pair.film[:, None]), (1, x[:, 0].contiguous()), (1, x[:, 2].contiguous())]
 
-    learner = BatchIds()
+    learner = BatchIdPredictor()
     train(learner, script, make())
     assert_guessed(learner, script, make())
 
 
 @pytest.mark.parametrize("part", [lambda x: x, lambda x: x[:, 1:], lambda x: x[:, :-1], lambda x: x[:, -1]])
-def test_bags_may_have_other_lengths_in_each_batch(part: Callable[[Tensor], Tensor]) -> None:
+def test_bag_lengths_may_vary_per_batch(part: Callable[[Tensor], Tensor]) -> None:
     def script(batch: Any) -> list[tuple[int, Tensor]]:
         return [(0, part(batch[0])), (1, batch[1])]
 
-    learner = BatchIds()
+    learner = BatchIdPredictor()
     train(learner, script, (ids(8, 5), ids(17)), (ids(8, 7), ids(30)))
     assert_guessed(learner, script, (ids(8, 11), ids(41)))
 
 
-def test_a_long_evaluation_with_other_batches_leaves_the_places_of_training() -> None:
-    learner, training, evaluation = BatchIds(), of_table_0(lambda b: b[0][:, 1]), of_table_0(lambda b: b["x"])
+def test_long_evaluation_keeps_training_id_locations() -> None:
+    learner, training, evaluation = (
+        BatchIdPredictor(),
+        table_0_script(lambda b: b[0][:, 1]),
+        table_0_script(lambda b: b["x"]),
+    )
     train(learner, training, [ids(8, 3)])
-    assert learner.guess({"x": ids(4)}) == {}
+    assert learner.predict_ids({"x": ids(4)}) == {}
     train(learner, evaluation, *({"x": ids(4)} for _ in range(100)))
     assert_guessed(learner, training, [ids(8, 3)])
     assert_guessed(learner, evaluation, {"x": ids(4)})
 
 
 @pytest.mark.parametrize(("convert", "batches"), [(lambda x: x, 10), (torch.clone, 70)])
-def test_a_place_that_is_no_longer_used_is_forgotten(convert: Callable[[Tensor], Tensor], batches: int) -> None:
-    learner, later = BatchIds(), of_table_0(lambda x: convert(x[:, 2]))
+def test_unused_id_location_is_forgotten(convert: Callable[[Tensor], Tensor], batches: int) -> None:
+    learner, later = BatchIdPredictor(), table_0_script(lambda x: convert(x[:, 2]))
     train(learner, lambda x: [(0, convert(x[:, 0])), (1, convert(x[:, 1]))], ids(8, 3))
     train(learner, later, *(ids(8, 3) for _ in range(batches)))
     assert_guessed(learner, later, ids(8, 3))
 
 
-def test_values_are_not_compared_after_a_few_batches() -> None:
+def test_values_are_not_compared_after_few_batches() -> None:
     called: list[str] = []
 
     class Calls(TorchFunctionMode):
@@ -150,36 +156,36 @@ def test_values_are_not_compared_after_a_few_batches() -> None:
             train(learner, lambda x: [(0, x + 1), (1, x.clone())], ids(8))
         return "equal" in called
 
-    learner = BatchIds()
+    learner = BatchIdPredictor()
     assert [compares() for _ in range(20)] == [True] * 3 + [False] * 17
-    assert list(learner.guess(ids(8))) == [1]
+    assert list(learner.predict_ids(ids(8))) == [1]
 
 
 @pytest.mark.parametrize("convert", [lambda x: x, lambda x: x.view(torch.int64), torch.clone])
-def test_uint64_keeps_its_bits(convert: Callable[[Tensor], Tensor]) -> None:
-    learner = BatchIds()
-    train(learner, of_table_0(lambda x: convert(x[:, 1])), (-ids(8, 2)).view(torch.uint64))
+def test_uint64_ids_keep_bits(convert: Callable[[Tensor], Tensor]) -> None:
+    learner = BatchIdPredictor()
+    train(learner, table_0_script(lambda x: convert(x[:, 1])), (-ids(8, 2)).view(torch.uint64))
     batch = torch.tensor([[0, 2**64 - 1], [0, 5], [0, 2**63]], dtype=torch.uint64)
-    assert learner.guess(batch)[0].tolist() == [-(2**63), -1, 5]
+    assert learner.predict_ids(batch)[0].tolist() == [-(2**63), -1, 5]
 
 
-def test_views_are_found_in_inference_mode() -> None:
-    learner, script = BatchIds(), of_table_0(lambda x: x[:, ::2])
+def test_views_are_detected_in_inference_mode() -> None:
+    learner, script = BatchIdPredictor(), table_0_script(lambda x: x[:, ::2])
     with torch.inference_mode():
         train(learner, script, ids(8, 5))
         assert_guessed(learner, script, ids(8, 5))
 
 
 def test_no_batch_is_kept_alive() -> None:
-    learner, batch = BatchIds(), [ids(8, 3), ids(1)]
+    learner, batch = BatchIdPredictor(), [ids(8, 3), ids(1)]
     train(learner, lambda b: [(0, b[0][:, 1]), (1, b[0][:, 2].clone()), (2, b[1])], batch)
-    guessed = learner.guess(batch)
-    tensor, storages = weakref.ref(batch[0]), [StorageWeakRef(one.untyped_storage()) for one in batch]
+    guessed = learner.predict_ids(batch)
+    tensor, storages = weakref.ref(batch[0]), [StorageWeakRef(leaf.untyped_storage()) for leaf in batch]
     del batch
     assert tensor() is None
     assert all(storage.expired() for storage in storages)
     assert len(guessed) == 3
-    learner.note_lookup(3, ids(8))
+    learner.on_lookup(3, ids(8))
 
 
 def test_odd_batches_and_ids_raise_nothing() -> None:
@@ -188,9 +194,9 @@ def test_odd_batches_and_ids_raise_nothing() -> None:
     tensors = [ids(), ids(0), ids(0, 3), ids(4, 1), ids(1).expand(4, 3), ids(4, 3).to_sparse(), ids(4).to("meta")]
     tensors += [torch.full((4,), torch.nan), torch.ones(4, dtype=torch.bool), ids(4, 3), ids(2, 3).view(torch.int32)]
     tensors += [torch.nested.nested_tensor([ids(2), ids(3)], layout=torch.jagged)]
-    learner = BatchIds()
-    learner.note_lookup(0, ids(4))
+    learner = BatchIdPredictor()
+    learner.on_lookup(0, ids(4))
     for batch in (None, 3, "text", {}, loop, ["text"] * 100, tensors, *tensors, ids(4, 1)):
         train(learner, lambda _: [*enumerate(tensors), (-1, tensors[4][:, 1]), (-2, tensors[9][:, 2])], batch)
         for other in (batch, *tensors):
-            learner.guess(other)
+            learner.predict_ids(other)

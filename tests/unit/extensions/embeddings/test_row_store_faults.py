@@ -17,10 +17,20 @@ from msgspec.structs import replace
 
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings import lookup_kernels, row_table
-from paceline.extensions.embeddings.row_records import counters_of
-from paceline.extensions.embeddings.row_store import RowStore, describe_head
+from paceline.extensions.embeddings.row_records import extract_admission_counters
+from paceline.extensions.embeddings.row_store import RowStore, decode_metadata
 from paceline.extensions.embeddings.table_spec import TableSpec
-from tests.support.embeddings.stores import ADAGRAD, POOL, SPARSE_ADAM, SPEC, batch, contents, gradient_of, saved, train
+from tests.support.embeddings.stores import (
+    ADAGRAD,
+    ID_POOL,
+    SPARSE_ADAM,
+    SPEC,
+    live_row_bytes,
+    random_gradient,
+    random_ids,
+    snapshot_records,
+    train,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 Work = Callable[[RowStore], None]
@@ -57,9 +67,14 @@ def at_each_line(call: Callable[[], None]) -> Iterator[None]:
 
 
 def outcome(store: RowStore) -> Any:
-    head = store.snapshot().head
-    state = store.steps, store.applied, describe_head(head).scalars, bytes(counters_of(head))
-    return store.read(POOL[:3000])[0].numpy().tobytes(), state, contents(store)
+    head = store.snapshot().encoded_metadata
+    state = (
+        store.num_steps,
+        store.last_applied_step,
+        decode_metadata(head).optimizer_scalars,
+        bytes(extract_admission_counters(head)),
+    )
+    return store.read(ID_POOL[:3000])[0].numpy().tobytes(), state, live_row_bytes(store)
 
 
 def survives_kills(directory: Path, spec: TableSpec, prepare: Work, work: Work) -> list[bool]:
@@ -99,7 +114,7 @@ def survives_kills(directory: Path, spec: TableSpec, prepare: Work, work: Work) 
 def steps(numbers: list[int], optimizer: Any = SPARSE_ADAM, size: int = 700) -> Work:
     def work(store: RowStore) -> None:
         for number in numbers:
-            store.step(number, gradient_of(batch(number, size, 3000), seed=number), optimizer)
+            store.apply_step(number, random_gradient(random_ids(number, size, 3000), seed=number), optimizer)
 
     return work
 
@@ -112,32 +127,32 @@ def steps(numbers: list[int], optimizer: Any = SPARSE_ADAM, size: int = 700) -> 
         pytest.param(SPEC, steps([]), steps([1]), id="first step"),
         pytest.param(SPEC, steps([1, 2, 3]), steps([4]), id="larger index"),
         pytest.param(SPEC, steps([1], ADAGRAD), steps([2]), id="other columns"),
-        pytest.param(replace(SPEC, admit=2), steps([1, 2]), steps([3]), id="admission"),
+        pytest.param(replace(SPEC, admission_threshold=2), steps([1, 2]), steps([3]), id="admission"),
         pytest.param(replace(SPEC, expire_steps=1), steps([1, 2]), steps([3]), id="expiry"),
     ],
 )
-def test_a_killed_step_is_applied_exactly_once(tmp_path: Path, spec: TableSpec, prepare: Work, work: Work) -> None:
+def test_killed_step_is_applied_exactly_once(tmp_path: Path, spec: TableSpec, prepare: Work, work: Work) -> None:
     results = survives_kills(tmp_path, spec, prepare, work)
     assert len(results) >= 7
     assert all(results)
 
 
 @pytest.mark.slow
-def test_a_killed_restore_can_be_repeated(tmp_path: Path) -> None:
+def test_killed_restore_can_be_repeated(tmp_path: Path) -> None:
     steps([1, 2, 3, 4])(old := RowStore(SPEC, None))
-    head, records = saved(old.snapshot())
+    head, records = snapshot_records(old.snapshot())
     results = survives_kills(tmp_path, SPEC, steps([]), lambda store: store.restore(head, records))
     assert len(results) >= 7
     assert all(results)
 
 
-def test_the_kills_find_rows_that_change_before_their_step_counts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kills_detect_rows_written_before_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commit = row_table.RowTable.commit
 
     def mutant(table: Any, state: Any, places: Any, counters: Any) -> None:
-        lookup_kernels.scatter(table._file.records, places[places >= 0], table.stage(len(places))[places >= 0])
+        lookup_kernels.scatter_records(
+            table._record_file.records, places[places >= 0], table.staging_buffer(len(places))[places >= 0]
+        )
         commit(table, state, places, counters)
 
     monkeypatch.setattr(row_table.RowTable, "commit", mutant)
@@ -145,7 +160,7 @@ def test_the_kills_find_rows_that_change_before_their_step_counts(
 
 
 @contextmanager
-def files_up_to(size_bytes: int) -> Iterator[None]:
+def limit_file_size(size_bytes: int) -> Iterator[None]:
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
     try:
@@ -156,39 +171,39 @@ def files_up_to(size_bytes: int) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reopens", [False, True])
-def test_a_step_on_a_full_disk_changes_nothing_and_works_later(tmp_path: Path, reopens: bool) -> None:
-    spec = replace(SPEC, admit=2)
+def test_step_on_full_disk_changes_nothing_and_works_later(tmp_path: Path, reopens: bool) -> None:
+    spec = replace(SPEC, admission_threshold=2)
     store, expected, failures = RowStore(spec, tmp_path), RowStore(spec, None), 0
     for number in range(1, 5):
         work, before = steps([number], size=1500), outcome(store)
-        snapshot, step_boundary = store.snapshot(), saved(store.snapshot())[1]
+        snapshot, step_boundary = store.snapshot(), snapshot_records(store.snapshot())[1]
         for size_bytes in (10_000, 50_000, 120_000):
             try:
-                with files_up_to(size_bytes):
+                with limit_file_size(size_bytes):
                     work(store)
                 break
             except HostError:
                 failures += 1
             assert outcome(store)[:2] == before[:2]  # the records may have got the optimizer's columns
-        assert (snapshot.take(10**6) == step_boundary).all()
+        assert (snapshot.read_next_records(10**6) == step_boundary).all()
         work(store := RowStore(spec, tmp_path) if reopens else store)
         work(expected)
     assert failures > 5
     assert outcome(store) == outcome(expected)
 
 
-def test_rows_that_are_only_on_disk_are_read(tmp_path: Path) -> None:
+def test_rows_only_on_disk_are_read(tmp_path: Path) -> None:
     store = RowStore(SPEC, tmp_path)
     train([store], [1], size=20_000, pool=20_000)
-    expected = store.read(POOL)[0]
+    expected = store.read(ID_POOL)[0]
     store.drop_from_memory()
-    assert torch.equal(store.read(POOL)[0], expected)
+    assert torch.equal(store.read(ID_POOL)[0], expected)
 
 
-def test_a_folder_with_other_or_damaged_rows_is_refused(tmp_path: Path) -> None:
+def test_directory_with_mismatched_or_damaged_rows_is_rejected(tmp_path: Path) -> None:
     steps([1])(RowStore(SPEC, tmp_path))
     with pytest.raises(ConfigError, match="5 values of float32"):
-        RowStore(replace(SPEC, width=4), tmp_path)
+        RowStore(replace(SPEC, embedding_dim=4), tmp_path)
     for name in ("index.*", "records.*"):
         next(tmp_path.glob(name)).unlink()
         with pytest.raises(ConfigError, match="damaged"):

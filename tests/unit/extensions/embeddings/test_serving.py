@@ -23,11 +23,11 @@ from safetensors import torch as with_torch
 import paceline
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.export_index import search_index
-from tests.support.embeddings.click_model import IDS, Clicks, trained
+from tests.support.embeddings.click_model import IDS, ClickModel, train_click_model
 
 
 @pytest.fixture
-def path(tmp_path: Path) -> Path:
+def ssh_path(tmp_path: Path) -> Path:
     return tmp_path / "table.safetensors"
 
 
@@ -43,78 +43,78 @@ def path(tmp_path: Path) -> Path:
     ],
     ids=str,
 )
-def test_opened_table_answers_as_the_trained_one(options: dict[str, Any], path: Path) -> None:
-    table = trained(paceline.Embedding(3, **options))
-    table.export(path)
+def test_opened_table_matches_trained_table(options: dict[str, Any], ssh_path: Path) -> None:
+    table = train_click_model(paceline.Embedding(3, **options))
+    table.export(ssh_path)
     state = torch.get_rng_state()
-    served = paceline.Embedding.open(path)
+    served = paceline.Embedding.open(ssh_path)
     assert torch.equal(torch.get_rng_state(), state)
     for ids in (IDS, IDS[:0], IDS[:12].view(2, 2, 3), IDS[-1]):
         torch.testing.assert_close(served(ids), table(ids), rtol=0, atol=0)
     assert not served(IDS).requires_grad
     saved = table.state_dict()
-    for name, tensor in with_torch.load_file(path).items():
+    for name, tensor in with_torch.load_file(ssh_path).items():
         assert name == "index" or name.startswith(".padding") or torch.equal(tensor, saved[name]), name
 
 
-def test_opened_bag_pools_as_the_trained_one_unless_told_otherwise(path: Path) -> None:
-    bag = trained(paceline.EmbeddingBag(4, mode="sum", padding_idx=0, include_last_offset=True))
-    bag.export(path)
+def test_opened_bag_defaults_to_trained_pooling_mode(ssh_path: Path) -> None:
+    bag = train_click_model(paceline.EmbeddingBag(4, mode="sum", padding_idx=0, include_last_offset=True))
+    bag.export(ssh_path)
     offsets = torch.tensor([0, 5, 5, len(IDS)])
-    assert torch.equal(paceline.EmbeddingBag.open(path)(IDS, offsets), bag(IDS, offsets))
+    assert torch.equal(paceline.EmbeddingBag.open(ssh_path)(IDS, offsets), bag(IDS, offsets))
     bag.mode = "max"
-    assert torch.equal(paceline.EmbeddingBag.open(path, mode="max")(IDS, offsets), bag(IDS, offsets))
-    paceline.Embedding(4).export(path)
+    assert torch.equal(paceline.EmbeddingBag.open(ssh_path, mode="max")(IDS, offsets), bag(IDS, offsets))
+    paceline.Embedding(4).export(ssh_path)
     with pytest.raises(ConfigError, match="does not say how to pool"):
-        paceline.EmbeddingBag.open(path)
+        paceline.EmbeddingBag.open(ssh_path)
 
 
-def test_table_without_rows_is_served(path: Path) -> None:
+def test_table_without_rows_is_served(ssh_path: Path) -> None:
     table = paceline.Embedding(2)
-    table.export(path)
-    assert torch.equal(paceline.Embedding.open(path)(IDS), table(IDS))
+    table.export(ssh_path)
+    assert torch.equal(paceline.Embedding.open(ssh_path)(IDS), table(IDS))
 
 
-def test_numpy_reads_ids_counts_and_settings(path: Path) -> None:
+def test_numpy_reads_ids_counts_and_settings(ssh_path: Path) -> None:
     table = paceline.Embedding(1, scale=0.0)
     optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
     for ids in ([7, 7, -3], [7, 2**62]):
         optimizer.zero_grad()
         table(torch.tensor(ids)).sum().backward()
         optimizer.step()
-    table.export(path)
-    found = with_numpy.load_file(path)
+    table.export(ssh_path)
+    found = with_numpy.load_file(ssh_path)
     rows = zip(found["ids"], found["weight"][:, 0], found["count"], found["last_step"], strict=True)
     assert sorted(rows) == [(-3, -1.0, 1, 1), (7, -3.0, 3, 2), (2**62, -1.0, 1, 2)]
-    assert _contents(path)["tables"][""]["spec"]["width"] == 1
+    assert _contents(ssh_path)["tables"][""]["spec"]["width"] == 1
 
 
-def test_opened_model_answers_as_the_trained_one(path: Path) -> None:
-    model = trained(Clicks())
-    paceline.export_model(model, path)
-    served = paceline.open_model(Clicks(), path)
+def test_opened_model_matches_trained_model(ssh_path: Path) -> None:
+    model = train_click_model(ClickModel())
+    paceline.export_model(model, ssh_path)
+    served = paceline.open_model(ClickModel(), ssh_path)
     assert torch.equal(served(IDS), model(IDS))
-    assert torch.equal(paceline.Embedding.open(path, "users")(IDS), model.users(IDS))
-    assert "unsaved" not in with_numpy.load_file(path)
+    assert torch.equal(paceline.Embedding.open(ssh_path, "users")(IDS), model.users(IDS))
+    assert "unsaved" not in with_numpy.load_file(ssh_path)
     with pytest.raises(ConfigError, match=r"(?s)has 2 tables.*'users', 'films'"):
-        paceline.Embedding.open(path)
+        paceline.Embedding.open(ssh_path)
 
 
-def test_model_that_does_not_fit_is_left_unchanged(path: Path) -> None:
-    paceline.export_model(trained(Clicks()), path)
-    other = Clicks(width=4).eval()
+def test_mismatched_model_is_left_unchanged(ssh_path: Path) -> None:
+    paceline.export_model(train_click_model(ClickModel()), ssh_path)
+    other = ClickModel(width=4).eval()
     before = other(IDS)
     with pytest.raises(
         ConfigError, match="users is a table of width 4 in the model and a table of width 3 in the file"
     ):
-        paceline.open_model(other, path)
+        paceline.open_model(other, ssh_path)
     assert torch.equal(other(IDS), before)
 
 
-def test_opened_table_is_trained_only_as_a_copy(path: Path) -> None:
-    table = trained(paceline.Embedding(3, admit=2, expire=4))
-    table.export(path)
-    served, new = paceline.Embedding.open(path), paceline.Embedding(3, admit=2, expire=4)
+def test_opened_table_is_trained_only_as_copy(ssh_path: Path) -> None:
+    table = train_click_model(paceline.Embedding(3, admit=2, expire=4))
+    table.export(ssh_path)
+    served, new = paceline.Embedding.open(ssh_path), paceline.Embedding(3, admit=2, expire=4)
     new.load_state_dict(served.state_dict())
     for name in ("ids", "weight", "count", "last_step", "last_time", "rare", "steps"):
         assert torch.equal(new.state_dict()[name], table.state_dict()[name]), name
@@ -124,56 +124,56 @@ def test_opened_table_is_trained_only_as_a_copy(path: Path) -> None:
         served.requires_grad_()(IDS)
 
 
-def test_new_export_leaves_an_opened_table_alone(path: Path) -> None:
-    table = trained(paceline.Embedding(3))
-    table.export(path)
-    served = paceline.Embedding.open(path)
-    paceline.Embedding(5).export(path)
+def test_new_export_does_not_affect_opened_table(ssh_path: Path) -> None:
+    table = train_click_model(paceline.Embedding(3))
+    table.export(ssh_path)
+    served = paceline.Embedding.open(ssh_path)
+    paceline.Embedding(5).export(ssh_path)
     assert torch.equal(served(IDS), table(IDS))
 
 
 @pytest.mark.slow
-def test_rows_are_neither_collected_in_memory_nor_loaded(path: Path) -> None:
+def test_rows_are_neither_collected_in_memory_nor_loaded(ssh_path: Path) -> None:
     table, ids = paceline.Embedding(32), torch.arange(400_000) << 40  # 64 MB of records
     optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
     table(ids).sum().backward()
     optimizer.step()
     tracemalloc.start()  # numpy reports its arrays
     try:
-        table.export(path)
+        table.export(ssh_path)
         assert tracemalloc.get_traced_memory()[1] < 20e6
     finally:
         tracemalloc.stop()
-    served = paceline.Embedding.open(path)
-    mapping = Path("/proc/self/smaps").read_text().partition(str(path))
+    served = paceline.Embedding.open(ssh_path)
+    mapping = Path("/proc/self/smaps").read_text().partition(str(ssh_path))
     assert mapping[0].splitlines()[-1].split()[1] == "r--s"
     assert int(mapping[2].partition("Rss:")[2].split()[0]) < 5000  # kB; the kernel may map a huge page
     assert torch.equal(served(ids[::7]), table(ids[::7]))
 
 
 @pytest.mark.parametrize("share", [0.05, 0.5, 0.99], ids=["rows", "columns", "index"])
-def test_full_disk_leaves_only_the_older_file(share: float, path: Path) -> None:
-    table = trained(paceline.Embedding(8))
-    table.export(path)
-    before, limits = path.read_bytes(), resource.getrlimit(resource.RLIMIT_FSIZE)
+def test_full_disk_leaves_only_previous_file(share: float, ssh_path: Path) -> None:
+    table = train_click_model(paceline.Embedding(8))
+    table.export(ssh_path)
+    before, limits = ssh_path.read_bytes(), resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (int(share * len(before)), limits[1]))
     try:
         with pytest.raises(HostError, match="free some space"):
-            table.export(path)
+            table.export(ssh_path)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         signal.signal(signal.SIGXFSZ, handler)
-    assert (list(path.parent.iterdir()), path.read_bytes()) == ([path], before)
+    assert (list(ssh_path.parent.iterdir()), ssh_path.read_bytes()) == ([ssh_path], before)
 
 
 @pytest.mark.parametrize("name", ["rows.csv", "rows.parquet", "."])
-def test_other_formats_and_folders_are_refused(name: str, tmp_path: Path) -> None:
+def test_other_formats_and_directories_are_rejected(name: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="one safetensors file"):
         paceline.Embedding(2).export(tmp_path / name)
 
 
-def test_hash_of_the_index_is_part_of_the_format() -> None:
+def test_index_hash_is_part_of_format() -> None:
     ids, index = np.array([0, -1, 5, 2**62]), np.array([0, 1, 2, 0, 0, 4, 0, 3, 0], np.int32)
     assert search_index(index, 7, ids, np.array([5, 6, 0, -1, 2**62])).tolist() == [2, -1, 0, 1, 3]
 
@@ -199,32 +199,36 @@ def _contents(path: Path) -> Any:
         (lambda _, contents: contents["tables"][""]["spec"].update(width=2**40), "a row has"),
     ],
 )
-def test_damaged_file_is_refused(damage: Callable[[Any, Any], object], why: str, path: Path) -> None:
-    trained(paceline.Embedding(3, admit=2)).export(path)
-    tensors, contents = with_numpy.load_file(path), _contents(path)
+def test_damaged_file_is_rejected(damage: Callable[[Any, Any], object], why: str, ssh_path: Path) -> None:
+    train_click_model(paceline.Embedding(3, admit=2)).export(ssh_path)
+    tensors, contents = with_numpy.load_file(ssh_path), _contents(ssh_path)
     damage(tensors, contents)
-    with_numpy.save_file(tensors, path, {"paceline": json.dumps(contents)})
+    with_numpy.save_file(tensors, ssh_path, {"paceline": json.dumps(contents)})
     with pytest.raises(ConfigError, match=why):
-        paceline.Embedding.open(path)(IDS)
+        paceline.Embedding.open(ssh_path)(IDS)
 
 
-def test_changed_bytes_raise_no_other_error(path: Path) -> None:
-    trained(paceline.Embedding(1, admit=2, padding_idx=0)).export(path)
-    whole, random = path.read_bytes(), np.random.default_rng(0)
+def test_corrupted_bytes_raise_only_config_error(ssh_path: Path) -> None:
+    train_click_model(paceline.Embedding(1, admit=2, padding_idx=0)).export(ssh_path)
+    whole, random = ssh_path.read_bytes(), np.random.default_rng(0)
     for number in range(300):
         data = bytearray(whole)
         data[random.integers(-400, 900)] = random.choice(list(b'019-e."\xff'))  # in the index or the header
-        path.unlink()
-        path.write_bytes(data if number % 10 else data[: random.integers(len(data))])
+        ssh_path.unlink()
+        ssh_path.write_bytes(data if number % 10 else data[: random.integers(len(data))])
         with suppress(ConfigError):
-            paceline.Embedding.open(path)(IDS)
+            paceline.Embedding.open(ssh_path)(IDS)
 
 
-def test_other_files_are_refused(path: Path) -> None:
+def test_non_export_files_are_rejected(ssh_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
-        paceline.Embedding.open(path)
-    with_numpy.save_file({"weight": np.zeros((2, 2))}, path)
-    os.mkfifo(pipe := path.with_name("pipe"))
-    for other, why in ((path, "paceline has not exported it"), (pipe, "not a file"), (path.parent, "not a file")):
+        paceline.Embedding.open(ssh_path)
+    with_numpy.save_file({"weight": np.zeros((2, 2))}, ssh_path)
+    os.mkfifo(pipe := ssh_path.with_name("pipe"))
+    for other, why in (
+        (ssh_path, "paceline has not exported it"),
+        (pipe, "not a file"),
+        (ssh_path.parent, "not a file"),
+    ):
         with pytest.raises(ConfigError, match=why):
             paceline.Embedding.open(other)

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.utils import prune
 
 from paceline.errors import ConfigError
-from tests.support.layouts.models import _one_thread, differs, over, square, steps
+from tests.support.layouts.models import _one_thread, compare_with_one_process, pipelined, square_loss, steps
 from tests.support.layouts.wide_batches import WIDTH, batches
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -35,7 +35,7 @@ class Scaled(nn.Linear):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("where", ["attribute", "config", "variable", "environment"])
-def test_layers_read_what_the_script_has_changed(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_layers_see_values_changed_by_script(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even if it cannot be watched, as the environment."""
 
     def loop(model: Any) -> list[float]:
@@ -51,13 +51,13 @@ def test_layers_read_what_the_script_has_changed(where: str, monkeypatch: pytest
                 monkeypatch.setitem(globals(), "SCALE", scale)
             else:
                 monkeypatch.setenv("SCALE", str(1.0 + number))
-            seen += steps([x], square)(model)
+            seen += steps([x], square_loss)(model)
         return seen
 
     config = SimpleNamespace(scale=1.0)
-    difference, told = differs(nn.Sequential(*(Scaled(config) for _ in range(4))), loop)
+    difference, notices = compare_with_one_process(nn.Sequential(*(Scaled(config) for _ in range(4))), loop)
     assert difference < 1e-10
-    assert [line.partition(" ")[0] for line in told] == ["layout", *["warning:"] * (where == "environment")]
+    assert [line.partition(" ")[0] for line in notices] == ["layout", *["warning:"] * (where == "environment")]
 
 
 class Masked(nn.Linear):
@@ -75,19 +75,21 @@ class Masked(nn.Linear):
         return x if self.shift is None else x + self.shift
 
 
-def large(layer: Any) -> Tensor:
+def magnitude_mask(layer: Any) -> Tensor:
     return (layer.weight.detach().abs() > 0.1).double()
 
 
 EDITS = {
-    "a new mask": lambda layer: setattr(layer, "mask", large(layer)),
+    "a new mask": lambda layer: setattr(layer, "mask", magnitude_mask(layer)),
     "an equal mask": lambda layer: setattr(layer, "mask", layer.mask.clone()),
-    "new data": lambda layer: setattr(layer.mask, "data", large(layer)),
+    "new data": lambda layer: setattr(layer.mask, "data", magnitude_mask(layer)),
     "data of another shape": lambda layer: setattr(layer.total, "data", torch.zeros(2, WIDTH).double()),
-    "registered again": lambda layer: layer.register_buffer("mask", large(layer).float()),
+    "registered again": lambda layer: layer.register_buffer("mask", magnitude_mask(layer).float()),
     "a buffer that was None": lambda layer: setattr(layer, "shift", torch.ones(WIDTH).double()),
     "a buffer that layers write": lambda layer: setattr(layer, "total", torch.zeros_like(layer.total)),
-    "a new parameter": lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight.detach() * large(layer))),
+    "a new parameter": lambda layer: setattr(
+        layer, "weight", nn.Parameter(layer.weight.detach() * magnitude_mask(layer))
+    ),
     "pruned": lambda layer: prune.l1_unstructured(layer, "weight", 0.5),
     "pruned for good": lambda layer: prune.remove(prune.l1_unstructured(layer, "weight", 0.5), "weight"),
 }
@@ -95,7 +97,7 @@ EDITS = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("edit", EDITS)
-def test_layers_use_the_tensors_that_the_script_has_assigned(edit: str) -> None:
+def test_layers_use_tensors_assigned_by_script(edit: str) -> None:
     def loop(model: Any) -> list[float]:
         seen = []
         for number, x in enumerate(batches(8, WIDTH, count=7), 1):  # batches 5 to 7 would keep the stages of batch 4
@@ -104,27 +106,27 @@ def test_layers_use_the_tensors_that_the_script_has_assigned(edit: str) -> None:
                     EDITS[edit](layer)
                 elif number == 7:
                     layer.mask[0] = 0
-            seen += steps([x], square)(model)
+            seen += steps([x], square_loss)(model)
         return seen
 
-    difference, told = differs(nn.Sequential(*(Masked() for _ in range(4))), loop)
+    difference, notices = compare_with_one_process(nn.Sequential(*(Masked() for _ in range(4))), loop)
     assert difference < 1e-10
-    assert len(told) == 1 + (edit in ("a new parameter", "pruned", "pruned for good"))  # the worker computes alone
+    assert len(notices) == 1 + (edit in ("a new parameter", "pruned", "pruned for good"))  # the worker computes alone
 
 
-def test_a_buffer_that_needs_a_gradient_gets_it() -> None:
+def test_buffer_requiring_grad_gets_gradient() -> None:
     def loop(model: Any) -> list[float]:
         scores, seen = torch.zeros(WIDTH, WIDTH, dtype=torch.float64, requires_grad=True), []
         for number, x in enumerate(batches(8, WIDTH, count=3)):
             if number:
                 model[-1].mask = scores.sigmoid()
-            seen += steps([x], square)(model)
+            seen += steps([x], square_loss)(model)
         return [*seen, scores.grad.norm().item()]
 
-    assert differs(nn.Sequential(*(Masked() for _ in range(4))), loop)[0] < 1e-10
+    assert compare_with_one_process(nn.Sequential(*(Masked() for _ in range(4))), loop)[0] < 1e-10
 
 
-def test_two_batches_before_a_backward_pass_may_read_other_values() -> None:
+def test_two_forwards_before_backward_may_read_different_values() -> None:
     def loop(model: Any) -> list[float]:
         optimizer, seen = torch.optim.SGD(model.parameters(), 0.1), []
         for x in batches(8, WIDTH):
@@ -140,7 +142,7 @@ def test_two_batches_before_a_backward_pass_may_read_other_values() -> None:
         return seen
 
     config = SimpleNamespace(scale=1.0)
-    assert differs(nn.Sequential(*(Scaled(config) for _ in range(4))), loop)[0] < 1e-10
+    assert compare_with_one_process(nn.Sequential(*(Scaled(config) for _ in range(4))), loop)[0] < 1e-10
 
 
 class Square(torch.autograd.Function):
@@ -182,16 +184,16 @@ class Deep(nn.Module):
         return Square.apply(x + kept if self.number == 3 else x)  # uses an output a second time
 
 
-def test_a_batch_that_takes_another_way_is_computed_once() -> None:
+def test_batch_with_different_control_flow_is_computed_once() -> None:
     model = Deep()
-    difference, told = differs(model, steps(batches(8, WIDTH, count=5), square))
+    difference, notices = compare_with_one_process(model, steps(batches(8, WIDTH, count=5), square_loss))
     assert difference < 1e-10
     assert model.calls == 5
-    assert len(told) == 1
+    assert len(notices) == 1
 
 
-def test_layers_that_begin_to_mix_samples_get_the_batch_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.extensions.layouts.pipelined_model._COMPARED_AGAIN", {4})
+def test_layers_that_start_mixing_samples_get_unsplit_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paceline.extensions.layouts.pipelined_model._RECHECK_BATCH_INDICES", {4})
 
     class Centered(nn.Linear):
         mixes = False
@@ -204,15 +206,15 @@ def test_layers_that_begin_to_mix_samples_get_the_batch_in_one_piece(monkeypatch
         seen = []
         for number, x in enumerate(batches(8, WIDTH, count=5), 1):
             model[2].mixes = number >= 4
-            seen += steps([x], square)(model)
+            seen += steps([x], square_loss)(model)
         return seen
 
-    difference, told = differs(nn.Sequential(*(Centered(WIDTH, WIDTH) for _ in range(4))), loop)
+    difference, notices = compare_with_one_process(nn.Sequential(*(Centered(WIDTH, WIDTH) for _ in range(4))), loop)
     assert difference < 1e-10
-    assert [line.rpartition(" · ")[2] for line in told] == ["3 micro-batches", "the batch in one piece"]
+    assert [line.rpartition(" · ")[2] for line in notices] == ["3 micro-batches", "the batch in one piece"]
 
 
-def test_layers_that_are_left_out_at_random_are_found() -> None:
+def test_randomly_dropped_layers_are_detected() -> None:
     class Dropping(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -227,18 +229,18 @@ def test_layers_that_are_left_out_at_random_are_found() -> None:
     def loop(model: nn.Module) -> list[float]:
         random.seed(1)
         torch.manual_seed(1)
-        return steps(batches(8, WIDTH, count=5), square)(model)
+        return steps(batches(8, WIDTH, count=5), square_loss)(model)
 
-    difference, (told,) = differs(Dropping(), loop)
+    difference, (notice,) = compare_with_one_process(Dropping(), loop)
     assert difference < 1e-10
-    assert "stage 1: layers." in told
+    assert "stage 1: layers." in notice
 
 
-def test_compiled_layers_stay_in_the_worker() -> None:
+def test_compiled_layers_stay_in_worker() -> None:
     layers = [nn.Linear(WIDTH, WIDTH) for _ in range(3)]
     for layer in layers[1:]:
         layer.compile(backend="eager")
     model = nn.Sequential(*layers)
-    with over(model, 2), pytest.raises(ConfigError) as caught:
+    with pipelined(model, 2), pytest.raises(ConfigError) as caught:
         model(torch.randn(8, WIDTH))
     assert caught.value.why.startswith("compiled layers cannot be spread")

@@ -14,16 +14,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from paceline.core.process.run_in_fork import CopyFailed, aside
+from paceline.core.process.run_in_fork import ForkFailedError, call_in_fork
 from paceline.errors import ConfigError
-from tests.support.layouts.models import _one_thread, differs, over, square, steps
+from tests.support.layouts.models import _one_thread, compare_with_one_process, pipelined, square_loss, steps
 from tests.support.layouts.wide_batches import WIDTH, batches
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 __all__ = ["_one_thread"]
 
 
-def around(*layers: nn.Module) -> nn.Sequential:
+def pad_with_layers(*layers: nn.Module) -> nn.Sequential:
     """Puts plain layers around these: two before, six behind."""
     torch.manual_seed(0)
     plain = [layer for _ in range(4) for layer in (nn.Linear(WIDTH, WIDTH), nn.Tanh())]
@@ -42,7 +42,7 @@ class BySize(nn.Module):
         return x + x / len(x)
 
 
-class OneNoise(nn.Linear):
+class SharedNoise(nn.Linear):
     """Adds the same random numbers to all samples."""
 
     def __init__(self) -> None:
@@ -65,19 +65,21 @@ class OverTime(nn.Module):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("layer", "shape"), [(TopOfBatch, (8,)), (BySize, (8,)), (OneNoise, (8,)), (OverTime, (8, 5))])
-def test_layers_that_see_the_whole_batch_get_it_in_one_piece(
-    layer: Callable[[], nn.Module], shape: tuple[int, ...]
-) -> None:
-    difference, (told,) = differs(around(layer()), steps(batches(*shape, WIDTH), square))
+@pytest.mark.parametrize(
+    ("layer", "shape"), [(TopOfBatch, (8,)), (BySize, (8,)), (SharedNoise, (8,)), (OverTime, (8, 5))]
+)
+def test_batch_dependent_layers_get_unsplit_batch(layer: Callable[[], nn.Module], shape: tuple[int, ...]) -> None:
+    difference, (notice,) = compare_with_one_process(
+        pad_with_layers(layer()), steps(batches(*shape, WIDTH), square_loss)
+    )
     assert difference < 1e-10
-    assert told.endswith("the batch in one piece")
+    assert notice.endswith("the batch in one piece")
 
 
 LOSSES: list[Tensor] = []
 
 
-class Leaves(nn.Linear):
+class AuxLossLayer(nn.Linear):
     """Leaves a part of the loss in a variable of its file."""
 
     def forward(self, x: Tensor) -> Tensor:
@@ -85,25 +87,27 @@ class Leaves(nn.Linear):
         return super().forward(x)
 
 
-def test_layers_that_leave_something_behind_stay_in_the_worker() -> None:
+def test_layers_with_side_effects_stay_in_worker() -> None:
     def loss(output: Tensor, x: Tensor) -> Tensor:
         total = output.square().mean() + torch.stack(LOSSES).sum()
         LOSSES.clear()
         return total
 
-    difference, (told,) = differs(around(Leaves(WIDTH, WIDTH)), steps(batches(8, WIDTH), loss))
+    difference, (notice,) = compare_with_one_process(
+        pad_with_layers(AuxLossLayer(WIDTH, WIDTH)), steps(batches(8, WIDTH), loss)
+    )
     assert difference < 1e-10
-    assert "worker: 3 to 5 " in told
+    assert "worker: 3 to 5 " in notice
 
 
-def test_a_layer_that_draws_pythons_random_numbers_is_refused() -> None:
+def test_layer_using_python_random_is_rejected() -> None:
     class Dropped(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
             return x if random.random() < 0.5 else super().forward(x)
 
     gc.collect()  # a small model beside a larger one is computed by the worker alone
     model = nn.Sequential(*(Dropped(WIDTH, WIDTH) for _ in range(4)))
-    with over(model, 2), pytest.raises(ConfigError) as caught:
+    with pipelined(model, 2), pytest.raises(ConfigError) as caught:
         model(torch.randn(8, WIDTH))
     assert caught.value.why == "with --layout this would differ: the random numbers of Python"
 
@@ -129,10 +133,12 @@ class Bert(nn.Module):
         return output
 
 
-def test_layers_of_bert_are_spread_whole() -> None:
-    difference, (told,) = differs(nn.Sequential(*(Bert() for _ in range(4))), steps(batches(8, WIDTH), square))
+def test_bert_layers_are_pipelined_as_units() -> None:
+    difference, (notice,) = compare_with_one_process(
+        nn.Sequential(*(Bert() for _ in range(4))), steps(batches(8, WIDTH), square_loss)
+    )
     assert difference < 1e-10
-    assert "stage 1: 2 to 3 (50% of the work) · 3 micro-batches" in told
+    assert "stage 1: 2 to 3 (50% of the work) · 3 micro-batches" in notice
 
 
 class Decoder(nn.Module):
@@ -154,13 +160,13 @@ class Decoder(nn.Module):
         return x
 
 
-def test_tensors_beside_the_input_get_their_gradients() -> None:
-    difference, (told,) = differs(Decoder(), steps(batches(8, WIDTH), square), 3)
+def test_extra_input_tensors_get_gradients() -> None:
+    difference, (notice,) = compare_with_one_process(Decoder(), steps(batches(8, WIDTH), square_loss), 3)
     assert difference < 1e-10
-    assert "stage 2: layers." in told
+    assert "stage 2: layers." in notice
 
 
-def test_the_script_gets_the_gradients_that_it_asks_for() -> None:
+def test_autograd_grad_returns_requested_gradients() -> None:
     """Of the input alone, as adversarial training does, of single parameters, with other weights, and with a hook."""
 
     def loop(model: Any) -> list[float]:
@@ -170,26 +176,29 @@ def test_the_script_gets_the_gradients_that_it_asks_for() -> None:
             x.requires_grad_()
             (gradient,) = torch.autograd.grad(model(x).square().sum(), x)
             assert first.grad is last.grad is None
-            (one,) = torch.autograd.grad(model(x).square().sum(), last)
+            (weight_gradient,) = torch.autograd.grad(model(x).square().sum(), last)
             model(x).square().sum().backward(inputs=[first])
             assert last.grad is None
             others = {name: (2 * p.detach()).requires_grad_() for name, p in model.named_parameters()}
             output = torch.func.functional_call(model, others, (x,))
             output.sum().backward()
             hook = model[-2].register_forward_hook(lambda layer, given, output: output * 2)
-            seen += [t.norm().item() for t in (gradient, one, first.grad, output, others["0.weight"].grad, model(x))]
+            seen += [
+                t.norm().item()
+                for t in (gradient, weight_gradient, first.grad, output, others["0.weight"].grad, model(x))
+            ]
             hook.remove()
             first.grad = None
         return seen
 
-    assert differs(around(), loop)[0] == 0
+    assert compare_with_one_process(pad_with_layers(), loop)[0] == 0
 
 
 @pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # torch says so without a layout, too
 @pytest.mark.parametrize("reentrant", [True, False])
 @pytest.mark.parametrize("where", ["in the model", "in __call__", "in forward"])
-def test_checkpointed_layers_are_spread(where: str, reentrant: bool) -> None:
+def test_checkpointed_layers_are_pipelined(where: str, reentrant: bool) -> None:
     """With ``use_reentrant=True`` torch trains only those layers whose input needs a gradient: none but the last
     with the second batch."""
 
@@ -217,12 +226,12 @@ def test_checkpointed_layers_are_spread(where: str, reentrant: bool) -> None:
             return output
 
     xs = [x.requires_grad_(number != 1) for number, x in enumerate(batches(8, WIDTH))]
-    difference, (told,) = differs(Model(), steps(xs, square))
+    difference, (notice,) = compare_with_one_process(Model(), steps(xs, square_loss))
     assert difference < 1e-10
-    assert "stage 1: layers." in told
+    assert "stage 1: layers." in notice
 
 
-def test_mixed_precision_may_begin_and_end_between_batches() -> None:
+def test_mixed_precision_may_toggle_between_batches() -> None:
     def loop(model: nn.Module) -> list[float]:
         model.float()
         found = []
@@ -233,14 +242,14 @@ def test_mixed_precision_may_begin_and_end_between_batches() -> None:
             found.append(F.mse_loss(output.float(), x.float()).item())
         return found
 
-    plain, spread = around(), around()
+    plain, spread = pad_with_layers(), pad_with_layers()
     expected = loop(plain)
-    with over(spread, 2) as told:
+    with pipelined(spread, 2) as notices:
         assert loop(spread) == pytest.approx(expected, rel=1e-2)
-    assert len(told) == 1
+    assert len(notices) == 1
 
 
-def test_a_division_that_gains_nothing_is_told() -> None:
+def test_split_without_gain_is_reported() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -251,23 +260,23 @@ def test_a_division_that_gains_nothing_is_told() -> None:
             return output
 
     model = Model()
-    with over(model, 2) as told:
+    with pipelined(model, 2) as notices:
         model(torch.randn(8, WIDTH)).sum().backward()
-    assert told[1].startswith("warning: worker has ")
+    assert notices[1].startswith("warning: worker has ")
 
 
-def test_a_copy_that_waits_for_another_thread_is_ended() -> None:
-    with pytest.raises(CopyFailed, match="it waits for something, perhaps another thread"):
-        aside(threading.Event().wait, idle_s=0.5)
+def test_forked_copy_waiting_for_thread_is_terminated() -> None:
+    with pytest.raises(ForkFailedError, match="it waits for something, perhaps another thread"):
+        call_in_fork(threading.Event().wait, idle_timeout_s=0.5)
 
 
-def test_a_copy_leaves_nothing_behind() -> None:
+def test_forked_copy_has_no_side_effects() -> None:
     numbers: list[int] = []
-    assert aside(lambda: numbers.append(1) or len(numbers)) == 1
+    assert call_in_fork(lambda: numbers.append(1) or len(numbers)) == 1
     assert not numbers
 
 
-def test_a_copy_computes_with_as_many_threads_as_the_original() -> None:
+def test_forked_copy_keeps_thread_count() -> None:
     def threads() -> int:
         torch.ones(500_000).exp()
         return torch.get_num_threads()
@@ -275,6 +284,6 @@ def test_a_copy_computes_with_as_many_threads_as_the_original() -> None:
     before = torch.get_num_threads()
     torch.set_num_threads(2)
     try:
-        assert threads() == aside(threads) == 2
+        assert threads() == call_in_fork(threads) == 2
     finally:
         torch.set_num_threads(before)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.extensions.layouts.layer_partitioning import cut
+from paceline.extensions.layouts.layer_partitioning import partition_layers
 
 
 @pytest.mark.parametrize(
@@ -21,17 +21,17 @@ from paceline.extensions.layouts.layer_partitioning import cut
         ([0, 0], 2, [0, 1, 2]),
     ],
 )
-def test_the_work_is_even(work: list[int], stages: int, bounds: list[int]) -> None:
-    assert cut(work, stages) == bounds
+def test_cut_balances_work(work: list[int], stages: int, bounds: list[int]) -> None:
+    assert partition_layers(work, stages) == bounds
 
 
 @given(st.lists(st.integers(0, 9), min_size=4, max_size=8), st.integers(2, 4))
-def test_no_other_cut_is_better(work: list[int], stages: int) -> None:
+def test_cut_is_optimal(work: list[int], stages: int) -> None:
     def most(bounds: list[int]) -> int:
         return max(sum(work[start:stop]) for start, stop in pairwise(bounds))
 
     others = [[0, *stops, len(work)] for stops in combinations(range(1, len(work)), stages - 1)]
-    assert most(cut(work, stages)) == min(map(most, others))
+    assert most(partition_layers(work, stages)) == min(map(most, others))
 
 
 @pytest.mark.parametrize(
@@ -42,5 +42,5 @@ def test_no_other_cut_is_better(work: list[int], stages: int) -> None:
         ([6, 1, 1, 1], [4, 4], [0, 1, 4]),  # nothing fits: as few bytes too many as possible
     ],
 )
-def test_layers_go_where_there_is_memory(sizes: list[int], room: list[float], bounds: list[int]) -> None:
-    assert cut([5, 5, 5, 5], 2, sizes, room) == bounds
+def test_cut_respects_memory_limits(sizes: list[int], room: list[float], bounds: list[int]) -> None:
+    assert partition_layers([5, 5, 5, 5], 2, sizes, room) == bounds

@@ -18,9 +18,9 @@ from tests.support.layouts.models import (
     WIDTH,
     Text,
     accumulate,
-    differs,
-    over,
-    square,
+    compare_with_one_process,
+    pipelined,
+    square_loss,
     steps,
     text_loss,
     texts,
@@ -31,25 +31,25 @@ pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threade
 
 
 @pytest.mark.parametrize("stages", [2, 4])
-def test_a_transformer_trains_as_in_one_process(stages: int) -> None:
+def test_transformer_trains_as_in_one_process(stages: int) -> None:
     """Tied weights, masks, ignored labels, two outputs in the loss, batches of any size: also as many samples as
     words, when the masks look alike."""
     torch.manual_seed(0)
-    difference, told = differs(Text(), steps(texts(5, 6, 6, 2, 1, 7), text_loss), stages)
+    difference, notices = compare_with_one_process(Text(), steps(texts(5, 6, 6, 2, 1, 7), text_loss), stages)
     assert difference < 1e-10
-    (line,) = told
+    (line,) = notices
     assert line.startswith(f"layout pipeline:{stages} · worker: words")
     assert line.endswith("3 micro-batches")
     assert f"stage {stages - 1}: blocks." in line
 
 
 @pytest.mark.slow
-def test_gradients_are_where_scripts_look_for_them() -> None:
+def test_gradients_are_visible_to_script() -> None:
     torch.manual_seed(0)
-    assert differs(Text(), accumulate)[0] < 1e-10
+    assert compare_with_one_process(Text(), accumulate)[0] < 1e-10
 
 
-def test_attributes_that_the_script_changes_reach_the_stages() -> None:
+def test_attribute_changes_reach_stages() -> None:
     """A dropout of everything is no matter of chance."""
 
     class Scaled(nn.Linear):
@@ -63,23 +63,23 @@ def test_attributes_that_the_script_changes_reach_the_stages() -> None:
         for number in range(6):
             model[4].scale = [2.0, None, 0.5][number % 3]
             model[3].p = float(number == 3)
-            seen += steps([torch.ones(4, 5).double()], square)(model)
+            seen += steps([torch.ones(4, 5).double()], square_loss)(model)
         return seen
 
     model = nn.Sequential(nn.Linear(5, 5), nn.Tanh(), nn.Linear(5, 5), nn.Dropout(0.0), Scaled(5, 5))
-    assert differs(model, loop)[0] < 1e-10
+    assert compare_with_one_process(model, loop)[0] < 1e-10
 
 
-def test_batch_norm_gets_the_batch_in_one_piece() -> None:
+def test_batch_norm_gets_unsplit_batch() -> None:
     model = nn.Sequential(nn.Linear(5, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 8), nn.BatchNorm1d(8))
     generator = torch.Generator().manual_seed(1)
     batches = [torch.randn(8, 5, generator=generator).double() for _ in range(3)]
-    difference, told = differs(model, steps(batches, square))
+    difference, notices = compare_with_one_process(model, steps(batches, square_loss))
     assert difference == 0.0
-    assert told[0].endswith("the batch in one piece")
+    assert notices[0].endswith("the batch in one piece")
 
 
-def test_arguments_that_change_are_right() -> None:
+def test_changing_arguments_reach_stages() -> None:
     """A layer that gets a number with the first batch, and then a tensor; and one that returns a tuple."""
 
     class Scaled(nn.Linear):
@@ -98,46 +98,46 @@ def test_arguments_that_change_are_right() -> None:
             return x
 
     batches = [torch.randn(size, 5).double() for size in (4, 3, 4)]
-    difference, told = differs(Model(), steps(batches, square))
+    difference, notices = compare_with_one_process(Model(), steps(batches, square_loss))
     assert difference < 1e-10
-    assert len(told) == 2
+    assert len(notices) == 2
 
 
-def test_each_epoch_may_have_a_thread_of_its_own() -> None:
+def test_each_epoch_may_run_in_own_thread() -> None:
     """The kernel can tie a process to the thread that has forked it."""
 
     def loop(model: nn.Module) -> list[float]:
         seen: list[float] = []
         for _ in range(2):
-            epoch = threading.Thread(target=lambda: seen.extend(steps([torch.ones(4, 5).double()], square)(model)))
+            epoch = threading.Thread(target=lambda: seen.extend(steps([torch.ones(4, 5).double()], square_loss)(model)))
             epoch.start()
             epoch.join()
         return seen
 
-    assert differs(nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 5)), loop)[0] < 1e-10
+    assert compare_with_one_process(nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 5)), loop)[0] < 1e-10
 
 
-def test_a_stage_may_have_no_parameters() -> None:
+def test_stage_may_have_no_parameters() -> None:
     batches = [torch.randn(size, 5).double() for size in (1, 4)]
-    assert differs(nn.Sequential(nn.Linear(5, 5), nn.Tanh()), steps(batches, square))[0] < 1e-10
+    assert compare_with_one_process(nn.Sequential(nn.Linear(5, 5), nn.Tanh()), steps(batches, square_loss))[0] < 1e-10
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("rows", "told"), [(100, "the batch in one piece"), (300, "2 micro-batches"), (900, "4 micro-")]
+    ("rows", "expected"), [(100, "the batch in one piece"), (300, "2 micro-batches"), (900, "4 micro-")]
 )
-def test_micro_batches_have_work_for_each_weight(rows: int, told: str) -> None:
+def test_micro_batch_count_depends_on_work_per_weight(rows: int, expected: str) -> None:
     model = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 64))
-    with over(model, 2, parts=0) as lines:
+    with pipelined(model, 2, parts=0) as lines:
         model(torch.randn(rows, 64)).sum().backward()
-    assert told in lines[0]
+    assert expected in lines[0]
 
 
 @pytest.mark.slow
-def test_layers_may_write_to_their_input() -> None:
+def test_layers_may_modify_input_in_place() -> None:
     layers = [layer for _ in range(4) for layer in (nn.Linear(5, 5), nn.ReLU(inplace=True))]
     batches = [torch.randn(8, 5).double() for _ in range(3)]
-    assert differs(nn.Sequential(*layers), steps(batches, square), 4)[0] < 1e-10
+    assert compare_with_one_process(nn.Sequential(*layers), steps(batches, square_loss), 4)[0] < 1e-10
 
 
 class Counting(nn.Linear):
@@ -152,27 +152,27 @@ class Counting(nn.Linear):
         return super().forward(x) / self.calls
 
 
-def test_layers_that_count_their_calls_get_the_batch_in_one_piece() -> None:
+def test_call_counting_layers_get_unsplit_batch() -> None:
     batches = [torch.randn(8, 5).double() for _ in range(3)]
-    difference, told = differs(nn.Sequential(Counting(), Counting()), steps(batches, square))
+    difference, notices = compare_with_one_process(nn.Sequential(Counting(), Counting()), steps(batches, square_loss))
     assert difference < 1e-10
-    assert told[0].endswith("the batch in one piece")
+    assert notices[0].endswith("the batch in one piece")
 
 
-def test_layers_with_hooks_stay_where_the_script_sees_them() -> None:
+def test_layers_with_hooks_stay_in_worker() -> None:
     def loop(model: Any) -> list[float]:
         seen: list[float] = []
         hook = model[1].register_forward_hook(lambda layer, given, output: seen.append(output.sum().item()))
         other = model[4].weight.register_hook(lambda gradient: seen.append(gradient.norm().item()))
-        steps([torch.ones(8, 5).double()] * 2, square)(model)
+        steps([torch.ones(8, 5).double()] * 2, square_loss)(model)
         hook.remove()
         other.remove()
         return seen[-4:]
 
-    assert differs(nn.Sequential(*(nn.Linear(5, 5) for _ in range(5))), loop)[0] < 1e-10
+    assert compare_with_one_process(nn.Sequential(*(nn.Linear(5, 5) for _ in range(5))), loop)[0] < 1e-10
 
 
-def test_hooks_that_come_later_are_called() -> None:
+def test_hooks_added_later_are_called() -> None:
     """Then the worker computes these layers."""
 
     def loop(model: Any) -> list[float]:
@@ -183,18 +183,18 @@ def test_hooks_that_come_later_are_called() -> None:
 
         for hooked in (None, model[3].register_forward_hook, model[2].weight.register_hook, None):
             hook = hooked and hooked(see)
-            seen += steps([torch.ones(8, 5).double()], square)(model)
+            seen += steps([torch.ones(8, 5).double()], square_loss)(model)
             if hook:
                 hook.remove()
         assert len(seen) == 4 + 2
         return seen
 
-    difference, told = differs(nn.Sequential(*(nn.Linear(5, 5) for _ in range(4))), loop)
+    difference, notices = compare_with_one_process(nn.Sequential(*(nn.Linear(5, 5) for _ in range(4))), loop)
     assert difference < 1e-10
-    assert len(told) == 1
+    assert len(notices) == 1
 
 
-def test_each_batch_has_its_own_autocast() -> None:
+def test_autocast_is_applied_per_batch() -> None:
     """Backward passes have none."""
 
     class Partly(nn.Linear):
@@ -205,7 +205,7 @@ def test_each_batch_has_its_own_autocast() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), Partly(8, 8), nn.Linear(8, 8), Partly(8, 8))
     plain, x = copy.deepcopy(model), torch.randn(4, 8)
-    with over(model, 2, parts=1):
+    with pipelined(model, 2, parts=1):
         for dtype in (torch.bfloat16, None, torch.float16, torch.bfloat16):
             outputs = []
             for each in (plain, model):
@@ -213,25 +213,25 @@ def test_each_batch_has_its_own_autocast() -> None:
                     outputs.append(each(x))
                 outputs[-1].sum().backward()
             assert torch.equal(*outputs)
-    for one, other in zip(plain.parameters(), model.parameters(), strict=True):
-        assert torch.equal(one.grad, other.grad)
+    for plain_parameter, other in zip(plain.parameters(), model.parameters(), strict=True):
+        assert torch.equal(plain_parameter.grad, other.grad)
 
 
-def test_layers_that_take_time_first_get_the_batch_in_one_piece() -> None:
+def test_time_first_layers_get_unsplit_batch() -> None:
     """Even if no word sees another one yet, as with weights that begin at zero."""
     layer = nn.TransformerEncoderLayer(WIDTH, 2, 16, dropout=0.0)
     nn.init.zeros_(layer.self_attn.out_proj.weight)
     model = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
     batches = [torch.randn(LENGTH, 3, WIDTH).double() for _ in range(3)]
-    difference, told = differs(model, steps(batches, square))
+    difference, notices = compare_with_one_process(model, steps(batches, square_loss))
     assert difference < 1e-10
-    assert told[0].endswith("the batch in one piece")
+    assert notices[0].endswith("the batch in one piece")
 
 
-def test_an_error_in_a_layer_is_the_scripts() -> None:
+def test_layer_error_is_raised_in_script() -> None:
     model = nn.Sequential(nn.Identity(), nn.Linear(5, 5), nn.Linear(5, 5), nn.Linear(5, 5))
     x = torch.randn(4, 5)
-    with over(model, 2):
+    with pipelined(model, 2):
         model(x)
         with pytest.raises(RuntimeError, match="mat1 and mat2 shapes cannot be multiplied"):
             model(torch.randn(4, 6))
@@ -252,7 +252,7 @@ class Skips(nn.Module):
         return z + y + self.third(z + y)
 
 
-class Watched(nn.Module):
+class KeepsAuxOutputs(nn.Module):
     """Its layers keep what the loss needs, as experts do."""
 
     class Layer(nn.Linear):
@@ -273,7 +273,7 @@ class Watched(nn.Module):
     [
         (Skips, 2, "Skips cannot be spread by pipeline:2: ", "run without --layout"),
         (
-            Watched,
+            KeepsAuxOutputs,
             2,
             "Watched cannot be spread by pipeline:2: none of its layers follow each other",
             "run without --layout",
@@ -286,28 +286,30 @@ class Watched(nn.Module):
         ),
     ],
 )
-def test_a_model_without_a_chain_is_refused(make: Callable[[], nn.Module], stages: int, words: str, fix: str) -> None:
+def test_model_without_layer_chain_is_rejected(
+    make: Callable[[], nn.Module], stages: int, words: str, fix: str
+) -> None:
     gc.collect()  # a small model beside a larger one is computed by the worker alone
     model = make()
-    with over(model, stages), pytest.raises(ConfigError) as caught:
+    with pipelined(model, stages), pytest.raises(ConfigError) as caught:
         model(torch.randn(4, 5))
     assert words in caught.value.what
     assert caught.value.fix == fix
 
 
-def test_a_small_model_beside_a_large_one_stays_in_the_worker() -> None:
+def test_small_second_model_stays_in_worker() -> None:
     large, small = nn.Sequential(nn.Linear(9, 9), nn.Linear(9, 9)), nn.Linear(9, 1)
     x = torch.randn(4, 9)
-    with over(large, 2), over(small, 2) as told:
+    with pipelined(large, 2), pipelined(small, 2) as notices:
         small(large(x)).sum().backward()
-    (line,) = told
+    (line,) = notices
     assert line.startswith("Linear cannot be spread by pipeline:2: ")
     assert line.endswith("; each worker computes it alone")
     assert large[1].weight.grad is not None
 
 
-def test_a_gradient_of_gradients_is_refused() -> None:
+def test_double_backward_is_rejected() -> None:
     model = nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 5))
     x = torch.randn(4, 5, requires_grad=True)
-    with over(model, 2), pytest.raises(ConfigError, match="a gradient of gradients"):
+    with pipelined(model, 2), pytest.raises(ConfigError, match="a gradient of gradients"):
         torch.autograd.grad(model(x).sum(), x, create_graph=True)

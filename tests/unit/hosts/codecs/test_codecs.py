@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from paceline.config import CODECS
 from paceline.hosts.codecs import integers
-from paceline.hosts.codecs.codec import Codec, Feedback
-from paceline.hosts.codecs.codec_registry import make
-from paceline.hosts.codecs.integers import BLOCK, LARGE, SMALL
+from paceline.hosts.codecs.codec import Codec, ErrorFeedback
+from paceline.hosts.codecs.codec_registry import make_codec
+from paceline.hosts.codecs.integers import BLOCK_SIZE, INT2_LARGE_LEVEL, INT2_SMALL_LEVEL
 
 NAMES = [name for name in CODECS if name != "none"]
 # How much of a value is left out, at most, in parts of the largest of its block.
-WRONG = {"bf16": 2**-8, "int8": 0.5 / 127, "int4": 0.5 / 7}
-COUNTS = st.integers(1, 3 * BLOCK + 1)
+MAX_ERROR = {"bf16": 2**-8, "int8": 0.5 / 127, "int4": 0.5 / 7}
+COUNTS = st.integers(1, 3 * BLOCK_SIZE + 1)
 
 
 @pytest.fixture(params=["compiled", "by torch"], autouse=True, scope="module")
-def _way(request: pytest.FixtureRequest) -> Iterator[None]:
+def _codec_backend(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "by torch":
             patch.setattr(integers, "native", None)
@@ -32,7 +32,7 @@ def _way(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def codec_of(name: str) -> Codec:
-    codec = make(name)
+    codec = make_codec(name)
     assert codec is not None
     return codec
 
@@ -44,51 +44,53 @@ def gradient(count: int, seed: int) -> torch.Tensor:
     return values * (torch.rand(count, generator=own) > 0.1)
 
 
-def there_and_back(codec: Codec, values: torch.Tensor) -> torch.Tensor:
-    data, decoded = torch.zeros(codec.size_bytes(len(values)), dtype=torch.uint8), torch.empty_like(values)
+def round_trip(codec: Codec, values: torch.Tensor) -> torch.Tensor:
+    data, decoded = torch.zeros(codec.encoded_size_bytes(len(values)), dtype=torch.uint8), torch.empty_like(values)
     codec.encode(values, data)
     codec.decode(data, decoded)
     return decoded
 
 
 @given(count=COUNTS, seed=st.integers(0, 99))
-@pytest.mark.parametrize("name", WRONG)
-def test_a_value_is_wrong_by_so_much_of_its_blocks_largest(name: str, count: int, seed: int) -> None:
+@pytest.mark.parametrize("name", MAX_ERROR)
+def test_error_is_bounded_relative_to_block_maximum(name: str, count: int, seed: int) -> None:
     values = gradient(count, seed)
-    decoded = there_and_back(codec_of(name), values)
-    for its, wrong in zip(values.split(BLOCK), (decoded - values).split(BLOCK), strict=True):
-        assert wrong.abs().max() <= WRONG[name] * its.abs().max() * (1 + 1e-5)
+    decoded = round_trip(codec_of(name), values)
+    for block, wrong in zip(values.split(BLOCK_SIZE), (decoded - values).split(BLOCK_SIZE), strict=True):
+        assert wrong.abs().max() <= MAX_ERROR[name] * block.abs().max() * (1 + 1e-5)
 
 
 @given(count=COUNTS, seed=st.integers(0, 99))
-def test_two_bits_say_the_sign_and_whether_a_value_is_large(count: int, seed: int) -> None:
+def test_two_bit_codec_encodes_sign_and_magnitude(count: int, seed: int) -> None:
     values = gradient(count, seed)
-    decoded = there_and_back(codec_of("int2"), values)
-    for its, said in zip(values.split(BLOCK), decoded.split(BLOCK), strict=True):
-        scaled = its / its.abs().mean().clamp_min(1e-30)
-        large = scaled.abs() > (SMALL + LARGE) / 2
-        wanted = torch.where(large, LARGE, SMALL) * torch.where(scaled > 0, 1, -1) * its.abs().mean()
-        assert said.tolist() == pytest.approx(wanted.tolist(), rel=1e-5)
+    decoded = round_trip(codec_of("int2"), values)
+    for block, decoded_block in zip(values.split(BLOCK_SIZE), decoded.split(BLOCK_SIZE), strict=True):
+        scaled = block / block.abs().mean().clamp_min(1e-30)
+        large = scaled.abs() > (INT2_SMALL_LEVEL + INT2_LARGE_LEVEL) / 2
+        wanted = (
+            torch.where(large, INT2_LARGE_LEVEL, INT2_SMALL_LEVEL) * torch.where(scaled > 0, 1, -1) * block.abs().mean()
+        )
+        assert decoded_block.tolist() == pytest.approx(wanted.tolist(), rel=1e-5)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_zeros_stay_zeros(name: str) -> None:
-    assert not there_and_back(codec_of(name), torch.zeros(BLOCK + 3)).any()
+    assert not round_trip(codec_of(name), torch.zeros(BLOCK_SIZE + 3)).any()
 
 
 @pytest.mark.parametrize(("name", "times"), [("bf16", 2.0), ("int8", 3.7), ("int4", 7.1), ("int2", 12.8)])
-def test_so_many_times_fewer_bytes_go_over_the_wire(name: str, times: float) -> None:
-    assert 4 * 2**20 / codec_of(name).size_bytes(2**20) == pytest.approx(times, rel=0.02)
+def test_compression_ratio(name: str, times: float) -> None:
+    assert 4 * 2**20 / codec_of(name).encoded_size_bytes(2**20) == pytest.approx(times, rel=0.02)
 
 
 @given(data=st.data(), count=COUNTS)
 @pytest.mark.parametrize("name", NAMES)
-def test_any_bytes_of_the_right_length_say_something(name: str, data: st.DataObject, count: int) -> None:
+def test_any_bytes_of_right_length_decode(name: str, data: st.DataObject, count: int) -> None:
     codec = codec_of(name)
-    size = codec.size_bytes(count)
-    told = torch.frombuffer(bytearray(data.draw(st.binary(min_size=size, max_size=size))), dtype=torch.uint8)
+    size = codec.encoded_size_bytes(count)
+    encoded = torch.frombuffer(bytearray(data.draw(st.binary(min_size=size, max_size=size))), dtype=torch.uint8)
     guarded = torch.full((count + 2,), 7.0)
-    codec.decode(told, guarded[1:-1])
+    codec.decode(encoded, guarded[1:-1])
     assert guarded[0] == guarded[-1] == 7.0
 
 
@@ -96,20 +98,20 @@ def test_any_bytes_of_the_right_length_say_something(name: str, data: st.DataObj
 @pytest.mark.skipif(integers.native is None, reason="nothing is compiled here")
 @given(count=COUNTS, seed=st.integers(0, 99))
 @pytest.mark.parametrize("name", NAMES)
-def test_what_is_compiled_does_as_torch_does(name: str, count: int, seed: int) -> None:
+def test_native_codec_matches_torch(name: str, count: int, seed: int) -> None:
     """Who decodes comes to the same bits on any host. Who encodes need not: of two bits the mean has another order."""
     codec, results = codec_of(name), []
     for native in (None, integers.native):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(integers, "native", native)
-            feedback, decoded = Feedback(codec, count), torch.zeros(count)
+            feedback, decoded = ErrorFeedback(codec, count), torch.zeros(count)
             for number in (1, 2):
                 feedback.encode(gradient(count, seed + number), number, decoded)
-                feedback.applied(number)
-            both = feedback.data if not results else results[0][0]
+                feedback.on_step_applied(number)
+            both = feedback.encoded if not results else results[0][0]
             again = torch.zeros(count)
             codec.decode(both, again)
-            results.append((feedback.data, decoded, again))
+            results.append((feedback.encoded, decoded, again))
     (data, decoded, again), (others, others_decoded, others_again) = results
     assert torch.equal(again, others_again)
     if name != "int2":
@@ -123,17 +125,17 @@ def test_what_is_compiled_does_as_torch_does(name: str, count: int, seed: int) -
 @pytest.mark.sampled
 @given(count=COUNTS, seed=st.integers(0, 99), fates=st.lists(st.sampled_from(["counts", "twice", "void"]), min_size=1))
 @pytest.mark.parametrize("name", NAMES)
-def test_what_has_come_and_what_is_left_is_all_there_was(name: str, count: int, seed: int, fates: list[str]) -> None:
+def test_decoded_plus_residual_equals_input(name: str, count: int, seed: int, fates: list[str]) -> None:
     """Of gradients that counted: one may have been sent before it was final, and one may not count."""
-    feedback, decoded = Feedback(codec_of(name), count), torch.zeros(count)
-    came, were = torch.zeros(count, dtype=torch.float64), torch.zeros(count, dtype=torch.float64)
+    feedback, decoded = ErrorFeedback(codec_of(name), count), torch.zeros(count)
+    decoded_sum, input_sum = torch.zeros(count, dtype=torch.float64), torch.zeros(count, dtype=torch.float64)
     for number, fate in enumerate(fates, 1):
         values = gradient(count, seed + number)
         if fate == "twice":
             feedback.encode(values * 3 + 1, number, decoded)
         feedback.encode(values, number, decoded)
         if fate != "void":
-            feedback.applied(number)
-            came, were = came + decoded, were + values
-    size = were.abs().max().item() + came.abs().max().item()
-    assert torch.allclose(came + feedback.left, were, rtol=0, atol=1e-6 * size * len(fates))
+            feedback.on_step_applied(number)
+            decoded_sum, input_sum = decoded_sum + decoded, input_sum + values
+    size = input_sum.abs().max().item() + decoded_sum.abs().max().item()
+    assert torch.allclose(decoded_sum + feedback.residual, input_sum, rtol=0, atol=1e-6 * size * len(fates))

@@ -7,34 +7,34 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from paceline.hosts.links.worker_link import Asked, ProxyChannel
-from paceline.network.link import Received
+from paceline.hosts.links.worker_link import ProxyChannel, ProxyRequest
+from paceline.network.link import PeerMessage
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.mirror_messages import ApplyStep
 
-ASKED: list[Asked] = [
+PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetScriptState(),
     remote_messages.SetScriptState(None),
     remote_messages.GetInitialParameters(),
-    remote_messages.Final(),
+    remote_messages.GetFinalWeights(),
     remote_messages.GetCallSite(),
-    remote_messages.KeepServedRows(1, {}),
+    remote_messages.SnapshotEmbeddings(1, {}),
     mirror_messages.SendAverage(0, 1, [1.0]),
-    mirror_messages.SendOwn(0),
+    mirror_messages.SendLocalGradient(0),
     mirror_messages.CommitStep(0, ApplyStep(1, 0, [], b"")),
 ]
 
 
-def test_these_are_all() -> None:
-    assert {type(asked) for asked in ASKED} == set(get_args(Asked))
+def test_examples_cover_all_proxy_requests() -> None:
+    assert {type(asked) for asked in PROXY_REQUESTS} == set(get_args(ProxyRequest))
 
 
-@pytest.mark.parametrize("asked", ASKED, ids=lambda asked: type(asked).__name__)
-def test_what_a_proxy_asks_reaches_a_worker_that_waits(asked: Asked) -> None:
+@pytest.mark.parametrize("asked", PROXY_REQUESTS, ids=lambda asked: type(asked).__name__)
+def test_proxy_request_reaches_waiting_worker(asked: ProxyRequest) -> None:
     link: Any = None
-    line, heeded = ProxyChannel(0), list[Asked]()
-    for message in (asked, remote_messages.RpcResponse(remote_messages.Status())):
-        come = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=remote_messages.Any_)
-        line.inbox.events.put(Received(link, come, None))
-    line.answer(heeded.append)
+    line, heeded = ProxyChannel(0), list[ProxyRequest]()
+    for message in (asked, remote_messages.RpcResponse(remote_messages.RemoteStatus())):
+        come = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=remote_messages.AnyRemoteMessage)
+        line.inbox.events.put(PeerMessage(link, come, None))
+    line.wait_for_response(heeded.append)
     assert heeded == [asked]

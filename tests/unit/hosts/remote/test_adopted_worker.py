@@ -9,58 +9,60 @@ import pytest
 
 from paceline.config import Job
 from paceline.core.memory.channel import Channel
-from paceline.hosts.remote.adopted_worker import may_settle, prepare_to_leave
+from paceline.hosts.remote.adopted_worker import can_adopt_worker, send_run_descriptors
 from paceline.paces import parse_pace
 from paceline.protocol import messages
-from paceline.protocol.hosts.rpc_methods import RemoteProcessId
-from paceline.system.map_via_proc import this_host
+from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo
+from paceline.system.map_via_proc import host_id
 
 
-def asks(host: str = "", pid: int = 1, endpoint: bytes = b"\0nobody", *, are_apart: bool = False) -> RemoteProcessId:
-    return RemoteProcessId(host or this_host(), pid, endpoint, are_apart)
+def adoption_request(
+    host: str = "", pid: int = 1, endpoint: bytes = b"\0nobody", *, are_apart: bool = False
+) -> RemoteProcessInfo:
+    return RemoteProcessInfo(host or host_id(), pid, endpoint, are_apart)
 
 
 @pytest.mark.parametrize(
     ("job", "asked", "may"),
     [
-        ({}, asks(), True),
-        ({}, asks(host="another"), False),
-        ({}, asks(pid=os.getpid()), False),  # a thread of the proxy's process
-        ({}, asks(are_apart=True), True),
-        ({"workers": 3}, asks(are_apart=True), False),  # what hosts average together goes through the stub
-        ({"workers": 3}, asks(), True),
-        ({"codec": "int8"}, asks(are_apart=True), False),
-        ({"workers": 3, "pace": parse_pace("async")}, asks(are_apart=True), True),
-        ({"workers": 3, "servers": 1}, asks(are_apart=True), True),
+        ({}, adoption_request(), True),
+        ({}, adoption_request(host="another"), False),
+        ({}, adoption_request(pid=os.getpid()), False),  # a thread of the proxy's process
+        ({}, adoption_request(are_apart=True), True),
+        ({"workers": 3}, adoption_request(are_apart=True), False),  # what hosts average together goes through the stub
+        ({"workers": 3}, adoption_request(), True),
+        ({"codec": "int8"}, adoption_request(are_apart=True), False),
+        ({"workers": 3, "pace": parse_pace("async")}, adoption_request(are_apart=True), True),
+        ({"workers": 3, "servers": 1}, adoption_request(are_apart=True), True),
     ],
 )
-def test_a_worker_on_coordinators_host_may_take_its_proxys_place_unless_hosts_average_together(
-    job: dict[str, object], asked: RemoteProcessId, may: bool
+def test_colocated_worker_is_adopted_unless_hosts_allreduce(
+    job: dict[str, object], asked: RemoteProcessInfo, may: bool
 ) -> None:
-    assert may_settle(asked, Job(name="test", **job)) is may  # type: ignore[arg-type]
+    assert can_adopt_worker(asked, Job(name="test", **job)) is may  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("pid", [os.getpid(), os.getppid()], ids=["it", "another"])
-def test_a_place_is_handed_only_to_the_process_that_asked_for_it(pid: int) -> None:
+def test_adoption_is_granted_only_to_requesting_process(pid: int) -> None:
     address = b"\0paceline-test-" + os.urandom(8).hex().encode()
     with socket.socket(socket.AF_UNIX) as endpoint, open(os.devnull) as file:
         endpoint.bind(address)
         endpoint.listen(1)
-        sock = prepare_to_leave(asks(pid=pid, endpoint=address), b"setup", (file.fileno(),) * 3)
-        came, _ = endpoint.accept()
-        with came:
+        sock = send_run_descriptors(adoption_request(pid=pid, endpoint=address), b"setup", (file.fileno(),) * 3)
+        accepted, _ = endpoint.accept()
+        with accepted:
             if pid != os.getpid():
                 assert sock is None
-                assert came.recv(1) == b""
+                assert accepted.recv(1) == b""
                 return
             assert sock is not None
-            said, descriptors = Channel(came).receive()
-            assert (said, len(descriptors)) == (messages.AdoptWorker(b"setup"), 3)
+            message, descriptors = Channel(accepted).receive()
+            assert (message, len(descriptors)) == (messages.AdoptWorker(b"setup"), 3)
             sock.close()
             for descriptor in descriptors:
                 os.close(descriptor)
 
 
 @pytest.mark.parametrize("endpoint", [b"\0nobody-listens", b"/no/such/file", b"x" * 200, b""])
-def test_a_worker_that_cannot_be_reached_keeps_its_proxy(endpoint: bytes) -> None:
-    assert prepare_to_leave(asks(endpoint=endpoint), b"setup", ()) is None
+def test_unreachable_worker_keeps_proxy(endpoint: bytes) -> None:
+    assert send_run_descriptors(adoption_request(endpoint=endpoint), b"setup", ()) is None

@@ -11,66 +11,72 @@ import pytest
 import torch
 
 from paceline.config import Job
-from paceline.errors import ConfigError, HostError, PacelineError, kind_of
+from paceline.errors import ConfigError, HostError, PacelineError, error_class_by_name
 from paceline.hosts.servers import spec_checks
-from paceline.hosts.servers.remote_server_proxy import _Proxy
-from paceline.network.link import PeerConnected, Received
+from paceline.hosts.servers.remote_server_proxy import _ServerProxy
+from paceline.network.link import PeerConnected, PeerMessage
 from paceline.protocol import messages
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts import mirror_messages, remote_messages, server_ranges
-from paceline.protocol.hosts.link_session import InvalidMessage, Peer
+from paceline.protocol.hosts import mirror_messages, remote_messages, server_protocol
+from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
 from tests.fuzz import server_messages
-from tests.fuzz.server_messages import AT_WORKER, COORDINATOR, LOG, PROXY, ROUNDS, STRANGER
+from tests.fuzz.server_messages import AT_WORKER, COORDINATOR, LOG, PROXY, ROUNDS, UNKNOWN_PEER
 from tests.fuzz.worker_messages import Saying, _encode
 
 ALL = b"\1\1"
 FIRST, SECOND = 1, 2  # workers 0 and 1
 
-Said = tuple[int, Any, bytes]
+SentMessage = tuple[int, Any, bytes]
 
 
-def hear(*said: Said) -> None:
-    spoken = [Saying(sender, payload, _encode(message)) for sender, message, payload in said]
-    server_messages.HeardByRanges()(msgspec.msgpack.encode(spoken))
+def deliver(*sent: SentMessage) -> None:
+    spoken = [Saying(sender, payload, _encode(message)) for sender, message, payload in sent]
+    server_messages.ServerProtocolTarget()(msgspec.msgpack.encode(spoken))
 
 
-def piece(sender: int, what: str, payload: bytes) -> Said:
-    return sender, remote_messages.TensorPiece(what, 0, len(payload)), payload
+def fragment(sender: int, what: str, payload: bytes) -> SentMessage:
+    return sender, remote_messages.TensorFragment(what, 0, len(payload)), payload
 
 
-def rows(index: int, *numbers: int, count: int | None = None) -> list[Said]:
+def rows(index: int, *numbers: int, count: int | None = None) -> list[SentMessage]:
     """Returns the messages with worker 0's row numbers."""
-    told = len(numbers) if count is None else count
+    announced = len(numbers) if count is None else count
     return [
-        piece(FIRST, f"count/{index}/1", told.to_bytes(8, "little", signed=True)),
-        piece(FIRST, f"numbers/{index}/1", torch.tensor(numbers).numpy().tobytes()),
+        fragment(FIRST, f"count/{index}/1", announced.to_bytes(8, "little", signed=True)),
+        fragment(FIRST, f"numbers/{index}/1", torch.tensor(numbers).numpy().tobytes()),
     ]
 
 
-def step(*sources: tuple[int, float, float, bytes], number: int = 1, index: int = 0, settings: bytes = b"") -> Said:
+def step(
+    *sources: tuple[int, float, float, bytes], number: int = 1, index: int = 0, settings: bytes = b""
+) -> SentMessage:
     return (
         COORDINATOR,
-        server_ranges.SyncStep(index, mirror_messages.ApplyStep(number, 0, list(sources), settings or ROUNDS.settings)),
+        server_protocol.ApplySyncStep(
+            index, mirror_messages.ApplyStep(number, 0, list(sources), settings or ROUNDS.hyperparameters)
+        ),
         b"",
     )
 
 
 def apply(
     part: int, members: Sequence[tuple[int, int, float, bytes]], workers: Sequence[int], index: int = 1, number: int = 1
-) -> Said:
+) -> SentMessage:
     return (
         COORDINATOR,
-        server_ranges.Apply(index, part, number, 0, members, workers, LOG.settings if members else b""),
+        server_protocol.ApplyAsyncStep(
+            index, part, number, 0, members, workers, LOG.hyperparameters if members else b""
+        ),
         b"",
     )
 
 
 ONE = (0, 1.0, 1.0, ALL)
-NEW = (COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(ROUNDS)), b"")
+NEW = (COORDINATOR, server_protocol.AttachOptimizer(2, msgspec.msgpack.encode(ROUNDS)), b"")
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("sent", "why"),
     [
         ([step(ONE, index=5)], "the coordinator named exchange 5; this server has 2"),
         ([step(ONE, index=1)], "is stepped as entries of the log come"),
@@ -84,12 +90,15 @@ NEW = (COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(ROUNDS)), b""
         ([step(ONE, settings=bytes(999))], "settings of 999 bytes in room for 512"),
         ([step(ONE, settings=b"\x90")], "received settings of 0 parameter groups; the optimizer has 2"),
         ([NEW, step(ONE, index=2)], "has not sent the values"),
-        ([NEW, (COORDINATOR, server_ranges.Fetch(2, 7), b"")], "before it sent the values"),
-        ([(COORDINATOR, server_ranges.Fetch(2, 7), b"")], "exchange 2"),
-        ([(COORDINATOR, server_ranges.SetValues(2, 0), b"")], "exchange 2"),
-        ([(COORDINATOR, server_ranges.Attach(7, NEW[1].spec), b"")], "sent new exchange 7; this server has 2"),
+        ([NEW, (COORDINATOR, server_protocol.FetchValues(2, 7), b"")], "before it sent the values"),
+        ([(COORDINATOR, server_protocol.FetchValues(2, 7), b"")], "exchange 2"),
+        ([(COORDINATOR, server_protocol.ParametersLoaded(2, 0), b"")], "exchange 2"),
         (
-            [(COORDINATOR, server_ranges.Attach(2, NEW[1].spec, "int9"), b"")],
+            [(COORDINATOR, server_protocol.AttachOptimizer(7, NEW[1].spec), b"")],
+            "sent new exchange 7; this server has 2",
+        ),
+        (
+            [(COORDINATOR, server_protocol.AttachOptimizer(2, NEW[1].spec, "int9"), b"")],
             "unknown codec 'int9'; it must be one of none, bf16",
         ),
         ([*rows(0, 5, 96), step(ONE)], "rows beyond the 96 rows of table 1"),
@@ -106,175 +115,180 @@ NEW = (COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(ROUNDS)), b""
         ([apply(3, [(9, 1, 1.0, ALL)], [0])], r"push of workers \[9\] of 2"),
         ([apply(3, [(0, 1, 1.0, b"")], [0])], "0 gradients of worker 0"),
         ([apply(3, [], [0], number=2), apply(3, [], [0])], "entry 1 to part 3, behind entry 2"),
-        ([(COORDINATOR, server_ranges.Apply(1, 3, 1, 0, [], [0], b"\x90"), b"")], "nobody who has them"),
+        ([(COORDINATOR, server_protocol.ApplyAsyncStep(1, 3, 1, 0, [], [0], b"\x90"), b"")], "nobody who has them"),
     ],
 )
-def test_a_server_refuses_invalid_steps(said: list[Said], why: str) -> None:
+def test_server_refuses_invalid_steps(sent: list[SentMessage], why: str) -> None:
     with pytest.raises((HostError, ConfigError), match=why):
-        hear(*said)
+        deliver(*sent)
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("sent", "why"),
     [
-        ((STRANGER, server_ranges.GetValues(0, 1, 0), b""), "worker 98 is not one of the 2 workers"),
-        (piece(FIRST, "parameters/0/float32", bytes(1280)), "nobody expects"),
-        (piece(FIRST, "gradient/7/float32", bytes(1280)), "nobody expects"),
-        (piece(COORDINATOR, "gradient/0/float32", bytes(1280)), "nobody expects"),
-        (piece(COORDINATOR, "kept/0", bytes(8)), "nobody expects"),
-        (piece(FIRST, "numbers/0/1", bytes(8 * 97)), "nobody expects"),
-        ((STRANGER + PROXY, server_ranges.Stepped(0, 3), b""), "not for worker 1"),
-        (piece(STRANGER + PROXY, "parameters/0/float32", bytes(1280)), "nobody expects"),
-        (piece(PROXY, "kept/0", bytes(8)), "nobody expects"),
-        ((PROXY, server_ranges.Stepped(0, 4), b""), "without being asked"),
-        ((PROXY, server_ranges.Stepped(0, 0), b""), "without being asked"),
-        ((PROXY, server_ranges.Stepped(9, 1), b""), "reported exchange 9, which it does not have"),
-        ((PROXY, server_ranges.Applied(1, 3, 4), b""), "without being asked"),
-        ((PROXY, server_ranges.Applied(1, 2, 1), b""), "without being asked"),
-        ((PROXY, server_ranges.Applied(1, -1, 1), b""), "without being asked"),
-        ((PROXY, server_ranges.Applied(0, 0, 1), b""), "without being asked"),
-        ((PROXY, server_ranges.Fetched(0, 8), b""), "without being asked"),
-        ((AT_WORKER, server_ranges.Newest(0, 0, 3, [1] * (2**16 + 1)), b""), "more parts than there are"),
+        ((UNKNOWN_PEER, server_protocol.PullParameters(0, 1, 0), b""), "worker 98 is not one of the 2 workers"),
+        (fragment(FIRST, "parameters/0/float32", bytes(1280)), "nobody expects"),
+        (fragment(FIRST, "gradient/7/float32", bytes(1280)), "nobody expects"),
+        (fragment(COORDINATOR, "gradient/0/float32", bytes(1280)), "nobody expects"),
+        (fragment(COORDINATOR, "kept/0", bytes(8)), "nobody expects"),
+        (fragment(FIRST, "numbers/0/1", bytes(8 * 97)), "nobody expects"),
+        ((UNKNOWN_PEER + PROXY, server_protocol.SyncStepApplied(0, 3), b""), "not for worker 1"),
+        (fragment(UNKNOWN_PEER + PROXY, "parameters/0/float32", bytes(1280)), "nobody expects"),
+        (fragment(PROXY, "kept/0", bytes(8)), "nobody expects"),
+        ((PROXY, server_protocol.SyncStepApplied(0, 4), b""), "without being asked"),
+        ((PROXY, server_protocol.SyncStepApplied(0, 0), b""), "without being asked"),
+        ((PROXY, server_protocol.SyncStepApplied(9, 1), b""), "reported exchange 9, which it does not have"),
+        ((PROXY, server_protocol.AsyncStepApplied(1, 3, 4), b""), "without being asked"),
+        ((PROXY, server_protocol.AsyncStepApplied(1, 2, 1), b""), "without being asked"),
+        ((PROXY, server_protocol.AsyncStepApplied(1, -1, 1), b""), "without being asked"),
+        ((PROXY, server_protocol.AsyncStepApplied(0, 0, 1), b""), "without being asked"),
+        ((PROXY, server_protocol.ValuesFetched(0, 8), b""), "without being asked"),
+        ((AT_WORKER, server_protocol.ParametersUpdated(0, 0, 3, [1] * (2**16 + 1)), b""), "more parts than there are"),
         (
-            (AT_WORKER, server_ranges.Newest(9, 0, 3, [], coded=True), b""),
+            (AT_WORKER, server_protocol.ParametersUpdated(9, 0, 3, [], is_compressed=True), b""),
             "compressed parameters, but this run has no codec",
         ),
     ],
-    ids=lambda said: type(said[1]).__name__ if isinstance(said, tuple) else said,
+    ids=lambda sent: type(sent[1]).__name__ if isinstance(sent, tuple) else sent,
 )
-def test_an_unexpected_message_ends_the_link(said: Said, why: str) -> None:
-    with pytest.raises(InvalidMessage, match=why):
-        hear(said)
+def test_unexpected_message_ends_link(sent: SentMessage, why: str) -> None:
+    with pytest.raises(InvalidMessageError, match=why):
+        deliver(sent)
 
 
 @pytest.mark.parametrize(
     ("sender", "message"),
     [
-        (FIRST, server_ranges.SyncStep(0, mirror_messages.ApplyStep(1, 0, [ONE], b""))),
-        (FIRST, server_ranges.SetValues(0, 0)),
+        (FIRST, server_protocol.ApplySyncStep(0, mirror_messages.ApplyStep(1, 0, [ONE], b""))),
+        (FIRST, server_protocol.ParametersLoaded(0, 0)),
         (FIRST, remote_messages.RunEnded("over")),
-        (FIRST, server_ranges.Stepped(0, 1)),
-        (COORDINATOR, server_ranges.GetValues(0, 1, 0)),
-        (COORDINATOR, server_ranges.Stepped(0, 1)),
-        (PROXY, server_ranges.Fetch(0, 7)),
-        (PROXY, server_ranges.Newest(0, 0, 1, [])),
-        (PROXY, server_ranges.ServerAddress("a b", 1)),
-        (PROXY, server_ranges.ServerAddress("", 1)),
-        (PROXY, server_ranges.ServerAddress("a\n", 1)),
-        (PROXY, server_ranges.ServerAddress("a", 0)),
-        (PROXY, server_ranges.ServerAddress("a", 2**16)),
+        (FIRST, server_protocol.SyncStepApplied(0, 1)),
+        (COORDINATOR, server_protocol.PullParameters(0, 1, 0)),
+        (COORDINATOR, server_protocol.SyncStepApplied(0, 1)),
+        (PROXY, server_protocol.FetchValues(0, 7)),
+        (PROXY, server_protocol.ParametersUpdated(0, 0, 1, [])),
+        (PROXY, server_protocol.ServerAddress("a b", 1)),
+        (PROXY, server_protocol.ServerAddress("", 1)),
+        (PROXY, server_protocol.ServerAddress("a\n", 1)),
+        (PROXY, server_protocol.ServerAddress("a", 0)),
+        (PROXY, server_protocol.ServerAddress("a", 2**16)),
         (AT_WORKER, remote_messages.RunEnded("over")),
-        (AT_WORKER, server_ranges.Fetched(0, 1)),
-        (AT_WORKER, server_ranges.Newest(0, -2, 1, [])),
-        (AT_WORKER, server_ranges.Newest(0, 0, 1, [-1])),
+        (AT_WORKER, server_protocol.ValuesFetched(0, 1)),
+        (AT_WORKER, server_protocol.ParametersUpdated(0, -2, 1, [])),
+        (AT_WORKER, server_protocol.ParametersUpdated(0, 0, 1, [-1])),
     ],
     ids=str,
 )
-def test_messages_meant_for_another_process_are_refused(sender: int, message: Any) -> None:
+def test_messages_for_other_process_are_refused(sender: int, message: Any) -> None:
     with pytest.raises(FrameError):
-        hear((sender, message, b""))
+        deliver((sender, message, b""))
 
 
-def test_rows_may_repeat_if_they_are_announced_as_unsorted() -> None:
-    hear(*rows(0, 5, 3, 5, count=-3), step(ONE))
+def test_unsorted_rows_may_repeat() -> None:
+    deliver(*rows(0, 5, 3, 5, count=-3), step(ONE))
 
 
-def test_a_server_sends_its_address_only_once() -> None:
-    here = (PROXY, server_ranges.ServerAddress("10.0.0.1", 1), b"")
-    hear(here)
-    with pytest.raises(InvalidMessage, match="has already sent its address"):
-        hear(here, here)
+def test_server_address_is_accepted_only_once() -> None:
+    here = (PROXY, server_protocol.ServerAddress("10.0.0.1", 1), b"")
+    deliver(here)
+    with pytest.raises(InvalidMessageError, match="has already sent its address"):
+        deliver(here, here)
 
 
 @pytest.mark.parametrize("peer", [Peer(0, "server"), Peer(1, "worker")])
-def test_a_proxy_accepts_only_its_own_server(peer: Peer) -> None:
+def test_proxy_accepts_only_matching_server(peer: Peer) -> None:
     context: Any = SimpleNamespace(job=Job("test"), rank=1, board=None, channel=None)
     link: Any = SimpleNamespace(peer=peer)
-    with pytest.raises(InvalidMessage, match="one connection, of server 1"):
-        _Proxy(context).sink(PeerConnected(link))
-    proxy = _Proxy(context)
+    with pytest.raises(InvalidMessageError, match="one connection, of server 1"):
+        _ServerProxy(context).on_event(PeerConnected(link))
+    proxy = _ServerProxy(context)
     link.peer = Peer(1, "server")
-    proxy.sink(PeerConnected(link))
-    with pytest.raises(InvalidMessage, match="one connection, of server 1"):
-        proxy.sink(PeerConnected(SimpleNamespace(peer=Peer(1, "server"))))  # type: ignore[arg-type]
+    proxy.on_event(PeerConnected(link))
+    with pytest.raises(InvalidMessageError, match="one connection, of server 1"):
+        proxy.on_event(PeerConnected(SimpleNamespace(peer=Peer(1, "server"))))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("kind", ["annotations", "__name__", "globals", "nothing", ""])
-def test_a_failure_of_unknown_kind_is_a_host_error(kind: str) -> None:
-    assert kind_of(kind) is PacelineError
+def test_unknown_failure_kind_is_host_error(kind: str) -> None:
+    assert error_class_by_name(kind) is PacelineError
     with pytest.raises(HostError, match="what"):
-        hear((PROXY, server_ranges.Failing(messages.Failed(kind, "what")), b""))
+        deliver((PROXY, server_protocol.ServerFailed(messages.ProcessFailed(kind, "what")), b""))
 
 
 # --- a worker ---
 
 
-def newest(numbers: Sequence[int], rows: int, *, number: int = 3, tables: Sequence[int] = (1,)) -> list[Said]:
+def latest_rows(
+    numbers: Sequence[int], rows: int, *, number: int = 3, tables: Sequence[int] = (1,)
+) -> list[SentMessage]:
     param = tables[0]
     pieces = [
-        piece(AT_WORKER, f"numbers/0/0/{param}", torch.tensor(numbers).numpy().tobytes()),
-        piece(AT_WORKER, f"rows/0/0/{param}", bytes(16 * rows)),
+        fragment(AT_WORKER, f"numbers/0/0/{param}", torch.tensor(numbers).numpy().tobytes()),
+        fragment(AT_WORKER, f"rows/0/0/{param}", bytes(16 * rows)),
     ]
-    return [*(one for one in pieces if one[2]), (AT_WORKER, server_ranges.Newest(0, 0, number, tables), b"")]
+    return [
+        *(one for one in pieces if one[2]),
+        (AT_WORKER, server_protocol.ParametersUpdated(0, 0, number, tables), b""),
+    ]
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("sent", "why"),
     [
-        (newest([5, 96], 2), "rows of parameter 1 that belong to another server"),
-        (newest([-1], 1), "rows of parameter 1 that belong to another server"),
-        (newest([5], 1, tables=[0]), "rows of parameter 0 that belong to another server"),
-        (newest([5], 1, tables=[2**40]), "that belong to another server"),
-        (newest([5], 1, tables=[1, 1]), "that belong to another server"),
-        (newest([], 0), "that belong to another server"),
-        (newest([5, 6], 1), "received 16 bytes"),
-        (newest([5], 3), "received 48 bytes"),
-        (newest([5], 1, number=3 + 2**11), "in round 3"),
+        (latest_rows([5, 96], 2), "rows of parameter 1 that belong to another server"),
+        (latest_rows([-1], 1), "rows of parameter 1 that belong to another server"),
+        (latest_rows([5], 1, tables=[0]), "rows of parameter 0 that belong to another server"),
+        (latest_rows([5], 1, tables=[2**40]), "that belong to another server"),
+        (latest_rows([5], 1, tables=[1, 1]), "that belong to another server"),
+        (latest_rows([], 0), "that belong to another server"),
+        (latest_rows([5, 6], 1), "received 16 bytes"),
+        (latest_rows([5], 3), "received 48 bytes"),
+        (latest_rows([5], 1, number=3 + 2**11), "in round 3"),
     ],
 )
-def test_a_worker_refuses_invalid_rows(said: list[Said], why: str) -> None:
+def test_worker_refuses_invalid_rows(sent: list[SentMessage], why: str) -> None:
     with pytest.raises((HostError, ConfigError), match=why):
-        hear(*said)
+        deliver(*sent)
 
 
 # --- wants ---
 
 
-def test_a_new_worker_gets_no_answers_meant_for_the_one_that_it_replaces() -> None:
+def test_replacement_worker_gets_no_stale_responses() -> None:
     server = server_messages._Server()
     server.reset()
     sent: list[Any] = []
     old, new = (server_messages._Link(Peer(0, "worker", incarnation)) for incarnation in (0, 1))
     new.send = lambda message, payload=None, **given: sent.append(message)  # type: ignore[method-assign]
-    one: Any = server._server
+    remote_server: Any = server._server
 
-    def say(event: Any) -> None:
-        one._hear_worker(event)
+    def deliver_to_server(event: Any) -> None:
+        remote_server._on_worker_event(event)
         server._take()
 
-    say(PeerConnected(old))  # type: ignore[arg-type]
-    say(Received(old, server_ranges.GetValues(0, 9, 1), None))  # type: ignore[arg-type]
-    say(PeerConnected(new))  # type: ignore[arg-type]
-    say(Received(old, server_ranges.GetValues(0, 10, 1), None))  # type: ignore[arg-type]
-    say(Received(new, server_ranges.GetValues(0, 1, 1), None))  # type: ignore[arg-type]
+    deliver_to_server(PeerConnected(old))  # type: ignore[arg-type]
+    deliver_to_server(PeerMessage(old, server_protocol.PullParameters(0, 9, 1), None))  # type: ignore[arg-type]
+    deliver_to_server(PeerConnected(new))  # type: ignore[arg-type]
+    deliver_to_server(PeerMessage(old, server_protocol.PullParameters(0, 10, 1), None))  # type: ignore[arg-type]
+    deliver_to_server(PeerMessage(new, server_protocol.PullParameters(0, 1, 1), None))  # type: ignore[arg-type]
     assert not sent
-    one._hear_coordinator(Received(server._coordinator, server_ranges.SetValues(0, 1), None))
+    remote_server._on_coordinator_event(PeerMessage(server._coordinator, server_protocol.ParametersLoaded(0, 1), None))
     server._take()
-    assert [message.number for message in sent if isinstance(message, server_ranges.Newest)] == [1]
+    assert [message.version for message in sent if isinstance(message, server_protocol.ParametersUpdated)] == [1]
 
 
 # --- specs ---
 
-ENTRY = ROUNDS.table.entries[0]
-ROWS = ROUNDS.table.entries[1]
-ITEM = ROUNDS.state[0]
+ENTRY = ROUNDS.param_layout.entries[0]
+ROWS = ROUNDS.param_layout.entries[1]
+ITEM = ROUNDS.state_items[0]
 replace = msgspec.structs.replace
 
 
 def with_entry(place: int, **changed: Any) -> dict[str, Any]:
-    entries = list(ROUNDS.table.entries)
+    entries = list(ROUNDS.param_layout.entries)
     entries[place] = replace(entries[place], **changed)
-    return {"table": replace(ROUNDS.table, entries=tuple(entries))}
+    return {"table": replace(ROUNDS.param_layout, entries=tuple(entries))}
 
 
 @pytest.mark.parametrize(
@@ -304,10 +318,10 @@ def with_entry(place: int, **changed: Any) -> dict[str, Any]:
         with_entry(1, row=-2),
         with_entry(1, row=0),
         with_entry(1, stride=(1, 96)),
-        {"table": replace(ROUNDS.table, sizes={"float32": 320})},
-        {"table": replace(ROUNDS.table, sizes=ROUNDS.table.sizes | {"float32": 2**50})},
-        {"state": (replace(ITEM, param=2),)},
-        {"state": (replace(ITEM, param=-1),)},
+        {"table": replace(ROUNDS.param_layout, vector_sizes={"float32": 320})},
+        {"table": replace(ROUNDS.param_layout, vector_sizes=ROUNDS.param_layout.vector_sizes | {"float32": 2**50})},
+        {"state": (replace(ITEM, param_index=2),)},
+        {"state": (replace(ITEM, param_index=-1),)},
         {"state": (replace(ITEM, dtype="object"),)},
         {"state": (replace(ITEM, kind="nothing"),)},
         {"state": (replace(ITEM, shape=(-1,)),)},
@@ -317,22 +331,36 @@ def with_entry(place: int, **changed: Any) -> dict[str, Any]:
     ],
     ids=lambda changed: str(changed)[:80],
 )
-def test_an_invalid_spec_is_refused(changed: dict[str, Any]) -> None:
+def test_invalid_spec_is_refused(changed: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"invalid|more than"):
-        spec_checks.decode(msgspec.msgpack.encode(replace(ROUNDS, **changed)))
+        spec_checks.decode_optimizer_spec(msgspec.msgpack.encode(replace(ROUNDS, **changed)))
 
 
 @pytest.mark.parametrize("optimizer", ["builtins:int", "torch.optim:Nothing", "", "a\0:B"])
-def test_a_spec_with_an_unknown_optimizer_is_refused(optimizer: str) -> None:
+def test_spec_with_unknown_optimizer_is_refused(optimizer: str) -> None:
     with pytest.raises(ConfigError):
-        hear((COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(replace(ROUNDS, optimizer=optimizer))), b""))
+        deliver(
+            (
+                COORDINATOR,
+                server_protocol.AttachOptimizer(
+                    2, msgspec.msgpack.encode(replace(ROUNDS, optimizer_class_path=optimizer))
+                ),
+                b"",
+            )
+        )
 
 
-def test_an_exchange_without_a_part_for_this_server_is_refused() -> None:
+def test_spec_without_range_for_server_is_refused() -> None:
     with pytest.raises(ConfigError, match="has 1 servers, and this is server 1"):
-        hear((COORDINATOR, server_ranges.Attach(2, msgspec.msgpack.encode(replace(ROUNDS, servers=1))), b""))
+        deliver(
+            (
+                COORDINATOR,
+                server_protocol.AttachOptimizer(2, msgspec.msgpack.encode(replace(ROUNDS, max_servers=1))),
+                b"",
+            )
+        )
 
 
 def test_valid_specs_are_accepted() -> None:
     for spec in (ROUNDS, LOG):
-        assert spec_checks.decode(msgspec.msgpack.encode(spec)) == spec
+        assert spec_checks.decode_optimizer_spec(msgspec.msgpack.encode(spec)) == spec

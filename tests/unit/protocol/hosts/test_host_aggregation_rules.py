@@ -7,157 +7,173 @@ from dataclasses import dataclass
 import pytest
 
 from paceline.protocol.hosts.host_aggregation_rules import (
-    LEAVES,
-    alone,
-    are_together,
-    arrived,
-    asked_for,
-    awaits,
-    comes_to,
+    STATUS_OPTED_OUT,
+    can_aggregate,
+    encode_arrived,
+    encode_in_transit,
+    has_gradient_for_step,
+    has_transfer_finished,
     has_version,
-    is_one,
-    is_pushed,
-    is_there,
-    offer,
-    pushed_for,
-    sent,
-    version,
+    is_group_intact,
+    is_in_pushed_average,
+    is_waiting_for_rank,
+    last_pushed_step,
+    last_requested_norm,
+    parameter_version,
+    ready_status,
+    unaggregated_status,
 )
-from paceline.protocol.sync_steps import NEVER, NORMS, Waiting
-from tests.support.list_board import run_state
+from paceline.protocol.sync_steps import NEVER_STEP, NORM_IDS_PER_STEP, Waiting
+from tests.support.list_run_state import run_state
 
 MEMBERS, ROUND = (2, 3), 7
 NOBODY = [0, 0, 0, 0]
 
 
 @dataclass
-class Words:
+class OptimizerWords:
     """Of an exchange, by worker; the round before is over."""
 
-    pushed: list[int]
-    asked: list[int]
-    answered: list[int]
-    since: list[int]
-    offered: list[int]
+    last_pushed_step: list[int]
+    last_norm_request: list[int]
+    last_norm_response: list[int]
+    first_step: list[int]
+    ready_for_aggregation: list[int]
 
 
 @dataclass
-class Header:
+class SlotHeader:
     """Of a slot: the round it is of, and where its gradient lies."""
 
     number: int = 0
     place: int | None = None
 
-    def lies_in(self, number: int) -> int | None:
-        return self.place if number == self.number else None
+    def aggregator_rank(self, step: int) -> int | None:
+        return self.place if step == self.number else None
 
 
-def ask(third: int, fourth: int, *, parked: str = "0000", gone: str = "0000", deaths: list[int] = NOBODY) -> object:
-    answer = are_together(ROUND, MEMBERS, [0, 0, third, fourth], deaths, run_state(gone, parked, loader0="0001"))
-    return answer.on if isinstance(answer, Waiting) else answer
+def aggregation_decision(
+    third: int, fourth: int, *, parked: str = "0000", gone: str = "0000", deaths: list[int] = NOBODY
+) -> object:
+    answer = can_aggregate(ROUND, MEMBERS, [0, 0, third, fourth], deaths, run_state(gone, parked, loader0="0001"))
+    return answer.awaited_rank if isinstance(answer, Waiting) else answer
 
 
-def test_a_host_pushes_as_one_when_all_of_it_have_offered() -> None:
-    assert ask(offer(ROUND), offer(ROUND)) is True
-    assert ask(offer(ROUND), offer(ROUND - 1)) == 3
-    assert ask(0, offer(ROUND)) == 2
+def test_host_aggregates_when_all_workers_are_ready() -> None:
+    assert aggregation_decision(ready_status(ROUND), ready_status(ROUND)) is True
+    assert aggregation_decision(ready_status(ROUND), ready_status(ROUND - 1)) == 3
+    assert aggregation_decision(0, ready_status(ROUND)) == 2
 
 
-@pytest.mark.parametrize("other", [alone(ROUND), LEAVES])
-def test_not_when_one_brings_its_own_or_has_left(other: int) -> None:
-    assert ask(offer(ROUND), other) is False
-    assert ask(0, other) is False  # nor is the rest waited for
+@pytest.mark.parametrize("other", [unaggregated_status(ROUND), STATUS_OPTED_OUT])
+def test_no_aggregation_if_worker_pushes_alone_or_exited(other: int) -> None:
+    assert aggregation_decision(ready_status(ROUND), other) is False
+    assert aggregation_decision(0, other) is False  # nor is the rest waited for
 
 
-def test_not_when_one_is_parked_or_gone_or_has_ever_died() -> None:
-    assert ask(offer(ROUND), 0, parked="0001") is False
-    assert ask(offer(ROUND), 0, gone="0001") is False
-    assert ask(offer(ROUND), offer(ROUND), deaths=[0, 0, 0, 1]) is False
-    assert ask(offer(ROUND), offer(ROUND), deaths=[1, 0, 0, 0]) is True  # that is another host's
-    assert not is_one(MEMBERS, NOBODY, [0, 0, 1, 0])
-    assert not is_one(MEMBERS, [0, 0, 0, LEAVES], NOBODY)
-    assert is_one(MEMBERS, [LEAVES, 0, offer(3), alone(4)], [1, 1, 0, 0])
+def test_no_aggregation_if_worker_at_barrier_or_ever_died() -> None:
+    assert aggregation_decision(ready_status(ROUND), 0, parked="0001") is False
+    assert aggregation_decision(ready_status(ROUND), 0, gone="0001") is False
+    assert aggregation_decision(ready_status(ROUND), ready_status(ROUND), deaths=[0, 0, 0, 1]) is False
+    # That is another host's.
+    assert aggregation_decision(ready_status(ROUND), ready_status(ROUND), deaths=[1, 0, 0, 0]) is True
+    assert not is_group_intact(MEMBERS, NOBODY, [0, 0, 1, 0])
+    assert not is_group_intact(MEMBERS, [0, 0, 0, STATUS_OPTED_OUT], NOBODY)
+    assert is_group_intact(MEMBERS, [STATUS_OPTED_OUT, 0, ready_status(3), unaggregated_status(4)], [1, 1, 0, 0])
 
 
-def test_the_leads_store_is_the_push_of_all_of_them() -> None:
+def test_local_root_push_counts_for_all_host_workers() -> None:
     before, after = [ROUND, ROUND, ROUND - 1, ROUND - 1], [ROUND, ROUND, ROUND, ROUND - 1]
-    slots = [Header(ROUND), Header(ROUND), Header(ROUND, 2), Header(ROUND, 2)]
-    offered = [0, 0, offer(ROUND), offer(ROUND)]
-    assert not is_pushed(3, ROUND, before, slots)
-    assert is_pushed(3, ROUND, after, slots)
-    assert [pushed_for(3, offered, pushed, slots) for pushed in (before, after)] == [ROUND - 1, ROUND]
-    assert pushed_for(0, offered, after, slots) == ROUND
+    slots = [SlotHeader(ROUND), SlotHeader(ROUND), SlotHeader(ROUND, 2), SlotHeader(ROUND, 2)]
+    offered = [0, 0, ready_status(ROUND), ready_status(ROUND)]
+    assert not is_in_pushed_average(3, ROUND, before, slots)
+    assert is_in_pushed_average(3, ROUND, after, slots)
+    assert [last_pushed_step(3, offered, pushed, slots) for pushed in (before, after)] == [ROUND - 1, ROUND]
+    assert last_pushed_step(0, offered, after, slots) == ROUND
 
 
-def test_what_a_lead_said_that_died_before_its_push_is_not_taken_for_one() -> None:
+def test_local_root_death_before_push_is_no_push() -> None:
     # The next process in its place has pushed the round, with a gradient of its own.
-    slots = [Header(ROUND), Header(ROUND), Header(ROUND, None), Header(ROUND, 2)]
-    assert not is_pushed(3, ROUND, [ROUND, ROUND, ROUND, 0], slots)
+    slots = [SlotHeader(ROUND), SlotHeader(ROUND), SlotHeader(ROUND, None), SlotHeader(ROUND, 2)]
+    assert not is_in_pushed_average(3, ROUND, [ROUND, ROUND, ROUND, 0], slots)
     # Nor is an offer that was taken back, or one of a round before.
-    slots[2] = Header(ROUND, 2)
-    assert pushed_for(3, [0, 0, 0, alone(ROUND)], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1
-    assert pushed_for(3, [0, 0, 0, LEAVES], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1
-    assert pushed_for(3, [0, 0, 0, offer(ROUND - 2)], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1
+    slots[2] = SlotHeader(ROUND, 2)
+    assert (
+        last_pushed_step(3, [0, 0, 0, unaggregated_status(ROUND)], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1
+    )
+    assert last_pushed_step(3, [0, 0, 0, STATUS_OPTED_OUT], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1
+    assert last_pushed_step(3, [0, 0, 0, ready_status(ROUND - 2)], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1
 
 
-def test_norms_of_a_round_are_offered_before_its_push() -> None:
-    first, second = ROUND * NORMS + 1, ROUND * NORMS + 2
-    words = [offer(ROUND - 1), offer(ROUND, first), offer(ROUND, second), offer(ROUND), offer(ROUND + 1, first + NORMS)]
+def test_norms_are_ordered_before_push_of_same_step() -> None:
+    first, second = ROUND * NORM_IDS_PER_STEP + 1, ROUND * NORM_IDS_PER_STEP + 2
+    words = [
+        ready_status(ROUND - 1),
+        ready_status(ROUND, first),
+        ready_status(ROUND, second),
+        ready_status(ROUND),
+        ready_status(ROUND + 1, first + NORM_IDS_PER_STEP),
+    ]
     assert words == sorted(set(words))
-    own = [0, 0, offer(ROUND, first), offer(ROUND, second)]
-    answer = are_together(ROUND, MEMBERS, own, NOBODY, run_state("0000", "0000", loader0="0001"), first)
+    own = [0, 0, ready_status(ROUND, first), ready_status(ROUND, second)]
+    answer = can_aggregate(ROUND, MEMBERS, own, NOBODY, run_state("0000", "0000", loader0="0001"), first)
     assert isinstance(answer, Waiting)
-    assert answer.on == 3
-    own[3] = offer(ROUND, first)
-    assert are_together(ROUND, MEMBERS, own, NOBODY, run_state("0000", "0000", loader0="0001"), first) is True
-    own[2] = alone(ROUND, first)
-    assert are_together(ROUND, MEMBERS, own, NOBODY, run_state("0000", "0000", loader0="0001"), first) is False
-    assert [comes_to(ROUND, 3, [0, 0, 0, word]) for word in (own[3], offer(ROUND), alone(ROUND))] == [False, True, True]
+    assert answer.awaited_rank == 3
+    own[3] = ready_status(ROUND, first)
+    assert can_aggregate(ROUND, MEMBERS, own, NOBODY, run_state("0000", "0000", loader0="0001"), first) is True
+    own[2] = unaggregated_status(ROUND, first)
+    assert can_aggregate(ROUND, MEMBERS, own, NOBODY, run_state("0000", "0000", loader0="0001"), first) is False
+    assert [
+        has_gradient_for_step(ROUND, 3, [0, 0, 0, word])
+        for word in (own[3], ready_status(ROUND), unaggregated_status(ROUND))
+    ] == [False, True, True]
 
 
-def test_a_norm_that_was_asked_as_one_is_no_push() -> None:
-    norm = ROUND * NORMS + 1
-    slots = [Header(ROUND), Header(ROUND), Header(ROUND, 2), Header(ROUND, 2)]
+def test_aggregated_norm_request_is_no_push() -> None:
+    norm = ROUND * NORM_IDS_PER_STEP + 1
+    slots = [SlotHeader(ROUND), SlotHeader(ROUND), SlotHeader(ROUND, 2), SlotHeader(ROUND, 2)]
     asked = [0, 0, norm, 0]
-    assert is_pushed(3, ROUND, asked, slots, norm)
-    assert not is_pushed(3, ROUND, asked, slots, norm + 1)
-    assert pushed_for(3, [0, 0, 0, offer(ROUND, norm)], [ROUND - 1] * 4, slots) == ROUND - 1
+    assert is_in_pushed_average(3, ROUND, asked, slots, norm)
+    assert not is_in_pushed_average(3, ROUND, asked, slots, norm + 1)
+    assert last_pushed_step(3, [0, 0, 0, ready_status(ROUND, norm)], [ROUND - 1] * 4, slots) == ROUND - 1
 
 
-def test_a_norm_that_a_host_asks_as_one_is_asked_by_all_of_its_workers() -> None:
+def test_aggregated_norm_request_counts_for_all_host_workers() -> None:
     """Also by worker 3, which dies before it says so itself."""
-    norm, before = ROUND * NORMS + 1, (ROUND - 1) * NORMS + 1
-    slots = [Header(ROUND), Header(ROUND), Header(ROUND, 2), Header(ROUND, 2)]
+    norm, before = ROUND * NORM_IDS_PER_STEP + 1, (ROUND - 1) * NORM_IDS_PER_STEP + 1
+    slots = [SlotHeader(ROUND), SlotHeader(ROUND), SlotHeader(ROUND, 2), SlotHeader(ROUND, 2)]
     asked = [0, 0, norm, before]
-    assert asked_for(3, [0, 0, 0, offer(ROUND, norm)], asked, slots) == norm
-    assert asked_for(3, [0, 0, 0, offer(ROUND, norm + 1)], asked, slots) == before
-    assert asked_for(3, [0, 0, 0, alone(ROUND, norm)], asked, slots) == before
-    assert asked_for(3, [0, 0, 0, offer(ROUND)], asked, slots) == before
-    assert asked_for(3, [0, 0, 0, LEAVES], asked, slots) == before
+    assert last_requested_norm(3, [0, 0, 0, ready_status(ROUND, norm)], asked, slots) == norm
+    assert last_requested_norm(3, [0, 0, 0, ready_status(ROUND, norm + 1)], asked, slots) == before
+    assert last_requested_norm(3, [0, 0, 0, unaggregated_status(ROUND, norm)], asked, slots) == before
+    assert last_requested_norm(3, [0, 0, 0, ready_status(ROUND)], asked, slots) == before
+    assert last_requested_norm(3, [0, 0, 0, STATUS_OPTED_OUT], asked, slots) == before
 
 
-def test_no_offer_reads_as_what_one_brings_alone() -> None:
-    words = [word(0, number) for number in range(1, 9) for word in (alone, offer)]
+def test_ready_and_solo_words_are_distinct() -> None:
+    words = [word(0, number) for number in range(1, 9) for word in (unaggregated_status, ready_status)]
     assert len(set(words)) == len(words)
 
 
-def test_versions_rise_with_rounds_and_with_what_is_loaded() -> None:
-    assert 0 < version(0, 0) < version(1, 0) < version(1, 1) < version(2, 1)
+def test_versions_increase_with_steps_and_loads() -> None:
+    assert 0 < parameter_version(0, 0) < parameter_version(1, 0) < parameter_version(1, 1) < parameter_version(2, 1)
 
 
-def test_nothing_is_sent_before_what_was_sent_over_another_link_is_there() -> None:
-    before, newest = version(4, 0), version(5, 0)
-    assert is_there(0) is True  # nothing was sent yet
+def test_send_waits_for_delivery_on_other_link() -> None:
+    before, newest = parameter_version(4, 0), parameter_version(5, 0)
+    assert has_transfer_finished(0) is True  # nothing was sent yet
     for over in (0, 3):
-        answer = is_there(sent(newest, over))
+        answer = has_transfer_finished(encode_in_transit(newest, over))
         assert isinstance(answer, Waiting)
-        assert answer.on == over
-    assert is_there(arrived(newest)) is True
-    assert [has_version(word, newest) for word in (0, arrived(before), sent(before, 3))] == [False] * 3
-    assert [has_version(word, newest) for word in (sent(newest, 0), arrived(newest))] == [True] * 2
+        assert answer.awaited_rank == over
+    assert has_transfer_finished(encode_arrived(newest)) is True
+    assert [has_version(word, newest) for word in (0, encode_arrived(before), encode_in_transit(before, 3))] == [
+        False
+    ] * 3
+    assert [has_version(word, newest) for word in (encode_in_transit(newest, 0), encode_arrived(newest))] == [True] * 2
 
 
-BEFORE, FIRST = (ROUND - 1) * NORMS + 1, ROUND * NORMS + 1  # norms
+BEFORE, FIRST = (ROUND - 1) * NORM_IDS_PER_STEP + 1, ROUND * NORM_IDS_PER_STEP + 1  # norms
 
 
 @pytest.mark.parametrize(
@@ -165,20 +181,20 @@ BEFORE, FIRST = (ROUND - 1) * NORMS + 1, ROUND * NORMS + 1  # norms
     [
         ({}, False),
         ({"pushed": [ROUND - 1, ROUND]}, True),
-        ({"pushed": [ROUND - 1, ROUND], "since": [0, NEVER]}, True),  # it has died since
-        ({"offered": [0, offer(ROUND)]}, True),  # its host is to push it
-        ({"offered": [0, alone(ROUND)]}, True),
-        ({"offered": [LEAVES, LEAVES]}, False),
-        ({"offered": [0, offer(ROUND - 1)]}, False),
+        ({"pushed": [ROUND - 1, ROUND], "since": [0, NEVER_STEP]}, True),  # it has died since
+        ({"offered": [0, ready_status(ROUND)]}, True),  # its host is to push it
+        ({"offered": [0, unaggregated_status(ROUND)]}, True),
+        ({"offered": [STATUS_OPTED_OUT, STATUS_OPTED_OUT]}, False),
+        ({"offered": [0, ready_status(ROUND - 1)]}, False),
         ({"asked": [BEFORE, FIRST]}, True),
-        ({"offered": [0, offer(ROUND, FIRST)]}, True),
+        ({"offered": [0, ready_status(ROUND, FIRST)]}, True),
         ({"asked": [FIRST, FIRST]}, False),  # this one has come there too
-        ({"asked": [BEFORE, FIRST], "offered": [offer(ROUND, FIRST), 0]}, False),
+        ({"asked": [BEFORE, FIRST], "offered": [ready_status(ROUND, FIRST), 0]}, False),
         ({"asked": [BEFORE, FIRST], "answered": [BEFORE, FIRST]}, False),  # it has gone on
         ({"asked": [BEFORE, FIRST], "since": [0, ROUND + 1]}, False),  # it was another process that did
     ],
     ids=str,
 )
-def test_who_stands_where_another_has_not_come_awaits_it(changes: dict[str, list[int]], expected: bool) -> None:
+def test_worker_awaits_peer_that_has_not_arrived(changes: dict[str, list[int]], expected: bool) -> None:
     words = {"pushed": [ROUND - 1] * 2, "asked": [BEFORE] * 2, "answered": [BEFORE] * 2, "since": [0, 0]}
-    assert awaits(1, 0, ROUND, Words(**({"offered": [0, 0]} | words | changes))) is expected
+    assert is_waiting_for_rank(1, 0, ROUND, OptimizerWords(**({"offered": [0, 0]} | words | changes))) is expected

@@ -11,23 +11,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paceline.protocol.hosts.link_session import (
-    Heartbeat,
+    ExistingSession,
+    HeartbeatTimer,
     Hello,
-    Incoming,
-    KnownSession,
-    LinkBroken,
     LinkLimits,
+    LinkProtocolError,
     Peer,
+    ReceiveWindow,
     SendWindow,
-    SessionLost,
-    admit,
-    retry_in_s,
+    SessionLostError,
+    refusal_reason,
+    retry_delay_s,
     validate_hello,
 )
 
 # What may happen to a session: a message is sent, written, arrives, arrives twice; an acknowledgement is written,
 # arrives; the connection is cut, and what was under way is lost.
-HAPPENINGS = st.lists(
+LINK_EVENTS = st.lists(
     st.sampled_from(["send", "send", "write", "write", "write", "arrive", "arrive", "repeat", "tell", "hear", "cut"]),
     max_size=300,
 )
@@ -37,141 +37,149 @@ class Wire:
     """One direction of a session, and what is under way in both."""
 
     def __init__(self) -> None:
-        self.out: SendWindow[int] = SendWindow(limit_bytes=100, limit_messages=8)
-        self.incoming = Incoming()
+        self.out: SendWindow[int] = SendWindow(max_bytes=100, max_messages=8)
+        self.incoming = ReceiveWindow()
         self.under_way: list[tuple[int, int]] = []
-        self.told: list[int] = []
+        self.acks_in_flight: list[int] = []
         self.sent, self.taken, self.freed = [0], [0], [0]
 
-    def happen(self, what: str) -> None:
+    def apply_event(self, what: str) -> None:
         match what:
-            case "send" if self.out.has_room(20):
+            case "send" if self.out.has_capacity(20):
                 number = self.out.add(self.sent[-1] + 1, 20)
                 assert number == self.sent[-1] + 1
                 self.sent.append(number)
-            case "write" if (written := self.out.next()) is not None:
+            case "write" if (written := self.out.next_to_write()) is not None:
                 self.under_way.append(written)
             case "arrive" | "repeat" if self.under_way:
                 number, message = self.under_way[0] if what == "repeat" else self.under_way.pop(0)
                 if self.incoming.is_new(number):
-                    self.incoming.receive(number, 20)
+                    self.incoming.record_received(number, 20)
                     self.taken.append(message)
                 else:
-                    self.incoming.repeated()
+                    self.incoming.record_duplicate()
             case "tell":
-                self.told.append(self.incoming.acknowledge())
-            case "hear" if self.told:
-                self.freed += self.out.acknowledge(self.told.pop(0))
+                self.acks_in_flight.append(self.incoming.acknowledge())
+            case "hear" if self.acks_in_flight:
+                self.freed += self.out.acknowledge(self.acks_in_flight.pop(0))
             case "cut":
-                self.under_way, self.told = [], []
-                self.freed += self.out.resume(self.incoming.received)
+                self.under_way, self.acks_in_flight = [], []
+                self.freed += self.out.resume(self.incoming.received_seq)
                 self.incoming.resume()
-        assert len(self.sent) - 1 - self.out.acknowledged <= 5  # of 20 bytes each, in a window of 100
-        assert self.out.kept_bytes == 20 * (self.out.last - self.out.acknowledged)
+        assert len(self.sent) - 1 - self.out.acked_seq <= 5  # of 20 bytes each, in a window of 100
+        assert self.out.unacked_bytes == 20 * (self.out.last_seq - self.out.acked_seq)
 
 
 @settings(max_examples=125)
-@given(HAPPENINGS)
-def test_each_message_is_taken_once_and_in_order_whatever_happens(happenings: list[str]) -> None:
+@given(LINK_EVENTS)
+def test_messages_are_delivered_once_in_order_under_faults(happenings: list[str]) -> None:
     wire = Wire()
     for what in happenings:
-        wire.happen(what)
+        wire.apply_event(what)
         assert wire.taken == wire.sent[: len(wire.taken)]
         assert wire.freed == wire.taken[: len(wire.freed)], "a message was let go that the peer does not have"
     for what in ["cut", *["write", "arrive"] * 8, "tell", "hear"]:
-        wire.happen(what)
+        wire.apply_event(what)
     assert wire.taken == wire.freed == wire.sent, "what was sent has not come through in the quiet phase"
 
 
-@given(HAPPENINGS, st.integers(1, 5))
-def test_an_acknowledgement_of_what_was_never_written_is_not_believed(happenings: list[str], beyond: int) -> None:
+@given(LINK_EVENTS, st.integers(1, 5))
+def test_ack_of_unsent_message_is_rejected(happenings: list[str], beyond: int) -> None:
     wire = Wire()
     written = 0
     for what in happenings:
-        wire.happen(what)
+        wire.apply_event(what)
         written = max([written, *[number for number, _ in wire.under_way]])
-    with pytest.raises(LinkBroken):
-        wire.out.acknowledge(max(written, wire.incoming.received) + beyond)
+    with pytest.raises(LinkProtocolError):
+        wire.out.acknowledge(max(written, wire.incoming.received_seq) + beyond)
 
 
-def test_a_gap_breaks_the_connection() -> None:
-    incoming = Incoming()
-    incoming.receive(1, 0)
-    with pytest.raises(LinkBroken, match="message 3 came after message 1"):
+def test_sequence_gap_breaks_connection() -> None:
+    incoming = ReceiveWindow()
+    incoming.record_received(1, 0)
+    with pytest.raises(LinkProtocolError, match="message 3 came after message 1"):
         incoming.is_new(3)
 
 
-def test_a_peer_that_has_forgotten_ends_the_session() -> None:
+def test_peer_with_lost_state_ends_session() -> None:
     out: SendWindow[str] = SendWindow(100, 8)
     for text in "abc":
         out.add(text, 1)
-        out.next()
+        out.next_to_write()
     assert out.acknowledge(2) == ["a", "b"]
-    with pytest.raises(SessionLost, match="has messages up to 1, and had acknowledged 2"):
+    with pytest.raises(SessionLostError, match="has messages up to 1, and had acknowledged 2"):
         out.resume(1)
-    with pytest.raises(SessionLost, match="has messages up to 9; the last one written is 3"):
+    with pytest.raises(SessionLostError, match="has messages up to 9; the last one written is 3"):
         out.resume(9)
 
 
-def test_a_message_over_the_window_goes_alone() -> None:
+def test_message_larger_than_window_is_sent_alone() -> None:
     out: SendWindow[str] = SendWindow(100, 8)
-    assert out.has_room(1000)
+    assert out.has_capacity(1000)
     out.add("large", 1000)
-    assert not out.has_room(0)
-    out.next()
+    assert not out.has_capacity(0)
+    out.next_to_write()
     out.acknowledge(1)
-    assert out.has_room(1000)
+    assert out.has_capacity(1000)
 
 
-def test_a_repeat_is_acknowledged_again() -> None:
-    incoming = Incoming()
-    incoming.receive(1, 10)
-    assert incoming.owes_much(100, 1)
+def test_duplicate_is_acknowledged_again() -> None:
+    incoming = ReceiveWindow()
+    incoming.record_received(1, 10)
+    assert incoming.is_ack_due(100, 1)
     assert incoming.acknowledge() == 1
-    assert not incoming.owes_much(100, 1)
+    assert not incoming.is_ack_due(100, 1)
     assert not incoming.is_new(1)
-    incoming.repeated()
-    assert incoming.owes_much(100, 1)
+    incoming.record_duplicate()
+    assert incoming.is_ack_due(100, 1)
 
 
-def test_after_a_new_connection_the_peer_is_told_again() -> None:
-    incoming = Incoming()
-    incoming.receive(1, 10)
+def test_ack_is_resent_after_reconnect() -> None:
+    incoming = ReceiveWindow()
+    incoming.record_received(1, 10)
     incoming.acknowledge()
     incoming.resume()
-    assert incoming.owes_much(100, 1)
+    assert incoming.is_ack_due(100, 1)
 
 
-def test_acknowledgements_of_much_are_not_put_off() -> None:
-    incoming = Incoming()
+def test_ack_of_large_data_is_not_delayed() -> None:
+    incoming = ReceiveWindow()
     for number in range(1, 4):
-        incoming.receive(number, 10)
-    assert incoming.owes_much(30, 100)
-    assert incoming.owes_much(100, 3)
-    assert not incoming.owes_much(31, 4)
+        incoming.record_received(number, 10)
+    assert incoming.is_ack_due(30, 100)
+    assert incoming.is_ack_due(100, 3)
+    assert not incoming.is_ack_due(31, 4)
 
 
-def test_silence_counts_from_what_was_heard_and_heartbeats_from_what_was_said() -> None:
-    pulse = Heartbeat(LinkLimits(heartbeat_s=1, silence_s=3), 10.0)
-    assert pulse.due_in_s(10.5) == 0.5
-    pulse.said(10.5)
-    assert pulse.due_in_s(11.5) == 0
-    assert pulse.silent_s(12.9) is None
-    assert pulse.silent_s(13.0) == 3
-    pulse.heard(13.0)
-    assert pulse.silent_s(15.9) is None
+def test_silence_counts_from_receive_and_heartbeat_from_send() -> None:
+    pulse = HeartbeatTimer(LinkLimits(heartbeat_interval_s=1, silence_timeout_s=3), 10.0)
+    assert pulse.next_heartbeat_in_s(10.5) == 0.5
+    pulse.on_sent(10.5)
+    assert pulse.next_heartbeat_in_s(11.5) == 0
+    assert pulse.excess_silence_s(12.9) is None
+    assert pulse.excess_silence_s(13.0) == 3
+    pulse.on_received(13.0)
+    assert pulse.excess_silence_s(15.9) is None
 
 
-def test_attempts_come_at_once_then_less_and_less_often() -> None:
-    longest = [retry_in_s(attempt, 1.0) for attempt in range(1, 2000)]
+def test_reconnect_starts_at_once_then_backs_off() -> None:
+    longest = [retry_delay_s(attempt, 1.0) for attempt in range(1, 2000)]
     assert longest[:4] == [0.0, 0.05, 0.1, 0.2]
     assert longest == sorted(longest)
     assert max(longest) == 2.0
-    assert retry_in_s(3, 0.0) == 0.05
+    assert retry_delay_s(3, 0.0) == 0.05
 
 
 def hello(**changes: Any) -> Hello:
-    first = Hello(job="a", peer=Peer(1, "exchange", 2), session=b"s" * 16, attempt=1, lane=0, received=0, resumes=False)
+    first = Hello(
+        job_name="a",
+        peer=Peer(1, "exchange", 2),
+        session_id=b"s" * 16,
+        attempt=1,
+        direction=0,
+        received_seq=0,
+        is_reconnect=False,
+    )
     return msgspec.structs.replace(first, **changes)
 
 
@@ -188,40 +196,40 @@ def hello(**changes: Any) -> Hello:
         ({"peer": Peer(1, "a\nb")}, "a role that is no word"),
     ],
 )
-def test_a_hello_that_makes_no_sense_is_told_why(changes: dict[str, Any], says: str) -> None:
+def test_invalid_hello_is_rejected_with_reason(changes: dict[str, Any], says: str) -> None:
     assert says in (validate_hello(hello(**changes)) or "")
 
 
-def test_a_proper_hello_is_admitted() -> None:
+def test_valid_hello_is_admitted() -> None:
     assert validate_hello(hello()) is None
-    assert admit(hello(), "a", None) is None
+    assert refusal_reason(hello(), "a", None) is None
 
 
-KNOWN = KnownSession(b"s" * 16, Peer(1, "exchange", 2))
+KNOWN_SESSION = ExistingSession(b"s" * 16, Peer(1, "exchange", 2))
 
 
 @pytest.mark.parametrize(
     ("changes", "known", "says"),
     [
-        ({}, KNOWN, None),
-        ({"resumes": True}, KNOWN, None),
-        ({"session": b"n" * 16}, KNOWN, None),
-        ({"peer": Peer(1, "exchange", 3), "session": b"n" * 16}, KNOWN, None),
-        ({"job": "b"}, KNOWN, "the peer belongs to job 'b', this process to job 'a'"),
+        ({}, KNOWN_SESSION, None),
+        ({"resumes": True}, KNOWN_SESSION, None),
+        ({"session": b"n" * 16}, KNOWN_SESSION, None),
+        ({"peer": Peer(1, "exchange", 3), "session": b"n" * 16}, KNOWN_SESSION, None),
+        ({"job": "b"}, KNOWN_SESSION, "the peer belongs to job 'b', this process to job 'a'"),
         ({"resumes": True}, None, "the session is unknown here"),
-        ({"resumes": True, "session": b"n" * 16}, KNOWN, "the session is unknown here"),
+        ({"resumes": True, "session": b"n" * 16}, KNOWN_SESSION, "the session is unknown here"),
         (
             {"peer": Peer(1, "exchange", 1)},
-            KNOWN,
+            KNOWN_SESSION,
             "exchange 1 (restart 1) has been replaced by exchange 1 (restart 2)",
         ),
         (
             {"peer": Peer(1, "exchange", 1)},
-            dataclasses.replace(KNOWN, session=b"o" * 16),
+            dataclasses.replace(KNOWN_SESSION, session_id=b"o" * 16),
             "replaced by exchange 1 (restart 2)",
         ),
     ],
 )
-def test_who_is_admitted(changes: dict[str, Any], known: KnownSession | None, says: str | None) -> None:
-    answer = admit(hello(**changes), "a", known)
+def test_admission_rules(changes: dict[str, Any], known: ExistingSession | None, says: str | None) -> None:
+    answer = refusal_reason(hello(**changes), "a", known)
     assert answer is None if says is None else says in (answer or "")

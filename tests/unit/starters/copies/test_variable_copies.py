@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from paceline.core.variables import variable_files
-from paceline.core.variables.variable_files import UNKNOWN, SnapshotHeader, path_of
-from paceline.protocol.hosts.link_session import InvalidMessage
-from paceline.starters.copies.variable_copies import VariablesPiece, VariablesReceiver, VariablesSender
+from paceline.core.variables.variable_files import MISSED_UNKNOWN, SnapshotHeader, snapshot_path
+from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.starters.copies.variable_copies import VariablesFragment, VariablesReceiver, VariablesSender
 
 LARGE = bytes(range(251)) * 10_000  # several pieces
 
@@ -22,7 +22,7 @@ def source(tmp_path: Path) -> Path:
 
 
 def save(directory: Path, rank: int, snapshot: bytes) -> None:
-    variable_files.write(path_of(directory, rank), SnapshotHeader(len(snapshot), 1, 2, 3), snapshot)
+    variable_files.write_snapshot(snapshot_path(directory, rank), SnapshotHeader(len(snapshot), 1, 2, 3), snapshot)
 
 
 def files_in(directory: Path) -> dict[str, bytes]:
@@ -31,44 +31,47 @@ def files_in(directory: Path) -> dict[str, bytes]:
 
 def copy(sender: VariablesSender, directory: Path) -> set[int]:
     """Returns the ranks whose files were sent."""
-    receiver, messages = VariablesReceiver(directory), list(sender.changes())
+    receiver, messages = VariablesReceiver(directory), list(sender.iter_update_messages())
     for message in messages:
-        receiver.take(message)
-    return {one.rank for one in messages if isinstance(one, VariablesPiece)}
+        receiver.handle_message(message)
+    return {one.rank for one in messages if isinstance(one, VariablesFragment)}
 
 
-def test_the_copy_equals_the_source_and_only_changed_files_are_sent(source: Path, tmp_path: Path) -> None:
+def test_copy_equals_source_and_sends_only_changed_files(source: Path, tmp_path: Path) -> None:
     sender = VariablesSender(source)
     save(tmp_path, 7, b"of an earlier coordinator")
     save(source, 0, LARGE)
     save(source, 1, b"first")
     assert (copy(sender, tmp_path), files_in(tmp_path)) == ({0, 1}, files_in(source))
-    assert not list(sender.changes())
+    assert not list(sender.iter_update_messages())
     save(source, 1, b"the second")
     assert (copy(sender, tmp_path), files_in(tmp_path)) == ({1}, files_in(source))
-    variable_files.remove(path_of(source, 0))
+    variable_files.remove_snapshot(snapshot_path(source, 0))
     assert (copy(sender, tmp_path), files_in(tmp_path)) == (set(), files_in(source))
-    assert path_of(tmp_path, 1).stat().st_mode & 0o777 == 0o600
+    assert snapshot_path(tmp_path, 1).stat().st_mode & 0o777 == 0o600
 
 
-def test_a_copy_that_lacks_any_piece_leaves_the_older_one(source: Path, tmp_path: Path) -> None:
+def test_incomplete_copy_keeps_older_one(source: Path, tmp_path: Path) -> None:
     save(tmp_path, 0, b"older")
     save(source, 0, LARGE)
-    older, (*pieces, _) = files_in(tmp_path), VariablesSender(source).changes()
+    older, (*pieces, _) = files_in(tmp_path), VariablesSender(source).iter_update_messages()
     receiver = VariablesReceiver(tmp_path)
     for count in range(len(pieces)):
         for piece in pieces[:count]:
-            receiver.take(piece)
-    receiver.take(pieces[0])
-    with pytest.raises(InvalidMessage):
-        receiver.take(pieces[2])
-    with pytest.raises(InvalidMessage):
-        receiver.take(VariablesPiece(0, 4, 0, b"junk"))
+            receiver.handle_message(piece)
+    receiver.handle_message(pieces[0])
+    with pytest.raises(InvalidMessageError):
+        receiver.handle_message(pieces[2])
+    with pytest.raises(InvalidMessageError):
+        receiver.handle_message(VariablesFragment(0, 4, 0, b"junk"))
     assert files_in(tmp_path) == older
 
 
-def test_batches_that_were_counted_for_an_older_checkpoint_are_unknown(source: Path, tmp_path: Path) -> None:
-    header = SnapshotHeader(1, 1, 2, 3, missed=4)
-    variable_files.write(path_of(source, 0), header, b"x")
+def test_batches_counted_for_older_checkpoint_are_unknown(source: Path, tmp_path: Path) -> None:
+    header = SnapshotHeader(1, 1, 2, 3, num_missed_batches=4)
+    variable_files.write_snapshot(snapshot_path(source, 0), header, b"x")
     copy(VariablesSender(source), tmp_path)
-    assert variable_files.read(path_of(tmp_path, 0)) == (replace(header, missed=UNKNOWN), b"x")
+    assert variable_files.read_snapshot(snapshot_path(tmp_path, 0)) == (
+        replace(header, num_missed_batches=MISSED_UNKNOWN),
+        b"x",
+    )

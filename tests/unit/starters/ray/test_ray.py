@@ -10,23 +10,23 @@ from typing import Any
 
 import pytest
 
-from paceline.cli.main import answer
+from paceline.cli.main import run_command_line
 from paceline.config import Job
 from paceline.errors import ConfigError
-from paceline.starters.ray.ray import _connect
+from paceline.starters.ray.ray import _connect_to_cluster
 from paceline.starters.ray.ray_nodes import RayNodes
 
 
-def test_without_ray_its_engine_says_what_to_install(
+def test_missing_ray_gives_install_hint(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "ray", None)  # as if it were not there
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
-    assert answer(["run", "--engine", "ray", "train.py"]) == 3
-    said = capsys.readouterr()
-    assert "2 workers started by Ray, coordinator on this machine" in said.out
-    assert "--engine ray needs Ray, which is not installed\nfix:   pip install ray" in said.err
+    assert run_command_line(["run", "--engine", "ray", "train.py"]) == 3
+    output = capsys.readouterr()
+    assert "2 workers started by Ray, coordinator on this machine" in output.out
+    assert "--engine ray needs Ray, which is not installed\nfix:   pip install ray" in output.err
     assert not (tmp_path / "runs").exists()
 
 
@@ -48,15 +48,13 @@ def cluster(*, cpus: float, port: int = 0, version: str = "2.60.0") -> Any:
     ("which", "options"),
     [("--server-hosts own", {"servers": 1, "servers_apart": True}), ("--layout", {"layout": "pipeline:2"})],
 )
-def test_a_ray_that_ignores_labels_is_refused_where_nodes_have_to_be_chosen(
-    which: str, options: dict[str, Any]
-) -> None:
+def test_ray_without_labels_is_refused_if_nodes_are_chosen(which: str, options: dict[str, Any]) -> None:
     """As 2.47 and 2.48, which take selectors of labels all the same."""
     with pytest.raises(ConfigError, match=rf"{which} needs Ray 2\.49 or later; this is 2\.48\.0"):
         RayNodes(cluster(cpus=4, version="2.48.0"), Job("a", engine="ray", **options))
 
 
-def test_a_layout_needs_room_for_worker_0_beside_the_command() -> None:
+def test_layout_needs_capacity_for_worker_0_on_driver_node() -> None:
     job = Job("a", engine="ray", layout="pipeline:2", threads=2)
     with pytest.raises(ConfigError, match="needs this command to run on a node of the Ray cluster; it runs outside"):
         RayNodes(cluster(cpus=4), job)
@@ -66,7 +64,7 @@ def test_a_layout_needs_room_for_worker_0_beside_the_command() -> None:
             RayNodes(here, job)
 
 
-def test_a_cluster_whose_head_was_killed_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_with_killed_head_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray still finds its address, and would try it for minutes. A cluster of this machine is started instead."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     started: list[dict[str, Any]] = []
@@ -75,5 +73,5 @@ def test_a_cluster_whose_head_was_killed_is_not_waited_for(monkeypatch: pytest.M
         services = SimpleNamespace(canonicalize_bootstrap_address=lambda _: f"127.0.0.1:{dead.getsockname()[1]}")
         ray = SimpleNamespace(_private=SimpleNamespace(services=services), init=lambda **how: started.append(how))
         ray.exceptions = SimpleNamespace(RayError=RuntimeError)
-        _connect(ray, Job("a", engine="ray"))
+        _connect_to_cluster(ray, Job("a", engine="ray"))
     assert [how["address"] for how in started] == ["local"]

@@ -13,22 +13,28 @@ import pytest
 
 from paceline.errors import ConfigError, UsageError
 from paceline.starters.shell_quoting import in_any_shell
-from paceline.starters.ssh.host_report import kills_at_logout, report
+from paceline.starters.ssh.host_report import logind_kills_at_logout, report
 from paceline.starters.ssh.ssh_hosts import (
     HostReport,
-    check_machine,
-    copy_command,
-    first_words,
-    has_packages,
-    has_script,
-    host_of_each,
-    is_turned_away,
-    refusal,
-    threads_each,
+    cd_and_exec_prefix,
+    check_host_compatibility,
+    has_same_packages,
+    has_same_script,
+    is_ssh_server_overloaded,
+    manual_copy_command,
+    parse_worker_hosts,
+    ssh_connection_error,
+    threads_per_worker,
 )
 
 SCRIPT = "/my work/train.py"
-HERE = HostReport(address="10.0.0.1", is_reached=True, files={SCRIPT: "1f"}, torch="2.9.1+cpu", paceline="0.1.0")
+LOCAL_REPORT = HostReport(
+    launcher_address="10.0.0.1",
+    can_reach_launcher=True,
+    file_hashes={SCRIPT: "1f"},
+    torch_version="2.9.1+cpu",
+    paceline_version="0.1.0",
+)
 
 
 @pytest.mark.parametrize(
@@ -39,18 +45,18 @@ HERE = HostReport(address="10.0.0.1", is_reached=True, files={SCRIPT: "1f"}, tor
         ("fd00::7,[fd00::8]:2", ["fd00::7", "fd00::8", "fd00::8"]),
     ],
 )
-def test_each_worker_has_a_host(text: str, hosts: list[str]) -> None:
-    assert host_of_each(text) == hosts
+def test_hosts_option_assigns_host_to_each_worker(text: str, hosts: list[str]) -> None:
+    assert parse_worker_hosts(text) == hosts
 
 
 @pytest.mark.parametrize("text", ["", ",", "-oProxyCommand=x", "a b", "a:0", "a:2222", "a:x", "a;b", "a:200,b:200"])
-def test_other_texts_are_refused(text: str) -> None:
+def test_invalid_hosts_option_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="hosts has"):
-        host_of_each(text)
+        parse_worker_hosts(text)
 
 
 @pytest.mark.parametrize(
-    ("said", "fix"),
+    ("stderr", "fix"),
     [
         ("No ED25519 host key is known for 10.0.0.7\nHost key verification failed.\n", "ssh me@10.0.0.7 "),
         ("WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!\nHost key verification failed.", "ssh-keygen -R 10.0.0.7"),
@@ -60,29 +66,29 @@ def test_other_texts_are_refused(text: str) -> None:
         ("", "ssh me@10.0.0.7 "),
     ],
 )
-def test_a_refusal_comes_with_the_command_that_mends_it(said: str, fix: str) -> None:
-    assert fix in refusal("me@10.0.0.7", said).fix
+def test_login_failure_includes_fix_command(stderr: str, fix: str) -> None:
+    assert fix in ssh_connection_error("me@10.0.0.7", stderr).fix
 
 
 @pytest.mark.parametrize(
-    ("said", "may_get_in"),
+    ("stderr", "may_get_in"),
     [
         ("kex_exchange_identification: Connection closed by remote host", True),
         ("gate: Permission denied (publickey).\nkex_exchange_identification: Connection closed by remote host", False),
     ],
 )
-def test_a_login_is_tried_again_only_if_the_server_was_busy(said: str, may_get_in: bool) -> None:
-    assert is_turned_away(255, said) is may_get_in
+def test_login_is_retried_only_if_server_was_busy(stderr: str, may_get_in: bool) -> None:
+    assert is_ssh_server_overloaded(255, stderr) is may_get_in
 
 
-def test_who_has_no_key_is_told_to_make_one_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_ssh_key_suggests_creating_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     refused = "Permission denied (publickey)."
-    assert refusal("node7", refused).fix == "ssh-keygen -t ed25519; ssh-copy-id node7"
+    assert ssh_connection_error("node7", refused).fix == "ssh-keygen -t ed25519; ssh-copy-id node7"
     (tmp_path / ".ssh").mkdir()
     (tmp_path / ".ssh" / "id_ed25519.pub").touch()
-    assert refusal("node7", refused).fix == "ssh-copy-id node7"
+    assert ssh_connection_error("node7", refused).fix == "ssh-copy-id node7"
 
 
 @pytest.mark.parametrize(
@@ -97,11 +103,12 @@ def test_who_has_no_key_is_told_to_make_one_first(tmp_path: Path, monkeypatch: p
         ({"files": {SCRIPT: "2e"}}, True, False),
     ],
 )
-def test_a_host_is_used_as_it_is_only_if_it_has_the_same(
-    there: dict[str, object], packages: bool, script: bool
-) -> None:
-    found = msgspec.structs.replace(HERE, **there)
-    assert (has_packages(HERE, found), has_script(HERE, found, "/my work")) == (packages, script)
+def test_host_files_are_reused_only_if_identical(there: dict[str, object], packages: bool, script: bool) -> None:
+    found = msgspec.structs.replace(LOCAL_REPORT, **there)
+    assert (has_same_packages(LOCAL_REPORT, found), has_same_script(LOCAL_REPORT, found, "/my work")) == (
+        packages,
+        script,
+    )
 
 
 @pytest.mark.parametrize(
@@ -112,22 +119,22 @@ def test_a_host_is_used_as_it_is_only_if_it_has_the_same(
         ("x86_64", "2.9", "has glibc 2.9, and this machine's Python needs 2.31"),
     ],
 )
-def test_a_host_that_cannot_run_this_python_is_refused(
+def test_host_with_incompatible_python_is_refused(
     monkeypatch: pytest.MonkeyPatch, processor: str, libc: str, what: str
 ) -> None:
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
-    check_machine("node7", "x86_64", "2.31", "2.31")
+    check_host_compatibility("node7", "x86_64", "2.31", "2.31")
     with pytest.raises(ConfigError, match=what):
-        check_machine("node7", processor, libc, "2.31")
+        check_host_compatibility("node7", processor, libc, "2.31")
 
 
-def test_each_worker_gets_its_share_of_the_cores() -> None:
-    assert [threads_each(None, 8, workers) for workers in (1, 3, 16)] == [8, 2, 1]
-    assert threads_each(5, 8, 3) == 5
+def test_cores_are_divided_among_workers() -> None:
+    assert [threads_per_worker(None, 8, workers) for workers in (1, 3, 16)] == [8, 2, 1]
+    assert threads_per_worker(5, 8, 3) == 5
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "zsh", "tcsh", "fish"])
-def test_a_folder_of_any_name_passes_the_login_shell(shell: str) -> None:
+def test_any_directory_name_survives_login_shell(shell: str) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     names = ["it's new! (50 %)", r"a\\b \' $HOME", "~*", "größe", ""]
@@ -135,20 +142,20 @@ def test_a_folder_of_any_name_passes_the_login_shell(shell: str) -> None:
     assert subprocess.run([shell, "-c", command], check=True, capture_output=True, text=True).stdout == f"{names}\n"
 
 
-def test_what_passes_a_shell_is_quoted() -> None:
-    assert shlex.split(first_words("/a b/$(c)"))[1] == "/a b/$(c)"
-    assert shlex.split(copy_command("me@fd00::7", "/a b", "/a b/c"))[5:9] == ["--", "a b", "|", "ssh"]
+def test_shell_arguments_are_quoted() -> None:
+    assert shlex.split(cd_and_exec_prefix("/a b/$(c)"))[1] == "/a b/$(c)"
+    assert shlex.split(manual_copy_command("me@fd00::7", "/a b", "/a b/c"))[5:9] == ["--", "a b", "|", "ssh"]
 
 
-def test_the_report_of_this_machine_is_complete(tmp_path: Path) -> None:
+def test_local_host_report_is_complete(tmp_path: Path) -> None:
     script = str(tmp_path / "train.py")
     Path(script).write_text("")
     found = msgspec.convert(report("", [script, "/a.py"], [str(tmp_path), "/none"], "127.0.0.1", 1), HostReport)
-    assert (found.missing, found.is_reached) == (["/none"], False)
-    assert found.files[script] > found.files["/a.py"] == ""
-    assert found.host
+    assert (found.missing_paths, found.can_reach_launcher) == (["/none"], False)
+    assert found.file_hashes[script] > found.file_hashes["/a.py"] == ""
+    assert found.host_id
     known = sys.modules["torch"].__version__ if "torch" in sys.modules else ""
-    assert found.torch.startswith(known.partition("+")[0])  # the rest names a CUDA version
+    assert found.torch_version.startswith(known.partition("+")[0])  # the rest names a CUDA version
 
 
 @pytest.mark.parametrize(
@@ -162,11 +169,11 @@ def test_the_report_of_this_machine_is_complete(tmp_path: Path) -> None:
         ("", "KillOnlyUsers=bob ada", True),
     ],
 )
-def test_a_host_reports_if_logind_kills_at_logout(
+def test_host_reports_if_logind_kills_at_logout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, main: str, drop_in: str, kills: bool
 ) -> None:
     monkeypatch.setenv("LOGNAME", "ada")
     (tmp_path / "etc/systemd/logind.conf.d").mkdir(parents=True)
     (tmp_path / "etc/systemd/logind.conf").write_text(f"[Login]\n{main}\n")
     (tmp_path / "etc/systemd/logind.conf.d/site.conf").write_text(f"[Login]\n{drop_in}\n")
-    assert kills_at_logout(str(tmp_path)) == kills
+    assert logind_kills_at_logout(str(tmp_path)) == kills

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.starters.ssh.ssh_paths import Needs, ask
+from paceline.starters.ssh.ssh_paths import HostRequirements, fetch_host_report
 
 _SSH = """#!/bin/sh
 printf 'Gr\\374\\337e vom Cluster'
@@ -19,19 +19,21 @@ exec sh -c "$last"
 
 
 @pytest.fixture(autouse=True)
-def handshake_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def host_with_banner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A host whose login script greets in Latin-1, and without a line end."""
     (tmp_path / "ssh").write_text(_SSH)
     (tmp_path / "ssh").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
 
 
-def test_login_scripts_may_print_anything_before_a_report() -> None:
+def test_login_script_output_before_report_is_ignored() -> None:
     with socket.create_server(("127.0.0.1", 0)) as endpoint:
-        report = ask("node7", [sys.executable], Needs([], [], "127.0.0.1", endpoint.getsockname()[1]))
+        report = fetch_host_report(
+            "node7", [sys.executable], HostRequirements([], [], "127.0.0.1", endpoint.getsockname()[1])
+        )
     assert report is not None
-    assert report.is_reached
+    assert report.can_reach_launcher
 
 
-def test_a_host_without_this_python_has_no_report() -> None:
-    assert ask("node7", ["/no/such/python"], Needs([], [], "127.0.0.1", 1)) is None
+def test_host_without_python_has_no_report() -> None:
+    assert fetch_host_report("node7", ["/no/such/python"], HostRequirements([], [], "127.0.0.1", 1)) is None

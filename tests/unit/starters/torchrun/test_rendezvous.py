@@ -14,9 +14,9 @@ from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator
 from paceline.starters.torchrun.rendezvous import RankReport
 from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinator, TorchrunRank
-from paceline.system.map_via_proc import this_host
+from paceline.system.map_via_proc import host_id
 
-OWN = RankReport(this_host(), "1")
+LOCAL_REPORT = RankReport(host_id(), "1")
 
 
 class Ranks:
@@ -26,9 +26,9 @@ class Ranks:
         self.store, self._pool = HashStore(), pool
         self.coordinators: list[subprocess.Popen[bytes]] = []
 
-    def come(self, rank: int, own: RankReport = OWN) -> Future[tuple[TorchrunCoordinator, int]]:
+    def join(self, rank: int, own: RankReport = LOCAL_REPORT) -> Future[tuple[TorchrunCoordinator, int]]:
         """Any but rank 0."""
-        return self._pool.submit(torchrun_coordinator.await_coordinator, self.store, rank, own)
+        return self._pool.submit(torchrun_coordinator.wait_for_coordinator, self.store, rank, own)
 
     def start_coordinator(self, **fields: Any) -> TorchrunCoordinator:
         """What rank 0 does at the end. A process with the name of a coordinator stands for it."""
@@ -37,20 +37,22 @@ class Ranks:
             ["sh", "-c", "read line", "paceline.cli.coordinator_process"], stdin=subprocess.PIPE
         )
         self.coordinators.append(coordinator)
-        number = torchrun_coordinator.next_number(self.store)
-        started = TorchrunCoordinator(number=number, node=this_host(), pid=coordinator.pid, **fields)
-        torchrun_coordinator.publish(self.store, started)
+        number = torchrun_coordinator.next_generation(self.store)
+        started = TorchrunCoordinator(generation=number, host_id=host_id(), pid=coordinator.pid, **fields)
+        torchrun_coordinator.publish_coordinator(self.store, started)
         return started
 
     def end_coordinator(self) -> None:
         self.coordinators[-1].communicate()
 
-    def rank_0(self, world: int, own: RankReport = OWN) -> TorchrunCoordinator:
+    def rank_0(self, world: int, own: RankReport = LOCAL_REPORT) -> TorchrunCoordinator:
         """What rank 0 does. Raises what it tells the others."""
         try:
-            hosts = rendezvous.gather(self.store, torchrun_coordinator.next_number(self.store), world, own)
+            hosts = rendezvous.gather_rank_hosts(
+                self.store, torchrun_coordinator.next_generation(self.store), world, own
+            )
         except PacelineError as error:
-            torchrun_coordinator.tell_failure(self.store, TorchrunRank(0, world, False, "", "", True), error)
+            torchrun_coordinator.publish_failure(self.store, TorchrunRank(0, world, False, "", "", True), error)
             raise
         return self.start_coordinator(hosts=hosts)
 
@@ -64,21 +66,21 @@ def ranks() -> Iterator[Ranks]:
             coordinator.communicate()
 
 
-def said(call: Callable[[], object]) -> str:
+def error_text(call: Callable[[], object]) -> str:
     with pytest.raises((ConfigError, HostError)) as raised:
         call()
     return raised.value.what
 
 
-def test_all_hear_where_all_are(ranks: Ranks) -> None:
-    others = [ranks.come(rank, RankReport("b", "1")) for rank in (1, 2)]
+def test_all_ranks_learn_topology(ranks: Ranks) -> None:
+    others = [ranks.join(rank, RankReport("b", "1")) for rank in (1, 2)]
     coordinator = ranks.rank_0(3, RankReport("a", "1"))
-    assert coordinator.hosts == ["a", "b", "b"]
+    assert coordinator.host_by_rank == ["a", "b", "b"]
     assert [other.result() for other in others] == [(coordinator, 0)] * 2
 
 
 @pytest.mark.parametrize(
-    ("keys", "told"),
+    ("keys", "expected"),
     [
         ("121", "rank 1 has another job key than rank 0"),
         ("122", "ranks 1, 2 have another job key than rank 0"),
@@ -87,65 +89,65 @@ def test_all_hear_where_all_are(ranks: Ranks) -> None:
         (" 1 ", "rank 1 has a job key, and rank 0 has none"),
     ],
 )
-def test_another_key_is_told_to_all(ranks: Ranks, keys: str, told: str) -> None:
+def test_key_mismatch_is_reported_to_all_ranks(ranks: Ranks, keys: str, expected: str) -> None:
     first, *rest = (RankReport("a", key.strip()) for key in keys)
-    others = [ranks.come(rank, own) for rank, own in enumerate(rest, 1)]
-    assert said(lambda: ranks.rank_0(3, first)) == told
-    assert [said(other.result) for other in others] == [told] * 2
+    others = [ranks.join(rank, own) for rank, own in enumerate(rest, 1)]
+    assert error_text(lambda: ranks.rank_0(3, first)) == expected
+    assert [error_text(other.result) for other in others] == [expected] * 2
 
 
-def test_who_cannot_take_part_is_heard_by_all(ranks: Ranks) -> None:
-    other = ranks.come(1, RankReport(failed="the job key's file has mode 0644"))
-    told = "rank 1 failed: the job key's file has mode 0644"
-    assert said(lambda: ranks.rank_0(2)) == told
-    assert said(other.result) == told
+def test_rank_failure_is_reported_to_all_ranks(ranks: Ranks) -> None:
+    other = ranks.join(1, RankReport(failure_reason="the job key's file has mode 0644"))
+    expected = "rank 1 failed: the job key's file has mode 0644"
+    assert error_text(lambda: ranks.rank_0(2)) == expected
+    assert error_text(other.result) == expected
 
 
-def test_who_does_not_come_is_named(
+def test_missing_rank_is_named(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(rendezvous, "TELL_S", 0.0)
-    monkeypatch.setattr(rendezvous, "COME_S", 0.3)
-    assert said(lambda: ranks.rank_0(2)) == "rank 1 has not called paceline.init within 0.3 s"
+    monkeypatch.setattr(rendezvous, "WAIT_NOTICE_DELAY_S", 0.0)
+    monkeypatch.setattr(rendezvous, "JOIN_TIMEOUT_S", 0.3)
+    assert error_text(lambda: ranks.rank_0(2)) == "rank 1 has not called paceline.init within 0.3 s"
     assert "waiting for rank 1, which has not called paceline.init yet" in capsys.readouterr().err
 
 
-def test_a_rank_that_is_started_again_finds_coordinator(ranks: Ranks) -> None:
-    first = ranks.come(1)
+def test_restarted_rank_finds_coordinator(ranks: Ranks) -> None:
+    first = ranks.join(1)
     coordinator = ranks.rank_0(2)
     assert first.result() == (coordinator, 0)
-    assert [ranks.come(1).result() for _ in range(2)] == [(coordinator, 1), (coordinator, 2)]
+    assert [ranks.join(1).result() for _ in range(2)] == [(coordinator, 1), (coordinator, 2)]
 
 
-def test_who_comes_before_the_next_coordinator_waits_for_it(ranks: Ranks) -> None:
+def test_early_rank_waits_for_next_coordinator(ranks: Ranks) -> None:
     """Where torchrun's hosts have started their processes again differently often, and one of them is new."""
-    others = [ranks.come(1), ranks.come(2)]
+    others = [ranks.join(1), ranks.join(2)]
     ranks.rank_0(3)
     assert [other.result()[1] for other in others] == [0, 0]
     ranks.end_coordinator()
-    others = [ranks.come(1), ranks.come(2, RankReport("a new host", "1"))]
+    others = [ranks.join(1), ranks.join(2, RankReport("a new host", "1"))]
     coordinator = ranks.rank_0(3)
-    assert coordinator.hosts == [OWN.host, OWN.host, "a new host"]
+    assert coordinator.host_by_rank == [LOCAL_REPORT.host_id, LOCAL_REPORT.host_id, "a new host"]
     assert [other.result() for other in others] == [(coordinator, 0)] * 2
 
 
-def test_a_failure_ends_each_rank_once(ranks: Ranks) -> None:
+def test_failure_ends_each_rank_once(ranks: Ranks) -> None:
     """Started again, rank 1 comes before rank 0 has tried again."""
-    first = ranks.come(1, RankReport("a", "2"))
-    said(lambda: ranks.rank_0(2))
-    assert "job key" in said(first.result)
-    again = ranks.come(1)
+    first = ranks.join(1, RankReport("a", "2"))
+    error_text(lambda: ranks.rank_0(2))
+    assert "job key" in error_text(first.result)
+    again = ranks.join(1)
     coordinator = ranks.rank_0(2)
     assert again.result() == (coordinator, 0)
 
 
-def test_a_server_elsewhere_that_is_started_again_waits_for_the_next_coordinator(ranks: Ranks) -> None:
+def test_restarted_remote_server_waits_for_next_coordinator(ranks: Ranks) -> None:
     """The one before it has taken its part of the parameters with it."""
     apart = {"hosts": ["a", "b", "c"], "without_workers": 2, "server_ports": [0, 501]}
-    first = ranks.come(1)
+    first = ranks.join(1)
     coordinator = ranks.start_coordinator(**apart)
     assert first.result() == (coordinator, 0)
-    again = ranks.come(1)
+    again = ranks.join(1)
     ranks.end_coordinator()
     following = ranks.start_coordinator(**apart)
     assert again.result() == (following, 0)

@@ -33,13 +33,13 @@ LGA,1012,,2013-01-02T06:00:00Z,Zoë
 """
 
 
-def saved(directory: Path, data: str | bytes, name: str = "weather.csv") -> Path:
+def write_file(directory: Path, data: str | bytes, name: str = "weather.csv") -> Path:
     path = directory / name
     path.write_bytes(data.encode() if isinstance(data, str) else data)
     return path
 
 
-def spelled(*, separator: str = ",", **changes: Any) -> str:
+def reformat_csv(*, separator: str = ",", **changes: Any) -> str:
     """Writes the table again with another separator, decimal comma or quoting."""
     rows = list(csv.reader(io.StringIO(WEATHER)))
     if changes.pop("comma", False):
@@ -57,7 +57,7 @@ def zipped(text: str) -> bytes:
     return data.getvalue()
 
 
-def marked(archive: bytes, flags: int = 0, method: int = 0) -> bytes:
+def patch_zip_header(archive: bytes, flags: int = 0, method: int = 0) -> bytes:
     """Returns the archive with its first file marked as protected by a password (1), or compressed by this method."""
     data = bytearray(archive)
     for start in (0, data.find(b"PK\1\2") + 2):
@@ -65,7 +65,7 @@ def marked(archive: bytes, flags: int = 0, method: int = 0) -> bytes:
     return bytes(data)
 
 
-def assert_is_the_weather(table: Table) -> None:
+def assert_weather_table(table: Table) -> None:
     assert len(table) == 3
     assert table.origin.tolist() == ["EWR", "JFK", "LGA"]
     assert table.temp.dtype == np.float64
@@ -96,51 +96,51 @@ def assert_is_the_weather(table: Table) -> None:
         re.sub(r"2013-01-0(.)T", r"\1 Jan 2013 ", WEATHER),
         re.sub(r"2013-01-0(.)T", r"2013/1/\1 ", WEATHER),
         re.sub(r"2013-01-0(.)T(..:..):00Z", r"0\1.01.2013 \2", WEATHER),
-        "sep=;\n" + spelled(separator=";"),
-        spelled(separator=";"),
-        spelled(separator="\t"),
-        spelled(separator="|"),
-        spelled(separator=";", comma=True).replace("1012", "1.012"),
-        spelled(quoting=csv.QUOTE_ALL),
+        "sep=;\n" + reformat_csv(separator=";"),
+        reformat_csv(separator=";"),
+        reformat_csv(separator="\t"),
+        reformat_csv(separator="|"),
+        reformat_csv(separator=";", comma=True).replace("1012", "1.012"),
+        reformat_csv(quoting=csv.QUOTE_ALL),
         zipped(WEATHER),
         gzip.compress(WEATHER.encode(), mtime=0),
     ],
 )
-def test_reads_text_alike_however_it_is_saved(tmp_path: Path, data: str | bytes) -> None:
-    assert_is_the_weather(paceline.read_table(saved(tmp_path, data)))
+def test_read_table_is_independent_of_text_format(tmp_path: Path, data: str | bytes) -> None:
+    assert_weather_table(paceline.read_table(write_file(tmp_path, data)))
 
 
-def test_says_which_encodings_are_possible(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"weather.csv is read as cp1252 \('Zoë'\), cp1257 \('Zoė'\)") as told:
-        assert_is_the_weather(paceline.read_table(saved(tmp_path, WEATHER.encode("cp1252"))))
-    assert told[0].filename == __file__
-    assert_is_the_weather(paceline.read_table(saved(tmp_path, WEATHER.encode("cp1252")), encoding="cp1252"))
+def test_ambiguous_encoding_warning_lists_candidates(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match=r"weather.csv is read as cp1252 \('Zoë'\), cp1257 \('Zoė'\)") as caught:
+        assert_weather_table(paceline.read_table(write_file(tmp_path, WEATHER.encode("cp1252"))))
+    assert caught[0].filename == __file__
+    assert_weather_table(paceline.read_table(write_file(tmp_path, WEATHER.encode("cp1252")), encoding="cp1252"))
 
 
-def test_reads_sqlite_and_asks_which_table(tmp_path: Path) -> None:
+def test_sqlite_is_read_and_needs_table_if_ambiguous(tmp_path: Path) -> None:
     path = tmp_path / "weather.db"
     with closing(sqlite3.connect(path)) as database:
         database.execute('create table hours (origin, temp, "wind gust", "Time Hour", remark)')
         rows = [[cell if cell != "NA" else None for cell in row] for row in csv.reader(io.StringIO(WEATHER))]
         database.executemany("insert into hours values (?, ?, ?, ?, ?)", rows[1:])
         database.commit()
-        assert_is_the_weather(paceline.read_table(path))
+        assert_weather_table(paceline.read_table(path))
         database.execute("create table planes (tail)")
         database.commit()
     with pytest.raises(ConfigError, match="2 tables"):
         paceline.read_table(path)
-    assert_is_the_weather(paceline.read_table(path, table="hours"))
+    assert_weather_table(paceline.read_table(path, table="hours"))
 
 
 def test_reads_parquet(tmp_path: Path) -> None:
     duckdb = pytest.importorskip("duckdb", reason="reads Parquet; pip install 'paceline[columns]'")
     path = tmp_path / "weather[1].parquet"
     with duckdb.connect() as database:
-        database.read_csv(str(saved(tmp_path, WEATHER)), na_values="NA").write_parquet(str(path))
-    assert_is_the_weather(paceline.read_table(path))
+        database.read_csv(str(write_file(tmp_path, WEATHER)), na_values="NA").write_parquet(str(path))
+    assert_weather_table(paceline.read_table(path))
 
 
-def test_parquet_keeps_long_ids_apart_and_reads_beside_lists(tmp_path: Path) -> None:
+def test_parquet_keeps_long_ids_distinct_and_tolerates_list_columns(tmp_path: Path) -> None:
     """As a text file does: with a missing value, ids beyond what a float can hold are texts."""
     duckdb = pytest.importorskip("duckdb", reason="reads Parquet; pip install 'paceline[columns]'")
     path = tmp_path / "orders.parquet"
@@ -174,46 +174,46 @@ def test_parquet_keeps_long_ids_apart_and_reads_beside_lists(tmp_path: Path) -> 
         (b"PK\3\4", "a", "damaged"),
         (gzip.compress(b"a,b\n1,2\n", mtime=0)[:-9], "a", "damaged"),
         (gzip.compress(b"a,b\n1,2\n", mtime=0)[:10] + b"\xff" * 20, "a", "damaged"),
-        (marked(zipped(WEATHER), flags=1), "a", "cannot be unpacked.*password"),
-        (marked(zipped(WEATHER), method=9), "a", "cannot be unpacked"),
+        (patch_zip_header(zipped(WEATHER), flags=1), "a", "cannot be unpacked.*password"),
+        (patch_zip_header(zipped(WEATHER), method=9), "a", "cannot be unpacked"),
         (WEATHER, "tmp", "has no column 'tmp'"),
     ],
 )
-def test_names_what_is_unclear(tmp_path: Path, data: str | bytes, column: str, message: str) -> None:
+def test_read_table_explains_ambiguous_input(tmp_path: Path, data: str | bytes, column: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        paceline.read_table(saved(tmp_path, data))[column]
+        paceline.read_table(write_file(tmp_path, data))[column]
 
 
-def test_table_is_for_sqlite_only(tmp_path: Path) -> None:
+def test_table_option_is_for_sqlite_only(tmp_path: Path) -> None:
     with pytest.raises(UsageError):
-        paceline.read_table(saved(tmp_path, WEATHER), table="hours")
+        paceline.read_table(write_file(tmp_path, WEATHER), table="hours")
     with pytest.raises(ConfigError, match="No such file"):
         paceline.read_table(tmp_path / "absent.csv")
 
 
-def test_keeps_what_is_no_plain_number(tmp_path: Path) -> None:
-    path = saved(tmp_path, f"zip,id,late\n007,{2**53 + 1},True\n10115,,FALSE\n")
+def test_non_plain_numbers_stay_text(tmp_path: Path) -> None:
+    path = write_file(tmp_path, f"zip,id,late\n007,{2**53 + 1},True\n10115,,FALSE\n")
     table = paceline.read_table(path)
     assert table.zip.tolist() == ["007", "10115"]
     assert table.id.tolist() == [str(2**53 + 1), ""]
     assert table.late.tolist() == [1, 0]
 
 
-def test_reads_long_texts_and_dates_at_the_end_of_time(tmp_path: Path) -> None:
+def test_reads_long_texts_and_extreme_dates(tmp_path: Path) -> None:
     rows = f"1,9999-12-31 23:59:59-05,{'a' * 200_000}\n2,2024-01-01 00:00:00-05,b\n"
-    table = paceline.read_table(saved(tmp_path, f"id,until,text\n{rows}"))
+    table = paceline.read_table(write_file(tmp_path, f"id,until,text\n{rows}"))
     assert table.until.tolist() == [datetime(9999, 12, 31, 23, 59, 59), datetime(2024, 1, 1, 5)]
     assert [len(text) for text in table.text] == [200_000, 1]
 
 
-def test_decimal_comma_of_one_column_decides_for_the_others(tmp_path: Path) -> None:
-    table = paceline.read_table(saved(tmp_path, "day;a;b;c\n31.01.2024;2,5;1.234;1,234\n01.02.2024;3;678;5,678\n"))
+def test_decimal_comma_of_one_column_applies_to_all(tmp_path: Path) -> None:
+    table = paceline.read_table(write_file(tmp_path, "day;a;b;c\n31.01.2024;2,5;1.234;1,234\n01.02.2024;3;678;5,678\n"))
     assert (table.a.tolist(), table.b.tolist(), table.c.tolist()) == ([2.5, 3], [1234, 678], [1.234, 5.678])
     assert table.day.tolist() == [datetime(2024, 1, 31), datetime(2024, 2, 1)]
 
 
-def test_standardises_over_the_fitted_rows(tmp_path: Path) -> None:
-    table = paceline.read_table(saved(tmp_path, "a,b,c\n1,NA,5\n3,4,5\n100,8,5\n"))
+def test_scaling_standardizes_over_fitted_rows(tmp_path: Path) -> None:
+    table = paceline.read_table(write_file(tmp_path, "a,b,c\n1,NA,5\n3,4,5\n100,8,5\n"))
     found = table.numbers("a", "b", "c", fit=np.array([True, True, False]))
     assert found.dtype == np.float32
     np.testing.assert_allclose(found, [[-1, 0, 0, 1], [1, 0, 0, 0], [98, 4, 0, 0]])
@@ -221,11 +221,11 @@ def test_standardises_over_the_fitted_rows(tmp_path: Path) -> None:
         table.numbers("a", fit=np.array([0, 1]))
 
 
-def test_a_later_table_gives_the_same_inputs(tmp_path: Path) -> None:
-    table = paceline.read_table(saved(tmp_path, "age,ward,bmi\n40,A,20\n60,B,\n50,A,22\n"))
+def test_scaling_gives_same_inputs_for_later_table(tmp_path: Path) -> None:
+    table = paceline.read_table(write_file(tmp_path, "age,ward,bmi\n40,A,20\n60,B,\n50,A,22\n"))
     scaling = paceline.Scaling(json.loads(json.dumps(table.fit("age", "bmi", categories=["ward"]))))
     found = scaling(table)
-    later = paceline.read_table(saved(tmp_path, "ward,bmi,age\nA,22,50\nC,20,40\n"))
+    later = paceline.read_table(write_file(tmp_path, "ward,bmi,age\nA,22,50\nC,20,40\n"))
     with pytest.warns(UserWarning, match="'ward' has 1 categories that fit\\(\\) had not: 'C'"):
         inputs = scaling(later)
     assert inputs.shape == (2, 5)
@@ -233,7 +233,7 @@ def test_a_later_table_gives_the_same_inputs(tmp_path: Path) -> None:
     np.testing.assert_array_equal(inputs[1], [*found[0][:2], 0, 0, 0])
     with pytest.warns(UserWarning, match="unknown|had not"):
         assert scaling.places(later, "ward").tolist() == [1, 0]
-    gap = paceline.read_table(saved(tmp_path, "age,ward,bmi\n,A,20\n"))
+    gap = paceline.read_table(write_file(tmp_path, "age,ward,bmi\n,A,20\n"))
     with pytest.warns(UserWarning, match="1 values of 'age' are missing"):
         assert scaling(gap)[0, 0] == 0
 
@@ -248,14 +248,14 @@ def test_a_later_table_gives_the_same_inputs(tmp_path: Path) -> None:
         ("a b\n1 10\n", {"sep": " "}, [10]),
     ],
 )
-def test_passes_on_what_pandas_understands(tmp_path: Path, text: str, how: dict[str, Any], right: list[Any]) -> None:
-    np.testing.assert_array_equal(paceline.read_table(saved(tmp_path, text), **how).b, right)
+def test_read_table_forwards_pandas_options(tmp_path: Path, text: str, how: dict[str, Any], right: list[Any]) -> None:
+    np.testing.assert_array_equal(paceline.read_table(write_file(tmp_path, text), **how).b, right)
     with pytest.raises(UsageError, match="no option 'skipfooter'"):
-        paceline.read_table(saved(tmp_path, text), skipfooter=1)
+        paceline.read_table(write_file(tmp_path, text), skipfooter=1)
 
 
-def test_reads_a_sheet_of_a_workbook(tmp_path: Path) -> None:
-    path = saved(tmp_path, workbook(notes=[], hours=[["ward", "beds"], ["007", 3], ["B", 4]], more=[["x"], [1]]))
+def test_reads_workbook_sheet(tmp_path: Path) -> None:
+    path = write_file(tmp_path, workbook(notes=[], hours=[["ward", "beds"], ["007", 3], ["B", 4]], more=[["x"], [1]]))
     with pytest.warns(UserWarning, match="'hours' is read"):
         table = paceline.read_table(path)
     assert (table.ward.tolist(), table.beds.tolist()) == (["007", "B"], [3, 4])
@@ -264,7 +264,7 @@ def test_reads_a_sheet_of_a_workbook(tmp_path: Path) -> None:
         paceline.read_table(path, table="less")
 
 
-def test_columns_take_data_frames() -> None:
+def test_columns_accept_data_frames() -> None:
     frame = pd.DataFrame({"ward": ["A", "B"], "age": [40, 50], "bmi": [20.5, 22]})
     columns = paceline.Columns(keys=frame[["ward"]], features=frame[["age", "bmi"]], net=nn.Identity())
     assert columns(columns.rows(["B"])).tolist() == [[50, 22]]
@@ -275,14 +275,14 @@ def test_columns_take_data_frames() -> None:
         paceline.Columns(keys=frame["ward"], features=frame[["age", "bmi"]], net=nn.Identity())
 
 
-def test_says_which_cell_is_no_number(tmp_path: Path) -> None:
-    table = paceline.read_table(saved(tmp_path, "temp,b\n1,2\n\nabout 32,3\n"))
+def test_non_numeric_cell_error_gives_location(tmp_path: Path) -> None:
+    table = paceline.read_table(write_file(tmp_path, "temp,b\n1,2\n\nabout 32,3\n"))
     with pytest.raises(ConfigError, match=r"'about 32' in column 'temp' is no number \(weather.csv, line 4\)"):
         table.numbers("temp")
 
 
 @given(st.lists(st.one_of(st.none(), st.floats(allow_nan=False, allow_infinity=False)), min_size=1, max_size=20))
-def test_reads_every_float_as_it_was(tmp_path_factory: pytest.TempPathFactory, values: list[float | None]) -> None:
+def test_floats_round_trip_exactly(tmp_path_factory: pytest.TempPathFactory, values: list[float | None]) -> None:
     text = "".join(f"{row},{'' if value is None else repr(value)}\n" for row, value in enumerate(values))
-    table = paceline.read_table(saved(tmp_path_factory.getbasetemp(), f"row,value\n{text}"))
+    table = paceline.read_table(write_file(tmp_path_factory.getbasetemp(), f"row,value\n{text}"))
     np.testing.assert_array_equal(table.value, np.array(values, np.float64))

@@ -19,14 +19,14 @@ from paceline.errors import ConfigError
 from tests.support.workbook import workbook
 
 
-def read(directory: Path, data: str | bytes, **how: Any) -> Any:
+def read(directory: Path, data: str | bytes, **options: Any) -> Any:
     path = directory / "table"
     path.write_bytes(data.encode() if isinstance(data, str) else data)
-    return paceline.read_table(path, **how)
+    return paceline.read_table(path, **options)
 
 
 @pytest.mark.parametrize(
-    ("text", "wanted"),
+    ("text", "expected"),
     [
         ('pay,answers,size\n"1,234","1,2",1.5\n"500",3,2\n', [1234, 500]),
         ("pay;size\n1.234;3,1\n500;3,2\n", [1234, 500]),  # another column shows the decimal mark
@@ -58,16 +58,16 @@ def read(directory: Path, data: str | bytes, **how: Any) -> Any:
         ("born,n\n1998/05/14,1\n2040/5/1,2\n", ["1998-05-14", "2040-05-01"]),
     ],
 )
-def test_a_column_is_read_by_its_own_cells(tmp_path: Path, text: str, wanted: list[Any]) -> None:
+def test_column_format_is_inferred_per_column(tmp_path: Path, text: str, expected: list[Any]) -> None:
     table = read(tmp_path, text)
     column = table[table.names[0]]
     if column.dtype.kind == "M":
         column = column.astype("datetime64[D]").astype(str)
-    np.testing.assert_array_equal(column, wanted)
+    np.testing.assert_array_equal(column, expected)
 
 
 @pytest.mark.parametrize(
-    ("text", "how", "wanted"),
+    ("text", "options", "expected"),
     [
         ("pay;part\n1.234;3,1\n2.500;3.2\n", {"decimal": ","}, [1234, 2500]),
         ("people;begins\n1.234;10.15\n2.500;9.30\n", {"decimal": ","}, [1234, 2500]),  # a time shows no decimal mark
@@ -84,15 +84,15 @@ def test_a_column_is_read_by_its_own_cells(tmp_path: Path, text: str, wanted: li
         ("people,n\n640 480,1\n", {"thousands": " "}, [640480]),
     ],
 )
-def test_an_unclear_number_names_the_option_that_settles_it(
-    tmp_path: Path, text: str, how: dict[str, Any], wanted: list[float]
+def test_ambiguous_number_error_names_option(
+    tmp_path: Path, text: str, options: dict[str, Any], expected: list[float]
 ) -> None:
     name = re.split(r"\W", text)[0]
-    option = ", ".join(f"{option}={value!r}" for option, value in how.items())
-    with pytest.raises(ConfigError) as told:
+    option = ", ".join(f"{option}={value!r}" for option, value in options.items())
+    with pytest.raises(ConfigError) as caught:
         read(tmp_path, text).floats(name)
-    assert option in str(told.value)
-    np.testing.assert_array_equal(read(tmp_path, text, **how).floats(name), wanted)
+    assert option in str(caught.value)
+    np.testing.assert_array_equal(read(tmp_path, text, **options).floats(name), expected)
 
 
 @pytest.mark.parametrize(
@@ -102,31 +102,31 @@ def test_an_unclear_number_names_the_option_that_settles_it(
         ("temp,n\n1.234,1.000\n12.480,2.000\n", [1.234, 12.48], ",", [1234, 12480]),
     ],
 )
-def test_a_doubtful_decimal_mark_is_told(
+def test_ambiguous_decimal_mark_warns(
     tmp_path: Path, text: str, seen: list[float], other: str, otherwise: list[Any]
 ) -> None:
-    with pytest.warns(UserWarning, match=f"decimal='{other}'") as told:
+    with pytest.warns(UserWarning, match=f"decimal='{other}'") as caught:
         assert read(tmp_path, text).temp.tolist() == seen
-    assert len(told) == 1
+    assert len(caught) == 1
     assert read(tmp_path, text, decimal=other).temp.tolist() == otherwise
 
 
-@pytest.mark.parametrize("how", [{"decimal": "."}, {"dtype": {"size": str}}])
+@pytest.mark.parametrize("options", [{"decimal": "."}, {"dtype": {"size": str}}])
 @pytest.mark.filterwarnings("error")
-def test_an_option_that_settles_three_decimals_ends_the_warning(tmp_path: Path, how: dict[str, Any]) -> None:
-    assert float(read(tmp_path, "size,n\n1.234,1\n2.345,2\n", **how)["size"][0]) == 1.234
+def test_explicit_option_silences_three_decimals_warning(tmp_path: Path, options: dict[str, Any]) -> None:
+    assert float(read(tmp_path, "size,n\n1.234,1\n2.345,2\n", **options)["size"][0]) == 1.234
 
 
 @pytest.mark.parametrize(
     "cells", ["$1,234.50\t-$2.00", "1.234,50 \u20ac\t-2,00 \u20ac", "1\u00a0234,5 %\t-2 %", "EUR 1,234.50\t(EUR 2.00)"]
 )
-def test_amounts_with_one_sign_are_numbers_for_a_model(tmp_path: Path, cells: str) -> None:
+def test_amounts_with_same_unit_are_numeric_inputs(tmp_path: Path, cells: str) -> None:
     table = read(tmp_path, "pay\tn\n" + cells.replace("\t", "\t1\n") + "\t2\n")
     assert table.pay.tolist() == [cell.replace("\u00a0", " ") for cell in cells.split("\t")]
     assert table.floats("pay").tolist() == [1234.5, -2]
 
 
-def test_an_unclear_day_names_the_option_that_settles_it(tmp_path: Path) -> None:
+def test_ambiguous_date_error_names_option(tmp_path: Path) -> None:
     text = "day,n\n01/02/2024,1\n"
     with pytest.raises(ConfigError, match="dayfirst=True"):
         read(tmp_path, text)["day"]
@@ -155,7 +155,7 @@ def test_an_unclear_day_names_the_option_that_settles_it(tmp_path: Path) -> None
         "city  sales\n----  -----\nUlm      10\nBonn     25\nKiel     30\n",
     ],
 )
-def test_totals_units_and_notes_are_no_rows(tmp_path: Path, text: str) -> None:
+def test_total_unit_and_note_rows_are_dropped(tmp_path: Path, text: str) -> None:
     with pytest.warns(UserWarning, match="no data"):
         table = read(tmp_path, text)
     assert (table.city.tolist(), table.sales.tolist()) == (["Ulm", "Bonn", "Kiel"], [10, 25, 30])
@@ -176,31 +176,31 @@ def test_totals_units_and_notes_are_no_rows(tmp_path: Path, text: str) -> None:
         ("wind\n5\nNA\n7\nNA\n", 4),
     ],
 )
-def test_keeps_rows_that_only_look_like_totals_units_or_notes(tmp_path: Path, text: str, count: int) -> None:
+def test_data_rows_resembling_totals_units_or_notes_are_kept(tmp_path: Path, text: str, count: int) -> None:
     assert len(read(tmp_path, text)) == count
 
 
 @pytest.mark.parametrize("above", ["# Station 7, Berlin\n", "# Station 7\n", "Station,Berlin\nHeight,34\n"])
-def test_finds_the_names_below_a_description(tmp_path: Path, above: str) -> None:
+def test_header_is_found_below_description(tmp_path: Path, above: str) -> None:
     table = read(tmp_path, f"{above}day,temp\n2024-01-01,12.5\n2024-01-02,13.5\n")
     assert (table.names, table.temp.tolist()) == (["day", "temp"], [12.5, 13.5])
 
 
 @pytest.mark.parametrize("header", ["id,age,dose", "id,age,dose,"])
 @pytest.mark.parametrize("end", [",", ",,,"])
-def test_separators_at_the_end_of_rows_shift_no_column(tmp_path: Path, header: str, end: str) -> None:
+def test_trailing_separators_shift_no_column(tmp_path: Path, header: str, end: str) -> None:
     table = read(tmp_path, f"{header}\n1,34,2{end}\n2,51,3{end}\n")
     assert (table.names, table.age.tolist()) == (["id", "age", "dose"], [34, 51])
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("city", ["臺北市信義區", "الرياض", "Санкт-Петербург"])
-def test_reads_unicode_text_of_excel(tmp_path: Path, encoding: str, city: str) -> None:
+def test_reads_excel_unicode_text(tmp_path: Path, encoding: str, city: str) -> None:
     table = read(tmp_path, f"city\tnote\r\n{city}\t{city}\r\n".encode(encoding))
     assert table.city.tolist() == [city]
 
 
-def test_reads_the_visible_sheet_with_a_table(tmp_path: Path) -> None:
+def test_workbook_reads_visible_sheet_with_table(tmp_path: Path) -> None:
     codes: list[list[str | float]] = [["code", "text"], [7, "x"]]
     notes: list[list[str | float]] = [["Figures are provisional"]]
     data: list[list[str | float]] = [["city", "sales"], ["Ulm", 1.234]]
@@ -210,11 +210,11 @@ def test_reads_the_visible_sheet_with_a_table(tmp_path: Path) -> None:
     assert read(tmp_path, workbook(hidden="codes", codes=codes, data=data), sheet_name="codes").code.tolist() == [7]
 
 
-def test_a_workbook_keeps_the_word_na(tmp_path: Path) -> None:
+def test_workbook_keeps_na_string(tmp_path: Path) -> None:
     assert read(tmp_path, workbook(data=[["country", "n"], ["NA", 1], ["DE", 2]])).country.tolist() == ["NA", "DE"]
 
 
-def test_a_formula_without_a_result_is_no_missing_value(tmp_path: Path) -> None:
+def test_formula_without_result_is_not_missing_value(tmp_path: Path) -> None:
     rows: list[list[str | float]] = [["price", "sum"], [2, "=A2*3"], [4, "=A3*3"], ["Total", "=SUM(B2:B3)"]]
     with warnings.catch_warnings(action="ignore"):  # of the row of totals
         table = read(tmp_path, workbook(data=rows))
@@ -226,12 +226,12 @@ def test_a_formula_without_a_result_is_no_missing_value(tmp_path: Path) -> None:
     assert read(tmp_path, workbook(data=[["price", "sum"], [2, "=A2*3 -> 6"]]))["sum"].tolist() == [6]
 
 
-def test_tells_that_a_workbook_has_a_password(tmp_path: Path) -> None:
+def test_password_protected_workbook_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has a password"):
         read(tmp_path, bytes.fromhex("d0cf11e0a1b11ae1") + bytes(504) + "EncryptedPackage".encode("utf-16-le"))
 
 
-def test_reads_a_workbook_of_libreoffice(tmp_path: Path) -> None:
+def test_reads_libreoffice_workbook(tmp_path: Path) -> None:
     space = "urn:oasis:names:tc:opendocument:xmlns"
     names = " ".join(f'xmlns:{name}="{space}:{name}:1.0"' for name in ("office", "table", "text"))
     cell = '<table:table-cell office:value-type="string"><text:p>{}</text:p></table:table-cell>'
@@ -250,7 +250,7 @@ def test_reads_a_workbook_of_libreoffice(tmp_path: Path) -> None:
     assert read(tmp_path, data.getvalue()).code.tolist() == ["007", "12E5"]
 
 
-def test_codes_and_blobs_of_sqlite_are_no_numbers(tmp_path: Path) -> None:
+def test_sqlite_codes_and_blobs_are_not_numbers(tmp_path: Path) -> None:
     path = tmp_path / "rooms.db"
     with closing(sqlite3.connect(path)) as database:
         database.execute('create table rooms (room text, "the photo" blob)')
@@ -263,7 +263,7 @@ def test_codes_and_blobs_of_sqlite_are_no_numbers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["71,1.82,Ada\n64,1.70,Ben\n", "Ada;71\nBen;64\n", "2024-01-01,Ada\n2024-01-02,Ben\n"])
-def test_a_header_that_looks_like_data_is_named(tmp_path: Path, text: str) -> None:
+def test_header_resembling_data_warns(tmp_path: Path, text: str) -> None:
     with pytest.warns(UserWarning, match="line 1 of table is read as the header, but looks like data"):
         read(tmp_path, text)
 
@@ -271,11 +271,11 @@ def test_a_header_that_looks_like_data_is_named(tmp_path: Path, text: str) -> No
 @pytest.mark.parametrize(
     "text", ["town    heat\nBad Ems   20.5\nUlm    9\n", "# July\r\n  n heat\r\n  1 20,5\r\n  2    9\r\n"]
 )
-def test_reads_columns_that_are_aligned_by_spaces(tmp_path: Path, text: str) -> None:
+def test_reads_space_aligned_columns(tmp_path: Path, text: str) -> None:
     assert read(tmp_path, text).heat.tolist() == [20.5, 9]
 
 
-def test_names_spaces_that_may_separate_columns(tmp_path: Path) -> None:
+def test_possible_space_separator_warns(tmp_path: Path) -> None:
     text = "depth heat\n1 20.5\n2 9\n"
     with pytest.warns(UserWarning, match="one column.*sep="):
         read(tmp_path, text)
@@ -284,7 +284,7 @@ def test_names_spaces_that_may_separate_columns(tmp_path: Path) -> None:
         read(tmp_path, text + "  7\n", sep=r"\s+")
 
 
-def test_codes_that_are_read_as_dates_are_named(tmp_path: Path) -> None:
+def test_codes_parsed_as_dates_warn(tmp_path: Path) -> None:
     text = "goods,n\n01.11.11,1\n01.11.12,2\n"
     with pytest.warns(UserWarning, match="read as dates.*dtype="):
         read(tmp_path, text)["goods"]

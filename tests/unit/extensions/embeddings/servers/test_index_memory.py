@@ -9,22 +9,22 @@ import pytest
 import torch
 
 import paceline
-from paceline.extensions.embeddings.servers import embedding_messages as said
-from paceline.extensions.embeddings.servers.embedding_server import RowServer
-from paceline.extensions.embeddings.servers.tensor_encoding import bytes_of
+from paceline.extensions.embeddings.servers import embedding_messages
+from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
+from paceline.extensions.embeddings.servers.tensor_encoding import tensor_to_bytes
 from paceline.protocol.applied_steps import AppliedStep
-from paceline.system import machine_limits
-from tests.fuzz.row_messages import IDS, SPEC, gradient
-from tests.support.embeddings.requests import ask
+from paceline.system import host_limits
+from tests.fuzz.embedding_conversations import IDS, SPEC, gradient
+from tests.support.embeddings.requests import send_request
 
 
-def leave_memory(kilobytes: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def fake_free_memory(kilobytes: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (directory / "meminfo").write_text(f"MemAvailable: {kilobytes} kB\n")
-    monkeypatch.setattr(machine_limits, "_PROC", directory)
+    monkeypatch.setattr(host_limits, "_PROC", directory)
 
 
-def test_the_warning_comes_once_before_the_index_doubles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    leave_memory(28_000, tmp_path, monkeypatch)
+def test_memory_warning_is_issued_once_before_index_doubles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_free_memory(28_000, tmp_path, monkeypatch)
     table, size = paceline.Embedding(1), 100_000
     optimizer = torch.optim.SGD(table.parameters(), lr=0.1)
 
@@ -40,10 +40,14 @@ def test_the_warning_comes_once_before_the_index_doubles(tmp_path: Path, monkeyp
     train(range(7, 14))
 
 
-def test_a_server_sends_the_warning_with_the_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    leave_memory(1, tmp_path, monkeypatch)
-    with closing(RowServer(0, tmp_path)) as server:
-        ask(server, said.OpenTable(0, "users", SPEC, 0, 0))
-        ask(server, gradient(0, 4.0))
-        (part,) = ask(server, said.ReadRows([said.WantedRows(0, bytes_of(IDS))]), AppliedStep(1, {0: 1.0})).parts
-    assert ["outgrowing" in one.what for one in part.warnings] == [True]
+def test_server_sends_memory_warning_with_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_free_memory(1, tmp_path, monkeypatch)
+    with closing(EmbeddingServer(0, tmp_path)) as server:
+        send_request(server, embedding_messages.OpenTable(0, "users", SPEC, 0, 0))
+        send_request(server, gradient(0, 4.0))
+        (part,) = send_request(
+            server,
+            embedding_messages.ReadRows([embedding_messages.RowQuery(0, tensor_to_bytes(IDS))]),
+            AppliedStep(1, {0: 1.0}),
+        ).parts
+    assert ["outgrowing" in warning.what for warning in part.warnings] == [True]

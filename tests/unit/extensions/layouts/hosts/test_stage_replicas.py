@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from paceline.extensions.layouts.hosts.stage_commands import StageStep
-from paceline.extensions.layouts.hosts.stage_replicas import StageServer, StageSibling
+from paceline.extensions.layouts.hosts.stage_replicas import PrimaryStageReplica, SecondaryStageReplica
 from paceline.network.tensor_channel import TensorChannel
-from paceline.network.tensor_commands import Norm
+from paceline.network.tensor_commands import GradientNormRequest
 
 ALL = bytes([1, 1, 1, 1])  # the stage has the last two of these four parameters
 
@@ -21,17 +21,19 @@ class Stages:
     """Worker 0's stage in this thread, and those of workers 1 and 2."""
 
     def __init__(self) -> None:
-        pairs = {worker: TensorChannel.pair() for worker in (1, 2)}
+        pairs = {worker: TensorChannel.create_pair() for worker in (1, 2)}
         self.lines = [line for pair in pairs.values() for line in pair]
         self.values = {worker: [torch.full((2,), float(worker)), torch.zeros(3)] for worker in range(3)}
-        self.server = StageServer({w: ends[0] for w, ends in pairs.items()}, self.values[0], slice(2, 4), self.answer)
-        self.siblings = {w: StageSibling(ends[1], self.values[w]) for w, ends in pairs.items()}
+        self.server = PrimaryStageReplica(
+            {w: ends[0] for w, ends in pairs.items()}, self.values[0], slice(2, 4), self.answer
+        )
+        self.siblings = {w: SecondaryStageReplica(ends[1], self.values[w]) for w, ends in pairs.items()}
         self.gradients: list[Tensor | None] = []
 
-    def answer(self, asked: Norm | StageStep, gradients: list[Tensor | None]) -> float:
+    def answer(self, asked: GradientNormRequest | StageStep, gradients: list[Tensor | None]) -> float:
         """Steps as SGD with a rate of 1, or returns the sum of all values."""
         self.gradients = gradients
-        if isinstance(asked, Norm):
+        if isinstance(asked, GradientNormRequest):
             return sum(float(gradient.sum()) for gradient in gradients if gradient is not None)
         for value, gradient in zip(self.values[0], gradients, strict=True):
             if gradient is not None:
@@ -42,10 +44,10 @@ class Stages:
 @pytest.fixture
 def stages() -> Iterator[Stages]:
     made = Stages()
-    shared = [threading.Thread(target=sibling.share) for sibling in made.siblings.values()]
+    shared = [threading.Thread(target=sibling.sync_initial_parameters) for sibling in made.siblings.values()]
     for thread in shared:
         thread.start()
-    made.server.share()
+    made.server.sync_initial_parameters()
     for thread in shared:
         thread.join()
     yield made
@@ -57,33 +59,33 @@ def gradients(value: float) -> list[Tensor | None]:
     return [torch.full((2,), value), None if value == 3 else torch.full((3,), value)]
 
 
-def test_all_begin_with_the_parameters_of_worker_0(stages: Stages) -> None:
+def test_replicas_start_with_parameters_of_worker_0(stages: Stages) -> None:
     for values in stages.values.values():
         assert values[0].tolist() == [0, 0]
 
 
-def test_a_step_averages_by_weight_and_all_get_the_result(stages: Stages) -> None:
+def test_step_gives_weighted_average_to_all_replicas(stages: Stages) -> None:
     asked = StageStep(0, [], ALL, {0: 1.0, 1: 3.0})
-    idle = threading.Thread(target=lambda: stages.siblings[2].receive(stages.siblings[2].lines[0]))
-    other = threading.Thread(target=lambda: stages.siblings[1].ask(asked, gradients(8)))
+    idle = threading.Thread(target=lambda: stages.siblings[2].receive(stages.siblings[2].channels[0]))
+    other = threading.Thread(target=lambda: stages.siblings[1].reduce_and_execute(asked, gradients(8)))
     idle.start()
     other.start()
-    stages.server.ask(asked, gradients(4))
+    stages.server.reduce_and_execute(asked, gradients(4))
     other.join()
     idle.join()
     for values in stages.values.values():
         assert values[0].tolist() == [-7, -7]
 
 
-def test_a_step_without_worker_0_counts_for_it_too(stages: Stages) -> None:
+def test_step_without_worker_0_also_updates_worker_0(stages: Stages) -> None:
     asked = {1: StageStep(0, [], ALL, {1: 1.0, 2: 1.0}), 2: StageStep(0, [], bytes([1, 1, 1, 0]), {1: 1.0, 2: 1.0})}
     others = [
-        threading.Thread(target=stages.siblings[worker].ask, args=(asked[worker], gradients(value)))
+        threading.Thread(target=stages.siblings[worker].reduce_and_execute, args=(asked[worker], gradients(value)))
         for worker, value in ((1, 2.0), (2, 3.0))
     ]
     for thread in others:
         thread.start()
-    stages.server.receive(stages.server.lines[1])
+    stages.server.receive(stages.server.channels[1])
     for thread in others:
         thread.join()
     for values in stages.values.values():
@@ -91,10 +93,10 @@ def test_a_step_without_worker_0_counts_for_it_too(stages: Stages) -> None:
         assert values[1].tolist() == [-1, -1, -1]  # worker 2 has no gradient for it: zero
 
 
-def test_a_norm_is_that_of_the_mean_for_all(stages: Stages) -> None:
-    asked, found = Norm(2.0, ALL, {0: 1.0, 2: 1.0}), []
-    other = threading.Thread(target=lambda: found.append(stages.siblings[2].ask(asked, gradients(6))))
+def test_all_replicas_get_norm_of_mean_gradient(stages: Stages) -> None:
+    asked, found = GradientNormRequest(2.0, ALL, {0: 1.0, 2: 1.0}), []
+    other = threading.Thread(target=lambda: found.append(stages.siblings[2].reduce_and_execute(asked, gradients(6))))
     other.start()
-    found.append(stages.server.ask(asked, gradients(2)))
+    found.append(stages.server.reduce_and_execute(asked, gradients(2)))
     other.join()
     assert found == [20, 20]

@@ -1,0 +1,218 @@
+"""Warns if workers differ in their data, weights or number of epochs, or if several of them write the same file."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+
+import msgspec
+
+from paceline.core.steps.metrics import ROW_STRUCT
+from paceline.errors import format_warning
+from paceline.protocol import messages
+
+_DEAD_WORKER_RANK = -1  # used in place of a rank for files created by a worker that has since died
+
+
+class CrossWorkerChecks:
+    """Finds differences between the workers' scripts, from messages that the workers send."""
+
+    def __init__(self) -> None:
+        # Subject of a comparison, such as ("data", loader, ...) or ("weights", line, ...) -> {rank: reported hash}.
+        self._fingerprints: dict[tuple[object, ...], dict[int, int]] = {}
+        self._epoch_by_rank: dict[int, int] = {}  # worker -> its current epoch
+        self._final_epoch_by_rank: dict[int, int] = {}  # worker whose script has ended -> its last epoch
+        self._rank_by_gradient_hash: dict[int, int] = {}  # hash of gradients -> the first worker that computed them
+        # (epoch count, hash of the samples) -> rank -> its report of the gradient computed from these samples.
+        self._gradient_reports: dict[tuple[int, int], dict[int, messages.SharedSampleGradient]] = {}
+        # (hash of the script's line, scheduler step) -> rank -> learning rate set by ReduceLROnPlateau.
+        self._plateau_lrs: dict[tuple[int, int], dict[int, float]] = {}
+        self._first_writer_by_path: dict[str, int] = {}  # path -> the first worker that wrote this file
+        self._creator_by_path: dict[str, int] = {}  # path -> the worker that created this file or directory
+        self._warned_message_types: set[type] = set()
+
+    def check_message(self, rank: int, message: messages.AnyMessage) -> str:
+        """Returns a warning if the message shows a difference between workers, else "". Warns once for each type."""
+        match message:
+            case messages.DataFingerprint():
+                text = self._compare_data(rank, message)
+            case messages.WeightsLoaded():
+                text = self._compare_weights(rank, message)
+            case messages.FileWriteStarted():
+                text = self._compare_files(rank, message)
+            case messages.GradientFingerprint():
+                text = self._compare_gradients(rank, message)
+            case messages.SharedSampleGradient():
+                text = self._compare_same_samples(rank, message)
+            case messages.PlateauRateSet():
+                text = self._compare_lrs(rank, message)
+            case messages.StepMetrics():
+                text = self._compare_epochs(rank, message)
+            case messages.ScriptFinished():
+                self._final_epoch_by_rank[rank] = self._epoch_by_rank.get(rank, 0)
+                return ""
+            case _:
+                return ""
+        if not text or type(message) in self._warned_message_types:
+            return ""
+        self._warned_message_types.add(type(message))
+        return text
+
+    def _find_mismatched_workers(self, rank: int, fingerprint: int, *key: object) -> str:
+        """Records a worker's hash for ``key``. Returns a text like "workers 0 and 1" if two hashes differ, else ""."""
+        by_rank = self._fingerprints.setdefault(key, {})
+        by_rank[rank] = fingerprint
+        other_rank = next((other_rank for other_rank in sorted(by_rank) if by_rank[other_rank] != fingerprint), None)
+        return "" if other_rank is None else _format_rank_pair(rank, other_rank)
+
+    def _compare_data(self, rank: int, report: messages.DataFingerprint) -> str:
+        if report.column:
+            pair = self._find_mismatched_workers(rank, report.fingerprint, "order", report.column, report.row_set_hash)
+            return pair and format_warning(
+                f"{pair} do not have the same data: each has shuffled `{report.column}` in another way",
+                why="workers divide the samples by index, so some samples are used twice and others never",
+                fix="DataLoader(dataset, batch_size=32, shuffle=True) in place of the script's own shuffle; or one "
+                "seed for all: np.random.default_rng(epoch).shuffle(rows), random.Random(epoch).shuffle(rows), "
+                "torch.randperm(n, generator=torch.Generator().manual_seed(epoch))",
+            )
+        pair = self._find_mismatched_workers(
+            rank, report.fingerprint, "data", report.loader, report.is_first_batch, report.epoch
+        )
+        if not pair:
+            return ""
+        if report.is_first_batch:
+            return format_warning(
+                f"{pair} read different batches from one loader",
+                why="workers divide the batches by position, so if each worker reads others, many are never used",
+                fix="do not split the dataset by rank, and use one random seed and batch size on all workers; use "
+                "run.sum for losses that a sampler depends on; or run with --data own",
+            )
+        return format_warning(
+            f"{pair} do not have the same data",
+            why="workers divide the samples by index, so some samples are used twice and others never",
+            fix="create and split the data before the first run.wrap, or with a fixed seed; sort a set of labels "
+            "before numbering them; or, if each worker has data of its own, run with --data own",
+        )
+
+    def _compare_weights(self, rank: int, report: messages.WeightsLoaded) -> str:
+        pair = self._find_mismatched_workers(rank, report.fingerprint, "weights", report.call_site_id, report.num_loads)
+        return pair and format_warning(
+            f"{pair} load different weights into the model at {report.call_site}",
+            why="all workers train one model, so all continue with the weights that one worker has loaded",
+            fix="if a metric decides which weights to load, average the metric first: loss = run.mean(loss); call "
+            "run.barrier() between saving and loading a file",
+        )
+
+    def _compare_gradients(self, rank: int, report: messages.GradientFingerprint) -> str:
+        other_rank = self._rank_by_gradient_hash.setdefault(report.fingerprint, rank)
+        if other_rank == rank:
+            return ""
+        what = f"{_format_rank_pair(rank, other_rank)} train on the same batches, so one of them adds nothing"
+        if report.from_loader:
+            return format_warning(
+                what,
+                why="the data set returns the same samples for different indices",
+                fix="return self.rows[index] in __getitem__(self, index); or, for data that is read in order, make "
+                "it an IterableDataset",
+            )
+        return format_warning(
+            what,
+            why="no wrapped loader divides the data, and the script draws the same random numbers on both",
+            fix="add run.rank to the seed: torch.Generator().manual_seed(1337 + run.rank), or "
+            "np.random.default_rng(1337 + run.rank); or wrap the loader",
+        )
+
+    def _compare_same_samples(self, rank: int, report: messages.SharedSampleGradient) -> str:
+        by_rank = self._gradient_reports.setdefault((report.num_epochs, report.sample_fingerprint), {})
+        by_rank[rank] = report
+        if 0 not in by_rank:  # worker 0's report is the reference; it sends none once the user has been warned
+            return ""
+        other_rank = next(
+            (other_rank for other_rank in by_rank if _gradients_differ(by_rank[0], by_rank[other_rank])), None
+        )
+        if other_rank is None:
+            return ""
+        return format_warning(
+            f"{_format_rank_pair(0, other_rank)} compute different gradients from the same samples",
+            why="each script has set something by its own losses, by its own part of the data, or at random",
+            fix="loss = run.mean(loss) before the script decides by it; random choices may differ",
+        )
+
+    def _compare_lrs(self, rank: int, plateau: messages.PlateauRateSet) -> str:
+        by_rank = self._plateau_lrs.setdefault((plateau.call_site_id, plateau.num_scheduler_steps), {})
+        by_rank[rank] = plateau.learning_rate
+        other_rank = next((other_rank for other_rank, rate in by_rank.items() if rate != plateau.learning_rate), None)
+        if other_rank is None:
+            return ""
+        return format_warning(
+            f"{_format_rank_pair(rank, other_rank)} get different learning rates from ReduceLROnPlateau at "
+            f"{plateau.call_site}",
+            why="each decides by the loss of its own part of the data",
+            fix="scheduler.step(run.mean(loss))",
+        )
+
+    def _compare_epochs(self, rank: int, steps: messages.StepMetrics) -> str:
+        epoch = self._epoch_by_rank[rank] = int(
+            ROW_STRUCT.unpack_from(steps.packed_metrics, len(steps.packed_metrics) - ROW_STRUCT.size)[2]
+        )
+        other_rank = next(
+            (other_rank for other_rank, last in self._final_epoch_by_rank.items() if 0 < last < epoch), None
+        )
+        if other_rank is None:
+            return ""
+        return format_warning(
+            f"worker {other_rank} stopped after epoch {self._final_epoch_by_rank[other_rank]}, and worker {rank} "
+            f"trains on",
+            why="each worker decided when to stop by a value of its own, such as its loss or its number of batches",
+            fix="loss = run.mean(loss)   # the same on all workers",
+        )
+
+    def _compare_files(self, rank: int, report: messages.FileWriteStarted) -> str:
+        if report.is_new:
+            self._creator_by_path.setdefault(report.path, rank)
+        if report.is_directory or (first := self._first_writer_by_path.setdefault(report.path, rank)) == rank:
+            return ""
+        return format_warning(
+            f"{_format_rank_pair(first, rank)} both write {os.path.relpath(report.path)}",
+            why="every worker runs the whole script, and writing at the same time can damage the file",
+            fix="after run = paceline.init(), write the file within `if run.is_main:`, and call run.barrier() before "
+            "other workers read the file",
+        )
+
+    def on_worker_exit(self, rank: int) -> None:
+        """Remembers which files a dead worker created: its replacement runs the script again, and may fail on them."""
+        self._creator_by_path = {
+            path: _DEAD_WORKER_RANK if creator == rank else creator for path, creator in self._creator_by_path.items()
+        }
+
+    def explain_failure(self, rank: int, failure: messages.ProcessFailed) -> messages.ProcessFailed:
+        """Returns ``failure``. Adds an explanation if the error message names a file that another worker created."""
+        for path, creator in self._creator_by_path.items():
+            if creator != rank and not failure.why and _mentions_path(failure.what, path):
+                creator_name = "a worker that was replaced" if creator == _DEAD_WORKER_RANK else f"worker {creator}"
+                why = f"{creator_name} made {os.path.relpath(path)} in this run, and every worker runs the whole script"
+                fix = "after run = paceline.init(), look for it and make it within `if run.is_main:`"
+                return msgspec.structs.replace(failure, why=why, fix=fix)
+        return failure
+
+
+def _gradients_differ(first: messages.SharedSampleGradient, second: messages.SharedSampleGradient) -> bool:
+    """True if two workers' gradients differ by more than 1 % and by more than three times their noise.
+
+    The 1 % allows for rounding, and for values that depend on a script's own step count.
+    """
+    norm = max(math.hypot(*first.gradient_sums), math.hypot(*second.gradient_sums))
+    return math.dist(first.gradient_sums, second.gradient_sums) > max(
+        0.01 * norm, 3 * first.gradient_noise, 3 * second.gradient_noise
+    )
+
+
+def _format_rank_pair(rank: int, other_rank: int) -> str:
+    return f"workers {min(rank, other_rank)} and {max(rank, other_rank)}"
+
+
+def _mentions_path(text: str, path: str) -> bool:
+    """True if the text contains this path, not only as a part of a longer path."""
+    names = "|".join(map(re.escape, (path, os.path.relpath(path))))
+    return re.search(rf"(?<![\w/.-])(\./)?({names})/?(?![\w/-]|\.\w)", text) is not None

@@ -1,0 +1,86 @@
+"""Warns of scripts that train differently with several workers than in one process."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_hook
+
+from paceline.errors import format_warning
+
+T = TypeVar("T")
+_NUM_RNN_BATCHES_CHECKED = 3  # number of initial batches that are checked for an RNN state carried between batches
+
+
+class RandomOrderCheck:
+    """Warns if the script draws random numbers before it first iterates over a wrapped ``range``.
+
+    The script may be shuffling its data, in a different order on each worker. Create this object where the workers' RNG
+    states begin to differ. Calling it runs the check and returns its argument unchanged.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn: Callable[[str], None] | None = warn
+        self._initial_rng_states = _get_rng_states()
+
+    def __call__(self, item: T) -> T:
+        if self._warn is not None and _get_rng_states() != self._initial_rng_states:
+            self._warn(
+                format_warning(
+                    "the script draws random numbers between run.wrap and its loop over a range",
+                    why="they differ between workers: an order drawn from them uses some samples twice, others never",
+                    fix="for rows in run.wrap(DataLoader(range(len(x)), batch_size=32, shuffle=True))",
+                )
+            )
+        self._warn = None
+        return item
+
+
+def _get_rng_states() -> list[object]:
+    return [random.getstate(), str(np.random.get_state()), torch.get_rng_state().tolist()]
+
+
+def warn_on_carried_rnn_state(
+    model: nn.Module, get_num_batches: Callable[[], int], warn: Callable[[str], None]
+) -> None:
+    """Warns if an RNN starts a batch from an earlier batch's hidden state (truncated backpropagation through time).
+
+    That goes wrong because other workers get the batches in between. ``get_num_batches`` returns the number of batches
+    that the script has read.
+    """
+    layers = {layer for layer in model.modules() if isinstance(layer, nn.RNNBase)}
+    # Layer -> (number of its last batch, the hidden-state tensors that it returned, by address).
+    last_outputs: dict[nn.Module, tuple[int, dict[int, Tensor]]] = {}
+
+    def on_forward(layer: nn.Module, inputs: tuple[Any, ...], outputs: Any) -> None:
+        if layer not in layers or not layer.training:
+            return
+        batch, input_states = get_num_batches(), _tensors_by_address(inputs[1]) if len(inputs) > 1 else {}
+        previous_batch, states = last_outputs.get(layer, (batch, {}))
+        last_outputs[layer] = batch, _tensors_by_address(outputs[1])
+        if previous_batch < batch and input_states.keys() & states.keys():
+            warn(
+                format_warning(
+                    f"the {type(layer).__name__} starts from its state after this worker's last batch, but other "
+                    "workers have the batches in between",
+                    why="the workers take batches in turn",
+                    fix="paceline run --assign block, which gives each worker consecutive batches",
+                )
+            )
+            handle.remove()
+        elif batch >= _NUM_RNN_BATCHES_CHECKED:
+            handle.remove()
+
+    if layers:
+        # A global hook, since a hook on the layer itself would be copied and saved with the model.
+        handle = register_module_forward_hook(on_forward)
+
+
+def _tensors_by_address(state: Any) -> dict[int, Tensor]:
+    tensors = state if isinstance(state, tuple) else (state,)
+    return {tensor.untyped_storage().data_ptr(): tensor for tensor in tensors if isinstance(tensor, Tensor)}

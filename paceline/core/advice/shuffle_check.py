@@ -1,0 +1,132 @@
+"""Reports the order of a loader's data, so that the launcher can warn if each worker has shuffled it differently.
+
+Only the same rows in another order count. Workers may well have other values, such as caches or negative samples.
+"""
+
+from __future__ import annotations
+
+import marshal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import takewhile
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+
+from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_columns
+from paceline.core.data.loader_wrapper import is_data_loader
+from paceline.core.variables.stack_frames import running_scopes
+from paceline.protocol.data_changes import RowChecksums
+
+_TIME_BUDGET_S = 3.0  # the check ends once it has computed this long in all
+_NUM_EPOCHS_ALWAYS_CHECKED = 16  # after this many loops over a loader, only loops 32, 64, 128, ... are checked
+# A longer list or larger array is hashed only after it has changed.
+_MAX_LIST_LENGTH, _MAX_ARRAY_NUMEL = 10_000, 1 << 22
+_HASHED_VALUES_PER_ROW = 8  # how many values of an array's row are hashed
+_MIN_DISTINCT_ROWS = 3  # fewer distinct rows may be flags, such as which samples this worker has cached
+
+
+class ManualShuffleCheck:
+    """Watches the arrays and lists of one worker's loaders. ``report`` gets a column's name, a hash of the loop and of
+    the column's rows in any order, and a hash of their order.
+    """
+
+    def __init__(self, report: Callable[[str, int, int], None]) -> None:
+        self._report_order, self._elapsed_s = report, 0.0
+        # Loader -> checksums of some rows when it was last looked at.
+        self._previous_checksums: dict[int, dict[str, RowChecksums]] = {}
+        self._epoch_counts = Counter[int]()
+
+    def add_loader(self, loader_id: int, loader: Any) -> None:
+        if self._elapsed_s < _TIME_BUDGET_S:
+            start_s, self._previous_checksums[loader_id] = (
+                time.thread_time(),
+                column_checksums(_dataset_columns(loader)),
+            )
+            self._elapsed_s += time.thread_time() - start_s
+
+    def before_epoch(self, loader_id: int, loader: Any) -> None:
+        """Reports the columns that have changed; before the loader's first epoch, also all small ones."""
+        num_epochs = self._epoch_counts[loader_id] = self._epoch_counts[loader_id] + 1
+        if self._elapsed_s >= _TIME_BUDGET_S or (
+            num_epochs > _NUM_EPOCHS_ALWAYS_CHECKED and num_epochs.bit_count() > 1
+        ):
+            return
+        start_s, columns = time.thread_time(), dict(_dataset_columns(loader))
+        previous, self._previous_checksums[loader_id] = (
+            self._previous_checksums[loader_id],
+            column_checksums(columns.items()),
+        )
+        for name, row_checksums in self._previous_checksums[loader_id].items():
+            has_changed = row_checksums != previous.get(name, row_checksums)
+            if has_changed or ((num_epochs == 1 or name not in previous) and _is_small(columns[name])):
+                row_hashes = _hash_rows(columns[name], deadline_s=start_s + _TIME_BUDGET_S - self._elapsed_s)
+                sorted_hashes = np.sort(row_hashes)
+                if np.count_nonzero(np.diff(sorted_hashes)) + 1 >= _MIN_DISTINCT_ROWS:
+                    epoch_hash = crc32(f"{loader_id} {num_epochs}".encode())
+                    self._report_order(name, crc32(sorted_hashes.tobytes(), epoch_hash), crc32(row_hashes.tobytes()))
+        self._elapsed_s += time.thread_time() - start_s
+
+
+def _dataset_columns(loader: Any) -> Iterator[tuple[str, Any]]:
+    """Yields the sequences that decide which sample an index stands for, with their names."""
+    if not is_data_loader(loader):
+        yield from [("loader", loader)] if isinstance(loader, list) else find_columns(loader, "loader")
+        return
+    dataset = loader.dataset
+    columns = list(find_columns(dataset, "dataset"))
+    yield from columns
+    variables: dict[str, Any] = {}
+    if any(_is_arange(column) for _, column in columns):  # the script may look them up in a permutation
+        for scope in running_scopes().values():
+            unread = scope.liveness.dead_in_loop_body
+            variables |= {
+                name: value for name, value in scope.read_variables().items() if scope.frame and name not in unread
+            }
+    if code := getattr(getitem := getattr(type(dataset), "__getitem__", None), "__code__", None):
+        variables |= {name: getitem.__globals__.get(name) for name in code.co_names}  # type: ignore[union-attr]
+    for name, value in variables.items():
+        with suppress(Exception):  # of a scalar, or of a data set without a length
+            if isinstance(value, torch.Tensor | np.ndarray | list) and len(value) == len(dataset):
+                yield name, value
+
+
+def _is_arange(column: Any) -> bool:
+    """True if the column seems to be 0, 1, 2, ..."""
+    with suppress(Exception):  # of rows that are no numbers
+        return all(bool(column[row] == row) for row in (0, 1, len(column) - 1))
+    return False
+
+
+def _is_small(column: Any) -> bool:
+    if isinstance(column, torch.Tensor | np.ndarray) and column.dtype != object:
+        return int(np.prod(column.shape)) <= _MAX_ARRAY_NUMEL
+    return len(column) <= _MAX_LIST_LENGTH
+
+
+def _hash_rows(column: Any, deadline_s: float) -> np.ndarray[Any, np.dtype[np.uint64]]:
+    """Returns a hash of each row; none for a sparse tensor, or once ``time.thread_time`` has passed ``deadline_s``."""
+    with suppress(Exception):  # also of ``fromiter``, if the time is up
+        column = column.to_numpy() if hasattr(type(column), "iloc") else column
+        if isinstance(column, torch.Tensor) or (isinstance(column, np.ndarray) and column.dtype.kind in "biuf"):
+            rows = column.reshape(len(column), -1)
+            # An odd step, to leave the edge of an image.
+            rows = rows[:, :: -(-rows.shape[1] // _HASHED_VALUES_PER_ROW) | 1]
+            values = rows.detach().cpu().double().numpy() if isinstance(rows, torch.Tensor) else rows
+        else:
+            in_time = takewhile(lambda pair: pair[0] % 1024 or time.thread_time() < deadline_s, enumerate(column))
+            values = np.fromiter((_hash_row(row) for _, row in in_time), np.float64, len(column))[:, None]
+        bits = np.ascontiguousarray(values, dtype=np.float64).view(np.uint64)
+        return np.asarray((bits ^ bits >> np.uint64(32)) @ np.arange(1, 2 * bits.shape[1], 2, dtype=np.uint64))
+    return np.zeros(0, np.uint64)
+
+
+def _hash_row(row: Any) -> float:
+    try:
+        return crc32(marshal.dumps(row, 2))  # fast for built-in types; later versions depend on reference counts
+    except ValueError:
+        return checksum_of_row(row)

@@ -1,0 +1,272 @@
+"""Copies a worker's tensors for a checkpoint, and loads them from one.
+
+    model.safetensors       every parameter and buffer, by its name in the model
+    optimizer.safetensors   the optimizers' state, as PARAMETER/KEY
+    state.json              numbers of steps, position in the data, stop rules
+    worker-N.safetensors, worker-N.json   worker N's own state (script_state.py)
+
+Each parameter is saved as a whole, with the script's names, whatever the number of workers.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol, TypeAlias
+
+import msgspec
+import torch
+from torch import nn, optim
+
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.memory.channel import Channel
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name, is_active_rows_weight, is_remote
+from paceline.core.params.packing import TensorsByKey
+from paceline.core.params.packing import pack as pack_state
+from paceline.core.params.packing import unpack as unpack_state
+from paceline.errors import ConfigError, HostError
+from paceline.paces import Pace, parse_pace
+from paceline.protocol import messages
+from paceline.system import segment
+from paceline.system.host_limits import available_memory_bytes
+
+# A worker's saved state: (JSON document, tensors, True if it was saved by a worker of the same rank).
+SavedWorkerState: TypeAlias = "tuple[dict[str, Any], TensorsByKey, bool]"
+TensorGroups = Mapping[str, Mapping[str, torch.Tensor]]
+
+
+class CheckpointableOptimizer(Protocol):
+    """The parameters and state of one wrapped optimizer: in the run's shared memory, or in another host's copy of
+    it.
+    """
+
+    optimizer: optim.Optimizer
+    parameters: list[nn.Parameter]
+
+    def named_parameter_values(self) -> Iterator[tuple[str, torch.Tensor]]: ...
+
+    def named_optimizer_states(self) -> Iterator[tuple[str, dict[str, Any]]]: ...
+
+
+def send_checkpoint_part(
+    channel: Channel, checkpoint_id: int, step: int, groups: TensorGroups, documents: Mapping[str, Any]
+) -> None:
+    """Sends documents and copies of the tensors to the launcher, in new shared memory. Raises HostError."""
+    layout, fd = pack_to_shared_memory(groups, documents)
+    try:
+        channel.send(messages.CheckpointPart(checkpoint_id, step, layout), (fd,))
+    finally:
+        os.close(fd)
+
+
+def check_free_memory(groups: TensorGroups) -> None:
+    """Raises HostError if copies of the tensors would take more than half of the host's free memory."""
+    size_bytes = sum(tensor.numel() * tensor.element_size() for group in groups.values() for tensor in group.values())
+    free_bytes = available_memory_bytes()
+    if 2 * size_bytes > free_bytes:
+        raise HostError(
+            f"a copy in memory needs {size_bytes / 1e6:,.0f} MB, and {free_bytes / 1e6:,.0f} MB are free",
+            why="automatic checkpoints leave half of the free memory to the training",
+            fix="end other programs; or save checkpoints all the same: --checkpoint-every 30m",
+        )
+
+
+def pack_to_shared_memory(groups: TensorGroups, documents: Mapping[str, Any]) -> tuple[bytes, int]:
+    """Copies tensors to new shared memory. Returns (layout and documents, file descriptor). Raises HostError."""
+    layout: dict[str, dict[str, tuple[str, tuple[int, ...], int]]] = {stem: {} for stem in groups}
+    offset = 0
+    for stem, group in groups.items():
+        for name, tensor in group.items():
+            layout[stem][name] = dtype_name(tensor.dtype, name), tuple(tensor.shape), offset
+            offset += -(-tensor.numel() * tensor.element_size() // 64) * 64
+    fd = segment.create("a checkpoint", offset)
+    try:
+        memory = segment.attach(fd)
+        with torch.no_grad():
+            for stem, group in groups.items():
+                for name, tensor in group.items():
+                    if tensor.numel():
+                        start = layout[stem][name][2]
+                        target = torch.frombuffer(memory, dtype=tensor.dtype, offset=start, count=tensor.numel())
+                        target.view(tensor.shape).copy_(tensor)
+    except BaseException:  # also for KeyboardInterrupt
+        os.close(fd)
+        raise
+    encoded = {stem: msgspec.json.encode(document) for stem, document in documents.items()}
+    return msgspec.msgpack.encode((layout, encoded)), fd
+
+
+def unpack_from_shared_memory(layout: bytes, fd: int) -> tuple[dict[str, TensorsByKey], dict[str, Any]]:
+    """Returns the tensor groups and documents that ``pack_to_shared_memory`` has stored. The tensors are views of the
+    shared memory."""
+    locations, encoded = msgspec.msgpack.decode(layout)
+    memory = segment.attach(fd)
+    groups: dict[str, TensorsByKey] = {}
+    for stem, group in locations.items():
+        groups[stem] = {}
+        for name, (dtype, shape, offset) in group.items():
+            size = math.prod(shape)
+            flat = torch.frombuffer(memory, dtype=DTYPES_BY_NAME[dtype], offset=offset, count=size) if size else None
+            groups[stem][name] = torch.zeros(shape, dtype=DTYPES_BY_NAME[dtype]) if flat is None else flat.view(shape)
+    return groups, {stem: msgspec.json.decode(document) for stem, document in encoded.items()}
+
+
+def model_and_optimizer_tensors(
+    dist_optimizers: Sequence[CheckpointableOptimizer], models: Sequence[nn.Module]
+) -> dict[str, TensorsByKey]:
+    """Returns the tensors for the files "model" and "optimizer". They are aliases: copy them before the next step."""
+    model: TensorsByKey = {}
+    for index, dist_optimizer in enumerate(dist_optimizers):
+        for name, values in dist_optimizer.named_parameter_values():
+            model[_optimizer_key_prefix(index) + name] = values
+    remote = [
+        (f"{_optimizer_key_prefix(index)}{name}", parameter)
+        for index, dist_optimizer in enumerate(dist_optimizers)
+        for name, parameter in _remote_parameters(dist_optimizer)
+    ]
+    model |= {name: parameter.home.saved() for name, parameter in remote}
+    trained_ids = {id(parameter) for dist_optimizer in dist_optimizers for parameter in dist_optimizer.parameters}
+    trained_ids |= {id(parameter) for _, parameter in remote}
+    for module in models:  # add frozen parameters and buffers, for programs that load the file without paceline
+        for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+            if (
+                id(tensor) not in trained_ids
+                and not is_active_rows_weight(tensor)
+                and str(tensor.dtype).removeprefix("torch.") in DTYPES_BY_NAME
+            ):
+                model.setdefault(name, _tensor_values(tensor))
+    shared = [
+        (f"{_optimizer_key_prefix(index)}{name}", values)
+        for index, dist_optimizer in enumerate(dist_optimizers)
+        for name, values in dist_optimizer.named_optimizer_states()
+    ]
+    state = {
+        f"{name}/{key}": value if isinstance(value, torch.Tensor) else torch.tensor(value)
+        for name, values in [*shared, *((name, parameter.home.state()) for name, parameter in remote)]
+        for key, value in values.items()
+        if value is not None
+    }
+    return {"model": model, "optimizer": state}
+
+
+def _tensor_values(tensor: Any) -> torch.Tensor:
+    """Returns the values of a parameter or buffer, from another process if the values are there."""
+    saved: torch.Tensor = tensor.home.saved() if is_remote(tensor) else tensor.detach()
+    return saved
+
+
+def _remote_parameters(dist_optimizer: CheckpointableOptimizer) -> list[tuple[str, Any]]:
+    """Returns (name, parameter) for those of the optimizer's parameters whose values are in another process."""
+    parameters = [parameter for group in dist_optimizer.optimizer.param_groups for parameter in group["params"]]
+    return [(parameter.home.name, parameter) for parameter in parameters if is_remote(parameter)]
+
+
+class ResumeCheckpoint:
+    """The checkpoint from which this run continues at ``pace``. Raises ConfigError if it is damaged."""
+
+    def __init__(self, path: Path, pace: Pace) -> None:
+        self._checkpoint = CheckpointStore(path.parent.parent).load(path, with_embeddings=False)
+        self.training_state: dict[str, Any] = convert_step_counts(pace, self._checkpoint.json_documents["state"])
+        self._saved_pace, self._current_pace = parse_pace(self.training_state["pace"]), pace
+
+    def worker_state(self, rank: int, dist_optimizers: Sequence[DistOptimizer]) -> SavedWorkerState | None:
+        """Returns the state that worker ``rank`` has saved, and True. If the checkpoint has no state of this rank,
+        returns another worker's state, and False. Returns None if no worker has saved any."""
+        saved_ranks = sorted(
+            int(name.removeprefix("worker-")) for name in self._checkpoint.json_documents if name.startswith("worker-")
+        )
+        if not saved_ranks:
+            return None
+        # With ``--batches-per-step``, a worker that had just joined may have saved the state of an earlier step.
+        saved_ranks = [
+            item for item in saved_ranks if not self._checkpoint.json_documents[f"worker-{item}"].get("is_behind")
+        ] or saved_ranks
+        source_rank = rank if rank in saved_ranks else saved_ranks[rank % len(saved_ranks)]
+        document, tensors = (
+            self._checkpoint.json_documents[f"worker-{source_rank}"],
+            dict(self._iter_file_tensors(f"worker-{source_rank}")),
+        )
+        if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
+            # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
+            local_states = [
+                self._index_states_by_param(self._optimizer_states_by_name(), index, item)
+                for index, item in enumerate(dist_optimizers)
+            ]
+            packed = [pack_state(states, tensors, f"own.{index}") for index, states in enumerate(local_states)]
+            document = document | {"own": packed + document["own"][len(packed) :]}
+        return document, tensors, source_rank == rank
+
+    def _optimizer_states_by_name(self) -> dict[str, TensorsByKey]:
+        """Returns the saved state of the optimizers that update the shared parameters, by the parameters' names."""
+        states: dict[str, TensorsByKey] = {}
+        for name, tensor in self._iter_file_tensors("optimizer"):
+            parameter, _, key = name.rpartition("/")
+            states.setdefault(parameter, {})[key] = tensor
+        return states
+
+    def _index_states_by_param(
+        self, states: dict[str, TensorsByKey], index: int, dist_optimizer: DistOptimizer
+    ) -> dict[int, TensorsByKey]:
+        names = [_optimizer_key_prefix(index) + entry.name for entry in dist_optimizer.spec.param_layout.entries]
+        return {param_index: states[name] for param_index, name in enumerate(names) if name in states}
+
+    def _global_optimizer_states(self, index: int, dist_optimizer: DistOptimizer) -> dict[int, TensorsByKey]:
+        """Returns the state with which an optimizer continues to update the shared parameters. At ``local:H`` this is
+        an outer SGD, at other paces the script's optimizer."""
+        if self._saved_pace.averages_parameters == self._current_pace.averages_parameters:
+            return self._index_states_by_param(self._optimizer_states_by_name(), index, dist_optimizer)
+        worker_state = self.worker_state(0, ()) if self._saved_pace.averages_parameters else None
+        states: dict[int, TensorsByKey] = (
+            {} if worker_state is None else unpack_state(worker_state[0]["own"][index], worker_state[1])
+        )
+        return states
+
+    def load_into_optimizer(self, index: int, dist_optimizer: DistOptimizer) -> None:
+        """Loads an optimizer's parameters and state before they are shared. Worker 0 calls it. Raises ConfigError."""
+        if index >= len(self.training_state["exchanges"]):
+            raise ConfigError(
+                f"the checkpoint does not fit the script: it has {len(self.training_state['exchanges'])} optimizers, "
+                f"the script "
+                f"wraps {index + 1} or more",
+                fix="resume with the unchanged script, or start a new run: paceline run",
+            )
+        prefix = _optimizer_key_prefix(index)
+        values = dict(self._iter_file_tensors("model"))
+        remote = [(prefix + name, parameter) for name, parameter in _remote_parameters(dist_optimizer)]
+        shapes = [(prefix + entry.name, entry.shape) for entry in dist_optimizer.spec.param_layout.entries]
+        remote_shapes = [
+            (name, () if parameter.home.is_private else tuple(parameter.shape)) for name, parameter in remote
+        ]
+        for name, shape in [*shapes, *remote_shapes]:
+            saved_shape = tuple(values[name].shape) if name in values else None
+            if saved_shape != shape:
+                description = "missing" if saved_shape is None else f"{list(saved_shape)}"
+                raise ConfigError(
+                    f"the checkpoint does not fit the model: parameter {name} is {list(shape)} in the script and "
+                    f"{description} "
+                    "in the checkpoint",
+                    fix="resume with the unchanged script and model, or start a new run: paceline run",
+                )
+        states = self._global_optimizer_states(index, dist_optimizer)
+        dist_optimizer.load_parameters_and_state(
+            [values[name] for name, _ in shapes], [states.get(param_index, {}) for param_index in range(len(shapes))]
+        )
+        remote_states = self._optimizer_states_by_name() if remote else {}
+        for name, parameter in remote:
+            parameter.home.restore(values[name])
+            parameter.home.put_state(remote_states.get(name, {}))
+
+    def _iter_file_tensors(self, stem: str) -> Iterator[tuple[str, torch.Tensor]]:
+        for name, (dtype, shape, data) in self._checkpoint.tensors.get(stem, {}).items():
+            kind = DTYPES_BY_NAME[dtype]
+            flat = torch.frombuffer(bytearray(data), dtype=kind) if len(data) else torch.zeros(0, dtype=kind)  # type: ignore[arg-type]
+            yield name, flat.view(shape)
+
+
+def _optimizer_key_prefix(index: int) -> str:
+    """Returns what precedes the names of an optimizer's parameters in a checkpoint: nothing for the first optimizer."""
+    return f"optimizer{index}." if index else ""

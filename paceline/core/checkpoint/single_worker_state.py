@@ -1,0 +1,102 @@
+"""Encodes the state that a replacement otherwise copies from another worker, for a run that has only one worker.
+
+That is the models' buffers, what the script has passed to ``run.keep``, and schedulers such as ``ReduceLROnPlateau``.
+Numbers in ``run.keep`` and schedulers that only count steps have a newer record (``epochs/script_counters.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
+from paceline.core.exchange.average_buffers import ModelBuffers
+from paceline.core.params.packing import TensorsByKey, pack
+from paceline.core.params.serialization import deserialize, serialize
+from paceline.errors import ConfigError
+
+# A name for messages, the state, and the function that loads it.
+_StateComponent = tuple[str, Any, Callable[[Any], object]]
+_BUFFERS_LABEL, _SETTINGS_LABEL = "the model's buffers", "the optimizer's settings"
+
+
+class SingleWorkerState:
+    """A state maps the key of each component to its encoding. Components beyond ``max_bytes`` are left out."""
+
+    def __init__(
+        self, script_state: ScriptState, dist_optimizers: Sequence[LocalOptimizerState], max_bytes: int
+    ) -> None:
+        self._script_state, self._dist_optimizers, self._max_bytes = script_state, dist_optimizers, max_bytes
+
+    def capture(self) -> dict[str, bytes]:
+        state, remaining_bytes = {}, self._max_bytes
+        for key, (_, value, _) in self._components().items():
+            tensors: TensorsByKey = {}
+            with suppress(ConfigError):
+                document = pack(value, tensors, "")
+                size_bytes = sum(tensor.nbytes for tensor in tensors.values() if not tensor.is_sparse)
+                if size_bytes <= remaining_bytes and not any(tensor.is_sparse for tensor in tensors.values()):
+                    state[key], remaining_bytes = serialize(document, tensors), remaining_bytes - size_bytes
+        return state
+
+    def load(self, state: Mapping[str, bytes], *, with_settings: bool) -> list[str]:
+        """Returns the names of the components that ``state`` lacks. ``with_settings``: also loads the learning
+        rates."""
+        components = {
+            key: component
+            for key, component in self._components().items()
+            if with_settings or component[0] != _SETTINGS_LABEL
+        }
+        for key, (_, _, load) in components.items():
+            if key in state:
+                load(deserialize(state[key]))
+        return [name for key, (name, _, _) in components.items() if key not in state]
+
+    def component_names(self) -> list[str]:
+        return [name for name, _, _ in self._components().values()]
+
+    def changed_components(self, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+        components = self._components().items()
+        return [name for key, (name, _, _) in components if name != _SETTINGS_LABEL and old.get(key) != new.get(key)]
+
+    def _components(self) -> dict[str, _StateComponent]:
+        script_state, all_schedulers = self._script_state, self._script_state.find_schedulers(self._dist_optimizers)
+        components: list[_StateComponent] = [
+            (_BUFFERS_LABEL, [buffer for _, buffer in model], partial(_load_buffers, model))
+            for model in script_state.model_buffers
+            if model
+        ]
+        for name, value in script_state.kept_values.state_dict().items():
+            if not (value is None or type(value) in (bool, int, float)):
+                components.append((name, {name: value}, script_state.kept_values.load_state_dict))
+        with_history = script_state.stateful_objects(self._dist_optimizers)
+        components += [
+            (f"the {type(owner).__name__}", _clean_state_dict(owner), owner.load_state_dict) for owner in with_history
+        ]
+        if all_schedulers and not schedulers.replayable_schedulers(all_schedulers):
+            components += [
+                (_SETTINGS_LABEL, owner.hyperparameters, owner.load_hyperparameters) for owner in self._dist_optimizers
+            ]
+        names = [name for name, _, _ in components]
+        return {
+            f"{component[0]} {names[index:].count(component[0])}": component
+            for index, component in enumerate(components)
+        }
+
+
+def _clean_state_dict(item: Any) -> Any:
+    state = item.state_dict()
+    if isinstance(item, LRScheduler):  # ``schedulers.freeze_schedulers`` replaces its ``step`` by an attribute
+        return {name: value for name, value in state.items() if name != "step"}
+    return state
+
+
+def _load_buffers(model: ModelBuffers, values: Sequence[torch.Tensor]) -> None:
+    for index, value in enumerate(values[: len(model)]):
+        model.assign(index, value)

@@ -1,0 +1,78 @@
+"""Saves a checkpoint before a run fails.
+
+If a worker is lost, the other workers save the checkpoint. If a script raises an exception, its own worker does.
+"""
+
+from __future__ import annotations
+
+import signal
+import traceback
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from paceline import errors
+from paceline.config import Job
+from paceline.core.checkpoint.checkpoint_schedule import is_worth_saving_on_error
+from paceline.core.launcher.run_processes import RunProcesses
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import RunAbortedError, RunState
+from paceline.protocol import messages
+
+if TYPE_CHECKING:
+    from paceline.core.worker.local_runtime import LocalRuntime
+
+
+class EmergencyCheckpoint:
+    """In the launcher, makes the remaining workers save a checkpoint when the loss of a worker ends the run."""
+
+    def __init__(self, job: Job, run_state: RunState, processes: RunProcesses) -> None:
+        self._job, self._run_state, self._processes = job, run_state, processes
+        self._is_saving = False  # True while workers save the checkpoint
+
+    def try_start(self, role: str, failure: messages.ProcessFailed, trained_s: float) -> bool:
+        """Makes the other workers finish their step, save a checkpoint and end, as after SIGTERM. Returns False if the
+        run must end at once: no other worker is alive, or none can continue after this failure."""
+        is_lost = issubclass(errors.error_class_by_name(failure.error_class), errors.WorkersLost | errors.Poisoned)
+        if (
+            role != "worker"
+            or not is_lost
+            or not self._has_live_workers
+            or not is_worth_saving_on_error(self._job, trained_s)
+        ):
+            return False
+        self._is_saving = True
+        self._run_state.set_interrupt(signal.SIGTERM)
+        return True
+
+    def has_just_finished(self) -> bool:
+        """Returns True exactly once: when all workers have exited after being asked to save the last checkpoint."""
+        has_ended = self._is_saving and not self._has_live_workers
+        self._is_saving = self._is_saving and not has_ended
+        return has_ended
+
+    @property
+    def _has_live_workers(self) -> bool:
+        return any(role == "worker" for role, _ in self._processes.live_pids)
+
+
+def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
+    """Saves a checkpoint after this worker's script has raised ``error``, unless it was raised inside a step."""
+    from paceline.core.worker.worker import Worker  # imported here because it imports torch
+
+    codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
+    is_in_step = Worker.step_optimizer.__code__ in codes
+    # With local SGD (``local:H``), the shared parameters lack this worker's steps since the last averaging.
+    is_complete = bool(runtime.dist_optimizers) and not runtime.job.pace.averages_parameters
+    if (
+        is_in_step
+        or not is_complete
+        or not runtime.has_joined
+        or runtime.finished
+        or not runtime.checkpointer.should_save_on_error
+    ):
+        return
+    with suppress(RunAbortedError, ChannelClosedError):
+        runtime.checkpointer.schedule_checkpoint(
+            runtime.progress.num_updates, runtime.step_number, with_shared_state=True
+        )
+        runtime.checkpointer.save_if_due()

@@ -1,0 +1,72 @@
+"""Copies the training progress from a checkpoint to the shared run state, before a resumed run starts workers."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+from paceline.config import Job
+from paceline.core.checkpoint import safetensors
+from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.epochs.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.memory.run_state import RunState
+from paceline.core.variables import variable_files
+
+
+def last_recorded_step(state: dict[str, Any], job: Job) -> int:
+    """Returns the number of the last step for which the run has recorded metrics."""
+    if not job.pace.applies_on_arrival:
+        if "leading" in state and state["exchanges"]:
+            return int(state["leading"][1])  # the number of steps, summed over the script's models
+        return int(state["exchanges"][0]["number"]) if state["exchanges"] else 0
+    return int(state["step"])
+
+
+def first_checkpoint_notice(job: Job) -> str:
+    """Returns the message that announces the first automatic checkpoint; "" if checkpoints are not automatic."""
+    command = "PACELINE_RESUME=last torchrun ..." if job.engine == "torchrun" else "paceline resume"
+    return f"first checkpoint saved; whatever ends this run, `{command}` continues it" if job.saves_by_itself else ""
+
+
+def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> None:
+    """Copies a checkpoint's ``state`` to shared memory: the finished epochs, the workers' positions in the current
+    epoch, and the state of early stopping.
+    """
+    for loader_id, loader_state in enumerate(state["loaders"]):
+        epoch = loader_state["passes"]
+        # True if the epoch is divided among workers as before the checkpoint. Then each worker keeps its position.
+        is_same_sharding = has_same_sharding(state, loader_state, job) and not job.batches_per_step
+        if job.batches_per_step and any(loader_state["done"]):
+            run_state.data_positions[0], run_state.data_positions[1] = (
+                make_epoch_id(loader_id, epoch),
+                max(loader_state["done"]),
+            )
+        for worker in range(job.workers):
+            run_state.finished_epochs(loader_id)[worker] = epoch
+            if is_same_sharding and loader_state["done"][worker]:
+                run_state.data_positions[2 * worker] = make_epoch_id(loader_id, epoch)
+                run_state.data_positions[2 * worker + 1] = saved_batch_counts(loader_state)[worker]
+        if is_same_sharding and any(loader_state["done"]):  # the epoch was interrupted: divides its remaining batches
+            run_state.sharding_state.assign_epoch(loader_id, epoch, range(job.workers))
+        run_state.last_stop_check_epoch[loader_id] = min(loader_state["decided"], epoch)
+        run_state.loader_evaluated[loader_id] = loader_state["evaluated"]
+        run_state.loader_trained[loader_id] = loader_state["trained"]
+        run_state.drained_epochs[loader_id] = epoch
+    run_state.stop_stats.restore(state["accounts"])
+    run_state.stop_stats.total_steps = float(state["step"] * job.workers)
+    run_state.journal.commit()
+
+
+def rewind_script_variables(directory: Path, checkpoint: LoadedCheckpoint | None) -> None:
+    """Makes the snapshots of the scripts' variables in the run's directory those of the checkpoint. Raises OSError."""
+    if checkpoint is None:
+        shutil.rmtree(directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
+        return
+    saved = {
+        int(rank): memoryview(tensor.data)
+        for path in checkpoint.path.glob(f"{variable_files.CHECKPOINT_FILE_PREFIX}*.safetensors")
+        if (rank := path.stem.removeprefix(variable_files.CHECKPOINT_FILE_PREFIX)).isdecimal()
+        for tensor in safetensors.parse_tensors(path.name, memoryview(path.read_bytes())).values()
+    }
+    variable_files.rewind_to_checkpoint(directory, checkpoint.json_documents["state"], saved)

@@ -1,0 +1,208 @@
+"""Updates a *chunk*: dense parameter slices that are averaged, backed up (core/params/undo_buffer.py) and stepped in
+one call.
+
+The averaged gradient is then still in the CPU's cache for the step. ``sparse_chunk.py`` is for sparse gradients.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import optim
+
+from paceline.core.params import compiled_optimizer, sparse_kernels
+from paceline.core.params.average import ACCUMULATION_DTYPES, FlatVectors, LazyAverage, SliceAverager, dense_ranges
+from paceline.core.params.flat_layout import FlatLayout
+from paceline.core.params.optimizer_state import SharedOptimizerState
+from paceline.core.params.optimizers import OptimizerFromGroups, ParamGroup
+from paceline.core.params.undo_buffer import UndoBuffer, make_views
+from paceline.protocol.partition import ParamSlice
+
+_NORM_DTYPE = ACCUMULATION_DTYPES | {torch.float32: torch.float64}
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateTarget:
+    """The shared parameters (``params``) and optimizer ``optimizer_state`` that a step updates.
+
+    ``make_optimizer(param_groups)`` creates an optimizer. ``keep_shapes``: parameters are not split, and keep their
+    shape. ``row_versions``: for each table with sparse gradients, the last step that changed each row, so that only
+    changed rows are sent to other hosts.
+    """
+
+    param_layout: FlatLayout
+    params: FlatVectors
+    optimizer_state: SharedOptimizerState
+    make_optimizer: OptimizerFromGroups
+    param_groups: list[ParamGroup]
+    keep_shapes: bool
+    row_versions: Mapping[int, torch.Tensor] = field(default_factory=dict)
+
+
+class ParamChunk:
+    def __init__(self, target: UpdateTarget, slices: Sequence[ParamSlice]) -> None:
+        layout, state = target.param_layout, target.optimizer_state
+        self._slices, self._shared_state, self._keep_shapes = tuple(slices), state, target.keep_shapes
+        self._averager = SliceAverager(layout, target.params, self._slices, keep_shapes=target.keep_shapes)
+        self._params = self._averager.slice_views(target.params)
+        param_groups: list[ParamGroup] = [{**group, "params": []} for group in target.param_groups]
+        for param_slice, tensor in zip(self._slices, self._params, strict=True):
+            param_groups[layout.entries[param_slice.param_index].group_index]["params"].append(tensor)
+        # Keep empty parameter groups only for user-defined optimizer classes, which may read all groups.
+        self._group_indices = [g for g, group in enumerate(param_groups) if target.keep_shapes or group["params"]]
+        self._optimizer = target.make_optimizer([param_groups[g] for g in self._group_indices])
+        self._num_slices_with_state = 0  # number of parameter slices whose optimizer state is in shared memory
+        self._kernel: compiled_optimizer.CompiledOptimizerStep | None = None
+        self._is_kernel_cached = False
+        self._state_scalars = state.scalar_views(
+            state.layout.block_index(slices[0]), state.layout.block_index(slices[-1]) + 1
+        )
+        self._mutated_tensors = [*self._state_scalars]  # all tensors that a step changes
+        for vector, start, stop in dense_ranges(layout, slices):
+            self._mutated_tensors += [target.params[vector][start:stop], *state.elementwise_views(vector, start, stop)]
+        self._backup_cache: dict[UndoBuffer, list[torch.Tensor]] = {}
+
+    def set_hyperparameters(self, hyperparameters: Sequence[ParamGroup]) -> None:
+        for group, group_index in zip(self._optimizer.param_groups, self._group_indices, strict=True):
+            group.update(hyperparameters[group_index])
+        self._is_kernel_cached = False
+
+    def reload_state(self) -> None:
+        """Loads the optimizer's state from shared memory, unless the optimizer already has views of all of it."""
+        if self._shared_state.is_empty or (
+            self._num_slices_with_state == len(self._params) and not self._shared_state.has_python_numbers
+        ):
+            return
+        for param_slice, tensor in zip(self._slices, self._params, strict=True):
+            state = self._shared_state.block_state(param_slice, keep_shapes=self._keep_shapes)
+            if state:
+                self._optimizer.state[tensor] = state
+        self._num_slices_with_state = len(self._optimizer.state)
+        self._is_kernel_cached = False
+
+    def drop_state(self) -> None:
+        self._optimizer.state.clear()
+        self._num_slices_with_state = 0
+        self._is_kernel_cached = False
+
+    def gradient_norms(self, average: LazyAverage, norm_mask: bytes | None, norm_type: float) -> list[float]:
+        gradients = zip(self._slices, self._averaged_gradients(average), strict=True)
+        return [
+            float(torch.linalg.vector_norm(values, norm_type, dtype=_NORM_DTYPE.get(values.dtype, values.dtype)))
+            for param_slice, values in gradients
+            if values.numel() and (norm_mask is None or norm_mask[param_slice.param_index])
+        ]
+
+    def _averaged_gradients(self, average: LazyAverage) -> Sequence[torch.Tensor]:
+        return self._averager.average_dense(average)
+
+    def update_chunk(
+        self,
+        average: LazyAverage,
+        has_gradient: bytes | None,
+        undo: UndoBuffer | None,
+        progress: int,
+        chunk_index: int,
+        step: int = 0,
+    ) -> int:
+        """Steps this chunk of the parameters, whose index is ``chunk_index``, and returns the next chunk's index.
+
+        ``progress``: how far a killed process got with this update (``UndoBuffer.start_update``). ``step``: the step's
+        number.
+        """
+        if progress >= 2 * chunk_index + 2:
+            return chunk_index + 1
+        all_have_gradients = has_gradient is None or all(
+            has_gradient[param_slice.param_index] for param_slice in self._slices
+        )
+        kernel = self._find_kernel() if all_have_gradients and not sparse_kernels.has_global_step_hooks() else None
+        backup_addresses: tuple[int, int] | tuple[()] = ()
+        if undo is not None:
+            if progress == 2 * chunk_index + 1:
+                self._restore_backup(undo, self._state_scalars if undo.kernel_makes_backups else self._mutated_tensors)
+                kernel = self._find_kernel() if undo.kernel_makes_backups else None
+            else:
+                # The C step backs up all old values except the step counts.
+                undo.kernel_makes_backups = kernel is not None
+                self._back_up(undo, self._state_scalars if kernel is not None else self._mutated_tensors)
+                undo.set_progress(2 * chunk_index + 1)
+            backup_addresses = (
+                undo.kernel_progress_address,
+                self._backup_views(undo)[len(self._state_scalars)].data_ptr(),
+            )
+        if kernel is not None:
+            kernel(self._averager.unaveraged_dense(average), *backup_addresses)
+        else:
+            for param_slice, tensor, gradient in zip(
+                self._slices, self._params, self._averaged_gradients(average), strict=True
+            ):
+                tensor.grad = gradient if has_gradient is None or has_gradient[param_slice.param_index] else None
+            self._step_with_torch()
+        if undo is not None:
+            undo.set_progress(2 * chunk_index + 2)
+        return chunk_index + 1
+
+    def _find_kernel(self) -> compiled_optimizer.CompiledOptimizerStep | None:
+        """Returns C code (steps.c) that replaces ``optimizer.step``, or None if it does not support this optimizer."""
+        if not self._is_kernel_cached:
+            self._is_kernel_cached = True
+            ordered = [tensor for group in self._optimizer.param_groups for tensor in group["params"]]
+            in_order = all(map(operator.is_, ordered, self._params)) and not self._shared_state.has_python_numbers
+            self._kernel = compiled_optimizer.find_compiled_step(self._optimizer) if in_order else None
+        return self._kernel
+
+    def _step_with_torch(self) -> None:
+        """Calls ``optimizer.step`` with the gradients in ``tensor.grad``, and moves new state to shared memory."""
+        if self._num_slices_with_state < len(self._params):
+            self._init_momentum_buffers()
+        self._optimizer.step()
+        self._move_state_to_shared()
+        for tensor in self._params:
+            tensor.grad = None  # frees the memory while it is in the CPU's cache, so that the next chunk reuses it
+
+    def _move_state_to_shared(self) -> None:
+        if (
+            self._keep_shapes
+            or self._shared_state.has_python_numbers
+            or len(self._optimizer.state) != self._num_slices_with_state
+        ):
+            for param_slice, tensor in zip(self._slices, self._params, strict=True):
+                if tensor in self._optimizer.state:
+                    self._shared_state.save_block_state(
+                        param_slice, self._optimizer.state[tensor], keep_shapes=self._keep_shapes
+                    )
+            self._num_slices_with_state = len(self._optimizer.state)
+            self._is_kernel_cached = False  # search again for C code that supports the new state
+
+    def _backup_views(self, undo: UndoBuffer) -> list[torch.Tensor]:
+        """Returns a backup tensor in the undo buffer for each tensor that a step changes."""
+        if undo not in self._backup_cache:
+            self._backup_cache[undo] = make_views(
+                undo.backup, [(tensor.dtype, tensor.numel()) for tensor in self._mutated_tensors]
+            )
+        return self._backup_cache[undo]
+
+    def _back_up(self, undo: UndoBuffer, tensors: list[torch.Tensor]) -> None:
+        """Copies the tensors ``tensors`` to the undo buffer. They must be the first items of ``self._live``."""
+        torch._foreach_copy_(self._backup_views(undo)[: len(tensors)], tensors)
+
+    def _restore_backup(self, undo: UndoBuffer, tensors: list[torch.Tensor]) -> None:
+        torch._foreach_copy_(tensors, self._backup_views(undo)[: len(tensors)])
+        self.drop_state()
+        self.reload_state()
+
+    def _init_momentum_buffers(self) -> None:
+        """Creates missing momentum buffers, since torch's fused SGD needs them for all of its tensors or for none. They
+        are missing for layers that get their first gradient later than others.
+
+        Zeros give the same result as a first step, since there is no dampening (see ``optimizers.choose_fused``).
+        """
+        for group in self._optimizer.param_groups:
+            if not isinstance(self._optimizer, optim.SGD) or not (group["fused"] and group["momentum"]):
+                continue
+            for tensor in group["params"]:
+                if tensor.grad is not None and self._optimizer.state[tensor].get("momentum_buffer") is None:
+                    self._optimizer.state[tensor]["momentum_buffer"] = torch.zeros_like(tensor)

@@ -1,0 +1,61 @@
+"""Gives each worker of a host its own GPU, as scripts for torchrun expect, or several with --layout."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from paceline.core.process.entrypoint import MODULE_FLAG
+
+
+def assign_gpu(local_rank: int, script: str = "", args: Sequence[str] = ()) -> None:
+    """Makes GPU ``local_rank`` the default for CUDA; workers share GPUs if there are fewer. Call it before the script
+    runs.
+
+    Sets the variable ``LOCAL_RANK`` only if the script contains that name, as torch's examples do. If the variable is
+    set, Hugging Face's accelerate expects a process group.
+    """
+    with suppress(OSError):
+        file = Path(args[0].replace(".", os.sep) + ".py" if script == MODULE_FLAG else script)
+        if "LOCAL_RANK" in file.read_text(errors="replace"):
+            os.environ["LOCAL_RANK"] = str(local_rank)
+    # torch calls ``_set_cuda_device`` when the script first uses CUDA. Counting GPUs now would make CUDA unusable in
+    # processes that are forked later.
+    torch.cuda._lazy_call(partial(_set_cuda_device, local_rank))
+
+
+def _set_cuda_device(local_rank: int) -> None:
+    torch.cuda.set_device(local_rank % torch.cuda.device_count())
+
+
+def devices_from_env() -> list[torch.device]:
+    """Returns the devices over which a worker spreads its layers, if PACELINE_DEVICES names them: cuda:0,cuda:2. For
+    tests, cpu,cpu spreads a model without a GPU."""
+    names = os.environ.get("PACELINE_DEVICES", "")
+    return [torch.empty(0, device=name.strip()).device for name in names.split(",")] if names else []
+
+
+def uses_in_process_layout(devices: Iterable[torch.device]) -> bool:
+    """True if ``--layout`` splits the model across devices within one worker process, False if across several
+    processes. ``devices``: the devices of the model's parameters.
+    """
+    return any(device.type != "cpu" for device in devices) or bool(devices_from_env())
+
+
+def assign_gpu_or_warn(local_rank: int) -> None:
+    """Gives a worker that torchrun has started its own GPU. If CUDA is already in use, only warns if the worker has
+    allocated memory on GPU 0, which belongs to another worker.
+    """
+    if not torch.cuda.is_initialized():
+        assign_gpu(local_rank)
+    elif local_rank and torch.cuda.device_count() > 1 and torch.cuda.memory_allocated(0):
+        sys.stderr.write(
+            f"paceline: warning: the worker with local rank {local_rank} computes on GPU 0, which another worker uses\n"
+            'fix:   before building the model: torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))\n'
+        )

@@ -1,0 +1,198 @@
+"""Finds the files that a script may use, without running it: the user's modules that it imports, and the files that
+its strings, its arguments and its settings files name. Finds some files that the script never reads."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice, product
+from pathlib import Path
+
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.script_source import module_files, parse_source
+from paceline.core.process.user_traceback import is_user_file
+from paceline.system.filesystem_sandbox import is_system_path
+
+SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin")
+_LOG_SUFFIXES = (".log", ".out")
+MAX_FILES = 1000
+MAX_FILE_BYTES, MAX_TOTAL_BYTES = 1_000_000, 4_000_000  # limits for the contents of one file, and of all
+_MAX_DIRECTORY_ENTRIES = 1000  # how many entries of a named directory are looked at
+_MAX_SETTINGS_PER_DIRECTORY = 100  # a directory with more settings files than this holds data
+_MAX_SETTINGS_BYTES = 50_000  # a larger settings file holds data, and is not searched for names
+# For a file that uses ``__file__``: how many of its parent directories a path may be relative to.
+_MAX_PARENT_DIRECTORIES = 3
+_PATH_PATTERN = re.compile(r"[\w./~-]+")
+_DOTTED_NAME_PATTERN = re.compile(r"\w+(\.\w+)*\.?")
+_DYNAMIC_IMPORT_PATTERN = re.compile(rb"import_module|__import__")
+_SYS_PATH_PATTERN = re.compile(rb"sys\.path|addsitedir")
+
+
+def find_referenced_files(program: Script, main: Path) -> dict[Path, bytes | None]:
+    """Maps ``main``, the script's file, and the files that it may use to their contents. A file has None if it is no
+    text, or beyond the size limits. Modules come first, and there are at most MAX_FILES."""
+    search = _FileSearch(Path.cwd() if str(program.path) == MODULE_FLAG else _script_directory(main))
+    search.add_modules([main])
+    search.add_arguments(program.args)
+    search.add_referenced_files()
+    return search.file_contents
+
+
+def _script_directory(main: Path) -> Path:
+    return (main.resolve() if main.is_symlink() else main).parent
+
+
+class _FileSearch:
+    def __init__(self, directory: Path) -> None:
+        self.file_contents: dict[Path, bytes | None] = {}
+        self._remaining_bytes = MAX_TOTAL_BYTES
+        self._script_directory = directory
+        # Directories in which imports are looked for. sys.path has those of PYTHONPATH and of ``pip install -e``.
+        self._import_roots = {
+            directory,
+            *(Path(entry).absolute() for entry in sys.path if entry and _is_user_path(Path(entry))),
+        }
+        self._imports = set[str]()
+        self._tried_imports = set[tuple[Path, str]]()  # pairs of a root and an import
+        self._candidate_names = set[str]()  # all strings that may be names of files or modules
+        self._pending_paths = deque[Path]()  # existing files and directories that these strings name
+        self._has_dynamic_imports = False  # True if a module calls ``importlib.import_module``
+
+    def add_modules(self, files: Iterable[Path] = ()) -> None:
+        """Adds Python files, and all modules of the user that these and the earlier ones import."""
+        pending = deque(files)
+        while True:
+            while pending:
+                file = pending.popleft()
+                if (content := self._add_file(file)) is not None:
+                    pending += sorted(self._scan_module(file, content))
+            names = self._imports | set(filter(self._may_be_module, self._candidate_names))
+            pairs = sorted(set(product(self._import_roots, names)) - self._tried_imports)
+            if not pairs:
+                return
+            self._tried_imports.update(pairs)
+            for root, name in pairs:
+                pending += filter(_is_user_path, module_files(root, name))
+                if self._has_dynamic_imports and name not in self._imports:  # as in import_module(f"models.{name}")
+                    pending += filter(_is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
+
+    def add_arguments(self, args: Iterable[str]) -> None:
+        self._add_candidate_names({word.rpartition("=")[2] for word in args}, {self._script_directory})
+
+    def add_referenced_files(self) -> None:
+        """Adds the files that strings name, and the settings files in the directories that they name."""
+        seen = set[Path]()
+        while self._pending_paths:
+            while self._pending_paths:
+                path = self._pending_paths.popleft()
+                if path in seen:
+                    continue
+                seen.add(path)
+                if os.path.isdir(path):
+                    self._pending_paths += self._select_directory_files(path)
+                elif path.suffix == ".py":
+                    self.add_modules([path])
+                elif (
+                    (content := self._add_file(path))
+                    and path.suffix in SETTINGS_SUFFIXES
+                    and len(content) <= _MAX_SETTINGS_BYTES
+                ):
+                    self._add_candidate_names(_PATH_PATTERN.findall(content.decode(errors="replace")), {path.parent})
+            self.add_modules()
+
+    def _add_file(self, file: Path) -> bytes | None:
+        """Adds a file, and returns its content. Returns None if the file was added before, or has no content here."""
+        file = Path(os.path.abspath(file))
+        if (
+            file in self.file_contents
+            or len(self.file_contents) >= MAX_FILES
+            or file.suffix in _LOG_SUFFIXES
+            or not os.path.isfile(file)
+        ):
+            return None
+        max_bytes = min(MAX_FILE_BYTES, self._remaining_bytes)
+        try:
+            str(file).encode()  # paths are sent as UTF-8
+            with file.open("rb") as opened:
+                content = opened.read(max_bytes + 1)
+        except (OSError, UnicodeEncodeError):
+            return None
+        # Only text: libraries write binary files, such as weights, in C, where no worker notices that.
+        is_small_text = len(content) <= max_bytes and b"\0" not in content
+        self._remaining_bytes -= len(content) * is_small_text
+        self.file_contents[file] = content if is_small_text else None
+        return self.file_contents[file]
+
+    def _scan_module(self, file: Path, content: bytes) -> set[Path]:
+        """Records what a Python file mentions. Returns the files of its relative imports."""
+        source = parse_source(file, content)
+        directories = {
+            self._script_directory,
+            *(file.resolve().parents[:_MAX_PARENT_DIRECTORIES] if b"__file__" in content else ()),
+        }
+        variables = {value for name, value in os.environ.items() if name in source.string_literals}
+        paths = self._add_candidate_names(source.string_literals | variables, directories)
+        if _SYS_PATH_PATTERN.search(content):
+            self._import_roots.update(filter(os.path.isdir, (Path.cwd(), *directories, *paths)))
+        self._imports |= source.imports
+        self._has_dynamic_imports |= _DYNAMIC_IMPORT_PATTERN.search(content) is not None
+        return source.relative_imports
+
+    def _add_candidate_names(self, strings: Iterable[str], directories: set[Path]) -> list[Path]:
+        """Records strings. Returns the files and directories that they name, in ``directories`` or the current
+        directory."""
+        names = sorted({word for word in strings if 0 < len(word) < 256 and word.isprintable()})
+        self._candidate_names.update(names)
+        paths = list[Path]()
+        for directory, name in product(sorted({Path.cwd(), *directories}), names):
+            if name in SETTINGS_SUFFIXES:  # as in f"{name}.yaml"
+                matches = sorted(islice(directory.glob(f"*{name}"), _MAX_SETTINGS_PER_DIRECTORY + 1))
+                paths += matches if len(matches) <= _MAX_SETTINGS_PER_DIRECTORY else ()
+            # The second form is for os.path.dirname(__file__) + "/settings.json".
+            for path in {os.path.join(directory, os.path.expanduser(name)), f"{directory}/{name}"}:
+                if os.path.exists(path):
+                    paths.append(Path(os.path.abspath(path)))
+        paths = list(filter(_is_user_path, paths))
+        self._pending_paths += paths
+        return paths
+
+    def _may_be_module(self, word: str) -> bool:
+        """True for a string like "models.Net", as Hydra imports it; for any name if the script imports by name."""
+        return ("." in word or self._has_dynamic_imports) and _DOTTED_NAME_PATTERN.fullmatch(word) is not None
+
+    def _select_directory_files(self, directory: Path) -> list[Path]:
+        """Returns the settings files in a named directory, and its files whose names are strings of the script."""
+        # Such as "." and "/".
+        is_ancestor = self._script_directory.is_relative_to(directory) or Path.cwd().is_relative_to(directory)
+        files = (
+            []
+            if is_ancestor
+            else [path for path in islice(_walk_directory(directory), _MAX_DIRECTORY_ENTRIES) if os.path.isfile(path)]
+        )
+        settings = [file for file in files if file.suffix in SETTINGS_SUFFIXES]
+        named = [file for file in files if file.name in self._candidate_names]
+        return [*named, *(settings if len(settings) <= _MAX_SETTINGS_PER_DIRECTORY else ())]
+
+
+def _walk_directory(directory: Path) -> Iterator[Path]:
+    """Yields the files and directories under a directory, the nearest first. Skips hidden ones, and directories of
+    runs."""
+    pending = deque([directory])
+    while pending:
+        directory = pending.popleft()
+        if os.path.exists(directory / "run.json") and os.path.exists(directory / "config.toml"):
+            continue
+        with suppress(OSError), os.scandir(directory) as entries:
+            for name in sorted(entry.name for entry in islice(entries, _MAX_DIRECTORY_ENTRIES)):
+                if not name.startswith(".") and _is_user_path(directory / name):
+                    yield directory / name
+                    pending.append(directory / name)
+
+
+def _is_user_path(path: Path) -> bool:
+    """False for files of Python, of installed packages and of the host, such as /etc/hostname."""
+    return is_user_file(f"{path}{os.sep}") and not is_system_path(str(path)) and not path.is_relative_to("/etc")

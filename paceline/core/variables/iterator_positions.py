@@ -1,0 +1,95 @@
+"""Reads and sets the positions of iterators that count, such as those of ``enumerate`` and ``range``."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from types import GeneratorType
+from typing import Any
+
+from paceline.core.process.user_traceback import is_paceline_file
+from paceline.core.variables.stack_frames import is_user_code, loop_iterators
+
+_RANGE_ITERATOR: type = type(iter(range(0)))
+COUNTING_ITERATOR_TYPES = (
+    enumerate,
+    itertools.islice,
+    itertools.count,
+    _RANGE_ITERATOR,
+    type(iter([0])),
+    type(iter((0,))),
+)
+_ADAPTER_TYPES = (zip, map, filter, itertools.islice)
+# The fields of CPython's ``isliceobject``.
+_ISLICE_SOURCE, _ISLICE_NEXT, _ISLICE_STOP, _ISLICE_STEP, _ISLICE_COUNT = range(5)
+EXHAUSTED_POSITION = 2**63 - 1  # the position of an iterator that has no item left
+
+
+def nested_iterators(iterator: Any) -> Iterator[Any]:
+    """Yields the iterator, and those from which it takes its items. Looks into a library's generator, such as tqdm's,
+    unless that is running."""
+    yield iterator
+    if type(iterator) is enumerate:
+        yield from nested_iterators(iterator.__reduce__()[1][0])
+    elif type(iterator) in _ADAPTER_TYPES:
+        for referent in gc.get_referents(iterator):
+            for inner in referent if type(referent) is tuple else (referent,):
+                if type(inner) in (*COUNTING_ITERATOR_TYPES, *_ADAPTER_TYPES, GeneratorType):
+                    yield from nested_iterators(inner)
+    elif type(iterator) is GeneratorType and iterator.gi_frame and _is_suspended_in_library(iterator):
+        for inner in loop_iterators(iterator.gi_frame):
+            yield from nested_iterators(inner)
+
+
+def _is_suspended_in_library(generator: GeneratorType[Any, Any, Any]) -> bool:
+    code = generator.gi_code
+    return generator.gi_suspended and not (is_user_code(code) or is_paceline_file(code.co_filename))
+
+
+def iterator_position(counter: Any) -> int:
+    """Returns a number that rises with each item of one of the ``COUNTING_ITERATOR_TYPES``."""
+    if type(counter) is itertools.count:
+        text = repr(counter).removeprefix("count(").removesuffix(")")
+        return int(text) if text.lstrip("-").isdigit() else 0  # 0 for a count with another step than 1
+    if type(counter) is itertools.islice:
+        return 0 if (fields := _islice_fields(counter)) is None else int(fields[_ISLICE_COUNT])
+    _, arguments, *index = counter.__reduce__()
+    if type(counter) is enumerate:
+        return int(arguments[1])
+    if type(counter) is _RANGE_ITERATOR:
+        remaining = arguments[0][index[0] or 0 :]
+        return remaining.start * (1 if remaining.step > 0 else -1)  # type: ignore[no-any-return]
+    return int(index[0]) if index else EXHAUSTED_POSITION
+
+
+def set_iterator_position(counter: Any, target: int) -> bool:
+    """Moves one of the ``COUNTING_ITERATOR_TYPES`` to the position ``target``. Returns False if it is beyond that
+    position. An ``enumerate`` or ``islice`` only changes its count: it takes no items, and may be waiting for one."""
+    current = iterator_position(counter)
+    if type(counter) is enumerate:
+        index = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)  # ``enumobject.en_index``
+        if index.value == current:
+            index.value = target
+        return iterator_position(counter) == target
+    if type(counter) is itertools.islice:
+        if (fields := _islice_fields(counter)) is not None:
+            fields[_ISLICE_NEXT], fields[_ISLICE_COUNT] = max(fields[_ISLICE_NEXT], target), target
+        return fields is not None
+    if current < target:
+        remaining: Any = counter.__reduce__()[1][0] if type(counter) is _RANGE_ITERATOR else range(0)
+        step = abs(remaining.step)
+        deque(itertools.islice(counter, (target - current) // step), maxlen=0)
+    return current <= target
+
+
+def _islice_fields(counter: Any) -> ctypes.Array[ctypes.c_ssize_t] | None:
+    """Returns None if the ``islice`` is exhausted, skips items, or is not laid out as expected."""
+    if counter.__sizeof__() != object.__basicsize__ + 5 * ctypes.sizeof(ctypes.c_ssize_t):
+        return None
+    fields = (ctypes.c_ssize_t * 5).from_address(id(counter) + object.__basicsize__)
+    return (
+        fields if fields[_ISLICE_SOURCE] in map(id, gc.get_referents(counter)) and fields[_ISLICE_STEP] == 1 else None
+    )

@@ -1,0 +1,88 @@
+"""Decides which objects hold state of the script, and reads and writes their attributes without running their code."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+from functools import cache
+from types import FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import ConcatDataset, DataLoader, Subset
+
+from paceline.core.process.user_traceback import defining_module_name, is_user_module
+from paceline.core.variables.stack_frames import UNSET, cell_value, is_user_code
+
+_PLAIN_ATTRIBUTE_CLASSES = (SimpleNamespace, argparse.Namespace, nn.Module, torch.amp.GradScaler)
+_DATASET_WRAPPERS = (DataLoader, Subset, ConcatDataset)
+# Every module has these for its hooks and its mode.
+_NN_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"_parameters", "_buffers", "_modules"}
+
+
+def state_attributes(value: Any) -> dict[str, Any] | None:
+    """Returns the attributes of the user's object or class, or the variables that a function has captured. Returns
+    None for an object of a library, unless it is a module of a network or only holds attributes."""
+    value_type: type = type(value)
+    if value_type is FunctionType:
+        if not (value.__closure__ and is_user_code(value.__code__)):
+            return None
+        cells = zip(value.__code__.co_freevars, map(cell_value, value.__closure__), strict=True)
+        return {name: content for name, content in cells if content is not UNSET}
+    if value_type is MethodType:
+        return {"__self__": value.__self__}
+    if issubclass(value_type, type):
+        if not is_user_module(defining_module_name(value)):
+            return None
+        members = vars(value).items()
+        return {
+            name: member
+            for name, member in members
+            if not name.startswith(("__", "_abc")) and not _is_descriptor(member)
+        }
+    if issubclass(value_type, _DATASET_WRAPPERS):
+        return {name: vars(value)[name] for name in ("dataset", "datasets", "collate_fn") if name in vars(value)}
+    if not has_plain_attributes(value_type):  # type: ignore[arg-type]
+        return None
+    attributes = dict(vars(value)) if value_type.__dictoffset__ else {}
+    if issubclass(value_type, nn.Module):
+        return {name: attributes[name] for name in attributes if name not in _NN_MODULE_INTERNALS}
+    return attributes | {name: getattr(value, name) for name in _slot_names(value_type) if hasattr(value, name)}  # type: ignore[arg-type]
+
+
+def set_attribute(owner: Any, name: str, value: Any) -> None:
+    """Sets one of the attributes that ``state_attributes`` returns, also of a frozen dataclass. ``UNSET`` deletes
+    it."""
+    value_type: type = type(owner)
+    if isinstance(owner, FunctionType):
+        assert owner.__closure__ is not None
+        owner.__closure__[owner.__code__.co_freevars.index(name)].cell_contents = value
+    elif isinstance(owner, type):
+        type.__delattr__(owner, name) if value is UNSET else type.__setattr__(owner, name, value)
+    elif name in _slot_names(value_type):
+        object.__delattr__(owner, name) if value is UNSET else object.__setattr__(owner, name, value)
+    elif value is UNSET:
+        vars(owner).pop(name, None)
+    else:
+        vars(owner)[name] = value
+
+
+@cache
+def has_plain_attributes(value_type: type) -> bool:
+    if is_user_module(defining_module_name(value_type)):
+        return True
+    is_paceline = defining_module_name(value_type).startswith("paceline.")
+    return not is_paceline and (
+        issubclass(value_type, _PLAIN_ATTRIBUTE_CLASSES) or dataclasses.is_dataclass(value_type)
+    )
+
+
+@cache
+def _slot_names(value_type: type) -> tuple[str, ...]:
+    bases = (base for base in value_type.__mro__ if "__slots__" in vars(base))
+    return tuple(name for base in bases for name, member in vars(base).items() if type(member) is MemberDescriptorType)
+
+
+def _is_descriptor(value: Any) -> bool:
+    return hasattr(type(value), "__get__")

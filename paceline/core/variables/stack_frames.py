@@ -1,0 +1,213 @@
+"""Reads and writes the variables of the script's running functions, and reads the iterators of their ``for`` loops.
+
+Python has no interface to these iterators. They are read from the frame's memory, whose layout is measured once and is
+the same in CPython 3.11 to 3.14: the locals, then the value stack.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cache
+from types import CellType, CodeType, FrameType, FunctionType, ModuleType
+from typing import Any
+
+from paceline.core.process.user_traceback import defining_module_name, is_paceline_file, is_user_file, is_user_module
+from paceline.core.variables.bytecode import (
+    Liveness,
+    analyze_liveness,
+    catches_stop_iteration,
+    enclosing_loops,
+    is_next_without_default,
+    loop_ignores_items,
+)
+
+_POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
+CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)
+
+
+@dataclass(frozen=True)
+class VariableScope:
+    """The globals of one of the user's modules, or the locals of a running function.
+
+    ``frame``: the frame that runs the module's top level or the function; None for a module that has been imported.
+    ``library_frames``: the frames of libraries between ``frame`` and the next frame of the user, outermost first.
+    """
+
+    module_globals: dict[str, Any] | None
+    frame: FrameType | None = None
+    library_frames: tuple[FrameType, ...] = ()
+
+    @property
+    def liveness(self) -> Liveness:
+        return Liveness() if self.frame is None else analyze_liveness(self.frame.f_code, self.frame.f_lasti)
+
+    def read_variables(self) -> dict[str, Any]:
+        if self.module_globals is not None:
+            return {name: value for name, value in list(self.module_globals.items()) if not name.startswith("__")}
+        assert self.frame is not None
+        return frame_locals(self.frame)
+
+    def write_variable(self, name: str, value: Any) -> None:
+        if self.module_globals is not None:
+            self.module_globals[name] = value
+        elif self.frame is not None and name in _local_names(self.frame.f_code):
+            variables = self.frame.f_locals
+            variables[name] = value
+            if sys.version_info < (3, 13):  # ``f_locals`` is a copy there, which would keep the script's tensors alive
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), ctypes.c_int(0))
+                if not {"locals", "vars"} & {*self.frame.f_code.co_names}:
+                    variables.clear()
+
+
+def running_scopes() -> dict[str, VariableScope]:
+    """Returns the user's running functions and their modules by name, outermost first. Do not store the result: it
+    would keep the script's variables alive."""
+    scopes: dict[str, VariableScope] = {}
+    for frame, library_frames in reversed(list(_user_frames())):
+        code, module = frame.f_code, _module_name(frame.f_globals)
+        if not code.co_flags & inspect.CO_OPTIMIZED:
+            scopes[module] = VariableScope(frame.f_globals, frame, library_frames)
+            continue
+        scopes.setdefault(module, VariableScope(frame.f_globals))
+        name = f"{module}:{code.co_qualname}"
+        while name in scopes:  # a recursive call
+            name += "'"
+        scopes[name] = VariableScope(None, frame, library_frames)
+    return scopes
+
+
+def is_in_unguarded_next() -> bool:
+    """True if the script waits in a ``next(iterator)``, and is not prepared for the iterator's end."""
+    call_sites = [(frame.f_code, frame.f_lasti) for frame, _ in _user_frames()]
+    return (
+        bool(call_sites)
+        and is_next_without_default(*call_sites[0])
+        and not any(catches_stop_iteration(*call_site) for call_site in call_sites)
+    )
+
+
+def uses_loop_items() -> bool:
+    """False if the script waits in a ``for`` loop that never reads its own variables, as one that only counts does."""
+    frame = next((frame for frame, _ in _user_frames()), None)
+    return frame is None or not loop_ignores_items(frame.f_code, frame.f_lasti)
+
+
+def imported_module_scopes(scopes: Mapping[str, VariableScope]) -> dict[str, VariableScope]:
+    """Returns the user's other modules from which these scopes have imported something, directly or not."""
+    all_scopes, pending = dict(scopes), list(scopes.values())
+    while pending:
+        for value in pending.pop().read_variables().values():
+            name = _defining_module(value)
+            if name not in all_scopes and name in sys.modules and is_user_module(name):
+                all_scopes[name] = VariableScope(vars(sys.modules[name]))
+                pending.append(all_scopes[name])
+    return {name: scope for name, scope in all_scopes.items() if name not in scopes}
+
+
+def _defining_module(value: Any) -> str:
+    kind = type(value)
+    if issubclass(kind, ModuleType):
+        return _module_name(vars(value))
+    return _module_name({"__name__": defining_module_name(value if issubclass(kind, FunctionType | type) else kind)})
+
+
+def _module_name(module: Mapping[str, Any]) -> str:
+    return str(module.get("__name__", "")).replace("__mp_main__", "__main__")
+
+
+def _user_frames() -> Iterator[tuple[FrameType, tuple[FrameType, ...]]]:
+    """Yields the user's frames, innermost first, each with the frames of libraries that it has called."""
+    frame: FrameType | None = sys._getframe(2)
+    library_frames: tuple[FrameType, ...] = ()
+    while frame is not None:
+        code = frame.f_code
+        if is_user_code(code):
+            yield frame, library_frames
+            library_frames = ()
+            if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+                return
+        elif not is_paceline_file(code.co_filename):
+            library_frames = (frame, *library_frames)
+        elif code.co_name == "run_user_program":  # the frames beneath belong to the process that has forked this worker
+            return
+        frame = frame.f_back
+
+
+def is_user_code(code: CodeType) -> bool:
+    return _is_user_source_file(code.co_filename)
+
+
+@cache
+def _is_user_source_file(file: str) -> bool:
+    return is_user_file(file) and not file.startswith("<")
+
+
+def frame_locals(frame: FrameType) -> dict[str, Any]:
+    if sys.version_info >= (3, 13):
+        return dict(frame.f_locals)
+    # ``f_locals`` would keep the values alive, and change the dict that the script got from ``locals()``.
+    code, variables = frame.f_code, {}
+    names = _local_names(code)
+    for name, value in zip(names, _read_frame_slots(frame, range(len(names))), strict=True):
+        if type(value) is CellType and (name in code.co_cellvars or name in code.co_freevars):
+            value = cell_value(value)
+        if value is not UNSET:
+            variables[name] = value
+    return variables
+
+
+def loop_iterators(frame: FrameType) -> list[Any]:
+    """Returns the iterators of the ``for`` loops that a frame is in, outermost first. Do not call it while the frame
+    leaves a loop, which frees the iterator."""
+    if not CAN_READ_STACK or frame.f_lasti < 0:
+        return []
+    first = len(_local_names(frame.f_code))
+    return _read_frame_slots(
+        frame, [first + loop.iterator_stack_slot for loop in enclosing_loops(frame.f_code, frame.f_lasti)]
+    )
+
+
+UNSET: Any = type("Unset", (), {"__repr__": lambda _: "UNSET"})()  # stands for a variable that has no value
+
+
+def cell_value(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return UNSET
+
+
+@cache
+def _local_names(code: CodeType) -> tuple[str, ...]:
+    cells = (name for name in code.co_cellvars if name not in code.co_varnames)
+    return (*code.co_varnames, *cells, *code.co_freevars)
+
+
+def _read_frame_slots(frame: FrameType, indices: range | list[int]) -> list[Any]:
+    start = _frame_data_address(frame) + _first_local_slot() * _POINTER_BYTES
+    # Python 3.14 has flags in the two lowest bits of an address.
+    addresses = [ctypes.c_size_t.from_address(start + index * _POINTER_BYTES).value & ~3 for index in indices]
+    return [ctypes.cast(address, ctypes.py_object).value if address else UNSET for address in addresses]
+
+
+def _frame_data_address(frame: FrameType) -> int:
+    """Returns ``PyFrameObject.f_frame``, the field after ``f_back``."""
+    return ctypes.c_size_t.from_address(id(frame) + object.__basicsize__ + _POINTER_BYTES).value
+
+
+@cache
+def _first_local_slot() -> int:
+    """Returns after how many words of a frame's data its first local variable is."""
+
+    def find(marker: object) -> int:
+        address = _frame_data_address(sys._getframe())
+        for index in range(32):
+            if ctypes.c_size_t.from_address(address + index * _POINTER_BYTES).value & ~3 == id(marker):
+                return index
+        raise AssertionError("the frames of this Python have an unknown layout")
+
+    return find(object())

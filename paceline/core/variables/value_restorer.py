@@ -1,0 +1,299 @@
+"""Builds values from their descriptions (``value_nodes.py``), and puts them into the script's variables.
+
+No description can name code to run: an object is made without calling its class, and only of a class that the script's
+variables already lead to.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path as FilePath
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+from paceline.core.variables import value_nodes
+from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
+from paceline.core.variables.object_attributes import has_plain_attributes, set_attribute, state_attributes
+from paceline.core.variables.pandas_tables import decode_pandas
+from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
+from paceline.core.variables.stack_frames import UNSET, VariableScope
+from paceline.core.variables.value_capture import CONTAINER_TYPES, ValueCapture, qualified_type_name
+from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+
+_DEFAULTDICT_FACTORIES = {kind.__name__: kind for kind in (list, dict, set, int, float)}
+NOT_SAVED_REASON = "cannot be saved as plain data"
+NOT_CREATED_REASON = "is an object that the restarted script has not made"
+MISMATCH_REASON = "does not fit what the script has now"
+TOO_LARGE_REASON = "is larger than --save-variables allows"
+
+
+class ValueRestorer:
+    """Writes values into ``scopes``. ``capture`` has described their present values. ``failure_reasons`` gets the
+    reason for each path whose value could not be restored, or not all of it."""
+
+    def __init__(self, scopes: Mapping[str, VariableScope], capture: ValueCapture) -> None:
+        self._scopes, self._capture = scopes, capture
+        self._built_by_id: dict[int, Any] = {}  # by ``ValueNode.object_id``, so that two names of one value stay so
+        self._overwritten_ids: set[int] = set()  # ``id`` of each object that was changed in place
+        self._current_path: VariablePath = ()
+        self.failure_reasons: dict[VariablePath, str] = {}
+
+    def restore_value(self, path: VariablePath, value: DescribedValue) -> None:
+        self._current_path = path
+        try:
+            owner, current = self._resolve_path(path)
+            if (new := self._build_value(value, current)) is not current:
+                _set_child(owner, path[-1], new)
+        except (LookupError, TypeError, ValueError, AttributeError, RuntimeError, msgspec.DecodeError):
+            self.failure_reasons[path] = MISMATCH_REASON
+
+    def record_if_different(self, path: VariablePath, value: DescribedValue, reason: str) -> None:
+        """Records a failure for ``reason`` unless the script has this value already."""
+        with suppress(LookupError):
+            current = self._resolve_path(path)[1]
+            if current is not UNSET and value_nodes.are_equal(self._capture.describe(current), value):
+                return
+        self.failure_reasons[path] = reason
+
+    def _resolve_path(self, path: VariablePath) -> tuple[Any, Any]:
+        """Returns what holds the value at ``path``, and the value. Raises LookupError if there is no such holder."""
+        owner: Any = self._scopes[str(path[0])]
+        for key in path[1:-1]:
+            owner = _get_children(owner)[key]
+        return owner, _get_children(owner).get(path[-1], UNSET)
+
+    def _record_failure(self, reason: str, current: Any) -> Any:
+        self.failure_reasons[self._current_path] = reason
+        return current
+
+    def _build_value(self, node: DescribedValue, current: Any) -> Any:
+        """Returns the described value. ``current`` is the script's present one, which may be changed in place."""
+        if not isinstance(node, ValueNode):
+            return node
+        if node.kind == value_nodes.DELETED:
+            return UNSET
+        if node.kind in (value_nodes.IGNORED, value_nodes.CYCLE) and node.object_id not in self._built_by_id:
+            return current
+        if node.checksum is not None:
+            is_same = current is not UNSET and value_nodes.are_equal(self._capture.describe(current), node)
+            return (
+                current
+                if is_same
+                else self._record_failure(
+                    NOT_SAVED_REASON if node.kind == value_nodes.OPAQUE else TOO_LARGE_REASON, current
+                )
+            )
+        if node.object_id not in self._built_by_id:
+            self._built_by_id[node.object_id] = self._build_by_kind(node, current)
+        return self._built_by_id[node.object_id]
+
+    def _build_by_kind(self, node: ValueNode, current: Any) -> Any:
+        is_same_type = qualified_type_name(type(current)) == node.type_name
+        is_reusable = is_same_type and id(current) not in self._overwritten_ids
+        match node.kind:
+            case value_nodes.CONSTANT:
+                return self._build_constant(node)
+            case value_nodes.MODEL_TENSOR:
+                tensor = self._capture.model_tensors[int(node.details[0] or 0)]
+                is_same_tensor = isinstance(current, torch.Tensor) and (current is tensor or current.is_set_to(tensor))
+                return (
+                    current
+                    if is_same_tensor
+                    else tensor
+                    if qualified_type_name(type(tensor)) == node.type_name
+                    else tensor.detach()
+                )
+            case value_nodes.TENSOR | value_nodes.ARRAY:
+                return self._build_tensor(node, current if is_reusable and node.is_changed_in_place else None)
+            case value_nodes.PANDAS_TABLE:
+                return self._build_pandas(node, current if is_reusable and node.is_changed_in_place else None)
+            case value_nodes.COUNTING_ITERATOR:
+                is_moved = (
+                    type(current) in COUNTING_ITERATOR_TYPES
+                    and is_same_type
+                    and set_iterator_position(current, int(node.details[0] or 0))
+                )
+                return current if is_moved else self._record_failure(NOT_CREATED_REASON, current)
+            case value_nodes.RNG:
+                return self._build_rng(node, current if is_reusable else None)
+            case value_nodes.OBJECT:
+                return self._build_object(node, current, is_reusable=is_reusable)
+        return self._build_container(node, current, in_place=is_reusable and node.is_changed_in_place)
+
+    def _build_constant(self, node: ValueNode) -> Any:
+        match node.details:
+            case ["numpy", str(dtype)]:
+                return np.frombuffer(node.data, dtype)[0]
+            case ["enum", str(name)]:
+                return self._classes_by_name[node.type_name][name]
+            case ["int", str(digits)]:
+                return int(digits, 16)
+            case ["bytes"]:
+                return node.data
+        text = node.data.decode(errors="surrogatepass")
+        return FilePath(text) if node.details == ["path"] else text
+
+    def _build_tensor(self, node: ValueNode, current: Any) -> Any:
+        details: list[Any] = node.details
+        if node.kind == value_nodes.ARRAY:
+            array = np.frombuffer(bytearray(node.data), details[0]).reshape(details[1:])
+            if current is None or (current.shape, current.dtype) != (array.shape, array.dtype):
+                return array
+            self._overwritten_ids.add(id(current))
+            current[...] = array
+            return current
+        name, device, is_trained, *shape = details
+        dtype = vars(torch)[name.removeprefix("torch.")]
+        flat = torch.frombuffer(bytearray(node.data), dtype=dtype) if node.data else torch.zeros(0, dtype=dtype)
+        tensor = flat.view(shape).to(current.device if current is not None else _available_device(device), copy=True)
+        if current is None or current.is_inference():
+            is_parameter = node.type_name == qualified_type_name(nn.Parameter)
+            return nn.Parameter(tensor, is_trained) if is_parameter else tensor.requires_grad_(is_trained)
+        self._overwritten_ids.add(id(current))
+        current.data = (
+            current.data.copy_(tensor) if (current.shape, current.dtype) == (tensor.shape, tensor.dtype) else tensor
+        )
+        return current
+
+    def _build_pandas(self, node: ValueNode, current: Any) -> Any:
+        if current is None:
+            return decode_pandas(node.data)
+        self._overwritten_ids.add(id(current))
+        current.__init__(decode_pandas(node.data))  # pandas has no public way to replace a table's content
+        return current
+
+    def _build_rng(self, node: ValueNode, current: Any) -> Any:
+        generator = current or create_rng(self._classes_by_name[node.type_name])
+        self._overwritten_ids.add(id(generator))
+        set_rng_state(generator, node.data)
+        return generator
+
+    def _build_object(self, node: ValueNode, current: Any, *, is_reusable: bool) -> Any:
+        # A wrapped model must not get the values of its copy, as after ``best = model`` before the loop.
+        if not is_reusable or self._would_overwrite_model(node, current):
+            kind = self._classes_by_name.get(node.type_name)
+            if kind is None or not has_plain_attributes(kind):
+                return self._record_failure(NOT_CREATED_REASON, current)
+            current = self._new_instance(kind)
+        self._overwritten_ids.add(id(current))
+        self._built_by_id[node.object_id] = current
+        before, saved = _get_children(current), value_nodes.children_by_key(node)
+        for name in before.keys() - saved.keys():
+            if _is_data(self._capture.describe(before[name])):
+                set_attribute(current, name, UNSET)
+        for name, child in saved.items():
+            if (new := self._build_child(child, before.get(name, UNSET))) is not before.get(name, UNSET):
+                set_attribute(current, name, new)
+        return current
+
+    def _would_overwrite_model(self, node: ValueNode, current: Any) -> bool:
+        wrapped = set(map(id, self._capture.model_tensors))
+        is_wrapped = isinstance(current, nn.Module) and not wrapped.isdisjoint(map(id, current.parameters()))
+        return is_wrapped and not value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR)
+
+    def _new_instance(self, kind: type) -> Any:
+        if issubclass(kind, nn.Module):  # the script has copied a module, as by ``best = copy.deepcopy(model)``
+            return copy.deepcopy(
+                next(value for value in list(self._capture.values_by_id.values()) if type(value) is kind)
+            )
+        return kind() if kind.__module__ in ("types", "argparse") else object.__new__(kind)
+
+    def _build_child(self, node: DescribedValue, current: Any) -> Any:
+        new = self._build_value(node, current)
+        if new is UNSET and isinstance(node, ValueNode) and node.kind in (value_nodes.IGNORED, value_nodes.CYCLE):
+            self._record_failure(NOT_SAVED_REASON, new)
+        return new
+
+    def _build_container(self, node: ValueNode, current: Any, *, in_place: bool) -> Any:
+        is_same_type = qualified_type_name(type(current)) == node.type_name
+        kind: Any = type(current) if is_same_type else self._classes_by_name[node.type_name]
+        if not issubclass(kind, CONTAINER_TYPES):
+            raise TypeError(kind)
+        before = _get_children(current) if isinstance(current, dict | list | tuple | deque) else {}
+        keys = (
+            [self._build_value(key, UNSET) for key in node.keys]
+            if node.kind == value_nodes.DICT
+            else range(len(node.items))
+        )
+        children = [self._build_child(item, before.get(key, UNSET)) for key, item in zip(keys, node.items, strict=True)]
+        if any(child is UNSET for child in (*children, *(keys if node.keys else ()))):
+            return self._record_failure(self.failure_reasons.get(self._current_path, NOT_SAVED_REASON), current)
+        if issubclass(kind, tuple | frozenset):
+            return kind(children) if kind in CONTAINER_TYPES else tuple.__new__(kind, children)
+        new = (
+            current
+            if in_place
+            else copy.copy(current)
+            if is_same_type and kind in CONTAINER_TYPES
+            else _new_empty_container(kind, node)
+        )
+        self._overwritten_ids.add(id(new))
+        new.clear()
+        if isinstance(new, dict):
+            for key, child in zip(keys, children, strict=True):
+                new[key] = child
+        else:
+            (new.update if isinstance(new, set) else new.extend)(children)
+        return new
+
+    @cached_property
+    def _classes_by_name(self) -> dict[str, Any]:
+        seen = (value if isinstance(value, type) else type(value) for value in self._capture.values_by_id.values())
+        return {qualified_type_name(kind): kind for kind in (*seen, *CONTAINER_TYPES, *RNG_TYPES)}
+
+
+def _new_empty_container(kind: Any, node: ValueNode) -> Any:
+    if kind is deque:
+        return deque(maxlen=node.details[0])  # type: ignore[arg-type]
+    if kind is defaultdict:
+        return defaultdict(None if node.details[0] is None else _DEFAULTDICT_FACTORIES[str(node.details[0])])
+    return next(base for base in kind.__mro__ if base in CONTAINER_TYPES).__new__(kind)
+
+
+def _get_children(owner: Any) -> dict[Any, Any]:
+    if isinstance(owner, VariableScope):
+        return owner.read_variables()
+    if isinstance(owner, dict):
+        return owner
+    return dict(enumerate(owner)) if isinstance(owner, list | tuple | deque) else state_attributes(owner) or {}
+
+
+def _set_child(owner: Any, key: Any, value: Any) -> None:
+    if isinstance(owner, VariableScope):
+        if value is not UNSET:
+            owner.write_variable(key, value)
+    elif not isinstance(owner, dict | list):
+        set_attribute(owner, key, value)
+    elif value is UNSET:
+        del owner[key]
+    else:
+        owner[key] = value
+
+
+def _is_data(value: DescribedValue) -> bool:
+    return not isinstance(value, ValueNode) or value.kind not in (
+        value_nodes.IGNORED,
+        value_nodes.OPAQUE,
+        value_nodes.OBJECT,
+        value_nodes.CYCLE,
+    )
+
+
+def _available_device(name: str) -> torch.device:
+    """Returns where a tensor goes that was on device ``name``. The restarted worker may have another GPU, or none."""
+    device = torch.device(name)
+    if device.type != "cuda":
+        return device
+    return (
+        device
+        if (device.index or 0) < torch.cuda.device_count()
+        else torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    )

@@ -1,0 +1,214 @@
+"""Finds what has changed in the script's variables since training began, and applies such changes."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import msgspec
+import numpy as np
+import torch
+
+from paceline.core.variables import value_nodes
+from paceline.core.variables.checksums import SCALAR_TYPES
+from paceline.core.variables.stack_frames import VariableScope, imported_module_scopes, running_scopes
+from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
+from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
+from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer
+
+DescribedVariables: TypeAlias = dict[tuple[str, str], DescribedValue]  # (scope, variable) -> its value
+_PROCESS_START_S = time.time()
+CHANGED_BY_REPLAY_REASON = "was changed by the repeated epochs, and is too large to be reset"
+
+
+class VariableChange(msgspec.Struct, array_like=True, frozen=True):
+    path: tuple[Scalar, ...]
+    value: Scalar | ValueNode
+    initial: Scalar | ValueNode = MISSING  # the value when training began, if that was a scalar
+    is_saved: bool = True  # False if the size limit has left only checksums, which can be compared
+
+
+class VariablesView:
+    """The script's variables at one moment. It keeps their values alive, so do not store it."""
+
+    def __init__(self, scopes: dict[str, VariableScope], capture: ValueCapture) -> None:
+        self.scopes, self.capture = scopes, capture
+
+    def describe_all(self, names: Iterable[str]) -> DescribedVariables:
+        return {
+            (name, variable): self.capture.describe(value)
+            for name in names
+            for variable, value in self.scopes[name].read_variables().items()
+        }
+
+    def describe_live(self, *, in_body: bool = False) -> DescribedVariables:
+        """Leaves out what the script will not read again, such as the batch. ``in_body``: if it gets another batch."""
+        described: DescribedVariables = {}
+        for name, scope in self.scopes.items():
+            liveness = scope.liveness
+            dead = liveness.dead_in_loop_body if in_body else liveness.dead_variables
+            for variable, value in scope.read_variables().items():
+                # An object whose name is not used again may still be used by a library, such as a callback.
+                if variable not in dead or (variable in liveness.unused_variables and not _is_plain_data(value)):
+                    described[name, variable] = self.capture.describe(value)
+        return described
+
+
+class VariableTracker:
+    """Compares the script's variables with their initial values. ``new_capture`` is called for each view of them."""
+
+    def __init__(self, new_capture: Callable[[], ValueCapture]) -> None:
+        self._new_capture = new_capture
+        self.clear_initial_values()
+
+    def clear_initial_values(self) -> None:
+        self._initial_values: DescribedVariables = {}
+        self._seen_scopes, self._imported_scopes = set[str](), dict[str, VariableScope]()
+        self._initial_tensors = weakref.WeakValueDictionary[int, Any]()  # those that ``_initial_values`` describes
+
+    def record_initial_values(self) -> None:
+        """Remembers the variables of the functions and modules that are seen for the first time."""
+        scopes = running_scopes()
+        if not self._seen_scopes.issuperset(scopes):
+            self._imported_scopes |= imported_module_scopes(scopes)
+            view = self.current_view()
+            self._initial_values |= view.describe_all(view.scopes.keys() - self._seen_scopes)
+            self._seen_scopes |= view.scopes.keys()
+            values = view.capture.values_by_id.items()
+            self._initial_tensors.update(
+                {key: value for key, value in values if issubclass(type(value), torch.Tensor | np.ndarray)}
+            )
+
+    def current_view(self) -> VariablesView:
+        return VariablesView(self._imported_scopes | running_scopes(), self._new_capture())
+
+    def collect_changes(self, view: VariablesView, max_bytes: int) -> list[VariableChange]:
+        """Returns all changes. A variable is saved whole or not at all, but for its scalars; the smallest go first."""
+        by_variable = defaultdict[VariablePath, list[tuple[VariablePath, DescribedValue, DescribedValue]]](list)
+        for difference in self._diff_against_initial(view):
+            by_variable[difference[0][:2]].append(difference)
+        changes, capture = list[VariableChange](), view.capture
+        capture.remaining_bytes = max_bytes
+        for diffs in sorted(
+            by_variable.values(), key=lambda diffs: sum(_estimate_size_bytes(now, capture) for _, _, now in diffs)
+        ):
+            remaining_bytes = capture.remaining_bytes
+            try:
+                values = [
+                    (capture.describe_fully(now, before, self._is_original_object), True) for _, before, now in diffs
+                ]
+            except SizeLimitError:
+                capture.remaining_bytes = remaining_bytes
+                values = [(now, True) if _is_number(now) else (_drop_text_value(now), False) for _, _, now in diffs]
+            for (path, before, _), (value, is_saved) in zip(diffs, values, strict=True):
+                changes.append(
+                    VariableChange(path, value, MISSING if isinstance(before, ValueNode) else before, is_saved)
+                )
+        return changes
+
+    def _diff_against_initial(
+        self, view: VariablesView
+    ) -> Iterator[tuple[VariablePath, DescribedValue, DescribedValue]]:
+        now_s, seen = time.time(), set[int]()
+        unused = {name: scope.liveness.unused_variables for name, scope in view.scopes.items()}
+        for key, now in view.describe_live().items():
+            before = self._initial_values.get(key, MISSING)
+            if (
+                before != now
+                and key[0] in self._seen_scopes
+                and (key in self._initial_values or key[1] not in unused[key[0]])
+            ):
+                for path, old, new in value_nodes.diff_values(key, before, now, seen):
+                    is_timestamp = type(new) is float and _PROCESS_START_S <= new <= now_s and old is not MISSING
+                    if not is_timestamp and not (
+                        isinstance(new, ValueNode) and new.kind in (value_nodes.IGNORED, value_nodes.CYCLE)
+                    ):
+                        yield path, old, new
+
+    def _is_original_object(self, value: Any) -> bool:
+        return not issubclass(type(value), torch.Tensor | np.ndarray) or self._initial_tensors.get(id(value)) is value
+
+    def apply_changes(
+        self, changes: Sequence[VariableChange], *, reset_other_changes: bool, spared: Sequence[VariablePath] = ()
+    ) -> dict[VariablePath, str]:
+        """Changes the script's variables. Returns the reason for each path that differs from ``changes`` afterwards.
+
+        ``reset_other_changes``: also undoes all other changes since training began. ``spared``: values that must stay
+        as they are.
+        """
+        view = self.current_view()
+        view.describe_all(view.scopes)  # finds the classes of objects that must be made
+        restorer, paths = ValueRestorer(view.scopes, view.capture), {change.path for change in changes}
+        for path, initial, _ in list(self._diff_against_initial(view)) if reset_other_changes else ():
+            is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))
+            if not is_saved and not any(value_nodes.paths_overlap(path, spared_path) for spared_path in spared):
+                restorer.restore_value(path, _with_in_place_flags(initial, view.capture))
+        failures = {
+            path: CHANGED_BY_REPLAY_REASON
+            for path, reason in restorer.failure_reasons.items()
+            if reason == TOO_LARGE_REASON
+        }
+        restorer = ValueRestorer(view.scopes, view.capture)
+        for change in changes:
+            if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
+                restorer.record_if_different(
+                    change.path, change.value, "is changed by reading the data, which has begun anew"
+                )
+            elif change.is_saved:
+                restorer.restore_value(change.path, change.value)
+            else:
+                restorer.record_if_different(change.path, change.value, TOO_LARGE_REASON)
+        return failures | restorer.failure_reasons
+
+    def initial_value(self, path: VariablePath) -> DescribedValue:
+        value = self._initial_values.get((str(path[0]), str(path[1])), MISSING)
+        for key in path[2:]:
+            value = value_nodes.children_by_key(value).get(key, MISSING)
+        return value
+
+
+def diff_variables(
+    before: DescribedVariables, after: Mapping[tuple[str, str], DescribedValue]
+) -> Iterator[tuple[VariablePath, DescribedValue, DescribedValue]]:
+    seen = set[int]()
+    for key, now in after.items():
+        yield from value_nodes.diff_values(key, before.get(key, MISSING), now, seen)
+
+
+def _with_in_place_flags(initial: DescribedValue, capture: ValueCapture) -> DescribedValue:
+    """Marks the parts of an initial value whose objects the script's variables still hold."""
+    if not isinstance(initial, ValueNode):
+        return initial
+    items = [_with_in_place_flags(item, capture) for item in initial.items]
+    return msgspec.structs.replace(initial, items=items, is_changed_in_place=initial.object_id in capture.values_by_id)
+
+
+def _is_plain_data(value: Any) -> bool:
+    return type(value) in SCALAR_TYPES or issubclass(type(value), (*CONTAINER_TYPES, torch.Tensor, np.ndarray, bytes))
+
+
+def _is_number(value: DescribedValue) -> bool:
+    return not isinstance(value, ValueNode | str)
+
+
+def _drop_text_value(value: DescribedValue) -> DescribedValue:
+    return (
+        MISSING
+        if isinstance(value, str) or (isinstance(value, ValueNode) and value.kind == value_nodes.CONSTANT)
+        else value
+    )
+
+
+def _estimate_size_bytes(value: DescribedValue, capture: ValueCapture) -> int:
+    """Estimates the size of a value from its first description."""
+    if not isinstance(value, ValueNode):
+        return len(value) if isinstance(value, str) else 8
+    if value.checksum is None:
+        return len(value.data) + sum(_estimate_size_bytes(item, capture) for item in value.items)
+    original = capture.values_by_id[value.object_id]
+    if value.kind in (value_nodes.TENSOR, value_nodes.ARRAY):
+        return int(original.nbytes)
+    return 1000 * (len(original) if isinstance(original, CONTAINER_TYPES) else value.kind == value_nodes.OBJECT)

@@ -1,0 +1,78 @@
+"""The parameter ``weight`` of an ``Embedding``, which refuses a script that reads or writes its values.
+
+It holds only the rows of the last backward pass. A script that takes it for the whole table, as with ``nn.Embedding``,
+would get wrong results without an error.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from paceline.core.params.flat_layout import is_active_rows_weight
+from paceline.errors import ConfigError
+
+# Functions and attributes that neither read nor write values.
+_ALLOWED_OPS_PATTERN = re.compile(
+    r"_?grad\w*|re(quires|tains?)_grad_?|is_(?!nonzero)\w+|d?type|device|get_device|layout|names?|shape|size|n?dim"
+    r"|ndimension|numel|nelement|element_size|itemsize|nbytes|stride|data_ptr|_version|register_\w*hook|new(_\w+)?"
+    r"|\w+_like|__(len|repr|format|hash|dir)__"
+)
+# Modules that work on behalf of their caller.
+_PASSTHROUGH_MODULES_PATTERN = re.compile(
+    r"torch\.(_tensor|functional|overrides|nn\.(?!modules\.module$|parameter$).*)"
+    r"|paceline\.(core\.exchange\.data_access|extensions\.embeddings\.guarded_weight)"
+)
+
+
+class GuardedEmbeddingWeight(nn.Parameter):
+    """A parameter whose values only paceline and torch's modules and optimizers may use. Its gradient is unguarded."""
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        name = getattr(func, "__name__", "")
+        if name in ("__get__", "__set__", "__delete__"):
+            # ``data_access`` replaces ``RawTensor.data`` by a property, which has no name.
+            name = getattr(func.__self__, "__name__", "data")  # type: ignore[attr-defined]
+        is_first_arg = bool(args) and isinstance(args[0], cls)
+        is_copy = is_first_arg and not is_active_rows_weight(args[0])
+        is_harmless = _ALLOWED_OPS_PATTERN.fullmatch(name) or (name in ("to", "type_as") and not is_first_arg)
+        if not is_harmless and not is_copy and _is_called_by_script():
+            raise ConfigError(
+                f"the script uses the weight of a paceline.Embedding directly, in {name!r}",
+                why="that parameter has only the rows of the last backward pass, not the whole table",
+                fix=_suggest_fix(name),
+            )
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **(kwargs or {}))
+
+
+def _is_called_by_script() -> bool:
+    frame = inspect.currentframe()
+    while frame is not None and _PASSTHROUGH_MODULES_PATTERN.fullmatch(frame.f_globals.get("__name__", "")):
+        frame = frame.f_back
+    if frame is None:
+        return False
+    package = frame.f_globals.get("__name__", "").partition(".")[0]
+    is_in_layer = frame.f_code.co_qualname.startswith("Module._call_impl")  # a layer of torch with a tied weight
+    return is_in_layer or package not in ("torch", "paceline")
+
+
+def _suggest_fix(name: str) -> str:
+    read_fix = (
+        "table(ids) reads rows, and table.state_dict() has all; for an L2 penalty, use the optimizer's weight_decay"
+    )
+    write_fix = (
+        "table.load_rows(ids, vectors) sets rows, and Embedding(..., scale=0.05) their initial range; "
+        "for rows of length 1, use F.normalize(table(ids), dim=-1)"
+    )
+    if name == "data":
+        return f"{read_fix}; {write_fix}"
+    return write_fix if name == "__setitem__" or re.fullmatch(r"[a-z]\w*_", name) else read_fix

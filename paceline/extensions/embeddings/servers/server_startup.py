@@ -1,0 +1,133 @@
+"""Starts the embedding servers of a run on the hosts of its workers, or finds those that run already.
+
+Workers start them, so that it works alike on one host and under SSH, torchrun and Ray. Where workers must agree on a
+value, the first one proposed wins.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import msgspec
+
+from paceline.config import Job
+from paceline.core.memory.disk_tensors import disk_temp_directory
+from paceline.core.worker.embedding_runtime import EmbeddingCalls
+from paceline.errors import HostError
+from paceline.extensions.embeddings.servers import server_sockets, supervisor
+from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingAddress, HostServerAddresses
+from paceline.network.job_key import KEY_BYTES
+from paceline.system.map_via_proc import host_id
+from paceline.system.spawn import python_command
+
+POLL_INTERVAL_S = 0.02
+# Time limit for a worker on another host to publish the addresses of its embedding servers.
+_SUPERVISOR_TIMEOUT_S = 120.0
+
+
+class ServerPlacement(msgspec.Struct, frozen=True):
+    """The embedding servers' key and placement: server s runs on ``hosts[s % len(hosts)]``."""
+
+    auth_key: bytes
+    hosts: list[str]
+    num_servers: int
+
+
+def publish_host(run: EmbeddingCalls, rank: int) -> None:
+    """Publishes this worker's host. Every worker must call this, then a collective, then ``find_or_start_servers``."""
+    run.set_if_absent(f"host-{rank}", host_id().encode())
+
+
+def find_or_start_servers(
+    run: EmbeddingCalls, job: Job, run_name: str, address: str
+) -> tuple[bytes, list[HostServerAddresses]]:
+    """Starts this host's embedding servers if needed, and returns the key and addresses of all. Raises HostError.
+
+    ``run_name``: the run's name. ``address``: this host's IP address; empty if the run has only one host.
+    """
+    placement = msgspec.msgpack.decode(
+        run.set_if_absent("plan", b"") or run.set_if_absent("plan", _propose_placement(run, job)), type=ServerPlacement
+    )
+    if host_id() in placement.hosts:
+        host_index = placement.hosts.index(host_id())
+        if not run.set_if_absent(f"keeper-{host_index}", b""):
+            _start_supervisor(run, host_index, placement, run_name, address)
+    else:  # this host runs no embedding servers now, but a crash may have left their files here
+        supervisor.delete_abandoned_rows(Path(disk_temp_directory()))
+    return placement.auth_key, [_wait_for_supervisor(run, host_index) for host_index in range(len(placement.hosts))]
+
+
+def _propose_placement(run: EmbeddingCalls, job: Job) -> bytes:
+    worker_hosts = (run.set_if_absent(f"host-{rank}", b"").decode() for rank in range(job.workers))
+    hosts = [host for host in dict.fromkeys(worker_hosts) if host] or [host_id()]
+    num_servers = job.servers or len(hosts)
+    return msgspec.msgpack.encode(ServerPlacement(secrets.token_bytes(KEY_BYTES), hosts[:num_servers], num_servers))
+
+
+def _start_supervisor(
+    run: EmbeddingCalls, host_index: int, placement: ServerPlacement, run_name: str, address: str
+) -> None:
+    """Starts the process that supervises this host's embedding servers, and then publishes their addresses. In the
+    reverse order, a worker killed in between would leave addresses that nobody serves.
+    """
+    with ExitStack() as stack:
+
+        def listen() -> tuple[EmbeddingAddress, list[int]]:
+            bound_address, sockets = server_sockets.listen(address)
+            return bound_address, [stack.enter_context(sock).fileno() for sock in sockets]
+
+        supervisor_listener = listen()
+        servers = {server: listen() for server in range(host_index, placement.num_servers, len(placement.hosts))}
+        config = supervisor.SupervisorConfig(
+            placement.auth_key,
+            run_name,
+            supervisor_listener[1],
+            {server: listener[1] for server, listener in servers.items()},
+        )
+        process = stack.enter_context(
+            _spawn_supervisor_process(
+                [
+                    *config.supervisor_fds,
+                    *(listener for listeners in config.server_fds.values() for listener in listeners),
+                ]
+            )
+        )
+        assert process.stdin is not None
+        addresses = msgspec.msgpack.encode(
+            HostServerAddresses(supervisor_listener[0], {server: listener[0] for server, listener in servers.items()})
+        )
+        with suppress(BrokenPipeError):  # if the new process has died, the launcher reports it
+            process.stdin.write(msgspec.json.encode(config) + b"\n")
+            is_first = run.set_if_absent(f"keeper-{host_index}", addresses) == addresses
+            process.stdin.write(b"\n" if is_first else supervisor.ALREADY_RUNNING_MESSAGE + b"\n")
+
+
+def _spawn_supervisor_process(descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        python_command(supervisor.MODULE_NAME, "main"),
+        bufsize=0,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        # An inherited pipe would make readers of the worker's output wait for this process too.
+        stderr=subprocess.DEVNULL,
+        pass_fds=descriptors,
+        start_new_session=True,
+        env=os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+    )
+
+
+def _wait_for_supervisor(run: EmbeddingCalls, host_index: int) -> HostServerAddresses:
+    deadline_s = time.monotonic() + _SUPERVISOR_TIMEOUT_S
+    while not (payload := run.set_if_absent(f"keeper-{host_index}", b"")):
+        if time.monotonic() > deadline_s:
+            raise HostError(
+                f"no worker has started the row servers of machine {host_index} within {_SUPERVISOR_TIMEOUT_S:g} s"
+            )
+        time.sleep(POLL_INTERVAL_S)
+    return msgspec.msgpack.decode(payload, type=HostServerAddresses)

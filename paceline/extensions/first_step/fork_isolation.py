@@ -1,0 +1,128 @@
+"""Isolates a forked copy of a worker, so that the script changes nothing outside of that process.
+
+What the copy has inherited becomes private or leads to a dead end. A copy that is about to do what cannot be isolated,
+such as sending a request, exits and gives the reason.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import socket
+import stat
+import sys
+import tempfile
+import traceback
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+from torch.utils.data import _utils
+
+from paceline.core.process.run_in_fork import ScriptFork, exit_fork_with_reason
+from paceline.extensions.first_step.unshare_resources import (
+    is_reopenable,
+    open_descriptors,
+    reopen_files,
+    unshare_mappings,
+)
+from paceline.system.filesystem_sandbox import forbid_tcp, mount_overlays, restrict_writes
+
+ISOLATION_FAILED_REASON = "a copy of the worker cannot be isolated"
+# Copies may connect to embedding servers, where they only read.
+_EMBEDDING_SOCKETS_MODULE = "paceline.extensions.embeddings.servers.server_sockets"
+
+
+def isolate_fork(fork: ScriptFork, *, allow_writes: bool, uses_embedding_servers: bool) -> None:
+    """Isolates this forked process, or ends it with the reason why that is impossible.
+
+    ``allow_writes``: True if the process may write files, of which only it sees the changes. Otherwise it may write
+    only in its own directory. ``uses_embedding_servers``: True if it needs embedding servers, which may be on other
+    hosts.
+    """
+    try:
+        _disconnect_streams(fork.pipe_fd)
+        unshare_mappings()
+        reopen_files()
+        _protect_files(fork.scratch_directory, allow_writes=allow_writes)
+    except OSError as error:
+        exit_fork_with_reason(f"{ISOLATION_FAILED_REASON}: {error.strerror}")
+    # Otherwise a DataLoader iterator that is dropped in this fork would stop the real worker's loader processes.
+    _utils.python_exit_status = True
+    atexit.register(_on_script_exit)  # runs first, so the script's own exit handlers do not run
+    sys.addaudithook(partial(_audit_side_effects, may_start_programs=not uses_embedding_servers and forbid_tcp()))
+
+
+def exit_fork_with_error(error: BaseException) -> NoReturn:
+    """Ends this copy, with an exception of the script as the reason."""
+    text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
+    exit_fork_with_reason(f"a copy of the script raised {text}")
+
+
+def _disconnect_streams(keep_fd: int) -> None:
+    """Redirects the output, sockets, pipes and devices to dead ends, except for the descriptor ``keep_fd``. Reading one
+    could take input or batches that are meant for the real worker.
+    """
+    inherited = open_descriptors()
+    null, (near, far) = os.open(os.devnull, os.O_RDWR), socket.socketpair()
+    for fd, status in inherited.items():
+        if stat.S_ISSOCK(status.st_mode):
+            os.dup2(near.fileno(), fd)
+        elif fd in (1, 2) or not (fd == keep_fd or is_reopenable(status)):
+            os.dup2(null, fd)
+    for end in (near, far):
+        end.detach()  # keeps the descriptor open after the socket object is freed
+
+
+def _protect_files(directory: str, *, allow_writes: bool) -> None:
+    os.environ["TMPDIR"] = tempfile.tempdir = directory
+    if not allow_writes:
+        with suppress(OSError):  # without Landlock, overlays protect the files
+            restrict_writes([directory, "/dev", "/proc"])
+            return
+    current, home = os.getcwd(), os.path.realpath(os.path.expanduser("~"))
+    os.mkdir(f"{directory}/run")
+    try:
+        mount_overlays(Path(directory), {path for path in (current, home) if os.path.isdir(path)})
+    except OSError as error:
+        missing_features = "no overlay mounts" if allow_writes else "neither Landlock nor overlay mounts"
+        raise OSError(error.errno, f"this system allows {missing_features} ({error.strerror})") from None
+    os.chdir(current)
+
+
+def _on_script_exit() -> NoReturn:
+    error = sys.exception() or getattr(sys, "last_value", None)
+    if error is not None:
+        exit_fork_with_error(error)
+    exit_fork_with_reason("the script ended without an optimizer step")
+
+
+def _audit_side_effects(event: str, args: tuple[Any, ...], *, may_start_programs: bool) -> None:
+    """Audit hook that ends the copy before the script acts on something outside of it."""
+    match event:
+        case "socket.connect" | "socket.sendto" | "socket.sendmsg" if args[1] is not None:
+            if all(
+                frame.f_globals.get("__name__") != _EMBEDDING_SOCKETS_MODULE
+                for frame, _ in traceback.walk_stack(sys._getframe())
+            ):
+                exit_fork_with_reason(
+                    f"the script connects to {args[1]!r} before its step, and a copy must not repeat that"
+                )
+        case "subprocess.Popen" | "os.system" | "os.exec" | "os.posix_spawn" if not may_start_programs:
+            exit_fork_with_reason("the script starts a program before its step, and a copy must not repeat that")
+        case "os.kill" | "os.killpg" if args[1] and args[0] != os.getpid():
+            exit_fork_with_reason("the script signals a process before its step, and a copy must not repeat that")
+        case "open" if not isinstance(args[0], int) and _is_unprotected_path(os.fsdecode(args[0]), args[2]):
+            exit_fork_with_reason(
+                f"the script opens {os.fsdecode(args[0])} before its step, which a copy cannot keep to itself"
+            )
+
+
+def _is_unprotected_path(path: str, flags: int) -> bool:
+    """True for a named pipe, and for writing in /dev/shm, which stays writable since semaphores need it."""
+    if flags & os.O_ACCMODE and os.path.realpath(path).startswith("/dev/shm/"):
+        return True
+    with suppress(OSError, ValueError):
+        return stat.S_ISFIFO(os.stat(path).st_mode)
+    return False

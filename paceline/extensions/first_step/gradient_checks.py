@@ -1,0 +1,63 @@
+"""Chooses which gradient checks a worker runs when its script begins to read a loader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+from torch import nn
+
+from paceline.core.advice.first_step_notice import should_check_first_step
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.epochs.stored_variables import RESUMED
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.worker import Worker
+from paceline.extensions.first_step.first_step_check import FirstStepCheck, report_skipped_check
+from paceline.extensions.first_step.replica_consistency import ReplicaConsistencyCheck
+from paceline.paces import Sync
+
+# A gradient check. Returns None in the worker; in a forked copy of the worker, returns the batches for the script.
+GradientCheck: TypeAlias = "Callable[[BatchSharder], Iterator[Any] | None]"
+
+
+class GradientChecks(Extension):
+    def __init__(self, worker: Worker, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]) -> None:
+        self._checks = _select_checks(worker, models, notify_user)
+
+    def before_epoch(self, loader: BatchSharder) -> Iterator[Any] | None:
+        """May fork a copy of the worker. Returns the batches to train on in that copy, and None in the worker."""
+        results = (check(loader) for check in self._checks)
+        return next((batches for batches in results if batches is not None), None)
+
+
+def _select_checks(
+    worker: Worker, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]
+) -> list[GradientCheck]:
+    """Returns the gradient checks for this worker. Where gradients are averaged but cannot be compared, makes worker 0
+    say why at its first step.
+    """
+    job, runtime = worker.job, worker.runtime
+    is_single_worker = runtime.num_workers == 1
+    if not should_check_first_step(job, runtime.num_workers):
+        return []
+    if restart := runtime.variable_calls.restart_reason:
+        if restart == RESUMED and worker.rank == 0:  # no error: the run's first step is past
+            worker.before_first_step = partial(notify_user, "first step not compared: the run is resumed", "compared")
+        return []  # if worker 0 was lost before it had compared, the launcher has said so
+    if not isinstance(runtime, LocalRuntime) or job.stages > 1 or job.parties:
+        if worker.rank == 0:
+            why = "worker 0 is not on the coordinator's machine"
+            why = "the run has --layout" if job.stages > 1 else "the run has --local-parties" if job.parties else why
+            worker.before_first_step = partial(report_skipped_check, worker, why, notify_user)
+        return []
+    first_step_check = FirstStepCheck(worker, models, notify_user) if worker.rank == 0 else None
+    checks: list[GradientCheck] = [] if first_step_check is None else [first_step_check]
+    if first_step_check is not None:
+        worker.before_first_step = first_step_check.before_step
+    # Skipped with --assign hash or block: scripts may then keep per-sample state, so workers' gradients may differ.
+    if not is_single_worker and isinstance(job.pace, Sync) and job.data == "shared" and job.assign == "round_robin":
+        # This check runs first, so that it is not started inside a process that the other check has forked.
+        checks.insert(0, ReplicaConsistencyCheck(worker, runtime, models, first_step_check))
+    return checks

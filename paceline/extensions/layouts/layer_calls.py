@@ -1,0 +1,255 @@
+"""Records how a model calls its layers, so that other processes can call the layers in the same way."""
+
+from __future__ import annotations
+
+import operator
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from threading import local
+from typing import Any
+
+import msgspec
+import torch
+import torch.utils.checkpoint
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.utils import _pytree as pytree
+from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
+
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.core.params.packing import unpack
+from paceline.core.process import lazy_dynamo
+
+
+class LayerCall(msgspec.Struct, frozen=True):
+    """How a model calls one of its layers, in plain values that can be sent to other processes."""
+
+    module_name: str  # the layer's name in ``model.named_modules()``
+    # Number of Nones after the tensor in the returned tuple; -1 if the layer returns no tuple.
+    num_trailing_nones: int = -1
+    # The encoded (args, kwargs); tensors, dtypes, devices and complex numbers become bytes.
+    encoded_arguments: Any = None
+    # ``use_reentrant`` if the model calls the layer in checkpoint(), else None.
+    checkpoint_use_reentrant: bool | None = None
+
+
+class PipelineLayer:
+    """A module together with the recorded arguments of its call, so that any process can repeat the call."""
+
+    def __init__(self, module: nn.Module, call: LayerCall) -> None:
+        self.module, self.recorded_call = module, call
+        self._original_parameters = [*module.parameters()]
+        self._argument_leaves, self._argument_treespec = pytree.tree_flatten(unpack(call.encoded_arguments, {}))
+
+    def is_unmodified(self) -> bool:
+        """True if the layer has no hooks and still has its original parameter objects. ``torch.func.functional_call``,
+        for example, swaps the parameters."""
+        parameters = [*self.module.parameters()]
+        is_same = len(parameters) == len(self._original_parameters) and all(
+            map(operator.is_, parameters, self._original_parameters)
+        )
+        return is_same and not any(map(has_hooks, self.module.modules()))
+
+    def __call__(self, x: Tensor, extra_inputs: Sequence[Tensor]) -> Tensor:
+        """Calls the layer on ``x``. ``extra_inputs``: further tensors that the model passes to its layers, such as a
+        mask."""
+        tensors = [x, *extra_inputs]
+        args, kwargs = pytree.tree_unflatten(
+            [_decode_argument(leaf, tensors) for leaf in self._argument_leaves], self._argument_treespec
+        )
+        # Bypasses a subclass's ``__call__``, which may itself call checkpoint().
+        function: Any = partial(nn.Module.__call__, self.module, **kwargs)
+        if self.recorded_call.checkpoint_use_reentrant is not None and torch.is_grad_enabled():
+            output = checkpoint(function, *args, use_reentrant=self.recorded_call.checkpoint_use_reentrant)
+        else:
+            output = function(*args)
+        result: Tensor = output if self.recorded_call.num_trailing_nones < 0 else output[0]
+        return result
+
+
+def build_layers(model: nn.Module, calls: Sequence[LayerCall]) -> list[PipelineLayer]:
+    return [PipelineLayer(model.get_submodule(call.module_name), call) for call in calls]
+
+
+def run_layers(layers: Sequence[PipelineLayer], x: Tensor, extra_inputs: Sequence[Tensor]) -> Tensor:
+    x = x.clone()  # the first layer may overwrite its input, as ReLU(inplace=True) does
+    for layer in layers:
+        x = layer(x, extra_inputs)
+    return x
+
+
+def recompute_preserving_buffers(layers: Sequence[PipelineLayer], x: Tensor, extra_inputs: Sequence[Tensor]) -> Tensor:
+    """Recomputes the layers' output without updating their buffers, such as batch-norm statistics, a second time."""
+    saved = [(module._buffers, dict(module._buffers)) for module in layer_modules(layers)]
+    try:
+        for buffers, tensors in saved:
+            buffers.update({name: None if tensor is None else tensor.clone() for name, tensor in tensors.items()})
+        return run_layers(layers, x, extra_inputs)
+    finally:
+        for buffers, tensors in saved:
+            buffers.update(tensors)
+
+
+def _decode_argument(leaf: Any, tensors: Sequence[Tensor]) -> Any:
+    if not isinstance(leaf, bytes):
+        return leaf
+    kind, text = leaf.decode().split(" ", 1)
+    if kind == "tensor":
+        return tensors[int(text)]
+    return DTYPES_BY_NAME[text] if kind == "dtype" else {"device": torch.device, "complex": complex}[kind](text)
+
+
+# --- activation checkpoints ---
+
+
+class _NonReentrantCheckpoint:
+    """Replaces torch's ``CheckpointFunction``, which implements ``checkpoint(use_reentrant=True)`` by running layers
+    without autograd and again in the backward pass. This class uses ``use_reentrant=False`` instead, which gives the
+    same gradients."""
+
+    is_inside_reentrant = False
+    was_grad_enabled = False  # True inside a reentrant checkpoint() if autograd was enabled outside it
+
+    @classmethod
+    def apply(cls, function: Callable[..., Any], preserve_rng_state: bool, *args: Any) -> Any:
+        # As with torch's reentrant checkpoint, parameters get no gradient if no argument needs a gradient.
+        needs_grad = any(isinstance(arg, Tensor) and arg.requires_grad for arg in args)
+        saved, cls.is_inside_reentrant = (cls.is_inside_reentrant, cls.was_grad_enabled), True
+        cls.was_grad_enabled = is_grad_enabled_outside_checkpoint()
+        try:
+            with torch.set_grad_enabled(needs_grad and torch.is_grad_enabled()), set_checkpoint_early_stop(False):
+                return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserve_rng_state)
+        finally:
+            cls.is_inside_reentrant, cls.was_grad_enabled = saved
+
+
+def is_grad_enabled_outside_checkpoint() -> bool:
+    """True if autograd is enabled, or was enabled outside the reentrant checkpoint() that is running now."""
+    return torch.is_grad_enabled() or _NonReentrantCheckpoint.was_grad_enabled
+
+
+def active_checkpoint_reentrancy() -> bool | None:
+    """Returns ``use_reentrant`` of the checkpoint() that is running now, or None if none is running."""
+    hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
+    is_running = hooks is not None and hooks[0].__module__ == checkpoint.__module__
+    return _NonReentrantCheckpoint.is_inside_reentrant or (False if is_running else None)
+
+
+def _backport_top_saved_hooks(autograd: Any) -> None:
+    """Backports ``_top_saved_tensors_default_hooks`` from PyTorch 2.7 to 2.6."""
+    push, pop, entered = autograd._push_saved_tensors_default_hooks, autograd._pop_saved_tensors_default_hooks, local()
+
+    def enter(*hooks: Callable[[Any], Any]) -> None:
+        push(*hooks)
+        entered.hooks = hooks, getattr(entered, "hooks", None)
+
+    def leave() -> None:
+        pop()
+        entered.hooks = entered.hooks and entered.hooks[1]
+
+    autograd._push_saved_tensors_default_hooks, autograd._pop_saved_tensors_default_hooks = enter, leave
+    autograd._top_saved_tensors_default_hooks = lambda _: (getattr(entered, "hooks", None) or (None,))[0]
+
+
+if not hasattr(torch._C._autograd, "_top_saved_tensors_default_hooks"):
+    _backport_top_saved_hooks(torch._C._autograd)
+
+
+def allow_reentrant_checkpoints() -> None:
+    """Patches ``checkpoint(use_reentrant=True)`` for the rest of this process, so that it works with pipelined
+    layers."""
+    torch.utils.checkpoint.CheckpointFunction = _NonReentrantCheckpoint  # type: ignore[assignment,misc]
+
+
+def suspend_activation_checkpoint() -> AbstractContextManager[Any]:
+    """Returns a context in which autograd saves activations normally, even inside a checkpoint(), which would discard
+    them."""
+    return (
+        nullcontext()
+        if active_checkpoint_reentrancy() is None
+        else saved_tensors_hooks(lambda tensor: tensor, lambda tensor: tensor)
+    )
+
+
+# --- gradients ---
+
+
+def surrogate_loss(y: Tensor, gradient: Tensor) -> Tensor:
+    """Returns a loss whose gradient with respect to ``y`` is ``gradient``. Avoids ``y.backward(gradient)``, which
+    imports torch's symbolic shapes and so costs each process 0.5 s and 40 MB."""
+    with torch.enable_grad():
+        return (y * gradient.conj()).real.sum()
+
+
+def remove_post_accumulate_hooks(parameter: Any) -> None:
+    """Removes the parameter's post-accumulate-grad hooks. These hooks must run only once, in the worker's own process,
+    not in pipeline stages or trial runs."""
+    if parameter._post_accumulate_grad_hooks:
+        parameter._post_accumulate_grad_hooks = OrderedDict()  # with None, torch would still call the removed hooks
+
+
+# --- what the script may change between two batches ---
+
+_SCALAR_TYPES = (type(None), bool, int, float, str)
+LayerSettings = dict[tuple[int, str], bool | int | float | str | None]  # (index of the module, attribute) -> value
+
+
+def read_layer_settings(layers: Sequence[PipelineLayer]) -> LayerSettings:
+    """Returns the layers' settings that the script may change between batches: each module's scalar and string
+    attributes, such as ``training``, and each parameter's ``requires_grad`` (under the key ".<parameter name>")."""
+    settings: LayerSettings = {}
+    for module_index, module in enumerate(layer_modules(layers)):
+        settings |= {
+            (module_index, name): value for name, value in vars(module).items() if type(value) in _SCALAR_TYPES
+        }
+        settings |= {
+            (module_index, f".{name}"): p.requires_grad for name, p in module._parameters.items() if p is not None
+        }
+    return settings
+
+
+def apply_layer_settings(layers: Sequence[PipelineLayer], settings: LayerSettings) -> None:
+    modules = layer_modules(layers) if settings else []
+    for (module_index, name), value in settings.items():
+        if name.startswith("."):
+            modules[module_index]._parameters[name[1:]].requires_grad_(bool(value))  # type: ignore[union-attr]
+        else:
+            vars(modules[module_index])[name] = value
+
+
+def layer_modules(layers: Sequence[PipelineLayer]) -> list[nn.Module]:
+    return [module for layer in layers for module in layer.module.modules()]
+
+
+def layer_parameters(layers: Sequence[PipelineLayer]) -> list[nn.Parameter]:
+    """Returns each parameter of these layers once, in the same order in every process."""
+    return list(dict.fromkeys(parameter for layer in layers for parameter in layer.module.parameters()))
+
+
+def shareable_buffers(layers: Sequence[PipelineLayer]) -> dict[str, Tensor]:
+    """Returns the layers' buffers by name, except those that cannot be in shared memory: sparse ones, and results of
+    computations that need a gradient."""
+    named = (
+        pair
+        for layer in layers
+        for pair in layer.module.named_buffers(layer.recorded_call.module_name, remove_duplicate=False)
+    )
+    return {name: buffer for name, buffer in named if buffer.layout is torch.strided and buffer.grad_fn is None}
+
+
+def has_hooks(module: nn.Module) -> bool:
+    """True if the script has hooks on the module or on gradients of its parameters."""
+    module_hooks = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks
+    return any(module_hooks) or any(p is not None and p._backward_hooks for p in module._parameters.values())
+
+
+def is_compiled(module: nn.Module) -> bool:
+    """True for the result of ``torch.compile(module)``, and after ``module.compile()``."""
+    return hasattr(module, "_orig_mod") or module._compiled_call_impl is not None
+
+
+def force_eager_mode() -> AbstractContextManager[Any]:
+    """Returns a context that disables ``torch.compile``, so that Python sees the call of each layer."""
+    return torch.compiler.set_stance("force_eager") if lazy_dynamo.is_dynamo_imported() else nullcontext()

@@ -1,0 +1,413 @@
+"""Answers the calls of a remote worker: ``WorkerProxy`` has the methods in ``protocol/hosts/rpc_methods.py``."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+
+from paceline.core.advice.unwrapped_check import UnwrappedCheck
+from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
+from paceline.core.checkpoint.script_state import VARIABLES_KEY
+from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceValues
+from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.params.flat_layout import decode_layout
+from paceline.core.params.packing import bytes_to_tensor
+from paceline.core.process import table_scalings
+from paceline.core.process.process_config import encode_job
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.scalar_allreduce import ReduceRequest
+from paceline.core.worker.script_errors import explain_failure
+from paceline.errors import ConfigError, PacelineError
+from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
+from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
+from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
+from paceline.hosts.proxy.remote_parameters_proxy import ProxyOptimizer, fetch_initial_values, wrap_remote_optimizer
+from paceline.hosts.proxy.remote_store_proxy import ProxyStore
+from paceline.hosts.servers.remote_server_proxy import read_server_addresses
+from paceline.network.link import LinkEndedError
+from paceline.network.tensor_inbox import send_tensor
+from paceline.protocol import messages
+from paceline.protocol.applied_steps import RecentSteps
+from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts.rpc_methods import (
+    OptimizerDescription,
+    ProxyCalls,
+    PushedGradients,
+    RemoteProcessInfo,
+    RpcCall,
+    RpcMethods,
+    RuntimeCalls,
+)
+from paceline.protocol.loop_calls import LoopCalls
+from paceline.system.map_via_proc import host_id
+from paceline.system.system_calls import memfd_create
+
+_POLL_INTERVAL_S = 0.02
+
+
+class WorkerProxy(ProxyEpochHandler, ProxyCalls):
+    def __init__(
+        self, context: ProcessContext, runtime: LocalRuntime, channel: WorkerConnection, buffers: ProxyModelBuffers
+    ) -> None:
+        super().__init__(runtime, buffers)
+        self._context, self._channel = context, channel
+        self._dist_optimizers: dict[int, ProxyOptimizer] = {}
+        self._stores: list[ProxyStore] = []
+        self._finished = False
+        self._had_joined = runtime.has_joined
+        self._reported_bytes = 0  # number of sent and received bytes that were reported to the launcher
+        channel.inbox.on_step_applied = self._on_step_applied
+        if context.job.leave is not None:
+            runtime.save_final_weights = partial(
+                write_final_weights, Path(context.job.leave), runtime.dist_optimizers, channel
+            )
+
+    def _on_step_applied(self, message: mirror_messages.StepApplied) -> None:
+        if message.dist_optimizer in self._dist_optimizers:
+            self._dist_optimizers[message.dist_optimizer].on_step_applied(message.step)
+
+    def serve(self) -> None:
+        """Answers the worker's calls until its script has ended."""
+        try:
+            while not self._finished:
+                request = self._channel.receive_request()
+                with self._channel.raise_on_disconnect():
+                    response = self._handle_request(request)
+                with suppress(LinkEndedError) if self._finished else self._channel.raise_on_disconnect():
+                    self._channel.link.send(response)
+        finally:
+            for dist_optimizer in self._dist_optimizers.values():
+                dist_optimizer.stop()
+
+    def _handle_request(self, request: remote_messages.RpcRequest) -> remote_messages.RpcResponse:
+        """Runs the worker's queued reports and then its call.
+
+        Sends the tensors of the answer, and returns the answer.
+        """
+        value, failure = None, None
+        try:
+            for call in [*request.notifications, request.call]:
+                if call.belongs_to_protocol(LoopCalls):
+                    value = self.handle_loop_call(call)
+                else:
+                    value = call.dispatch(self._runtime if call.belongs_to_protocol(RuntimeCalls) else self)
+        except PacelineError as error:
+            if request.call.is_call_to(RpcMethods.finish):
+                raise  # the script has ended, so this process reports the error
+            failure = messages.ProcessFailed.from_error(error)
+        except KeyboardInterrupt:
+            failure = messages.ProcessFailed("Interrupted", "the run was asked to stop")
+        except SystemExit:
+            if request.call.is_call_to(RpcMethods.report_exception):
+                raise
+            failure = messages.ProcessFailed("SystemExit", "training is over")
+        return remote_messages.RpcResponse(self._sync_and_build_status(request.call), value, failure)
+
+    # --- calls of the worker; ``ProxyEpochHandler`` answers those about data loaders ---
+
+    def register(self, process: RemoteProcessInfo) -> bool:
+        return False  # too late to switch to shared memory: the worker is using this proxy already
+
+    def report_local_step(
+        self,
+        dist_optimizer: int,
+        skip_gradient: bool,
+        nonfinite_param: int | None = None,
+        has_update: bool = False,
+        mask: bytes = b"",
+    ) -> None:
+        self._get_optimizer(dist_optimizer).prepare_local_step(nonfinite_param, mask, has_update=has_update)
+        self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+
+    def on_zero_grad(self, index: int, current_batch: bool) -> None:
+        self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
+
+    def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
+        self._get_optimizer(dist_optimizer).add_sent_bytes(size_bytes)
+
+    def wrap_optimizer(self, description: OptimizerDescription) -> tuple[int, int] | None:
+        dist_optimizer, memory_handle = wrap_remote_optimizer(self._runtime, description, self._channel)
+        self._dist_optimizers[dist_optimizer.index] = dist_optimizer
+        return memory_handle
+
+    def step_optimizer(
+        self, dist_optimizer: int, skip_gradient: bool, pushed: PushedGradients, settings: bytes, edits: bytes
+    ) -> bool:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        proxy_optimizer.receive_gradients(pushed)
+        proxy_optimizer.apply_parameter_edits(edits)
+        proxy_optimizer.set_hyperparameters(settings)
+        self._runtime.progress.remote_compute_s = pushed.compute_time_s
+        return self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+
+    def _step_if_allowed(self, dist_optimizer: int, *, skip_gradient: bool) -> bool:
+        return self._runtime.may_step(dist_optimizer) and self._runtime.step_optimizer(
+            dist_optimizer, skip_gradient=skip_gradient
+        )
+
+    def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
+        self.model_buffers.receive_buffers()
+        return self._runtime.claim_batch(num_batches, prefetches)
+
+    def store_batch_gradient(self, skip_gradient: bool, pushed: PushedGradients, settings: bytes) -> BatchClaim | None:
+        proxy_optimizer = self._get_optimizer(0)
+        proxy_optimizer.receive_gradients(pushed)
+        proxy_optimizer.set_hyperparameters(settings)
+        self.model_buffers.receive_buffers()
+        self._runtime.progress.remote_compute_s = pushed.compute_time_s
+        return self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
+
+    def push_parameter_edits(self, dist_optimizer: int, edits: bytes) -> None:
+        self._get_optimizer(dist_optimizer).apply_parameter_edits(edits, at_epoch_end=True)
+
+    def flush(self, settings: dict[int, bytes]) -> None:
+        for index, changed in settings.items():
+            self._get_optimizer(index).set_hyperparameters(changed)
+
+    def grad_norm(self, dist_optimizer: int, pushed: PushedGradients, param_mask: bytes, norm_type: float) -> float:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        proxy_optimizer.receive_gradients(pushed, is_compressed=False)
+        if len(param_mask) != len(proxy_optimizer.dist_optimizer.parameters):
+            raise ConfigError(f"received a request for the norm of {len(param_mask)} parameters")
+        return self._runtime.grad_norm(dist_optimizer, param_mask, norm_type)
+
+    def load_checkpoint(self, dist_optimizer: int, parameters: bool, state: Any, num_undone_loads: int = 0) -> None:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        if parameters:
+            proxy_optimizer.dist_optimizer.load_broadcaster.num_loads += num_undone_loads
+            with proxy_optimizer.expose_loaded_parameters():
+                self._runtime.after_load(dist_optimizer)
+                # At once, since the reply must contain the loaded parameters.
+                proxy_optimizer.dist_optimizer.load_broadcaster.broadcast_pending_load()
+        else:
+            proxy_optimizer.load_received_state(state)
+            self._runtime.after_state_load(dist_optimizer)
+
+    def get_optimizer_state(self, dist_optimizer: int) -> Any:
+        return self._get_optimizer(dist_optimizer).send_optimizer_state()
+
+    def leave_allreduce(self, dist_optimizer: int) -> None:
+        self._get_optimizer(dist_optimizer).leave_allreduce()
+
+    def is_host_healthy(self, dist_optimizer: int) -> bool:
+        return self._get_optimizer(dist_optimizer).is_group_intact is True
+
+    def wrap_buffers(self, layout: bytes) -> None:
+        self.model_buffers.register_buffers(self._runtime, decode_layout(layout))
+
+    def wrap_store(self, description: OptimizerDescription) -> int:
+        self._stores.append(ProxyStore(self._runtime, description, self._channel))
+        return len(self._stores) - 1
+
+    def push_store(self, store: int, pushed: dict[int, int], settings: bytes) -> None:
+        self._get_store(store).push(pushed, settings)
+
+    def pull_store(self, store: int, tensor: int) -> None:
+        self._get_store(store).pull(tensor)
+
+    def wait_for_store(self, store: int) -> None:
+        self._get_store(store).wait_until_applied()
+
+    def set_if_absent(self, name: str, value: bytes) -> bytes:
+        return self._runtime.embedding_calls.set_if_absent(name, value)
+
+    def subscribe_to_steps(self, index: int) -> int:
+        self._runtime.script_state.snapshot_embeddings = self._snapshot_embeddings
+        return self._runtime.embedding_calls.subscribe_to_steps(index)
+
+    def report_servers(self, payload: bytes) -> None:
+        self._runtime.embedding_calls.report_servers(payload)
+
+    def _snapshot_embeddings(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+        return EmbeddingManifest.from_documents(
+            {
+                EMBEDDING_FILE_PREFIX: self._channel.call_worker(
+                    remote_messages.SnapshotEmbeddings(checkpoint, recent)
+                ).value
+            }
+        )
+
+    def save_variables(self, loader: int) -> None:
+        snapshot = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
+        self._runtime.stored_variables.save_variables(
+            self._require_started_epoch(loader, self._reading_loaders), snapshot.numpy().data
+        )
+
+    def load_variables(self, rank: int) -> None:
+        send_tensor(
+            self._channel.link, VARIABLES_KEY, bytes_to_tensor(self._runtime.stored_variables.load_variables(rank))
+        )
+
+    def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
+        self._runtime.unwrapped_check = UnwrappedCheck(
+            self._context, script_read_rank=has_read_rank, has_store=has_store, remote_warnings=unwrapped_warnings
+        )
+        self._runtime.finish()
+        self._finished = True
+
+    def get_run_config(self, host: str, pid: int) -> dict[str, Any]:
+        is_colocated = host == host_id()
+        if is_colocated and pid != os.getpid():
+            self._channel.register_process(pid)
+        return {
+            "job": encode_job(self._context.job),
+            "directory": str(self._context.directory),
+            "arithmetic": arithmetic_fingerprint(),
+            "host": host_id(),
+            "trained": self._context.trained_batches,
+            "servers": self._wait_for_servers(),
+            "resumes": self._runtime.fast_forward.resume_state is not None,
+            "restart": self._runtime.stored_variables.restart_reason,
+            "setup": self._runtime.saved_setup,
+            "scalings": table_scalings.saved_scalings,
+            # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.
+            "try": (os.getpid(), memfd_create("paceline-door")) if is_colocated else None,
+        }
+
+    def _wait_for_servers(self) -> dict[int, tuple[str, int]]:
+        job, run_state = self._context.job, self._context.run_state
+        while (server_addresses := read_server_addresses(self._context.directory, job.servers_elsewhere)) is None:
+            if run_state.is_aborting:
+                raise RunAbortedError("the run is being stopped")
+            time.sleep(_POLL_INTERVAL_S)
+        return server_addresses
+
+    def _get_optimizer(self, index: int) -> ProxyOptimizer:
+        if index not in self._dist_optimizers:
+            raise ConfigError(f"worker {self._context.rank} named exchange {index}, which does not exist")
+        return self._dist_optimizers[index]
+
+    def _get_store(self, index: int) -> ProxyStore:
+        if not 0 <= index < len(self._stores):
+            raise ConfigError(f"worker {self._context.rank} named store {index}; it has {len(self._stores)}")
+        return self._stores[index]
+
+    def broadcast(self, layout: bytes, checksums: list[int]) -> list[int]:
+        entries = decode_layout(layout).entries
+        if len(checksums) != len(entries):
+            raise ConfigError(f"received {len(checksums)} checksums for {len(entries)} tensors")
+        tensors = make_zero_tensors(entries)
+        named = [(entry.name, tensor) for entry, tensor in zip(entries, tensors, strict=True)]
+        fetch = partial(fetch_initial_values, self._channel, tensors)
+        copied = self._runtime.collectives.broadcast(named, checksums, fetch)
+        for position, index in enumerate(copied):
+            send_tensor(self._channel.link, f"copied/{position}", tensors[index])
+        return copied
+
+    def all_reduce_sum(
+        self, call_site: int, text: str, is_training: bool, integers: bytes, floats: bytes
+    ) -> tuple[bytes, bytes]:
+        data = integers + floats
+        if len(integers) % 8 or len(data) % 8 or len(data) > MAX_REDUCE_BYTES:
+            raise ConfigError(f"received {len(data)} bytes for run.sum, which are no numbers")
+        local_values = ReduceValues.from_bytes(data, len(integers) // 8, len(floats) // 8)
+        total = self._runtime.all_reduce_sum(ReduceRequest(call_site, text, local_values, is_training))
+        return total.integers.tobytes(), total.floats.tobytes()
+
+    def report_exception(self, failure: messages.ProcessFailed) -> NoReturn:
+        with suppress(RunAbortedError):
+            self._runtime.flush_metrics()
+        self._context.channel.send(explain_failure(failure, self._runtime))
+        with suppress(LinkEndedError):
+            self._channel.link.send(remote_messages.RpcResponse(remote_messages.RemoteStatus()))
+        raise SystemExit(1)
+
+    # --- the status in each answer ---
+
+    def _sync_and_build_status(self, call: RpcCall) -> remote_messages.RemoteStatus:
+        """Sends the parameters and buffers that the worker needs after this call. Returns the status for the answer."""
+        runtime, epoch_tracker = self._runtime, self._runtime.epoch_tracker
+        if self._finished:
+            return remote_messages.RemoteStatus(
+                finished=runtime.finished,
+                step=runtime.step_number,
+                num_workers=runtime.num_workers,
+                is_main=runtime.is_main,
+            )
+        has_just_joined = runtime.has_joined and not self._had_joined
+        self._had_joined = runtime.has_joined
+        updated, mirror_steps, parameters_sent, unshared, server_waits = {}, {}, {}, [], {}
+        for index, dist_optimizer in self._dist_optimizers.items():
+            if dist_optimizer.dist_optimizer.has_unsent_local_steps or not (
+                has_just_joined
+                or dist_optimizer.should_send_parameters(call, has_waited=epoch_tracker.has_waited_for_peers)
+            ):
+                continue
+            dist_optimizer.leave_mirror_if_stale()
+            if dist_optimizer.is_group_intact is False:
+                # the worker must leave the all-reduce, and then requests its own copy of the parameters
+                unshared.append(index)
+            elif (result := dist_optimizer.take_mirror_step()) is not None:
+                mirror_steps[index] = result
+            elif (announcement := dist_optimizer.refresh_mirror()) is not None:
+                parameters_sent[index] = announcement
+            else:
+                if dist_optimizer.has_remote_servers:
+                    server_waits[index] = dist_optimizer.make_server_wait(call)
+                updated[index] = dist_optimizer.send_latest_parameters(call)
+        sent = sum(e.sent_bytes for e in self._dist_optimizers.values()) + sum(
+            store.sent_bytes for store in self._stores
+        )
+        total = self._channel.inbox.received_bytes + sent
+        runtime.progress.step_metrics.bytes_sent += total - self._reported_bytes
+        self._reported_bytes = total
+        # Buffers are averaged once more at the end of training. The epoch count does not show that.
+        is_averaged_again = runtime.finished and call.is_call_to(RpcMethods.end_loop)
+        is_batch_call = runtime.batch_gradients is not None and call.is_call_to(
+            RpcMethods.claim_batch, RpcMethods.store_batch_gradient, RpcMethods.end_loop
+        )
+        buffers = self.model_buffers.send_if_due(
+            self._runtime.progress.num_finished_epochs, force=has_just_joined or is_averaged_again or is_batch_call
+        )
+        batches_applied = {
+            loader: epoch_tracker.was_gradient_applied(loader) for loader in range(epoch_tracker.num_loaders)
+        }
+        stepped = (
+            self._dist_optimizers.get(getattr(call, "dist_optimizer", -1))
+            if call.is_call_to(RpcMethods.step_optimizer)
+            else None
+        )
+        return remote_messages.RemoteStatus(
+            finished=runtime.finished,
+            schedulers_frozen=runtime.schedulers_frozen,
+            step=runtime.step_number,
+            loader_epochs=[epoch_tracker.epoch(loader) for loader in range(epoch_tracker.num_loaders)],
+            batches_applied={loader: result for loader, result in batches_applied.items() if result is not None},
+            local_step_counts=[
+                0 if e.inner_optimizer is None else e.inner_optimizer.steps_in_period for e in runtime.dist_optimizers
+            ],
+            updated_optimizers=updated,
+            has_averaged_buffers=buffers,
+            mirror_steps=mirror_steps,
+            parameters_sent=parameters_sent,
+            unshared_optimizers=unshared,
+            shardings=[epoch_tracker.shard_assignment(loader) for loader in range(epoch_tracker.num_loaders)],
+            num_workers=runtime.num_workers,
+            is_main=runtime.is_main,
+            has_joined=runtime.has_joined,
+            is_replaying=runtime.is_replaying,
+            needs_restore=runtime.fast_forward.is_restore_pending,
+            num_edit_discards=runtime.fast_forward.num_discards,
+            is_checkpoint_due=runtime.checkpointer.is_due,
+            server_waits=server_waits,
+            compressed_optimizers=[index for index in updated if self._dist_optimizers[index].has_lossy_parameters],
+            gradient_weights=runtime.gradient_weights
+            if self._context.job.layout != "none" or runtime.embedding_calls.last_reported_steps
+            else {},
+            param_group_scalars=[] if stepped is None else stepped.param_group_scalars,
+            recent_steps={
+                index: runtime.embedding_calls.take_new_steps(index)
+                for index in runtime.embedding_calls.last_reported_steps
+            },
+        )

@@ -1,0 +1,107 @@
+"""Reads metrics.jsonl as a few thousand bins of consecutive steps, and smooths the loss."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+import numpy as np
+
+from paceline.events import Metric, read_records
+
+MAX_BINS = 3000  # twice the plot's width in pixels
+FloatColumn: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
+
+
+class MetricSeries(NamedTuple):
+    """A run's metrics as arrays, with one element for each bin of consecutive steps.
+
+    ``loss_count`` counts the losses in the bin; ``loss_sum``, ``loss_min`` and ``loss_max`` are their sum, minimum and
+    maximum. ``step``, ``time_s``, ``samples`` and ``epoch`` are the run's counters at the end of the bin. The last
+    three fields are the seconds that the workers spent on each activity during the bin.
+    """
+
+    step: FloatColumn
+    loss_count: FloatColumn
+    loss_sum: FloatColumn
+    loss_min: FloatColumn
+    loss_max: FloatColumn
+    time_s: FloatColumn
+    samples: FloatColumn
+    epoch: FloatColumn
+    computing_s: FloatColumn
+    waiting_s: FloatColumn
+    exchanging_s: FloatColumn
+
+    def time_fractions(self) -> dict[str, float]:
+        """Returns the fractions (0 to 1) of the workers' time spent computing, exchanging gradients and waiting."""
+        times = {name: float(getattr(self, f"{name}_s").sum()) for name in ("computing", "exchanging", "waiting")}
+        return {name: time / (sum(times.values()) or 1.0) for name, time in times.items()}
+
+
+def read_metric_series(path: Path, max_bins: int = MAX_BINS) -> MetricSeries:
+    """Reads metrics.jsonl as at most ``max_bins`` bins of consecutive steps; none if the file is missing. Several
+    lines of one step, as after an epoch, share a bin."""
+    values = array("d")
+    for metric in read_records(path, Metric):
+        logged = math.nan if metric.loss is None else metric.loss
+        spent = metric.computing_s, metric.waiting_s, metric.exchanging_s
+        values.extend((metric.step, logged, metric.time_s, metric.samples, metric.epoch, *spent))
+    step, loss, time_s, samples, epoch, *times = np.array(values).reshape(-1, 8).T
+    steps = np.flatnonzero(np.diff(step, prepend=-1))  # index of each step's first line
+    starts = steps[:: max(1, math.ceil(len(steps) / max_bins))]
+    if not len(starts):
+        return MetricSeries(*[step] * len(MetricSeries._fields))
+    has_loss, ends = np.isfinite(loss), np.append(starts[1:], len(step)) - 1
+    return MetricSeries(
+        step[ends],
+        np.add.reduceat(has_loss.astype(float), starts),
+        np.add.reduceat(np.where(has_loss, loss, 0.0), starts),
+        np.minimum.reduceat(np.where(has_loss, loss, np.inf), starts),
+        np.maximum.reduceat(np.where(has_loss, loss, -np.inf), starts),
+        time_s[ends],
+        np.cumsum(samples)[ends],
+        epoch[ends],
+        *(np.add.reduceat(time, starts) for time in times),
+    )
+
+
+def read_gradient_norms(path: Path) -> dict[str, list[tuple[int, float]]]:
+    """Returns the steps and gradient norms of each layer, in the order of the model. Skips norms that are 0 or
+    infinite."""
+    layers: dict[str, list[tuple[int, float]]] = {}
+    for metric in read_records(path, Metric):
+        for layer, norm in metric.gradients.items():
+            layers.setdefault(layer, []).extend([(metric.step, norm)] if norm else [])
+    return layers
+
+
+def smooth_series(values: FloatColumn) -> FloatColumn:
+    """Returns an exponential moving average over 2 % of the series. Averages in both directions, to avoid lag."""
+    decay = 1.0 - 1.0 / max(1.0, 0.02 * len(values))
+    for _ in range(2):
+        mean, weight, means = 0.0, 0.0, []
+        for value in values:
+            mean = decay * mean + (1.0 - decay) * value
+            weight = decay * weight + (1.0 - decay)
+            means.append(mean / weight)
+        values = np.array(means[::-1])
+    return values
+
+
+def final_loss(series: MetricSeries) -> float:
+    """Returns the mean loss of the last 5 % of the steps, as in summary.json, or else the last logged loss.
+
+    Returns NaN if the loss became NaN or infinite. metrics.jsonl omits such losses, so they are inferred: the run ends
+    with more steps without a loss than it ever had in a row before.
+    """
+    step, loss_count = series.step, series.loss_count
+    is_final_bin = (loss_count > 0) & (step > step[-1] - (step[-1] - step[0] + 1) // 20)
+    if not is_final_bin.any():
+        steps_with_loss = step[loss_count > 0]
+        if step[-1] - steps_with_loss[-1] > np.diff(steps_with_loss, prepend=0).max():
+            return math.nan
+        is_final_bin = step == steps_with_loss[-1]
+    return float(series.loss_sum[is_final_bin].sum() / loss_count[is_final_bin].sum())

@@ -1,0 +1,95 @@
+"""Finds out how many processors and how much memory this process may use.
+
+A control group (cgroup) may limit both, as in containers, SLURM steps and systemd services.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+_PROC, _CGROUP_ROOT = Path("/proc"), Path("/sys/fs/cgroup")
+
+
+def usable_cores() -> int:
+    """Returns the number of processors in this process's affinity, or its CPU quota, rounded up, if that is less."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    for cgroup in _cgroup_directories("cpu"):
+        words = _read_or_empty(cgroup / "cpu.max").split()
+        words = words or [
+            *_read_or_empty(cgroup / "cpu.cfs_quota_us").split(),
+            *_read_or_empty(cgroup / "cpu.cfs_period_us").split(),
+        ]
+        if len(words) == 2 and words[0].isdigit():  # "max" and "-1" mean that no quota is set
+            cores = min(cores, math.ceil(int(words[0]) / int(words[1])))
+    return cores
+
+
+def available_memory_bytes() -> int:
+    """Returns how much memory this process can still allocate."""
+    return _free_memory_bytes("inactive_file")
+
+
+def ulimit_headroom_bytes() -> int:
+    """Returns how much memory this process, or a fork of it, can allocate before ``ulimit -d`` or ``-v`` stops it."""
+    import resource  # imported late, since Windows does not have it
+
+    limits = {
+        "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0],
+        "VmSize": resource.getrlimit(resource.RLIMIT_AS)[0],
+    }
+    headroom = 2**62
+    for line in _read_or_empty(_PROC / "self/status").splitlines():
+        name, _, used = line.partition(":")
+        if limits.get(name, resource.RLIM_INFINITY) != resource.RLIM_INFINITY:
+            headroom = min(headroom, limits[name] - int(used.split()[0]) * 1024)
+    return headroom
+
+
+def page_cache_capacity_bytes() -> int:
+    """Returns how much memory the kernel can use to cache this process's files, including what it caches already."""
+    return _free_memory_bytes("inactive_file", "active_file")
+
+
+def _free_memory_bytes(*caches: str) -> int:
+    """Returns the free memory. ``caches``: the parts of a cgroup's page cache that count as free."""
+    free = 2**62
+    for line in _read_or_empty(_PROC / "meminfo").splitlines():
+        if line.startswith("MemAvailable:"):
+            free = int(line.split()[1]) * 1024
+    for cgroup in _cgroup_directories("memory"):
+        limit = _read_or_empty(cgroup / "memory.max") or _read_or_empty(cgroup / "memory.limit_in_bytes")
+        used = _read_or_empty(cgroup / "memory.current") or _read_or_empty(cgroup / "memory.usage_in_bytes")
+        if limit.strip().isdigit() and used.strip().isdigit():
+            # The page cache counts as used, but the kernel frees it when memory is needed.
+            stat = dict(line.split() for line in _read_or_empty(cgroup / "memory.stat").splitlines())
+            files = sum(int(stat.get(f"total_{name}") or stat.get(name, "0")) for name in caches)  # version 1 has both
+            free = min(free, int(limit) - int(used) + files)
+    return max(free, 0)
+
+
+def _cgroup_directories(controller: str) -> Iterator[Path]:
+    """Yields the directories of this process's control groups, innermost first. All their limits apply.
+
+    In a container the kernel may report the host's path, of which only the last directory exists.
+    """
+    for line in _read_or_empty(_PROC / "self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        # cgroup version 1 has a tree for each controller; version 2 has one tree
+        root = _CGROUP_ROOT / controller if controllers else _CGROUP_ROOT
+        cgroup = root / path.lstrip("/")
+        yield cgroup
+        while cgroup != root:
+            cgroup = cgroup.parent
+            yield cgroup
+
+
+def _read_or_empty(path: Path) -> str:
+    try:
+        return path.read_text()
+    except OSError:
+        return ""

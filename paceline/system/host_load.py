@@ -1,0 +1,58 @@
+"""Measures how busy this machine's cores are, and counts its GPUs. Does not import torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from paceline.system.host_limits import usable_cores
+from paceline.system.process_stats import measure_activity
+
+
+@dataclass(frozen=True)
+class CpuUsage:
+    """CPU time in seconds. ``busy_s`` and ``idle_s`` are sums over all cores since the machine started.
+    ``process_tree_s`` is the CPU time of this process and of all processes that it has started."""
+
+    timestamp_s: float
+    busy_s: float
+    idle_s: float
+    process_tree_s: float
+
+    @classmethod
+    def measure(cls) -> CpuUsage:
+        cpu = psutil.cpu_times()  # cpu[8:], the time of virtual machines, is also included in cpu[:2]
+        idle_s = cpu.idle + cpu.iowait
+        return cls(time.monotonic(), sum(cpu[:8]) - idle_s, idle_s, measure_activity(Path("/proc"), os.getpid()).cpu_s)
+
+
+def idle_cores(before: CpuUsage, after: CpuUsage) -> float:
+    """Returns how many of the cores that this process may use were idle on average between two measurements."""
+    seconds = max(after.timestamp_s - before.timestamp_s, 1e-9)
+    free = usable_cores() - (after.process_tree_s - before.process_tree_s) / seconds
+    return max(min((after.idle_s - before.idle_s) / seconds, free), 0.0)
+
+
+def cores_used_by_other_programs(before: CpuUsage, after: CpuUsage) -> float:
+    """Returns how many cores other programs used on average between two measurements. Returns 0 if this was too little
+    to slow down training: below 10 % of the cores, or not more than the idle cores."""
+    seconds = max(after.timestamp_s - before.timestamp_s, 1e-9)
+    other_cores = (after.busy_s - before.busy_s - (after.process_tree_s - before.process_tree_s)) / seconds
+    idle = (after.idle_s - before.idle_s) / seconds
+    return other_cores if other_cores > 0.1 * usable_cores() and other_cores > idle else 0.0
+
+
+def count_gpus() -> int:
+    """Returns how many GPUs this machine has, or at most as many as CUDA_VISIBLE_DEVICES names."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    count = len(list(Path("/proc/driver/nvidia/gpus").glob("*")))
+    for node in Path("/sys/class/kfd/kfd/topology/nodes").glob("*/properties"):  # lists AMD GPUs, and also CPUs
+        with suppress(OSError):
+            count += re.search(r"^simd_count [1-9]", node.read_text(), re.MULTILINE) is not None
+    return count if visible is None else min(count, len(list(filter(None, visible.split(",")))))

@@ -1,0 +1,97 @@
+"""Processes that do not get on: they are killed, and others take their places."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.runner import Runner
+
+# Worker 1 comes to a stop once in each epoch but the last, or stops the server.
+STUCK = """
+import json
+import os
+import signal
+import sys
+import threading
+import time
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import paceline
+
+faults = sys.argv[1].split(",")
+
+
+def first_time(how):
+    try:
+        os.close(os.open(how, os.O_CREAT | os.O_EXCL))
+    except FileExistsError:
+        return False
+    return True
+
+
+run = paceline.init()
+model = nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+loader = DataLoader(TensorDataset(torch.randn(80, 4)), batch_size=4)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+for epoch, how in enumerate([*faults, ""]):
+    for step, (x,) in enumerate(loader):
+        optimizer.zero_grad()
+        model(x).pow(2).mean().backward()
+        if how and step == 4 and run.rank == 1 and first_time(how):
+            if how == "stops":
+                os.kill(os.getpid(), signal.SIGSTOP)
+            if how == "hangs":
+                threading.Event().wait()
+            if how == "spins":
+                while True:
+                    pass
+            if how == "server":
+                processes = json.loads((run.directory / "run.json").read_text())["processes"]
+                os.kill(next(p["pid"] for p in processes if p["role"] == "server"), signal.SIGSTOP)
+        optimizer.step()
+        if how == "evaluates" and step == 4 and run.rank == 1:
+            until_s = time.process_time() + 3
+            while time.process_time() < until_s:
+                model(x)
+print("the end")
+"""
+
+
+MESSAGES = {
+    "spins": ("worker", "has not finished a step for 2 s while others wait for it"),
+    "stops": ("worker", "has been stopped for 1."),
+    "server": ("server", "has been stopped for 1."),
+    "hangs": ("worker", "has done nothing for 2 s while others wait for it"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("faults", "options"),
+    [
+        ("spins,stops,server", "--pace sync --servers 1"),
+        pytest.param("hangs", "--pace sync", marks=pytest.mark.long),
+        pytest.param("spins,stops", "--pace bounded:1", marks=pytest.mark.long),
+    ],
+)
+def test_hung_process_is_replaced(faults: str, options: str, runner: Runner) -> None:
+    """One in each epoch."""
+    ended = runner.run(STUCK, "--hang-timeout", "2", *options.split(), args=[faults])
+    assert ended.code == 0, ended.err
+    expected = [MESSAGES[fault] for fault in faults.split(",")]
+    stuck, died = ([event for event in ended.events if event.get("kind") == kind] for kind in ("stuck", "died"))
+    assert [event["role"] for event in stuck] == [event["role"] for event in died] == [role for role, _ in expected]
+    for event, (_, message) in zip(stuck, expected, strict=True):
+        assert message in event["text"]
+    assert ended.log(1).splitlines()[-1] == "the end"
+
+
+@pytest.mark.long
+def test_worker_computing_between_steps_is_not_killed(runner: Runner) -> None:
+    ended = runner.run(STUCK, "--hang-timeout", "1", args=["evaluates"])
+    assert ended.code == 0, ended.err
+    assert {"stuck", "died"}.isdisjoint(event.get("kind") for event in ended.events)

@@ -1,0 +1,120 @@
+"""What is stepped with every batch is right in a newcomer too, though its script has run a batch a pass."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.runner import Runner
+
+# Each worker has 30 batches. A newcomer has the other worker's count, and its own schedule.
+SCRIPT = """
+import os
+import signal
+import sys
+
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+import paceline
+
+
+class Count:
+    def __init__(self):
+        self.steps = 0
+
+    def state_dict(self):
+        return {"steps": self.steps}
+
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+
+
+def rate(step):
+    return 1.0 / (1 + step)
+
+
+run = paceline.init()
+weight = torch.nn.Parameter(torch.zeros((), dtype=torch.float64))
+optimizer = torch.optim.SGD([weight], lr=1.0)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+count = Count()
+run.keep(count)
+loader = DataLoader(TensorDataset(torch.ones(60)), batch_size=3)
+optimizer, scheduler, loader = run.wrap(optimizer, scheduler, loader)
+first = True
+for epoch in range(3):
+    for batch, (x,) in enumerate(loader):
+        if run.rank == int(sys.argv[1]) and epoch == 1 and count.steps >= 14 and first:
+            try:
+                os.close(os.open("died", os.O_CREAT | os.O_EXCL))
+                os.kill(os.getpid(), signal.SIGKILL)
+            except FileExistsError:
+                first = False
+        (weight * x).mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        scheduler.step()
+        count.steps += 1
+print(f"worker {run.rank} of {run.step} steps has counted {count.steps}, scheduler {scheduler.last_epoch}")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("servers", ["0", "1"])
+def test_worker_0_replacement_continues_from_same_state(servers: str, runner: Runner) -> None:
+    ended = runner.run(SCRIPT, "--servers", servers, args=["0"])
+    assert ended.code == 0, ended.err + ended.log(0)
+    assert (ended.cwd / "died").exists()
+    steps = ended.summary["steps"]
+    assert steps >= 30  # rounds that the newcomer missed were the other's alone, and at the end of the pass its own
+    last = ended.log(0).splitlines()[-1]
+    assert last == f"worker 0 of {steps} steps has counted {steps}, scheduler 30"
+
+
+@pytest.mark.parametrize(
+    "pace", ["local:2", *(pytest.param(pace, marks=pytest.mark.long) for pace in ("quorum:1", "async", "bounded:1"))]
+)
+def test_joining_worker_copies_peer_state_at_every_pace(pace: str, runner: Runner) -> None:
+    # With leases, worker 0 may take so many batches that worker 1 never reaches the step in which it kills itself.
+    options = ["--assign", "round_robin"] if pace == "async" else []
+    ended = runner.run(SCRIPT, "--pace", pace, *options, args=["1"])
+    assert ended.code == 0, ended.err + ended.log(1)
+    assert (ended.cwd / "died").exists()
+    words = ended.log(1).splitlines()[-1].split()
+    # Ghosts alone would have left it with as many as there are batches after its death, and one more.
+    assert int(words[7].rstrip(",")) > 14
+    assert int(words[9]) >= 30  # more at quorum:K, where batches come again whose gradients were too late
+
+
+# Every worker uses the first parameter, and the one that replaces worker 1 the second one.
+IN_TURN = """
+import os
+import signal
+
+import torch
+
+import paceline
+
+run = paceline.init()
+first, second = (torch.nn.Parameter(torch.zeros((), dtype=torch.float64)) for _ in range(2))
+optimizer = run.wrap(torch.optim.SGD([first, second], lr=1.0))
+has_died = os.path.exists("died")
+before, steps = None, 0
+while second.item() <= 3:
+    optimizer.zero_grad()
+    (second if run.rank == 1 and has_died else first).neg().backward()
+    optimizer.step()
+    now = first.item() + second.item()
+    assert before in (None, now - 1), (before, now)
+    before, steps = now, steps + 1
+    if run.rank == 1 and not has_died and steps == 3:
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_replacement_does_not_push_dead_workers_gradient(runner: Runner) -> None:
+    """All gradients are -1, so each step adds 1 to the sum of the parameters, whoever takes part in it."""
+    ended = runner.run(IN_TURN, "--workers", "2")
+    assert ended.code == 0, ended.err + ended.log(1)
+    assert (ended.cwd / "died").exists()

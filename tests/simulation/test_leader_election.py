@@ -1,0 +1,184 @@
+"""Claims about which machine coordinates, in simulated schedules. Each mutant breaks one rule, and must be found."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from types import ModuleType
+
+import pytest
+
+from paceline.protocol.hosts import leader_election
+from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS, LEADERLESS_TICKS, LeaderElection
+from tests.simulation.machines import CALM_TICKS, Machines, random_schedule
+
+Kind = type[LeaderElection]
+
+
+def at_every_heartbeat(
+    kind: Kind, fault: Callable[[Machines], None], min_workers: int | None = 1
+) -> Iterator[Machines]:
+    """Yields three machines for each beat of two ticks, some time after ``fault`` has happened before that beat."""
+    for beat in range(1, 13):
+        world = Machines(3, beat, kind, min_workers)
+        world.run(15)
+
+        def once(world: Machines = world, due: int = world.beats + beat) -> None:
+            if world.beats == due:
+                fault(world)
+
+        world.fault = once
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        yield world
+
+
+def standby_takes_over_from_lost_leader(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.lose(0)):
+        assert (world.leaders, world.takeovers, world.agents[1].member_hosts) == ([1], 1, [1, 2])
+        world.lose(1)
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        assert world.leaders == [2]
+
+
+def single_cut_link_keeps_coordinator(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
+        assert (world.leaders, world.takeovers, world.agents[0].standby_host) == ([0], 0, 2)
+        world.lose(0)
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        assert (world.leaders, world.takeovers) == ([2], 1)  # it has the newer copy
+
+
+def only_latest_copy_is_resumed(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
+        world.cuts.clear()
+        world.run(HOST_TIMEOUT_TICKS)
+        world.lose(0)
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        assert (world.leaders, world.takeovers) == ([1], 1)
+
+
+def partition_with_more_samples_wins(kind: Kind) -> None:
+    for machine, winner in ((0, 1), (1, 0)):
+        for world in at_every_heartbeat(kind, lambda world, machine=machine: world.cut(machine)):  # type: ignore[misc]
+            assert world.leaders == [0, 1]
+            world.run(CALM_TICKS)
+            world.settle()
+            assert (world.leaders, world.takeovers) == ([winner], 1)
+
+
+def one_of_two_equal_partitions_wins(kind: Kind) -> None:
+    for ahead in range(-1, 2):
+        world = Machines(2, ahead, kind)
+        world.delays = range(3, 4)
+        world.run(10)
+        world.cut(0)
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        world.trained = {0: 1000, 1: 1000 + ahead}
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        world.settle()
+        assert world.takeovers == 1
+
+
+def rebooted_host_rejoins(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.lose(0)):
+        world.boot(0)
+        world.settle()
+        assert (world.leaders, world.takeovers) == ([1], 1)
+
+
+def killed_coordinator_ends_all_agents(kind: Kind) -> None:
+    def kill(world: Machines) -> None:
+        world.cut(0, 1)  # the standby learns it from the third machine
+        world.agents[0].on_coordinator_exit()
+
+    for world in at_every_heartbeat(kind, kill):
+        assert (world.agents, world.takeovers) == ({}, 0)
+
+
+def user_stop_prevents_failover(kind: Kind) -> None:
+    def stop(world: Machines) -> None:
+        world.lose(0)
+        world.agents[2].stop_requested = True
+
+    for world in at_every_heartbeat(kind, stop):
+        assert (world.agents, world.takeovers) == ({}, 0)
+
+
+def partition_below_min_workers_waits(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.cut(1), min_workers=2):
+        assert world.takeovers == 0
+        world.settle()
+
+
+def agents_exit_without_standby(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.lose(0), min_workers=None):
+        world.run(HOST_TIMEOUT_TICKS)
+        assert (world.agents, world.takeovers) == ({}, 0)
+
+
+def agent_without_copy_eventually_exits(kind: Kind) -> None:
+    world = Machines(3, 0, kind)
+    world.run(15)
+    world.cut(2)
+    world.run(LEADERLESS_TICKS)
+    assert 2 in world.agents
+    world.run(2 * HOST_TIMEOUT_TICKS)
+    assert (list(world.agents), world.takeovers) == ([0, 1], 0)
+
+
+def random_faults_keep_invariants(kind: Kind) -> None:
+    for seed in range(20):
+        random_schedule(seed, kind)
+
+
+CLAIMS = [
+    one_of_two_equal_partitions_wins,
+    killed_coordinator_ends_all_agents,
+    user_stop_prevents_failover,
+    agent_without_copy_eventually_exits,
+    agents_exit_without_standby,
+    standby_takes_over_from_lost_leader,
+    single_cut_link_keeps_coordinator,
+    only_latest_copy_is_resumed,
+    rebooted_host_rejoins,
+    partition_below_min_workers_waits,
+    partition_with_more_samples_wins,
+    random_faults_keep_invariants,
+]
+# What is wrong -> text of leader_election.py, its replacement, and the claim that fails.
+MUTANTS = {
+    "follows a lower term": ("heartbeat.term >= self.term and ", "", partition_with_more_samples_wins),
+    "obeys any coordinator": ("term.coordinator_id == self.term.coordinator_id and ", "", rebooted_host_rejoins),
+    "leaves a leader that it hears": ("not self.has_leader and "
+    "heartbeat.trained_samples", "heartbeat.trained_samples", random_faults_keep_invariants),
+    "asks nobody": ("if heartbeat.has_leader and (", "if False and (", single_cut_link_keeps_coordinator),
+    "ignores newer copies": ("not heartbeat.has_leader and (", "False and (", only_latest_copy_is_resumed),
+    "needs no copy": ("local_samples != NO_CHECKPOINT and ", "", agent_without_copy_eventually_exits),
+    "the newer term wins": ("return heartbeat.trained_samples, -", "return 0, ", partition_with_more_samples_wins),
+    "the winner keeps its term": ("elif not heartbeat.has_leader and", "elif False and", partition_with_more_samples_wins),
+    "compares moving numbers": ("and not any(heartbeat.is_leader", "and not any(False", one_of_two_equal_partitions_wins),
+    "continues a killed run": ("|= self._has_same_coordinator(heartbeat) or "
+    "may_change", "|= 0", killed_coordinator_ends_all_agents),
+    "keeps a stop to itself": ("self.stop_requested |= heartbeat.stop_requested", "pass", user_stop_prevents_failover),
+    "waits for ever": (" or self._leaderless_ticks > wait_ticks", "", agents_exit_without_standby),
+}  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("claim", CLAIMS)
+def test_election_invariant_holds(claim: Callable[[Kind], None]) -> None:
+    claim(LeaderElection)
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_election_mutant_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    right, wrong, claim = MUTANTS[name]
+    source = inspect.getsource(leader_election)
+    assert source.count(right) == 1
+    module = ModuleType("mutant")
+    monkeypatch.setitem(sys.modules, "mutant", module)
+    exec(source.replace(right, wrong), vars(module))
+    module.Beat = leader_election.ElectionHeartbeat  # type: ignore[attr-defined]
+    with pytest.raises(AssertionError):
+        claim(module.Succession)

@@ -1,0 +1,33 @@
+"""Claims about `paceline run --hosts` that need no SSH server; tests/hosts/test_ssh.py has one."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.hosts.scripts import TRAIN_SCRIPT
+from tests.support.processes.runner import Runner
+
+pytestmark = pytest.mark.timeout(300)  # four processes import torch, one after the other
+
+
+def test_local_host_trains_without_ssh(runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
+    ended = runner.start(
+        "-m", "paceline", "run", "--hosts", "localhost:2", "train.py", "two.json", PATH=str(runner.cwd)
+    ).end()
+    assert ended.code == 0, ended.err
+    runner.python("train.py", "one.json")
+    two, one = (json.loads((runner.cwd / name).read_text()) for name in ("two.json", "one.json"))
+    for a, b in zip(two, one, strict=True):
+        assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+    assert (ended.summary["status"], ended.summary["workers"], ended.summary["bytes_sent"]) == ("done", 2, 0)
+
+
+@pytest.mark.long
+def test_missing_ssh_command_is_reported(runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
+    ended = runner.start("-m", "paceline", "run", "--hosts", "node7", "train.py", PATH=str(runner.cwd)).end()
+    assert ended.code == 3
+    assert "the command ssh is not installed" in ended.err

@@ -1,0 +1,238 @@
+"""A restarted script has the variables of the interrupted one, or the failure of each is reported.
+
+Each case is a small script with a ``point()`` in a loop. Its first run saves after three rounds. The second run
+restores after one round with another number. Both then evaluate the same expression.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import types
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from textwrap import indent
+
+import msgspec
+import pytest
+
+from paceline.core.variables import value_restorer
+from paceline.core.variables.value_capture import ValueCapture
+from paceline.core.variables.variable_changes import VariableChange, VariableTracker
+
+TOP = """
+import collections, copy, dataclasses, enum, itertools, pathlib, queue, random, time
+import numpy as np, torch
+from torch import nn
+torch.manual_seed(0)
+model = wrap(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)))
+Pair = collections.namedtuple("Pair", "a b")
+Phase = enum.Enum("Phase", "WARM HOT")
+@dataclasses.dataclass(frozen=True)
+class Row:
+    number: int
+class Slotted:
+    __slots__ = ("count",)
+class Settings(dict):
+    calls = 0
+"""
+
+
+def script(setup, body, result, *, in_function):
+    text = f"{setup}\nfor n in ROUNDS:\n    point()\n{indent(body, '    ')}\npoint()\nreport({result})\n"
+    return TOP + (f"def main():\n{indent(text, '    ')}main()\n" if in_function else text)
+
+
+# Compiled without a file, so that these functions do not count as a part of the script.
+HARNESS = """
+def run(code, module, rounds, at_last_point):
+    wrapped, found, points = [], {}, itertools.count()
+    variables = Variables(lambda: Capture(wrapped, set()))
+
+    def wrap(model):
+        wrapped.extend([*model.parameters(), *model.buffers()])
+        return model
+
+    def point():
+        if (number := next(points)) == 0:
+            variables.note_initial()
+        if number == len(rounds):
+            found["done"] = at_last_point(variables)
+
+    own = {"ROUNDS": rounds, "wrap": wrap, "point": point, "report": lambda *values: found.update(result=repr(values))}
+    vars(module).update(__builtins__=__builtins__ | own)
+    exec(code, vars(module))
+    return found["result"], found["done"]
+
+def saving(limit_bytes):
+    return lambda variables: msgspec.msgpack.encode(variables.changes(variables.look(), limit_bytes))
+
+def restoring(data):
+    return lambda variables: variables.apply(msgspec.msgpack.decode(data, type=list[VariableChange]), resets=True)
+"""
+harness = {
+    "itertools": itertools,
+    "msgspec": msgspec,
+    "Capture": ValueCapture,
+    "VariableChange": VariableChange,
+    "Variables": VariableTracker,
+}
+exec(HARNESS, harness)
+
+
+def run_with_restart(directory: Path, text, monkeypatch):
+    """Returns the results of both runs, the failures by variable, and the size of the snapshot."""
+
+    def run(rounds, at_last_point):
+        module = types.ModuleType("interrupted_script")
+        module.__file__ = str(directory / "train.py")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        with ThreadPoolExecutor(1) as thread:  # its stack has no frames of this file
+            code = compile(text, module.__file__, "exec")
+            return thread.submit(harness["run"], code, module, rounds, at_last_point).result()
+
+    oracle, data = run([0, 1, 2], harness["saving"](1 << 20))
+    result, failures = run([7], harness["restoring"](data))
+    return result, oracle, {path[1]: reason for path, reason in failures.items()}, len(data)
+
+
+RESTORED = {
+    "numbers": ("a, b, c = 0, 1.0, None", "a += 2**62; b = float('nan'); c = np.float32(n)", "a, b, c"),
+    "texts": ("a = b = c = ''", "a += 'é\\udc80'; b = bytes([n]); c = pathlib.Path(str(n))", "a, b, c"),
+    "two names": ("a = []; b = {'list': a}", "a.append(n)", "a, b['list'] is a"),
+    "two names of a new list": ("a = b = None", "if n < 7: a = b = [n]", "a, a is b"),
+    "one name of two lists": ("a = [0]; b = [0]", "a, b = ([n], [n + 1]) if n < 7 else [[n]] * 2", "a, b"),
+    "cycle": ("a = {}; a['me'] = a", "a[n] = n", "list(a), a['me'] is a"),
+    "beside a class whose __module__ is no string, as for Cython's functions": (
+        "a = 0; b = type('Proxy', (), {'__module__': property(str)})(); c = [b, type(b)]",
+        "a += n",
+        "a",
+    ),
+    "deleted key": ("a = dict.fromkeys(range(9))", "del a[n]", "a"),
+    "tuple keys": ("a = {}", "a[n, 'x'] = Pair(n, {n})", "a"),
+    "collections": (
+        "a = b = c = None",
+        "if n == 0: a, b, c = collections.defaultdict(list), collections.deque(maxlen=2), collections.Counter()\n"
+        "if n < 7: a[n].append(n); b.append(n); c['x'] += 1",
+        "a, b, c",
+    ),
+    "objects": (
+        "a = []; b = Slotted(); b.count = 0; c = Settings(); d = Phase.WARM",
+        "a.append(Row(n)); b.count += 1; c[n] = n; Settings.calls += 1; d = Phase.HOT if n < 7 else d",
+        "a, b.count, c, Settings.calls, d",
+    ),
+    "changed only by the repeated round": (
+        "a = 0; b = []; c = torch.zeros(2)",
+        "if n == 7: a = 1; b.append(1); c += 1",
+        "a, b, c",
+    ),
+    "tensors": (
+        "a = torch.zeros(4, dtype=torch.bfloat16); view = a[:2]; b = None",
+        "a += 1; b = torch.full((2, 3), n).t()",
+        "a, view, b",
+    ),
+    "one element through numpy": ("a = torch.zeros(100_000)", "a.numpy()[77_777 + n] = 1", "a.nonzero()"),
+    "one item of a long list": ("a = [0] * 5000", "a[1234 + n] = 1", "sum(a), a[1234]"),
+    "shuffled array": ("a = np.arange(5000)", "np.random.default_rng(n).shuffle(a)", "a[:5]"),
+    "a view of the data": ("x = torch.arange(9); last = x[:1]", "last = x[n : n + 1]", "last, x"),
+    "copy of the model": (
+        "best = model",
+        "if n == 0: best = copy.deepcopy(model); best[0].weight.data += 1",
+        "best[0].weight, model[0].weight",
+    ),
+    "the model's own tensors": (
+        "state = None",
+        "if n == 0: state = model.state_dict()",
+        "state['0.weight'].data_ptr() == model[0].weight.data_ptr()",
+    ),
+    "attribute of the model": ("model.steps = 0", "model.steps += 1", "model.steps"),
+    "generators": (
+        "all = random.Random(0), np.random.default_rng(0), np.random.RandomState(0), torch.Generator().manual_seed(0)\n"
+        "draw = lambda: [one.random() for one in all[:3]] + [torch.rand(1, generator=all[3])]",
+        "draw()",
+        "draw()",
+    ),
+    "iterators": ("a, b = itertools.count(), iter(range(99, 0, -3))", "next(a), next(b)", "next(a), next(b)"),
+}
+
+
+@pytest.mark.parametrize("in_function", [False, True])
+@pytest.mark.parametrize("case", RESTORED)
+def test_restart_restores_variables(case, in_function, tmp_path, monkeypatch):
+    result, oracle, failures, _ = run_with_restart(
+        tmp_path, script(*RESTORED[case], in_function=in_function), monkeypatch
+    )
+    assert (result, failures) == (oracle, {})
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "reason"),
+    [
+        ("a = queue.Queue()", "a.put(n)", value_restorer.NOT_SAVED_REASON),
+        ("a = (number for number in range(9))", "next(a)", value_restorer.NOT_SAVED_REASON),
+        ("a = None", "if n == 0: a = nn.Conv1d(1, 1, 1)", value_restorer.NOT_CREATED_REASON),
+        ("a = torch.zeros(1 << 19)", "a += 1", value_restorer.TOO_LARGE_REASON),
+    ],
+)
+def test_unrestorable_value_is_reported_and_rest_restored(setup, body, reason, tmp_path, monkeypatch):
+    text = script(f"{setup}\nb = 0", f"{body}\nb += 1", "b, a is a", in_function=True)
+    result, oracle, failures, _ = run_with_restart(tmp_path, text, monkeypatch)
+    assert (result, failures) == (oracle, {"a": reason})
+
+
+TABLES = {
+    "rows": ("a = b = pd.DataFrame(columns=['loss', 'name'])", "a.loc[n] = [n / 3, str(n)]", {}),
+    "cells": ("a = b = pd.DataFrame(0.0, range(9), ['loss'])", "a.loc[n, 'loss'] = 1 + n", {}),
+    "new tables": ("a = b = pd.DataFrame()", "a = pd.concat([a, pd.DataFrame({'n': [n], 'best': [n > 1]})])", {}),
+    "series": ("a = b = pd.Series(dtype='float32', name='loss')", "a[f'epoch {n}'] = n", {}),
+    "large and unchanged": ("a = b = pd.DataFrame(np.ones((99_999, 9)))", "pass", {}),
+    "large": ("a, b = pd.DataFrame(np.ones((99_999, 9))), 0", "a += n", {"a": value_restorer.NOT_SAVED_REASON}),
+    "tensors in cells": (
+        "a, b = pd.Series([None]), 0",
+        "a[:] = [[torch.tensor(n)]]",
+        {"a": value_restorer.NOT_SAVED_REASON},
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", TABLES)
+def test_dataframe_is_restored_or_reported(case, tmp_path, monkeypatch):
+    pytest.importorskip("pandas")
+    setup, body, expected = TABLES[case]
+    text = script(f"import pandas as pd\n{setup}", body, "a[:9], a.dtypes, a is b", in_function=True)
+    result, oracle, failures, size_bytes = run_with_restart(tmp_path, text, monkeypatch)
+    assert (result == oracle, failures, size_bytes < 1000) == (not expected, expected, True)
+
+
+def test_oversized_weights_are_not_partly_restored(tmp_path, monkeypatch):
+    setup, body = "a = {'bias': torch.zeros(1), 'weight': torch.zeros(1 << 19)}", "for one in a.values(): one += 1"
+    text = script(setup, body, "int(a['bias']), int(a['weight'][0])", in_function=True)
+    assert run_with_restart(tmp_path, text, monkeypatch)[::2] == ("(1, 1)", {"a": value_restorer.TOO_LARGE_REASON})
+
+
+def test_data_settings_and_batch_are_not_saved(tmp_path, monkeypatch):
+    setup = "data, names, token, steps = torch.rand(1 << 20), [str(i) for i in range(99_999)], 'secret' * 99, 0"
+    text = script(setup, "batch = data[n:] + 1; steps += 1", "len(data), len(names), token, steps", in_function=True)
+    result, oracle, failures, size_bytes = run_with_restart(tmp_path, text, monkeypatch)
+    assert (result, failures) == (oracle, {})
+    assert size_bytes < 100
+
+
+def test_capture_tolerates_large_tree_and_raising_value(tmp_path, monkeypatch):
+    setup = "import weakref\ngrow = lambda depth: [grow(depth - 1) for _ in range(8)] if depth else Row(0)\n"
+    setup += "tree, dead, steps = grow(5), weakref.proxy(Row(1)), 0"
+    text = script(setup, "steps += 1", "steps, len(tree), dead is dead", in_function=False)
+    result, oracle, failures, size_bytes = run_with_restart(tmp_path, text, monkeypatch)
+    assert (result, failures, size_bytes < 100) == (oracle, {}, True)
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"), [("pass", {}), ("graph = [n, link(n)]", {"graph": value_restorer.TOO_LARGE_REASON})]
+)
+@pytest.mark.parametrize("pair", ["[one, one]", "types.SimpleNamespace(left=one, right=one)"])
+def test_capture_tolerates_exponentially_many_paths(pair, body, expected, tmp_path, monkeypatch):
+    setup = f"import functools, types\nlink = lambda leaf: functools.reduce(lambda one, _: {pair}, range(50), leaf)\n"
+    text = script(f"{setup}graph, steps = link(0), 0", f"{body}\nsteps += 1", "steps, not graph", in_function=True)
+    result, oracle, failures, _ = run_with_restart(tmp_path, text, monkeypatch)
+    assert (result, failures) == (oracle, expected)
