@@ -2,7 +2,7 @@
 
     paceline run --workers 2 examples/cancelled.py        # alone: python examples/cancelled.py
 
-To answer "none" is right for 97 % of the flights, and useless. So the measure is not accuracy, but how many of the
+To answer "none" is correct for 97 % of the flights, and useless. So the measure is not accuracy, but how many of the
 cancelled flights have the highest scores; average precision sums that up. In training, a weighted sampler draws as many
 cancelled flights as others. Every fifth day is held out whole, since its flights share the weather. The baseline is
 logistic regression on the same columns, among them the share of flights cancelled two to four hours earlier.

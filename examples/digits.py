@@ -3,8 +3,8 @@
     paceline run --workers 2 --servers 1 examples/digits.py        # alone: python examples/digits.py
 
 A step takes 100 digits however many workers divide them, so the loss falls as it does on one process. After
-1,000 steps the loss over the 1,500 training digits is about 0.27, and about 94 % of the other 297 are named
-right.
+1,000 steps the loss over the 1,500 training digits is about 0.27, and about 94 % of the other 297 are
+classified correctly.
 """
 
 import argparse

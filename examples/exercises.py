@@ -5,7 +5,7 @@
 Ten people did seven exercises for the shoulder. The network learns from eight of them and is tested on the other two,
 since people move differently. It sees 4 seconds of acceleration and rotation at a time. The baseline is logistic
 regression on each sensor's mean and standard deviation over these seconds.
-It names 90 % of the moments right, the baseline 77.5 %.
+Its accuracy is 90 %, the baseline's 77.5 %.
 
 The data was recorded by D. Burns and others (arXiv:1802.01489) and comes with the package seglearn (BSD licence).
 """
@@ -64,5 +64,5 @@ if run.is_main:
         named = model(x[is_test]).argmax(1)
     summary = torch.cat([x.mean(2), x.std(2)], 1)
     linear = LogisticRegression(max_iter=1000).fit(summary[~is_test], y[~is_test])
-    print(f"logistic regression: {linear.score(summary[is_test], y[is_test]):.1%} of the moments named right")
+    print(f"logistic regression: {linear.score(summary[is_test], y[is_test]):.1%} accuracy")
     print(f"the convolutional network: {(named == y[is_test]).float().mean():.1%}")

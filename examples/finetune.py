@@ -3,7 +3,7 @@
     pip install '.[finetune]'
     paceline run --workers 2 examples/finetune.py --text notes.txt        # alone: python examples/finetune.py
 
-The model's own weights stay as they are. A small adapter (LoRA) is trained beside them, and saved in the folder
+The model's own weights stay as they are. A small adapter (LoRA) is trained beside them, and saved in the directory
 `adapter`. Only the adapter's gradients travel between workers: 1.8 MB a step, where all weights would take 540 MB.
 --all-weights trains those instead, to compare. The held-out loss falls from 2.716 to 2.515 with the adapter, and to
 2.573 with all weights; the learning rates are not tuned. With --codec int4 a step sends 0.26 MB. Frozen weights are
@@ -13,7 +13,7 @@ Two workers end with the weights of one process also with accumulation, gradient
 target_modules="all-linear", DoRA and modules_to_save.
 
 Without --text the model learns from Python's language reference, which comes with Python (PSF licence). The model is
-SmolLM2 of 135 million parameters (Apache 2.0); --model takes another one by its name on Hugging Face, or a folder.
+SmolLM2 of 135 million parameters (Apache 2.0); --model takes another one by its name on Hugging Face, or a directory.
 """
 
 import argparse
@@ -36,7 +36,7 @@ parser.add_argument("--epochs", type=int, default=1)
 parser.add_argument("--batch", type=int, default=2, help="pieces that a worker reads before each step")
 parser.add_argument("--length", type=int, default=128, help="tokens of a piece, of about 4 letters each")
 parser.add_argument("--all-weights", action="store_true", help="train the whole model, without an adapter")
-parser.add_argument("--save", type=Path, default="adapter", help="folder for what was trained")
+parser.add_argument("--save", type=Path, default="adapter", help="directory for what was trained")
 args = parser.parse_args()
 
 tokenizer = AutoTokenizer.from_pretrained(args.model)

@@ -4,7 +4,7 @@
 
 It learns from 1,297 scans of 8 x 8 pixels, which are moved by up to a pixel in each batch, and reads the last 500 of
 the data set. The baseline is logistic regression on the pixels.
-It reads 98.8 % right, the baseline 91.6 %.
+Its accuracy is 98.8 %, the baseline's 91.6 %.
 
 The data is part of "Optical Recognition of Handwritten Digits" by E. Alpaydin and C. Kaynak, from the UCI repository
 (CC BY 4.0), and comes with scikit-learn.
@@ -63,7 +63,5 @@ if run.is_main:
     with torch.no_grad():
         read = model(images[test]).argmax(1)
     linear = LogisticRegression(max_iter=1000).fit(digits.data[train] / 16, digits.target[train])
-    print(
-        f"logistic regression: {linear.score(digits.data[test] / 16, digits.target[test]):.1%} of the digits read right"
-    )
+    print(f"logistic regression: {linear.score(digits.data[test] / 16, digits.target[test]):.1%} accuracy")
     print(f"the convolutional network: {(read == labels[test]).float().mean():.1%}")

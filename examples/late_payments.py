@@ -88,7 +88,7 @@ own = bank.fit("balance", "card_use", rows=is_past)(bank)
 late, past = torch.tensor(bank.late).float(), torch.tensor(is_past)
 data = TensorDataset(torch.tensor(own), telecom.rows(bank.phone, bank.month), late)
 
-weight = (1 - late[past].mean()) / late[past].mean()  # of a late payment, so that both classes count alike
+weight = (1 - late[past].mean()) / late[past].mean()  # of a late payment, so that both classes count equally
 model = Late(own.shape[1], telecom)
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 loader = DataLoader(TensorDataset(*data[past]), batch_size=512, shuffle=True)

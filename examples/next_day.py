@@ -5,7 +5,7 @@ The airline, and the command that it shows for the weather office, which joins w
     paceline run --workers 1 --party weather=weather.key examples/next_day.py
     paceline run --workers 1 --party weather=weather.key examples/next_day.py --score 2013-12-05
 
-Each owner does this in a folder of its own, where files stay. The airline's has late.safetensors, its part of the net.
+Each owner does this in its own directory, where files stay. The airline's has late.safetensors, its part of the net.
 The office's has the other part, in runs/joined, with what its columns were scaled by. Without --party, all is in one
 process.
 

@@ -44,8 +44,8 @@ class Readings(IterableDataset[tuple[Tensor, Tensor]]):
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "readings.db"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "readings.db"
         make_database(path)
         run = paceline.init()
         torch.manual_seed(0)

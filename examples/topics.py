@@ -6,7 +6,7 @@
 The sentences say what functions of Python's standard library do, and the topics are its packages. A BERT of 22 million
 parameters learns from 500 sentences and sorts 500 others. --model takes another one by its name on
 Hugging Face. The baseline is logistic regression on the words.
-It sorts 81 % right, the baseline 72 %. The model is a download of 90 MB.
+Its accuracy is 81 %, the baseline's 72 %. The model is a download of 90 MB.
 
 The text comes with Python (PSF licence). The model is all-MiniLM-L6-v2 of Sentence Transformers (Apache 2.0).
 """
@@ -85,5 +85,5 @@ if run.is_main:
         predicted = model(ids, mask).argmax(1)
     words = TfidfVectorizer().fit_transform(sentences).toarray()
     linear = LogisticRegression(C=10, max_iter=1000).fit(words[train], topics[train])
-    print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} sorted right")
+    print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} accuracy")
     print(f"the fine-tuned model: {(predicted == targets).float().mean():.1%}")

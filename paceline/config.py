@@ -242,7 +242,9 @@ class Job:
             require_option(
                 is_number(self.clip) and 0 < self.clip < math.inf, "clip", self.clip, "a number above 0", 1.0
             )
-        require_option(is_number(self.audit) and 0 <= self.audit <= 1, "audit", self.audit, "a share from 0 to 1", 0.01)
+        require_option(
+            is_number(self.audit) and 0 <= self.audit <= 1, "audit", self.audit, "a fraction from 0 to 1", 0.01
+        )
         if self.compensate is not None:
             is_valid = is_number(self.compensate) and 0 <= self.compensate <= MAX_COMPENSATION
             expected = f"a number from 0 to {MAX_COMPENSATION:g}"
@@ -250,7 +252,7 @@ class Job:
         is_valid = is_number(self.gpus) and (
             0 <= self.gpus < 1 or (self.gpus < MAX_INT_OPTION and self.gpus == int(self.gpus))
         )
-        require_option(is_valid, "gpus", self.gpus, "a whole number, or a fraction such as 0.5", 1)
+        require_option(is_valid, "gpus", self.gpus, "an integer, or a fraction such as 0.5", 1)
         every = self.checkpoint_every
         if isinstance(every, str):
             expected = "a number of steps, a time (30s, 5m, 2h) or never"

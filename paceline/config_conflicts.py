@@ -83,7 +83,7 @@ def server_sharding_conflict(job: JobView) -> UsageError | None:
     if job.max_servers is not None and job.max_servers > job.servers:
         return UsageError(
             f"max-servers is {job.max_servers}, and servers are on {hosts}",
-            why="servers on several machines cannot be added while the run goes on",
+            why="servers on several machines cannot be added while the run is active",
             options={"servers": job.max_servers},
         )
     if job.batches_per_step:
@@ -204,8 +204,8 @@ def _check_batches_per_step(job: JobView) -> None:
         ("balance", job.balance, False, "faster workers take more of a step's batches anyway"),
         ("codec", job.codec != "none", "none", "what compression loses depends on the worker"),
         ("layout", job.stages > 1, "none", "the stages draw random numbers of their own"),
-        ("apart", job.apart, None, "a table's process steps after every batch"),
-        ("party", job.party, None, "a table's process steps after every batch"),
+        ("apart", job.apart, None, "a party steps after every batch"),
+        ("party", job.party, None, "a party steps after every batch"),
     ):
         if is_set:
             what = f"{name} does not work with {option} {str(getattr(job, option)).lower()}"

@@ -43,7 +43,11 @@ def load_config(path: Path) -> dict[str, object]:
         data = path.read_bytes()
     except OSError as error:
         close_matches = difflib.get_close_matches(str(path), map(str, path.parent.glob("*.toml")), n=1)
-        why = "every run writes one to its folder: runs/<time>-<script>-<pace>/config.toml" if not path.exists() else ""
+        why = (
+            "every run writes one to its directory: runs/<time>-<script>-<pace>/config.toml"
+            if not path.exists()
+            else ""
+        )
         what = f"config file {str(path)!r} cannot be read: {error.strerror}"
         raise UsageError(
             what, why=why, meant=(str(path), close_matches[0]) if close_matches and why else None
@@ -143,7 +147,7 @@ _STRING_TYPE = (str, "a string", '"..."')
 # Type annotation of a ``Job`` field -> (type in TOML, type in words, example)
 _TYPES_BY_ANNOTATION: dict[str, tuple[Any, str, str]] = {
     "bool": (bool, "true or false", "true"),
-    "int": (int, "a whole number", "2"),
+    "int": (int, "an integer", "2"),
     "float": (float, "a number", "0.5"),
 }
 _TYPES_BY_KEY = {
@@ -154,5 +158,5 @@ _TYPES_BY_KEY |= {
     "script": _STRING_TYPE,
     "args": (tuple[str, ...], "a list of strings", '["--lr", "0.1"]'),
     "checkpoint_every": (int | str, "a number of steps, a time ('5m') or 'never'", '"5m"'),
-    "server_hosts": (int | str, "a whole number, 'own' or 'own:N'", "2"),
+    "server_hosts": (int | str, "an integer, 'own' or 'own:N'", "2"),
 }

@@ -41,7 +41,7 @@ def parse_server_hosts(text: str) -> int:
     why = f"own:N gives the servers N machines without workers, 1 to {MAX_SERVERS}; own gives them one"
     suggestion = int(word) if word in valid_counts and not colon else "own"
     is_dedicated = word == "own" and (not colon or count_text in valid_counts)
-    require_option(is_dedicated, "server-hosts", text, "a whole number, own or own:N", suggestion, why=why)
+    require_option(is_dedicated, "server-hosts", text, "an integer, own or own:N", suggestion, why=why)
     return int(count_text or 1)
 
 

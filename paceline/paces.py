@@ -33,7 +33,7 @@ def require_option(
 
 
 def require_int_in_range(name: str, value: Any, low: int, high: int) -> None:
-    require_option(isinstance(value, int) and is_number(value), name, value, "a whole number", max(low, 1))
+    require_option(isinstance(value, int) and is_number(value), name, value, "an integer", max(low, 1))
     require_option(value >= low, name, value, f"{low} or more", low)
     require_option(value <= high, name, value, f"{high} or less", high)
 
@@ -240,7 +240,7 @@ def _build_pace(text: str, mode: str, arguments: list[str]) -> Pace | None:
 
 def _parse_int(pace: str, text: str) -> int:
     if not text.isascii() or not text.isdigit():
-        raise UsageError(f"pace {pace!r} has {text!r} where a whole number belongs")
+        raise UsageError(f"pace {pace!r} has {text!r} where an integer belongs")
     return int(text)
 
 

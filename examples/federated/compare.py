@@ -62,23 +62,23 @@ def main() -> None:
 
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as name, ThreadPoolExecutor(2) as pool:
-        folder = Path(name)
-        first = folder / "first.safetensors"
+        directory = Path(name)
+        first = directory / "first.safetensors"
         save_file(net().state_dict(), first)
-        everything = pool.submit(train, first, folder / "all" / "left.safetensors", args.rounds * args.epochs, {})
+        everything = pool.submit(train, first, directory / "all" / "left.safetensors", args.rounds * args.epochs, {})
         begin = first
         for number in range(1, args.rounds + 1):
             parts = [{"PARTITION": str(client), "PARTITIONS": str(args.clients)} for client in range(args.clients)]
             jobs = [
-                pool.submit(train, begin, folder / part["PARTITION"] / "left.safetensors", args.epochs, part)
+                pool.submit(train, begin, directory / part["PARTITION"] / "left.safetensors", args.epochs, part)
                 for part in parts
             ]
             results = [job.result() for job in jobs]
             if number == 1:
                 alone = [accuracy(weights) for weights, _ in results]
-                print(f"round 1: each client by itself names {min(alone):.1%} to {max(alone):.1%} of the test digits")
+                print(f"round 1: each client alone classifies {min(alone):.1%} to {max(alone):.1%} of the test digits")
             weights = average(results)
-            begin = folder / f"round-{number}.safetensors"
+            begin = directory / f"round-{number}.safetensors"
             save_file(weights, begin)
             print(f"round {number}: {accuracy(weights):.1%} with the clients' average", flush=True)
         print(f"all digits in one place, {args.rounds * args.epochs} epochs: {accuracy(everything.result()[0]):.1%}")

@@ -146,7 +146,7 @@ class Listener:
                 self._stopping.wait(0.1)
             return
         if len(self._half_open) >= MAX_HALF_OPEN:
-            self._drop_oldest_half_open(f"more than {MAX_HALF_OPEN} unfinished handshakes at once")
+            self._drop_oldest_half_open(f"more than {MAX_HALF_OPEN} concurrent unfinished handshakes")
         sock.setblocking(False)
         if self._settings.credentials is not None:
             # Start TLS only when the client has sent data. This halves the time that a silent client costs this thread.

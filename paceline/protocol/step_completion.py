@@ -43,10 +43,10 @@ def check_shards_updated(
         if updated_steps[worker] >= sync_id:
             continue
         if worker not in dead:
-            return Waiting(worker, f"worker {worker} has not stepped its share of round {sync_id}")
+            return Waiting(worker, f"worker {worker} has not applied its shard of step {sync_id}")
         if rescuer == rank:
             return TakeOverUpdate(worker)
-        return Waiting(rescuer, f"the share of worker {worker}, which died, is not stepped")
+        return Waiting(rescuer, f"the shard of worker {worker}, which died, is not stepped")
     return WaitDone(tuple(contributors))
 
 
@@ -96,7 +96,7 @@ def _check_step_once(
         # Wait only for living workers. They also finish the parameter updates of dead workers.
         alive = [member for member in (*unfinished, *pushers) if member not in dead]
         if alive:
-            return Waiting(alive[0], f"member {unfinished[0]} is not done with round {step}")
+            return Waiting(alive[0], f"member {unfinished[0]} is not done with step {step}")
     elif max(updated_steps) >= step:
         return True  # all workers of the step had died, and another worker has ended the step
     closed = find_contributors(step, pushed_steps, run_state, first_step, norm_requests)
@@ -107,7 +107,7 @@ def check_all_reached(step: int, column: IntColumn, members: Sequence[int]) -> W
     """Returns WaitDone if ``column[member]`` has reached ``step`` for all these workers or servers, else Waiting."""
     for member in members:
         if column[member] < step:
-            return Waiting(member, f"member {member} is not done with round {step}")
+            return Waiting(member, f"member {member} is not done with step {step}")
     return WaitDone(tuple(members))
 
 

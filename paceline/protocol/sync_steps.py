@@ -145,7 +145,7 @@ def find_contributors(
                 first_step[worker] <= current_step or _died_before_step(worker, current_step, first_step, norm_requests)
             )
             if is_missing and not is_excluded(worker, run_state):
-                return Waiting(worker, f"worker {worker} has not pushed round {sync_id}")
+                return Waiting(worker, f"worker {worker} has not pushed step {sync_id}")
         # Repeat the check if a worker has completed its gradient or dropped out of the step meanwhile.
         if (run_state.num_exclusions[0], list(pushed_steps)) == (num_exclusions, snapshot):
             return WaitDone(contributors)
@@ -245,7 +245,7 @@ def check_final_average_turn(worker: int, run_state: RunStateView) -> Waiting | 
     for other in range(run_state.rank_limit):
         waits_too = run_state.wait_state[other] == AWAITS_FINAL_AVERAGE and other > worker
         if other != worker and not waits_too and not is_excluded(other, run_state):
-            return Waiting(other, f"worker {other} is to begin the round")
+            return Waiting(other, f"worker {other} is to begin the step")
     return None
 
 

@@ -108,7 +108,7 @@ class _BackgroundTracker:
         """Warns the user, only once, that some metrics do not reach the tracker."""
         if not self._is_incomplete:
             self._is_incomplete = True
-            self.pending_warning = format_warning(f"{self.name} does not get all figures of this run", why=why)
+            self.pending_warning = format_warning(f"{self.name} does not get all metrics of this run", why=why)
 
     def _run_upload_loop(self) -> None:
         """Sends metrics to the tracker until the run ends. If the tracker fails, buffers them and retries every
@@ -140,7 +140,7 @@ class _BackgroundTracker:
             self.warn_incomplete(why)
         elif is_first:
             self.pending_warning = format_warning(
-                f"{self.name} fails; it gets this run's figures as soon as it works again", why=why
+                f"{self.name} fails; it gets this run's metrics as soon as it works again", why=why
             )
 
     def _wait_for_metrics(self, points: MetricQueue) -> Summary | None:

@@ -68,7 +68,7 @@ def _unshare_mount_namespace() -> str:
         check_result(libc().unshare(_CLONE_NEWNS | _CLONE_NEWUSER))
         option = ",userxattr"
         if (current.st_uid, current.st_gid) != (user, group):
-            raise OSError(errno.EOVERFLOW, "the current folder belongs to another user or group")
+            raise OSError(errno.EOVERFLOW, "the current directory belongs to another user or group")
         for file, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
             Path("/proc/self", file).write_text(text)
     _mount(None, "/", flags=_MS_REC | _MS_PRIVATE)

@@ -70,7 +70,7 @@ def check_oracle(ended: CommandResult, servers: int) -> None:
     found = json.loads((ended.cwd / "found.json").read_text())
     assert len(found) == 9
     assert max(found.values()) < 1e-12, found
-    assert f"on {servers} row servers" in ended.out + ended.err
+    assert f"on {servers} embedding servers" in ended.out + ended.err
 
 
 @long
@@ -101,7 +101,7 @@ def test_torchrun_resumes_after_embedding_server_loss(runner: Runner, make_hosts
     words = "--max-restarts", "2", DENSE_REFERENCE_SCRIPT, "8", "keeper@70"
     ended = await_finish(torchrun(runner, make_hosts(2), *words, pace=pace, resume="last", checkpoint_every="25"))
     checked_result(ended, 8)
-    assert "the row servers on 10.77.0.2 are lost" in ended.out + ended.err
+    assert "the embedding servers on 10.77.0.2 are lost" in ended.out + ended.err
     assert "continues after step" in ended.out
 
 

@@ -106,7 +106,7 @@ def test_stopped_run_resumes_with_different_host_count(make_hosts: MachineFactor
     (machines.shared_directory / "end").touch()
     resumed = command(machines, 3, "resume")
     checked_result(resumed, EPOCHS)
-    assert "on 3 row servers" in resumed.out + resumed.err
+    assert "on 3 embedding servers" in resumed.out + resumed.err
 
 
 def _script(machines: Machines) -> tuple[str, str]:

@@ -188,7 +188,7 @@ def test_slow_connections_do_not_block_valid_clients() -> None:
                 sock.send(b"\x16")
         assert_link_unaffected(pair)
         connect(LinkSide(2).end, ("127.0.0.1", pair.listener.port), WAIT_S).close()
-        assert "more than 64 unfinished handshakes at once" in pair.refusal()
+        assert "more than 64 concurrent unfinished handshakes" in pair.refusal()
         assert memory_usage("VmHWM") - before < MAX_BYTES
         assert pair.listener.num_refused >= 2000 - 64
         assert pair.num_unread_refusals <= 2  # those that hung up are another kind

@@ -158,7 +158,7 @@ def test_server_rejects_optimizer_defined_in_script(runner: Runner) -> None:
     own = script(before="optimizer = OwnSGD(model.parameters(), lr=0.1)")
     error = assert_failed(runner.run(own, "--servers", "1"), 3)
     assert "servers cannot import the optimizer class OwnSGD" in error
-    assert "fix:   move the class to a module beside the script, or use --servers 0" in error
+    assert "fix:   move the class to a module next to the script, or use --servers 0" in error
 
 
 @pytest.mark.long
@@ -172,7 +172,7 @@ def test_servers_import_module_from_script_directory(runner: Runner) -> None:
 
 
 MISUSES = {
-    "an unknown pace": (["--pace", "bounded:", "train.py"], "pace 'bounded:' has '' where a whole number belongs"),
+    "an unknown pace": (["--pace", "bounded:", "train.py"], "pace 'bounded:' has '' where an integer belongs"),
     "a quorum of nobody knows how many": (
         ["--pace", "quorum", "train.py"],
         "fix:   paceline run --json --pace quorum:2 train.py",
@@ -184,7 +184,7 @@ MISUSES = {
     "damping at a pace without staleness": (["--staleness-damping", "train.py"], "is for paces bounded and async"),
     "a misspelt pace": (["--pace", "synk", "train.py"], "fix:   paceline run --json --pace sync train.py"),
     "no workers": (["--workers", "0", "train.py"], "workers is 0; it must be 1 or more"),
-    "a word for a number": (["--workers", "two", "train.py"], "--workers is 'two'; it must be a whole number"),
+    "a word for a number": (["--workers", "two", "train.py"], "--workers is 'two'; it must be an integer"),
     "an unknown flag": (["--wrokers", "2", "train.py"], "fix:   paceline run --json --workers 2 train.py"),
     "a missing script": (["trian.py"], "fix:   paceline run --json train.py"),
     "no script": ([], "no script is given"),

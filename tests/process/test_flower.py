@@ -177,11 +177,11 @@ WEIGHT = {"weight": torch.zeros(3)}
         ({"strategy": "FedProx"}, WEIGHT, "strategy is FedProx, and proximal-mu is 0.0"),
         ({"strategy": "FedAdam", "strategy-options": "etta=1"}, WEIGHT, "FedAdam does not take .*'etta'"),
         ({"strategy": "FedAdam", "strategy-options": "eta"}, WEIGHT, "FedAdam does not take strategy-options='eta'"),
-        ({"strategy": "FedAdam"}, nn.BatchNorm1d(2).state_dict(), "num_batches_tracked has whole numbers"),
+        ({"strategy": "FedAdam"}, nn.BatchNorm1d(2).state_dict(), "num_batches_tracked has integers"),
         ({"clients-at-least": 3}, WEIGHT, "clients-at-least is 3, and there are 2 clients"),
         ({"fraction-evaluate": 2}, WEIGHT, "fraction-evaluate is 2, and must be from 0 to 1"),
         ({"clipping-norm": 1.0, "clients-at-least": 1}, WEIGHT, "clipping-norm is set, with .* clients-at-least"),
-        ({"clipping-norm": 1.0}, nn.BatchNorm1d(2).state_dict(), "num_batches_tracked has whole numbers"),
+        ({"clipping-norm": 1.0}, nn.BatchNorm1d(2).state_dict(), "num_batches_tracked has integers"),
         ({"clipping-norm": 1.0}, {"weight": torch.zeros(3), "scale": torch.zeros(())}, r"scale has the shape \(\)"),
     ],
 )

@@ -25,7 +25,7 @@ def test_library_script_matches_single_worker(name: str, library: str, runner: R
         ended = runner.run(name, "--workers", workers)
         assert ended.code == 0, ended.err
         assert ended.json_output["samples"] == 10 * 1500
-        counts += map(int, re.findall(r"(\d+) of 297 digits are named right", ended.out))
+        counts += map(int, re.findall(r"(\d+) of 297 digits are classified correctly", ended.out))
     alone, together = counts
     assert alone > 230
     # The gradient of an attention's key bias is nothing but rounding, which Adam makes as large as any other.

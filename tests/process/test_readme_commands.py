@@ -83,7 +83,7 @@ def test_first_example_output_matches_readme(runner: Runner) -> None:
     assert ended.code == 0, ended.err
     printed = [_NUMBER.sub("N", line) for line in (ended.out + ended.err).splitlines()]
     assert [line for line in shown if _NUMBER.sub("N", line) not in printed] == []
-    *_, accuracy = re.findall(r"epoch \d+: ([\d.]+)% right", ended.out)
+    *_, accuracy = re.findall(r"epoch \d+: accuracy ([\d.]+)%", ended.out)
     assert float(accuracy) > 90
 
 

@@ -147,7 +147,7 @@ def test_harmful_edit_is_rejected_before_script_gets_result(
     assert (refused.code, message in refused.error) == (3, True), refused.err
     assert not (runner.cwd / "results").exists()
     assert max(checkpoint.parent.iterdir()) == checkpoint
-    allowed = runner.python("-m", *refused.error.rpartition("all the same: ")[2].split(), **change)
+    allowed = runner.python("-m", *refused.error.rpartition("anyway: ")[2].split(), **change)
     assert allowed.code == 0, allowed.err
     assert f"warning: {message}" in allowed.out
 

@@ -66,7 +66,7 @@ def _run_and_resume(runner: Runner, pace: str, epochs: int, random_: random.Rand
 
     options = "--workers", "3", "--pace", pace, "--restarts", "99", "--checkpoint-every", str(random_.randint(11, 40))
     running = start("run", *options, last=(DENSE_REFERENCE_SCRIPT, str(epochs)))
-    running.wait_for_output("row server")
+    running.wait_for_output("embedding server")
     _kill_repeatedly(running, runner.cwd, random_, killed)
     if random_.random() < 0.5 and any(runner.cwd.glob("runs/*/checkpoints/step-*")):
         _kill_random_process(running, ("paceline:keeper",), random_, killed)
@@ -76,7 +76,7 @@ def _run_and_resume(runner: Runner, pace: str, epochs: int, random_: random.Rand
     ended = running.end()
     if ended.code in (5, 130):
         running = start("resume")
-        running.wait_for_output("row server")
+        running.wait_for_output("embedding server")
         _kill_repeatedly(running, runner.cwd, random_, killed)
         ended = running.end()
     return _find_problem(ended, epochs)

@@ -103,7 +103,7 @@ def test_quorum_requires_exactly_one_count(text: str) -> None:
 @pytest.mark.parametrize("number", ["", "x", "1.5", "-1", "+1", "1_0", "٣", " 2 3"])
 @pytest.mark.parametrize("word", ["quorum", "bounded", "async", "local"])
 def test_parse_pace_rejects_non_integer(word: str, number: str) -> None:
-    with pytest.raises(UsageError, match="where a whole number belongs") as raised:
+    with pytest.raises(UsageError, match="where an integer belongs") as raised:
         parse_pace(f"{word}:{number}")
     assert f"has {number!r} where" in raised.value.what
 
@@ -138,7 +138,7 @@ def test_pace_out_of_range_error_gives_range(text: str, message: str) -> None:
 @pytest.mark.parametrize("value", [True, 2.0, "2", None])
 @pytest.mark.parametrize("kind", [Quorum, Bounded, Async, Local])
 def test_pace_counts_must_be_integers(kind: Any, value: Any) -> None:
-    with pytest.raises(UsageError, match=f"is {value!r}; it must be a whole number"):
+    with pytest.raises(UsageError, match=f"is {value!r}; it must be an integer"):
         kind(value)
 
 
@@ -156,12 +156,12 @@ def test_outer_lr_must_be_number(value: Any) -> None:
     [
         ({"workers": 0}, "workers is 0; it must be 1 or more"),
         ({"workers": MAX_WORKERS + 1}, "workers is 257; it must be 256 or less"),
-        ({"workers": 2.0}, "workers is 2.0; it must be a whole number"),
+        ({"workers": 2.0}, "workers is 2.0; it must be an integer"),
         ({"servers": -1}, "servers is -1; it must be 0 or more"),
         ({"servers": MAX_SERVERS + 1}, "servers is 65; it must be 64 or less"),
         ({"threads": 0}, "threads is 0; it must be 1 or more"),
         ({"steps": -1}, "steps is -1; it must be 0 or more"),
-        ({"epochs": True}, "epochs is True; it must be a whole number"),
+        ({"epochs": True}, "epochs is True; it must be an integer"),
         ({"patience": 0}, "patience is 0; it must be 1 or more"),
         ({"seed": -1}, "seed is -1; it must be 0 or more"),
         ({"until_loss": math.nan}, "until-loss is nan; it must be a number"),
@@ -176,7 +176,7 @@ def test_outer_lr_must_be_number(value: Any) -> None:
         ({"adapt": "pace"}, "adapt has pace, and the pace is sync"),
         ({"adapt": "workers", "engine": "ray"}, "adapt does not work with engine ray"),
         ({"port": 65536}, "port is 65536; it must be 65535 or less"),
-        ({"gpus": 1.5}, "gpus is 1.5; it must be a whole number, or a fraction such as 0.5"),
+        ({"gpus": 1.5}, "gpus is 1.5; it must be an integer, or a fraction such as 0.5"),
         ({"return_timeout": 0}, "reconnect-timeout is 0; it must be a number of seconds above 0"),
         (
             {"engine": "ray", "data": "served"},
@@ -326,7 +326,7 @@ def test_server_hosts_own_equals_servers_apart(engine: str, new: dict[str, Any],
 def test_invalid_server_hosts_is_rejected(typed: str, meant: int | str) -> None:
     with pytest.raises(UsageError) as raised:
         Job("test", servers=3, engine="ray", server_hosts=typed)  # type: ignore[arg-type]
-    assert raised.value.what == f"server-hosts is {typed!r}; it must be a whole number, own or own:N"
+    assert raised.value.what == f"server-hosts is {typed!r}; it must be an integer, own or own:N"
     assert raised.value.options == {"server_hosts": meant}
 
 

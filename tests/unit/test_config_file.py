@@ -161,8 +161,8 @@ def test_load_accepts_partial_file(tmp_path: Path) -> None:
     [
         ("wrokers = 4", ConfigError, "fix:   workers = 4"),
         ("until-loss = 4", ConfigError, "fix:   until_loss = 4"),
-        ("workers = 'two'", ConfigError, "workers is 'two'; it must be a whole number"),
-        ("workers = true", ConfigError, "workers is True; it must be a whole number"),
+        ("workers = 'two'", ConfigError, "workers is 'two'; it must be an integer"),
+        ("workers = true", ConfigError, "workers is True; it must be an integer"),
         ("until_loss = 'low'", ConfigError, "until_loss is 'low'; it must be a number"),
         ("args = '--lr 1'", ConfigError, "it must be a list of strings"),
         ("pace = sync", ConfigError, "fix:   pace = 'sync'"),

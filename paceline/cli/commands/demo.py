@@ -255,7 +255,7 @@ def _run_vertical_demo(job: Job, program: Script, show: OutputFlags, engine: Tra
 
     def report_aucs(console: Console) -> ResultExtras:
         auc_by_variant[_FEDERATED_LABEL] = console.summary.values.get("test_auc") if console.summary else None
-        console.log("AUC on days that were held out (0.5: guessed, 1: always right)")
+        console.log("AUC on days that were held out (0.5: guessed, 1: always correct)")
         aucs = {
             name: auc_by_variant[name]
             for name in (_BASELINE_VARIANTS[0][0], _BASELINE_VARIANTS[1][0], _FEDERATED_LABEL, _BASELINE_VARIANTS[2][0])

@@ -119,7 +119,7 @@ def _check_compiled_optimizers() -> tuple[str, str]:
 
     if integers.native is not None and compiled.c_library is not None:
         return "compiled (Adam, SGD, sparse rows)", ""
-    fix = "apt-get install gcc libc6-dev; then, in paceline's source folder: pip install --force-reinstall ."
+    fix = "apt-get install gcc libc6-dev; then, in paceline's source directory: pip install --force-reinstall ."
     return "not compiled: Adam steps take up to 1.5 times as long, sparse rows several times as long", fix
 
 
@@ -206,9 +206,9 @@ def _check_clock() -> tuple[str, str]:
 def _check_disk(directory: Path) -> tuple[str, str]:
     existing_parent = next(path for path in (directory.absolute(), *directory.absolute().parents) if path.exists())
     if not os.access(existing_parent, os.W_OK):
-        raise HostError(f"{existing_parent} is not writable", fix="choose another folder with --run-dir")
+        raise HostError(f"{existing_parent} is not writable", fix="choose another directory with --run-dir")
     free = shutil.disk_usage(existing_parent).free
-    fix = "free some space, or choose another folder with --run-dir" if free < 10**9 else ""
+    fix = "free some space, or choose another directory with --run-dir" if free < 10**9 else ""
     return f"{free / 1e9:.1f} GB free for {directory}", fix
 
 

@@ -154,8 +154,8 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence
 #SBATCH --signal=TERM@{_GRACE_S}
 # Add what your cluster needs: --time, --partition, --account, --mem.
 #
-# Submit it in a folder that has the script on every node: a shared folder, or the same path on each node's own disk.
-# Without a shared folder the second node gets copies of the checkpoints, and the next job needs one of the two nodes.
+# Submit it in a directory that has the script on every node: a shared one, or the same path on each node's own disk.
+# If it is not shared, the second node gets copies of the checkpoints, and the next job needs one of the two nodes.
 # The job saves a checkpoint {_GRACE_S} s before its time limit, and when it is cancelled. To continue from there,
 # submit it with PACELINE_RESUME=last. SLURM kills a job 30 s after it was cancelled (KillWait), which is too short for
 # a large model.

@@ -169,7 +169,7 @@ def _no_checkpoint_error(run_files: RunFiles) -> PacelineError:
         why = "the run ended before the first checkpoint was saved, after a minute of training"
         if run_files.read_setting("checkpoint_every") is not None:
             why = "the run ended before a checkpoint was saved: see --checkpoint-every"
-        fix = f"start the run anew: {shlex.join(['paceline', 'run', '--config', path])}"
+        fix = f"start a new run: {shlex.join(['paceline', 'run', '--config', path])}"
         if other_run is not None:
             fix += f"; or continue an older one: paceline resume {shlex.quote(str(other_run.directory))}"
         return ConfigError(f"there is no checkpoint in {run_files.directory}", why=why, fix=fix)
@@ -193,7 +193,7 @@ def _check_working_directory(run_files: RunFiles, script: str | None) -> None:
         if (directory / script).exists():
             command = shlex.join(["paceline", "resume", str(run_files.directory.resolve())])
             raise UsageError(
-                f"script {script!r} of run {run_files.name!r} is not in this folder",
+                f"script {script!r} of run {run_files.name!r} is not in this directory",
                 why=f"the run was started in {directory}",
                 fix=f"cd {shlex.quote(str(directory))} && {command}",
             )

@@ -34,12 +34,12 @@ COMPARE_SHARED_OPTIONS = {  # options that all compared runs have in common
     for title, options in JOB_OPTIONS.items()
     if title != "Several machines"
 }
-RUN_DIR_OPTION = {"--run-dir DIR": "folder with the runs [default: runs]"}
+RUN_DIR_OPTION = {"--run-dir DIR": "directory with the runs [default: runs]"}
 JSON_OPTION = {"--json": "print JSON instead of a table"}
 SIMULATE_OPTIONS = {
     "--workers, -n LIST": "numbers of workers to simulate [default: 10,100,1000,10000]",
     "--pace MODES": "paces to simulate: sync, bounded:S, async, local:H [default: sync,async,local:16]",
-    "--slow SHARE:Nx": "make this share of the workers N times slower: 2%:3x [default: none]",
+    "--slow SHARE:Nx": "make this fraction of the workers N times slower: 2%:3x [default: none]",
     "--rate RATE": "speed of each machine's network, such as 100mbit [default: 10gbit]",
 }
 SCALE_OPTIONS = {"--workers, -n N": "new number of workers", "--servers K": "new number of parameter servers"}
@@ -62,9 +62,9 @@ FLOWER_OPTIONS = {
     "--clients N": "number of clients [default: 2]",
     "--clients-at-least N": "begin a round when at least N clients are connected [default: all]",
     "--rounds N": "number of rounds; each averages the clients' weights [default: 3]",
-    "--output DIR": "folder to create for the Flower app [default: SCRIPT-flower]",
+    "--output DIR": "directory to create for the Flower app [default: SCRIPT-flower]",
 }
 EMBEDDING_EXPORT_OPTION = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
 EXTRA_ARGUMENTS = {"ARGS": "arguments for the script"}
 SCRIPT_ARGUMENTS = {"SCRIPT": "a Python script that calls paceline.init()", **EXTRA_ARGUMENTS}
-RUN_ARGUMENT = {"RUN": "folder or name of a run, or part of its name [default: the newest]"}
+RUN_ARGUMENT = {"RUN": "directory or name of a run, or part of its name [default: the newest]"}

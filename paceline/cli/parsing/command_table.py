@@ -123,7 +123,7 @@ Examples:
         "paceline.cli.planning.compare:compare_runs",
         "Compare the speed, loss and waiting of several runs.",
         "[OPTIONS] RUN RUN...",
-        {"RUN": "folder or name of a run, or part of its name", "ARGS": "more runs"},
+        {"RUN": "directory or name of a run, or part of its name", "ARGS": "more runs"},
         {"Options": RUN_DIR_OPTION | JSON_OPTION},
         """\
 Prints a table, and draws the losses over time and over samples. Runs that
@@ -136,7 +136,7 @@ Examples:
     ),
     "plan": Command(
         "paceline.cli.planning.plan:run_plan",
-        "Find the best way to train a script on this machine.",
+        "Find the best configuration for a script on this machine.",
         "[OPTIONS] SCRIPT [ARGS]",
         SCRIPT_ARGUMENTS,
         merge_option_tables(TRAINING_OPTIONS, {"Common": PEER_OPTION}),
@@ -206,7 +206,7 @@ Examples:
         ),
         """\
 Trains SCRIPT in full for each pace, number of workers and seed. Each training
-is a run in the usual folder. Files that SCRIPT itself writes are written again
+is a run in the usual directory. Files that SCRIPT writes are written again
 in each run, so those of the last run stay. Ctrl-C ends the comparison, and shows
 the runs that are done.
 
@@ -254,7 +254,7 @@ Examples:
         "paceline.cli.planning.simulate:run_simulate",
         "Estimate the speed of up to 100,000 workers from runs with a few.",
         "[OPTIONS] [RUN...]",
-        {"RUN": "folder or name of a run, or part of its name [default: newest of its script]", "ARGS": "more runs"},
+        {"RUN": "directory or name of a run, or part of its name [default: newest of its script]", "ARGS": "more runs"},
         {"Options": SIMULATE_OPTIONS | RUN_DIR_OPTION | JSON_OPTION},
         """\
 Repeats the measured steps of a run with 1 or 2 workers, each on a machine of its
@@ -311,7 +311,7 @@ Examples:
         {"Options": SLURM_OPTIONS, **JOB_OPTIONS},
         """\
 The batch script starts torchrun on every node. Submit the batch script from a
-folder that has SCRIPT on every node; the nodes need not share it. When SLURM
+directory that has SCRIPT on every node; the nodes need not share it. When SLURM
 requeues the job, the run continues from its newest checkpoint.
 
 Examples:
@@ -342,7 +342,7 @@ Examples:
         SCRIPT_ARGUMENTS,
         {"Options": FLOWER_OPTIONS, **JOB_OPTIONS},
         """\
-Writes a folder with a Flower app. README.md in this folder says how to run the
+Writes a directory with a Flower app. Its README.md says how to run the
 app. Each client runs SCRIPT on its own data, with the options given here.
 
 Examples:

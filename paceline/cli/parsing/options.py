@@ -46,7 +46,7 @@ JOB_OPTIONS: OptionTable = {
         "auto: sync or async [default: sync]",
         "--epochs N": "stop after N epochs [default: when the script ends]",
         "--steps N": "stop after N steps [default: when the script ends]",
-        "--run-dir DIR": "folder in which each run gets its own folder [default: runs]",
+        "--run-dir DIR": "directory in which each run gets its own directory [default: runs]",
     },
     "Checkpoints and failures": {
         "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal "
@@ -89,15 +89,15 @@ JOB_OPTIONS: OptionTable = {
         "--clip X": "clip the global gradient norm to X [default: off]",
         "--split-batches": "divide each batch of the script among the workers: steps, schedules and the result are "
         "those of one process (sync) [default: off]",
-        "--batches-per-step V": "make each step of V batches, whichever workers compute them: the weights have the "
-        "same bits with any number of workers (sync) [default: one batch of each worker]",
+        "--batches-per-step V": "make each step of V batches, whichever workers compute them: the weights are "
+        "bitwise identical with any number of workers (sync) [default: one batch of each worker]",
         "--audit SHARE": "in this fraction of the steps, let a second worker compute a batch again, and name a worker "
         "that computes wrongly: 0.01 (sync) [default: 0]",
         "--check-first-step HOW": "if several workers will not train as one process: warn, error (end the run) or off "
         "[default: warn]",
         "--balance": "give slower workers smaller parts of each global batch; the result stays the same (sync) "
         "[default: off]",
-        "--slow W:Nx": "hold worker W back to 1/N of its speed, to try out unequal workers: 1:3x [default: none]",
+        "--slow W:Nx": "slow down worker W to 1/N of its speed, to try out unequal workers: 1:3x [default: none]",
         "--staleness-damping": "divide the learning rate by each gradient's staleness (bounded, async) [default: off]",
         "--compensate LAMBDA": "correct stale gradients by delay compensation; the paper uses 0.04 (bounded, async) "
         "[default: off]",
@@ -317,7 +317,7 @@ def _parse_steps_or_duration(text: str) -> int | str:
 _ValueParser: TypeAlias = tuple[Callable[[str], object], str, object]
 _JOB_FIELD_TYPES = {field.name: str(field.type) for field in fields(Job)}
 BOOLEAN_OPTIONS = [name for name, kind in _JOB_FIELD_TYPES.items() if kind == "bool"]
-_INT_PARSER: _ValueParser = (int, "a whole number", 2)
+_INT_PARSER: _ValueParser = (int, "an integer", 2)
 _TEXT_PARSER: _ValueParser = (str, "text", "")
 _PARSER_BY_OPTION: dict[str, _ValueParser] = {
     **dict.fromkeys((*BOOLEAN_OPTIONS, *OUTPUT_SWITCHES), (_parse_bool, "1 or 0", True)),
@@ -327,12 +327,12 @@ _PARSER_BY_OPTION: dict[str, _ValueParser] = {
     "gpus": (float, "a number", 1),
     "return_timeout": (float, "a number of seconds", 60),
     "compensate": (float, "a number", DEFAULT_COMPENSATION),
-    "audit": (float, "a share from 0 to 1", 0.01),
+    "audit": (float, "a fraction from 0 to 1", 0.01),
     "clip": (float, "a number", 1.0),
     "hang_timeout": (float, "a number of seconds", 600),
     "checkpoint_every": (_parse_steps_or_duration, "a number of steps, a time (30s, 5m, 2h) or never", "5m"),
     "pace": (parse_pace, "a pace", "sync"),
-    "server_hosts": (_parse_server_hosts, "a whole number, own or own:N", 2),
+    "server_hosts": (_parse_server_hosts, "an integer, own or own:N", 2),
     "until_loss": (float, "a number", 0.1),
-    "run_dir": (Path, "a folder", "runs"),
+    "run_dir": (Path, "a directory", "runs"),
 }

@@ -59,7 +59,7 @@ def _check_utf8(word: str) -> None:
     except UnicodeEncodeError:
         why = "paceline sends the script's path and arguments to workers as UTF-8"
         raise UsageError(
-            f"{os.fsencode(word)!r} is not valid UTF-8", why=why, fix="rename the file or folder"
+            f"{os.fsencode(word)!r} is not valid UTF-8", why=why, fix="rename the file or directory"
         ) from None
 
 
@@ -77,7 +77,7 @@ def _script_not_found_error(program: Script) -> UsageError:
     if path.is_dir():
         files = sorted(file.name for file in path.glob("*.py"))
         meant = (str(path), str(path / files[0])) if files else None
-        return UsageError(f"script {str(path)!r} is a folder without a __main__.py", meant=meant)
+        return UsageError(f"script {str(path)!r} is a directory without a __main__.py", meant=meant)
     what, directory = f"script {str(path)!r} does not exist", path.parent.absolute()
     if path.name.startswith("python"):
         return UsageError(what, fix=shlex.join(["paceline", "run", *program.args]))
@@ -89,7 +89,7 @@ def _script_not_found_error(program: Script) -> UsageError:
         return UsageError(what, why=f"paceline's examples are in {example.parent}", meant=(str(path), str(example)))
     placeholder = f"path/to/{path.name}"
     if not directory.is_dir():
-        return UsageError(what, why=f"there is no folder {directory}", meant=(str(path), placeholder))
+        return UsageError(what, why=f"there is no directory {directory}", meant=(str(path), placeholder))
     sibling_names = sorted(file.name for file in path.parent.glob("*.py"))
     files = [str(path.parent / name) for name in sibling_names]
     best_guess = files[0] if len(files) == 1 else closest_match(str(path), files) or placeholder

@@ -170,7 +170,7 @@ def choose_best(candidates: Sequence[CandidateConfig]) -> tuple[CandidateConfig,
         default=None,
     )
     if best_async is not None and best_async.speed > MIN_ASYNC_SPEEDUP * best.speed > 0:
-        text = f"{_format_speedup(best_async, best)} the best way without stale gradients"
+        text = f"{_format_speedup(best_async, best)} the best configuration without stale gradients"
         return best_async, f"{text}; compare the losses, as async may need more steps"
     if split is not None and 0 < MIN_SPEEDUP * baseline.speed < split.speed and best.speed < MIN_SPEEDUP * split.speed:
         return split, f"{_format_speedup(split, baseline)} one process, with its steps and its result"

@@ -108,7 +108,7 @@ def _parse_stragglers(text: str) -> tuple[float, float]:
     match = re.fullmatch(r"(\d+(?:\.\d+)?)%:(\d+(?:\.\d+)?)x?", text.strip())
     percent, slowdown = map(float, match.groups()) if match else (-1.0, 0.0)
     if not (0 <= percent <= 100 and 1 <= slowdown <= 1000):
-        what = f"--slow is {text!r}; it must be a share of the workers, and how many times slower they are"
+        what = f"--slow is {text!r}; it must be a fraction of the workers, and how many times slower they are"
         raise UsageError(what, options={"slow": "2%:3x"})
     return percent / 100, slowdown
 

@@ -33,7 +33,9 @@ class ErrorTolerantStream(io.TextIOWrapper):
         os.close(devnull_fd)
         if error.errno not in _CLOSED_STREAM_ERRNOS:
             name = "standard output" if self.fileno() == 1 else "standard error"
-            sys.stderr.write(f"warning: {name} cannot be written, and the training goes on without: {error.strerror}\n")
+            sys.stderr.write(
+                f"warning: {name} cannot be written, and the training continues without: {error.strerror}\n"
+            )
 
 
 def reopen_closed_std_streams() -> None:

@@ -320,7 +320,7 @@ class UnwrappedCheck:
             return [
                 format_warning(
                     "no data loader is wrapped, so the data is not divided: each worker trains on all that it reads",
-                    why="only a wrapped loader is divided; that is right if each worker draws other batches at random",
+                    why="only a wrapped loader is divided; that is fine if each worker draws other batches at random",
                     fix="loader = run.wrap(loader); without one: "
                     "for rows in run.wrap(DataLoader(range(len(x)), batch_size=32, shuffle=True)); "
                     "if each worker makes its own data, as in reinforcement learning: --data own",

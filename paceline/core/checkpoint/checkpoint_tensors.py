@@ -71,7 +71,7 @@ def check_free_memory(groups: TensorGroups) -> None:
         raise HostError(
             f"a copy in memory needs {size_bytes / 1e6:,.0f} MB, and {free_bytes / 1e6:,.0f} MB are free",
             why="automatic checkpoints leave half of the free memory to the training",
-            fix="end other programs; or save checkpoints all the same: --checkpoint-every 30m",
+            fix="end other programs; or save checkpoints anyway: --checkpoint-every 30m",
         )
 
 

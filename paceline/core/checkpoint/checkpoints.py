@@ -280,12 +280,12 @@ class CheckpointStore:
 
     def _make_write_error(self, step: int, needed_bytes: int, error: OSError, *, is_optional: bool) -> HostError:
         what = f"the checkpoint of step {step} could not be written to {self.directory}: {_error_text(error)}"
-        why, fix = "earlier checkpoints are unchanged", "choose another folder with --run-dir"
+        why, fix = "earlier checkpoints are unchanged", "choose another directory with --run-dir"
         if error.errno in _DISK_FULL_ERRNOS:
             with contextlib.suppress(OSError):
                 what += f"; it needs {_format_mb(needed_bytes)}, and {_format_mb(self._free_bytes())} are free"
             fix = (
-                "free some space, keep fewer checkpoints (--keep-checkpoints 1), or choose another folder with "
+                "free some space, keep fewer checkpoints (--keep-checkpoints 1), or choose another directory with "
                 "--run-dir"
             )
             if is_optional:
@@ -461,7 +461,9 @@ def _open_checked(
         try:
             status = os.fstat(descriptor)
             if not has_expected_type(status.st_mode):
-                raise InvalidFileError(f"{name} is not a {'folder' if has_expected_type is stat.S_ISDIR else 'file'}")
+                raise InvalidFileError(
+                    f"{name} is not a {'directory' if has_expected_type is stat.S_ISDIR else 'file'}"
+                )
             yield descriptor, status.st_size
         finally:
             os.close(descriptor)

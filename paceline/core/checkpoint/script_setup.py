@@ -31,7 +31,7 @@ from paceline.protocol.data_changes import DataSummary, compare_data
 
 _OTHER_TRIALS_REASON = "a restarted script runs from its top, so a search for hyper-parameters may draw other trials"
 _SAME_TRIALS_FIX = "make the script repeat the same trials, with a seeded sampler and no storage"
-_DATA_LEAK_REASON = "if the data was split anew, the test set has samples that the model was trained on"
+_DATA_LEAK_REASON = "if the data was split again, the test set has samples that the model was trained on"
 
 
 class SetupRecord(msgspec.Struct):
@@ -376,9 +376,7 @@ class ResumeSetupChecker:
         if self._job.allow_changes:
             self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=from_any_rank)
             return
-        self._refusal_error = ConfigError(
-            what, why=why, fix=f"{fix}; to continue all the same: {self._allow_changes_hint}"
-        )
+        self._refusal_error = ConfigError(what, why=why, fix=f"{fix}; to continue anyway: {self._allow_changes_hint}")
         raise self._refusal_error
 
     def _notify_once(self, text: str, *, from_any_rank: bool = False) -> None:

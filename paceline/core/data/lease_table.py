@@ -73,7 +73,7 @@ class LeaseTable:
         words[_EPOCH], words[_NEXT_BATCH], words[_NUM_COMMITTED] = epoch + 1, first_unleased, committed
         capacity = self._max_workers * RING_SIZE
         if len(untrained) > capacity:
-            raise ValueError(f"{len(untrained)} batches were given back, and there is room for {capacity}")
+            raise ValueError(f"{len(untrained)} batches were released, and there is room for {capacity}")
         for position, batch_index in enumerate(untrained):
             words[_HEADER_WORDS + position] = batch_index << 2
         words[_NUM_RELEASED] = len(untrained)

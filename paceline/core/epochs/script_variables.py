@@ -345,7 +345,7 @@ class ScriptVariables:
                 self._drop_pending_snapshot()
         elif self._awaits_first_real_batch and not self._loops_per_epoch and self._runtime.step_number:
             self._awaits_first_real_batch = False
-            reason = "they begin anew, as its main thread loops over no wrapped loader; only run.step continues"
+            reason = "they start over, as its main thread loops over no wrapped loader; only run.step continues"
             self._restore_report.add_unrestored([ALL_VARIABLES_LABEL], reason, suggests_keep=False)
             self.flush_warnings()
 

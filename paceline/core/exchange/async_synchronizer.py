@@ -242,7 +242,7 @@ class AsyncSynchronizer(Synchronizer):
         with self._lock:
             if self._rank in log.ready_workers and not max(run_state.end_status):
                 return self._append_if_quorum() or Waiting(run_state.any_rank, "a worker has just come back")
-        return Waiting(run_state.any_rank, "the round has just been closed")
+        return Waiting(run_state.any_rank, "the step has just been closed")
 
     def _append_if_quorum(self) -> LogEntry | None:
         """Appends a log entry if enough gradients are waiting, else returns None. Call it under the run's lock."""

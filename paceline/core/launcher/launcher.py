@@ -396,7 +396,7 @@ class Launcher:
                     self._drop_worker(rank)
                     run_state.desired_workers = self._coordinator.desired_workers
                 case effects.ShowMessage(kind="interrupt", text=text) if self._interrupts.has_ctrl_c:
-                    self._reporter.show_notice("interrupt", f"{text}; press Ctrl-C again to quit at once")
+                    self._reporter.show_notice("interrupt", f"{text}; press Ctrl-C again to quit immediately")
                 case effects.ShowMessage(kind=kind, text=text, role=role, rank=subject_rank, ends_run=ends_run):
                     self._reporter.show_notice(kind, text, role, subject_rank, ends_run=ends_run)
                 case effects.AbortRun(role=role, rank=rank, failure=failure):
@@ -506,7 +506,7 @@ class Launcher:
         if self._num_handled_interrupts:
             why = "the workers did not stop in time"
             if self._num_handled_interrupts > 1:
-                why = "a second Ctrl-C or signal ended the workers at once"
+                why = "a second Ctrl-C or signal ended the workers immediately"
             self._record_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
         self._processes.kill_all()
 

@@ -209,7 +209,7 @@ def create_run_directory(job: Job) -> Path:
             return path
     except OSError as error:
         raise HostError(
-            f"cannot make a folder for this run in {job.run_dir}: {error.strerror}",
+            f"cannot make a directory for this run in {job.run_dir}: {error.strerror}",
             options={"run_dir": Path.home() / "runs"},
         ) from None
     raise HostError(f"{job.run_dir} holds 10,000 runs of this minute", options={"run_dir": "runs2"})

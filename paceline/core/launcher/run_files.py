@@ -76,5 +76,5 @@ def translate_write_errors(directory: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        what = f"cannot write to this run's folder {directory}: {error.strerror}"
+        what = f"cannot write to this run's directory {directory}: {error.strerror}"
         raise HostError(what, options={"run_dir": Path.home() / "runs"}) from None

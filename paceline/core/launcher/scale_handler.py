@@ -57,7 +57,7 @@ class ScaleHandler:
         elif servers is not None and servers < 1:
             what, fix = f"servers is {servers}; it must be 1 or more", "--servers 1"
         elif servers is not None and job.server_hosts > 1:
-            what = f"the number of servers on {job.server_hosts} machines cannot change while the run goes on"
+            what = f"the number of servers on {job.server_hosts} machines cannot change while the run is active"
             why, fix = "each has a part of the parameters that no other process has", f"{fix} --servers {servers}"
         elif servers is not None and servers > job.server_limit:
             what = f"servers is {servers}; the run has room for {job.server_limit}"

@@ -66,8 +66,8 @@ def _load_library() -> ctypes.PyDLL:
     except OSError:
         raise HostError(
             f"several workers need the compiled part of paceline on {platform.machine()}, and it is missing",
-            why="this processor may reorder what a process writes to shared memory",
-            fix="install a C compiler: apt-get install gcc libc6-dev; then, in the source folder of paceline: "
+            why="this CPU may reorder what a process writes to shared memory",
+            fix="install a C compiler: apt-get install gcc libc6-dev; then, in the source directory of paceline: "
             "pip install --force-reinstall .",
         ) from None
     library.paceline_load.argtypes, library.paceline_load.restype = [ctypes.c_void_p], ctypes.c_uint64

@@ -304,7 +304,7 @@ def import_optimizer_class(path: str) -> type:
     if module == "__main__" or not isinstance(resolved, type):
         raise ConfigError(
             f"servers cannot import the optimizer class {name} from {module}",
-            fix="move the class to a module beside the script, or use --servers 0",
+            fix="move the class to a module next to the script, or use --servers 0",
         )
     return resolved
 

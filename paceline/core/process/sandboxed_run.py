@@ -25,7 +25,7 @@ OVERLAY_MODE, COPY_MODE = "overlay", "copy"
 _NETWORK_CAVEAT = "known trackers are off, but what else the script sends to other machines is sent"
 _MODE_DESCRIPTIONS = {
     OVERLAY_MODE: f"the script's files stay as they are; {_NETWORK_CAVEAT}",
-    COPY_MODE: f"the script runs in a copy of its folder, and can write nowhere else but in caches (~/.cache); "
+    COPY_MODE: f"the script runs in a copy of its directory, and can write nowhere else but in caches (~/.cache); "
     f"{_NETWORK_CAVEAT}",
 }
 # Environment variables that disable trackers, or make them write to local files. None: deletes a server's address.
@@ -117,7 +117,7 @@ def enter_sandbox() -> None:
         mount_overlays(directory, {path for path in (cwd, home) if os.path.isdir(path)})
         os.chdir(cwd)
         if is_writable and not os.access(cwd, os.W_OK):
-            raise OSError(errno.EROFS, "no overlay can be mounted over the current folder", cwd)
+            raise OSError(errno.EROFS, "no overlay can be mounted over the current directory", cwd)
     else:
         os.chdir(copy_directory(Path(cwd), directory / "copy"))
         os.environ["TMPDIR"] = str(directory)

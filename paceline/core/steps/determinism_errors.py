@@ -146,7 +146,7 @@ def loss_stop_rule_warning() -> str:
 
 def schedule_lost_warning() -> str:
     return format_warning(
-        "the result may differ from that of an undisturbed run: all workers were lost at once",
+        "the result may differ from that of an undisturbed run: all workers were lost at the same time",
         why="nothing tells how far the script had stepped its learning-rate schedule, if it steps one after each batch",
         fix="--restarts 0: a death then ends the run, and paceline resume continues from a checkpoint",
     )
@@ -175,7 +175,7 @@ def faulty_worker_warning(worker: int, batch: int, step: int, *, is_last: bool) 
     consequence = "its gradients are not used any more" if is_last else "its batches of this step are computed again"
     return format_warning(
         f"worker {worker} computes wrongly: two workers agree on another gradient of batch {batch} in step {step}",
-        why=f"its memory or processor may be faulty; {consequence}",
+        why=f"its memory or CPU may be faulty; {consequence}",
         fix="test the memory of its machine; earlier steps may have used wrong gradients that were not audited",
     )
 

@@ -155,7 +155,7 @@ class VariableTracker:
         for change in changes:
             if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
                 restorer.record_if_different(
-                    change.path, change.value, "is changed by reading the data, which has begun anew"
+                    change.path, change.value, "is changed by reading the data, which has restarted"
                 )
             elif change.is_saved:
                 restorer.restore_value(change.path, change.value)

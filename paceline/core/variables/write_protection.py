@@ -25,7 +25,7 @@ from paceline.core.variables.log_files import LogFileTracker, is_called_by_scrip
 from paceline.core.variables.restore_report import RestoreReport
 
 NEW_FILE_REASON = (
-    "made anew by the restarted script, so results of finished epochs are missing there, or from dummy batches"
+    "recreated by the restarted script, so results of finished epochs are missing there, or from dummy batches"
 )
 _PROTECTED_FILE_TYPES = (stat.S_IFREG, stat.S_IFLNK)
 _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks

@@ -53,7 +53,7 @@ class EmbeddingRuntime(EmbeddingCalls):
 
     def set_if_absent(self, name: str, value: bytes) -> bytes:
         if not _NAME_PATTERN.fullmatch(name) or len(value) > _MAX_VALUE_BYTES:
-            raise ConfigError(f"received {len(value)} bytes for {name[:50]!r}, which row servers have no use for")
+            raise ConfigError(f"received {len(value)} bytes for {name[:50]!r}, which embedding servers have no use for")
         if self._context.run_state.is_aborting:
             raise RunAbortedError("the run is being stopped")
         path = self._context.directory / EMBEDDINGS_DIRECTORY / name

@@ -124,7 +124,7 @@ class PartyTrainer:
                 f"{self.name} has trained {welcome.last_saved_step:,} steps in this run, and what it has learned is "
                 f"not here",
                 why=f"{self.name} was started with another --run-dir before, or its files were removed",
-                fix=f"start {self.name} in the same folder as before",
+                fix=f"start {self.name} in the same directory as before",
             )
 
     def describe_submodel(self) -> party_messages.PartyDescription:

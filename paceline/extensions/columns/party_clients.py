@@ -115,7 +115,7 @@ class WorkerParties(Extension):
         if not self._is_wrapped and any(columns.has_run_backward for columns in self._proxy_modules.values()):
             self._notify_user(
                 format_warning(
-                    "the script trained without run.wrap, so the nets in other tables' processes were not trained",
+                    "the script trained without run.wrap, so the nets in other parties were not trained",
                     fix="model, optimizer, loader = run.wrap(model, optimizer, loader)",
                 )
             )

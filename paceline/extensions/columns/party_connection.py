@@ -240,4 +240,4 @@ class PartyConnection:
             self._channel = channel
             self._condition.notify_all()
         if has_reconnected:
-            self.notify_user(f"party {self.name} is back; the run goes on")
+            self.notify_user(f"party {self.name} has reconnected; the run continues")

@@ -77,7 +77,7 @@ class SubmodelFileStore:
             raise ConfigError(
                 "the data owner's saved weights for this model are missing",
                 why="the data owner trained with another --run-dir, or has removed the file",
-                fix="run paceline join in the same folder as in training, or train the model again",
+                fix="run paceline join in the same directory as in training, or train the model again",
             )
         try:
             os.utime(path)  # marks the file as used now, so that ``delete_unused_files`` keeps it

@@ -94,7 +94,7 @@ class Embedding(TableModule):
         if not isinstance(rows := self.window.row_source, LocalRows):
             raise ConfigError(
                 "load_rows cannot change this Embedding",
-                why="its rows are on row servers, where only steps change them, or in an exported file",
+                why="its rows are on embedding servers, where only steps change them, or in an exported file",
                 fix="call load_rows on a new module, before run.wrap",
             )
         ids, vectors = _as_int64(torch.as_tensor(ids)), torch.as_tensor(vectors)

@@ -41,7 +41,7 @@ class GrowableMappedFile:
         except OSError as error:
             raise HostError(
                 f"a file for an Embedding's rows cannot be opened in {self._directory}: {error.strerror}",
-                fix="make sure that the folder is writable and has free space, or set TMPDIR to another one",
+                fix="make sure that the directory is writable and has free space, or set TMPDIR to another one",
             ) from None
         weakref.finalize(self, os.close, self._fd)
         self.data: Array = np.zeros(0, np.uint8)

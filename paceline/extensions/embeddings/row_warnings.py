@@ -61,7 +61,7 @@ def index_memory_warning(index_bytes: int, cache_bytes: int) -> RowWarning | Non
     if index_bytes <= _MAX_INDEX_MEMORY_FRACTION * cache_bytes:
         return None
     return RowWarning(
-        "is outgrowing the memory for its index, and training may soon nearly stand still",
+        "is outgrowing the memory for its index, and training may soon slow down severely",
         f"the indexes of the tables need up to {index_bytes / 1e6:,.0f} MB of the {cache_bytes / 1e6:,.0f} MB"
         " that the machine has left; rows may be on disk, but indexes must stay in memory",
         "resume on more machines or with more memory, or keep fewer rows with admit= or expire=",

@@ -57,10 +57,10 @@ class TableSpec(msgspec.Struct, frozen=True):
         if self.dtype not in DTYPE_SIZES:
             raise ConfigError(f"an Embedding has dtype {self.dtype}; it must be one of: {', '.join(DTYPE_SIZES)}")
         if type(self.admission_threshold) is not int or not 0 <= self.admission_threshold <= MAX_ADMIT:
-            raise ConfigError(f"admit is {self.admission_threshold!r}; it must be a whole number from 0 to {MAX_ADMIT}")
+            raise ConfigError(f"admit is {self.admission_threshold!r}; it must be an integer from 0 to {MAX_ADMIT}")
         if type(self.distinct_ids) is not int or not 1 <= self.distinct_ids <= MAX_DISTINCT_IDS:
             raise ConfigError(
-                f"distinct_ids is {self.distinct_ids!r}; it must be a whole number from 1 to {MAX_DISTINCT_IDS:_}"
+                f"distinct_ids is {self.distinct_ids!r}; it must be an integer from 1 to {MAX_DISTINCT_IDS:_}"
             )
         if not math.isfinite(self.init_scale):
             raise ConfigError(f"scale is {self.init_scale}; it must be finite")
@@ -80,7 +80,7 @@ def parse_expiry(expire: int | str | None) -> tuple[int, float]:
     if match and match[2] in _SECONDS_PER_UNIT and float(match[1]) > 0:
         return 0, float(match[1]) * _SECONDS_PER_UNIT[match[2]]
     raise ConfigError(
-        f"expire is {expire!r}; it must be a positive whole number of steps, or a time in s, min, h, days or weeks",
+        f"expire is {expire!r}; it must be a positive integer of steps, or a time in s, min, h, days or weeks",
         fix='expire=1000, or expire="30 days"',
     )
 

@@ -149,7 +149,7 @@ class GPipeSchedule:
                     f"in batch {self.num_batches} or before, the script has changed something that layers in other "
                     f"processes "
                     "read, and they computed with the old value",
-                    why="these processes are copies of the worker. From now on they are started anew for each batch",
+                    why="these processes are copies of the worker. From now on they are restarted for each batch",
                     fix="pass what changes to the layers as an argument",
                 )
             )
@@ -183,9 +183,7 @@ class GPipeSchedule:
             elif stages is self._remote_stages:
                 self._warn_of_changed_value(changed, "the processes on other hosts still compute with the old value")
             elif self._last_changed_batch == self.num_batches - 1:
-                self._warn_of_changed_value(
-                    changed, "the processes that compute layers are started anew for each batch"
-                )
+                self._warn_of_changed_value(changed, "the processes that compute layers are restarted for each batch")
             self._last_changed_batch = self.num_batches
         return stages, None if changed else previous_stages
 

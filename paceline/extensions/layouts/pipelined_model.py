@@ -190,7 +190,7 @@ class PipelinedModel:
             try:
                 return run_with_deferred_layers(self._layers, original_call, self.compute_layers)
             except LayerNotDeferrableError:
-                why = "other hosts compute them, so each batch must use them alike, with their own parameters"
+                why = "other hosts compute them, so each batch must use them in the same way, with their own parameters"
                 raise ConfigError(_LAYER_USE_CHANGED_TEXT, why=why, fix="run without --layout") from None
         self.was_batch_pipelined = False
         output = run_with_deferred_layers(self._layers, original_call, self.compute_layers, self.recompute_layers)

@@ -32,7 +32,7 @@ def check_rebuildable(optimizer: optim.Optimizer) -> None:
         raise ConfigError(
             f"the optimizer class {optimizer_class.__qualname__} is defined in the script",
             why="the coordinator updates the parameters, and cannot import classes from a script",
-            fix="move the class to a module beside the script",
+            fix="move the class to a module next to the script",
         )
 
 

@@ -106,6 +106,6 @@ def _import_optimizer_class(path: str) -> type[optim.Optimizer]:
         raise ConfigError(
             f"the coordinator cannot import the optimizer class {name} from {module}",
             why="the coordinator updates the parameters",
-            fix="put the class in a module beside the script, on all machines",
+            fix="put the class in a module next to the script, on all machines",
         )
     return optimizer_class

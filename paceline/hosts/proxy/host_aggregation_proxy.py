@@ -168,7 +168,7 @@ class AggregatingPusher:
         result = self._are_all_ready(step, norm_id)
         if result is True and self._rank != self._group_root and not self._is_average_published(step, norm_id):
             return Waiting(
-                self._group_root, f"worker {self._group_root} has not sent what its host brings to round {step}"
+                self._group_root, f"worker {self._group_root} has not sent what its host brings to step {step}"
             )
         return result
 

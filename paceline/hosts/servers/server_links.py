@@ -99,7 +99,7 @@ class ServerLinks:
                 self._state_changed.wait()
             if any(self._received_versions[key] > version + _MAX_SERVER_LEAD_STEPS for key in awaited):
                 versions = [self._received_versions[key] for key in awaited]
-                raise HostError(f"servers report rounds {versions}, but this worker is in round {version}")
+                raise HostError(f"servers report steps {versions}, but this worker is in step {version}")
             updates = [update for update in self._sparse_updates if update[1].dist_optimizer == optimizer_index]
             self._sparse_updates = [
                 update for update in self._sparse_updates if update[1].dist_optimizer != optimizer_index

@@ -68,7 +68,7 @@ def can_aggregate(
     if any(deaths[member] for member in members):
         return False
     if missing:
-        return Waiting(missing[0], f"worker {missing[0]} has not offered its gradient for round {step}")
+        return Waiting(missing[0], f"worker {missing[0]} has not offered its gradient for step {step}")
     return True
 
 

@@ -171,7 +171,7 @@ class ReduceScatterTracker:
     def _check_step_lag(self, sender: int, step: int) -> None:
         latest = self._latest_steps[sender] = max(self._latest_steps[sender], step)
         if step < latest - _MAX_STEP_LAG:
-            raise InvalidMessageError(f"worker {sender} has spoken of round {latest}, and now speaks of round {step}")
+            raise InvalidMessageError(f"worker {sender} has spoken of step {latest}, and now speaks of step {step}")
 
     def on_gradients_sent(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)

@@ -182,9 +182,9 @@ def validate_sync_step(message: ApplySyncStep, sizes: OptimizerSizes, last_appli
     step."""
     command = message.command
     if sizes.num_async_shards:
-        return f"round {command.step} of an exchange that is stepped as entries of the log come"
+        return f"step {command.step} of an exchange that is stepped as entries of the log come"
     if command.step <= last_applied[SYNC_SHARD]:
-        return f"round {command.step} behind round {last_applied[SYNC_SHARD]}"
+        return f"step {command.step} behind step {last_applied[SYNC_SHARD]}"
     for worker, weight, clip_coef, _ in command.contributors:
         if not math.isfinite(weight) or clip_coef <= 0:
             return f"what worker {worker} has pushed, with weight {weight} and factor {clip_coef}"
@@ -195,7 +195,7 @@ def validate_async_step(message: ApplyAsyncStep, sizes: OptimizerSizes, last_app
     """Returns why a server cannot apply this asynchronous step, or None. ``last_applied``: shard -> its last log
     entry."""
     if not sizes.num_async_shards:
-        return f"entry {message.entry_index} of an exchange that is stepped in rounds"
+        return f"entry {message.entry_index} of an exchange that is stepped synchronously"
     if message.shard not in last_applied:
         return f"an entry to part {message.shard}; here are parts {sorted(last_applied)} of {sizes.num_async_shards}"
     if message.entry_index <= last_applied[message.shard]:

@@ -39,7 +39,7 @@ RUN_FILE_PATTERN = re.compile(
     rf"|events\.out\.tfevents\.{_FILE_NAME_PATTERN}|logs/{_FILE_NAME_PATTERN}\.log"
 )
 _MAX_FILES = 100_000
-_OTHER_DIRECTORY_HINT = "choose another folder on that node: export PACELINE_RUN_DIR=DIR"
+_OTHER_DIRECTORY_HINT = "choose another directory on that node: export PACELINE_RUN_DIR=DIR"
 
 FileChunkReader = Callable[[int], Iterable[bytes | memoryview]]
 

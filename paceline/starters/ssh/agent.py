@@ -420,7 +420,7 @@ def _load_or_init_config(config: AgentConfig) -> AgentConfig:
             agent_directory(directory, config.host_index).mkdir(parents=True, exist_ok=True)
             break
     else:
-        raise HostError(f"cannot make a folder for this run in {config.run_directory.parent}", fix="--run-dir DIR")
+        raise HostError(f"cannot make a directory for this run in {config.run_directory.parent}", fix="--run-dir DIR")
     earlier = load_agent_config(agent_directory(directory, config.host_index))
     if earlier is not None and earlier.session_id == config.session_id:
         return earlier

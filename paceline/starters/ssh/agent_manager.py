@@ -203,7 +203,7 @@ class AgentManager(threading.Thread):
         for host in set(view.connected_hosts) - set(previous.connected_hosts):
             host_ranks = [rank for rank, rank_host in enumerate(self._host_by_rank) if rank_host == host]
             if host in self._hosts_ever_connected or self._rejoin_time_s_by_rank.keys() & host_ranks:
-                self.notify_user(f"{self._host_name(host)} is back")
+                self.notify_user(f"{self._host_name(host)} has reconnected")
             self._hosts_ever_connected.add(host)
             self._pending_start_s_by_rank |= {rank: 0.0 for rank in host_ranks if rank in self._pending_start_s_by_rank}
         for host in set(previous.connected_hosts) - set(view.connected_hosts):

@@ -29,7 +29,7 @@ SSH_ERROR_EXIT_CODE = 255  # exit code of ssh for its own errors
 
 # Text in ssh's error output -> (its meaning, the command that fixes it). The first match is used.
 _HINT_BY_SSH_ERROR = {
-    "IDENTIFICATION HAS CHANGED": ("its host key has changed: it was installed anew, or another machine answers",
+    "IDENTIFICATION HAS CHANGED": ("its host key has changed: it was reinstalled, or another machine answers",
                                    "if you know why: ssh-keygen -R {name}; ssh {host}"),
     "Host key verification failed": ("its host key is unknown here", "ssh {host}   (compare the key, and answer yes)"),
     "Permission denied": ("it does not know your SSH key", "{keygen}ssh-copy-id {host}"),
@@ -174,7 +174,7 @@ def check_host_compatibility(host: str, processor: str, libc: str, needed_libc: 
     local_processor = platform.machine()
     what, why = "", "Python and its packages are copied from this machine"
     if processor != local_processor:
-        what = f"{host} has another processor ({processor}) than this machine ({local_processor})"
+        what = f"{host} has a different CPU ({processor}) than this machine ({local_processor})"
     elif not libc:
         what = f"{host} has another C library than glibc"
     elif _parse_version(libc) < _parse_version(needed_libc):

@@ -152,7 +152,7 @@ def _check_imports(host: str, python: Sequence[str], files: Sequence[str]) -> No
 
 def _missing_data_warning(host: str, paths: Sequence[str], root: str = "/") -> str:
     """Returns a warning that a host lacks these data paths. ``root``: the directory on the host to copy them into."""
-    why = f"files and folders of more than {MAX_DATA_BYTES / 1e6:.0f} MB are not copied" if root != "/" else ""
+    why = f"files and directories of more than {MAX_DATA_BYTES / 1e6:.0f} MB are not copied" if root != "/" else ""
     return format_warning(
         f"{host} has no {', '.join(paths)}", why=why, fix=ssh_hosts.manual_copy_command(host, *paths, root=root)
     )

@@ -92,7 +92,7 @@ def fetch_newest(
     """
     if missing := nodes.wait_until_connected(CONNECT_TIMEOUT_S):
         what = f"{missing} of the other nodes did not say within {CONNECT_TIMEOUT_S:g} s which checkpoints they have"
-        _warn(what, why="the run may continue from an older checkpoint, or begin anew", fix=nodes.firewall_hint)
+        _warn(what, why="the run may continue from an older checkpoint, or start a new run", fix=nodes.firewall_hint)
     links = {link.link.peer.rank: link for link in nodes.connected_links()}
     for link in links.values():
         link.send(GetLatestRun(args))

@@ -39,7 +39,7 @@ def test_gradients_apply_exactly_once_despite_kills(runner: Runner, pace: str) -
     ended = runner.paceline("run", *options, DENSE_REFERENCE_SCRIPT, "8", *FAULTS)
     checked_result(ended, 8)
     assert all((runner.cwd / fault).exists() for fault in FAULTS)
-    assert "row server 0 was killed by SIGKILL; another takes its place" in ended.out + ended.err
+    assert "embedding server 0 was killed by SIGKILL; another takes its place" in ended.out + ended.err
     assert not [*runner.cwd.glob("paceline-rows-*"), *ended.directory.glob("rows")]  # the latter has the key
 
 
@@ -72,7 +72,7 @@ def test_lost_servers_end_run_and_live_checkpoint_resumes(runner: Runner, pace: 
     options = "--workers", "3", "--pace", pace, "--checkpoint-every", "25"
     lost = runner.paceline("run", *options, DENSE_REFERENCE_SCRIPT, "12", "keeper@110")
     assert lost.code == 5
-    assert "the row servers on this machine are lost" in lost.error
+    assert "the embedding servers on this machine are lost" in lost.error
     assert "paceline resume" in lost.out + lost.err
     checked_result(runner.paceline("resume"), 12)
     assert not [*runner.cwd.glob("paceline-rows-*")]

@@ -119,7 +119,7 @@ def test_steps_exempt_end_of_shard_until_resharding() -> None:
     where = at_end_of_shard("001")
     assert find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]) == WaitDone((0,))
     where.shardings[0] = 1
-    assert find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]) == Waiting(1, "worker 1 has not pushed round 3")
+    assert find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]) == Waiting(1, "worker 1 has not pushed step 3")
     where.shardings[0], where.drained[0] = 0, 1
     assert isinstance(find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]), Waiting)
 

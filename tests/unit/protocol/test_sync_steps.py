@@ -83,7 +83,7 @@ def test_step_closes_with_workers_that_pushed(pushed: str, where: ListRunState, 
 )
 def test_step_waits_for_workers_that_can_still_push(pushed: str, where: ListRunState, on: int) -> None:
     answer = find_contributors(3, [int(d) for d in pushed], where, NONE, NONE)
-    assert answer == Waiting(on, f"worker {on} has not pushed round 3")
+    assert answer == Waiting(on, f"worker {on} has not pushed step 3")
 
 
 @pytest.mark.parametrize(
@@ -123,8 +123,8 @@ def test_epochs_of_other_loaders_do_not_count() -> None:
     ("members", "answer"),
     [
         ((0, 2), WaitDone((0, 2))),
-        ((0, 1, 2), Waiting(1, "member 1 is not done with round 5")),
-        ((3,), Waiting(3, "member 3 is not done with round 5")),
+        ((0, 1, 2), Waiting(1, "member 1 is not done with step 5")),
+        ((3,), Waiting(3, "member 3 is not done with step 5")),
         ((), WaitDone(())),
     ],
 )
@@ -181,7 +181,7 @@ def test_worker_resuming_during_scan_can_still_push() -> None:
         where.written, where.exits[0] = [0, 0, 1], 1
 
     where.written = RacingColumn([1, 0, 0], at=0, then=give_back_and_park)
-    assert find_contributors(3, [2, 3, 2], where, NONE, NONE) == Waiting(0, "worker 0 has not pushed round 3")
+    assert find_contributors(3, [2, 3, 2], where, NONE, NONE) == Waiting(0, "worker 0 has not pushed step 3")
 
 
 def test_empty_shard_worker_is_exempt_until_peer_evaluates() -> None:
@@ -194,7 +194,7 @@ def test_empty_shard_worker_is_exempt_until_peer_evaluates() -> None:
     where.evaluated = [0, 1]
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
     where.evaluated = [1, 0]
-    assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == Waiting(1, "worker 1 has not pushed round 3")
+    assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == Waiting(1, "worker 1 has not pushed step 3")
     assert can_pass_barrier(1, where) is True
 
 
@@ -255,7 +255,7 @@ def parse_start_steps(digits: str) -> list[int]:
         pytest.param("32", "0-", WaitDone((0,)), id="who has died is not waited for"),
         pytest.param("33", "0-", WaitDone((0, 1)), id="its push counts"),
         pytest.param("32", "04", WaitDone((0,)), id="a newcomer counts from a later round"),
-        pytest.param("32", "03", Waiting(1, "worker 1 has not pushed round 3"), id="a newcomer counts from this one"),
+        pytest.param("32", "03", Waiting(1, "worker 1 has not pushed step 3"), id="a newcomer counts from this one"),
     ],
 )
 def test_step_closing_with_dead_workers(pushed: str, begun: str, answer: WaitDone | Waiting) -> None:
@@ -266,7 +266,7 @@ def test_step_closing_with_dead_workers(pushed: str, begun: str, answer: WaitDon
 def test_dying_worker_holds_step_until_reconciled() -> None:
     where = run_state("00", "00")
     assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), NONE) == Waiting(
-        1, "worker 1 has not pushed round 3"
+        1, "worker 1 has not pushed step 3"
     )
     where.gone[1] = RESTARTING
     assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), NONE) == WaitDone((0,))
@@ -278,7 +278,7 @@ def test_worker_dying_before_push_does_not_hold_step() -> None:
     where, asked = run_state("00", "00"), [3 * NORM_IDS_PER_STEP + 1, 3 * NORM_IDS_PER_STEP + 1]
     assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), asked) == WaitDone((0,))
     assert find_contributors(4, [4, 2], where, parse_start_steps("0-"), asked) == Waiting(
-        1, "worker 1 has not pushed round 4"
+        1, "worker 1 has not pushed step 4"
     )
     another = [3 * NORM_IDS_PER_STEP + 2, 3 * NORM_IDS_PER_STEP + 1]
     assert find_contributors(another[0], another, where, parse_start_steps("0-"), another, 3) == WaitDone((0,))
@@ -309,9 +309,9 @@ def test_worker_pushing_and_dying_during_scan_is_member() -> None:
     ("stepped", "begun", "me", "answer"),
     [
         pytest.param("333", "000", 0, WaitDone((0, 1, 2)), id="all are done"),
-        pytest.param("323", "000", 0, Waiting(1, "worker 1 has not stepped its share of round 3"), id="one is not"),
+        pytest.param("323", "000", 0, Waiting(1, "worker 1 has not applied its shard of step 3"), id="one is not"),
         pytest.param("323", "0-0", 0, TakeOverUpdate(1), id="the first alive does it"),
-        pytest.param("323", "0-0", 2, Waiting(0, "the share of worker 1, which died, is not stepped"), id="not others"),
+        pytest.param("323", "0-0", 2, Waiting(0, "the shard of worker 1, which died, is not stepped"), id="not others"),
         pytest.param("223", "--0", 2, TakeOverUpdate(0), id="the last that is left does it"),
         pytest.param("333", "-00", 1, WaitDone((0, 1, 2)), id="dead, but done"),
         pytest.param("323", "040", 0, TakeOverUpdate(1), id="a newcomer in its place does not"),
@@ -330,13 +330,13 @@ def test_dead_workers_shard_is_stepped_by_one_rescuer(
         pytest.param("30", "30", "0-", run_state("02", "00"), True, id="stepped by all that are in it"),
         pytest.param("43", "33", "0-", run_state("02", "00"), True, id="the next has begun"),
         pytest.param(
-            "33", "23", "0-", run_state("02", "00"), Waiting(0, "member 0 is not done with round 3"), id="alive"
+            "33", "23", "0-", run_state("02", "00"), Waiting(0, "member 0 is not done with step 3"), id="alive"
         ),
         pytest.param(
-            "33", "32", "0-", run_state("02", "00"), Waiting(0, "member 1 is not done with round 3"), id="rescued"
+            "33", "32", "0-", run_state("02", "00"), Waiting(0, "member 1 is not done with step 3"), id="rescued"
         ),
         pytest.param(
-            "23", "22", "0-", run_state("02", "00"), Waiting(0, "worker 0 has not pushed round 3"), id="awaited"
+            "23", "22", "0-", run_state("02", "00"), Waiting(0, "worker 0 has not pushed step 3"), id="awaited"
         ),
         pytest.param(
             "23", "22", "0-", run_state("02", "10", loader0="10"), AbandonedStep((1,)), id="the other is parked"
@@ -350,7 +350,7 @@ def test_dead_workers_shard_is_stepped_by_one_rescuer(
             "22",
             "03",
             run_state("10", "00"),
-            Waiting(1, "member 1 is not done with round 3"),
+            Waiting(1, "member 1 is not done with step 3"),
             id="another's first",
         ),
     ],
@@ -372,7 +372,7 @@ def test_step_pushed_during_scan_is_not_finished() -> None:
 
     stepped = RacingColumn([2, 3, 2], at=1, then=push)
     assert is_step_complete(3, pushed, stepped, (), parse_start_steps("00-"), NONE, where) == Waiting(
-        0, "member 0 is not done with round 3"
+        0, "member 0 is not done with step 3"
     )
 
 
@@ -385,13 +385,13 @@ def test_step_pushed_by_live_worker_during_scan_is_not_abandoned() -> None:
 
     where.written = RacingColumn([1, 1], at=0, then=push_and_park)
     assert is_step_complete(3, pushed, [2, 2], (), parse_start_steps("0-"), NONE, where) == Waiting(
-        0, "member 0 is not done with round 3"
+        0, "member 0 is not done with step 3"
     )
 
 
 def test_pushed_server_step_is_never_abandoned() -> None:
     where = run_state("22", "00")
-    waiting = Waiting(2, "member 2 is not done with round 3")
+    waiting = Waiting(2, "member 2 is not done with step 3")
     assert is_step_complete(3, [3, 2], [0, 0, 2], (2,), parse_start_steps("--"), NONE, where) == waiting
     assert is_step_complete(3, [3, 2], [0, 0, 3], (2,), parse_start_steps("--"), NONE, where) is True
 

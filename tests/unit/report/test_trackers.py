@@ -112,7 +112,7 @@ def test_tracker_retries_failed_steps(workdir: Path, recovers: bool) -> None:
     while not run.warnings:
         run.step()
         steps += 1
-    assert run.warnings[0].startswith("warning: trackio fails; it gets this run's figures as soon as it works again")
+    assert run.warnings[0].startswith("warning: trackio fails; it gets this run's metrics as soon as it works again")
     if recovers:
         (workdir / "full").unlink()
     run.end()
@@ -120,7 +120,7 @@ def test_tracker_retries_failed_steps(workdir: Path, recovers: bool) -> None:
     assert [text.splitlines() for text in run.warnings[1:]] == (
         []
         if recovers
-        else [["warning: trackio does not get all figures of this run", "why:     OSError: no space left on device"]]
+        else [["warning: trackio does not get all metrics of this run", "why:     OSError: no space left on device"]]
     )
     assert (workdir / "finished").exists()
 
@@ -143,7 +143,7 @@ def test_slow_tracker_is_not_reported_as_failed(monkeypatch: pytest.MonkeyPatch)
     may_return.set()
     run.end()
     assert run.warnings == [
-        "warning: trackio does not get all figures of this run\nwhy:     it is more than 3 steps behind the training"
+        "warning: trackio does not get all metrics of this run\nwhy:     it is more than 3 steps behind the training"
     ]
 
 

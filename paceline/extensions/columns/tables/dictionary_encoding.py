@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from paceline.errors import ConfigError
 
-COLUMN_KINDS = ("whole numbers", "fractions", "text", "times")
+COLUMN_KINDS = ("integers", "fractions", "text", "times")
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Distinct:
         present = [value for value in plain if value is not None]
         values: list[Any]
         if all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in present):
-            kind, values = "whole numbers", [int(value) for value in present]  # converts True to 1
+            kind, values = "integers", [int(value) for value in present]  # converts True to 1
         elif all(isinstance(value, int | float) for value in present) and any(
             isinstance(value, float) for value in present
         ):

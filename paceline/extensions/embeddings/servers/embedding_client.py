@@ -94,7 +94,7 @@ class EmbeddingClient:
                     break
                 yield np.frombuffer(records, np.uint8).reshape(-1, info.record_bytes)
             if remaining_bytes:
-                raise HostError(f"row server {server} has sent another number of rows than it has announced")
+                raise HostError(f"embedding server {server} has sent another number of rows than it has announced")
 
         return info, iter_chunks()
 
@@ -167,10 +167,10 @@ class EmbeddingClient:
             except OSError as error:
                 is_sent, num_retries = False, num_retries + 1
                 if self._servers_lost is not None and self._servers_lost.is_set():
-                    raise HostError("no checkpoint is saved, since row servers are lost") from None
+                    raise HostError("no checkpoint is saved, since embedding servers are lost") from None
                 if num_retries > _MIN_RETRIES and time.monotonic() > start_s + _RETRY_TIMEOUT_S:
                     raise HostError(
-                        f"row server {server} does not answer: {error.strerror or error}",
+                        f"embedding server {server} does not answer: {error.strerror or error}",
                         why="a firewall is in the way, or the server is killed whenever it gets this request",
                         fix="open all ports between the machines; see whether memory is short there: dmesg | tail",
                     ) from None
@@ -187,9 +187,11 @@ def _decode_response(server: int, data: bytearray, response_type: type[T]) -> T:
     try:
         response = _RESPONSE_DECODER.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise HostError(f"row server {server} has sent an invalid answer: {error}") from None
+        raise HostError(f"embedding server {server} has sent an invalid answer: {error}") from None
     if isinstance(response, embedding_messages.RequestFailed):
         raise response.failure.as_error()
     if not isinstance(response, response_type):
-        raise HostError(f"row server {server} has sent {type(response).__name__} in place of {response_type.__name__}")
+        raise HostError(
+            f"embedding server {server} has sent {type(response).__name__} in place of {response_type.__name__}"
+        )
     return response

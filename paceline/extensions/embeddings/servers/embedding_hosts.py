@@ -53,7 +53,9 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
             cluster_info = msgspec.msgpack.decode(payload, type=EmbeddingClusterInfo)
         except msgspec.DecodeError as error:
             self._report_to_launcher(
-                messages.ProcessFailed.from_error(ConfigError(f"received invalid addresses of row servers: {error}"))
+                messages.ProcessFailed.from_error(
+                    ConfigError(f"received invalid addresses of embedding servers: {error}")
+                )
             )
             return
         previous = self._cluster_info
@@ -198,10 +200,10 @@ def _servers_lost_error(host: HostServerAddresses, error: OSError, *, was_connec
     host_name = "this machine" if host.supervisor.tcp_address is None else host.supervisor.tcp_address[0]
     if not was_connected:
         return HostError(
-            f"cannot connect to the row servers on {host_name}: {error.strerror or error}",
+            f"cannot connect to the embedding servers on {host_name}: {error.strerror or error}",
             fix="open all ports between the machines of the run",
         )
     return ServerLost(
-        f"the row servers on {host_name} are lost, with their rows since the last checkpoint",
+        f"the embedding servers on {host_name} are lost, with their rows since the last checkpoint",
         why=f"their machine does not answer, or their parent process was killed: {error.strerror or error}",
     )

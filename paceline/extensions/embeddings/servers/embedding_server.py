@@ -80,7 +80,7 @@ class EmbeddingServer:
             failure = ProcessFailed.from_error(error)
         except Exception as error:  # noqa: BLE001  the outermost line: the worker would send this request for ever
             error_line = traceback.format_exception_only(error)[-1].strip()
-            failure = ProcessFailed("HostError", f"row server {self._server_id} has failed: {error_line}")
+            failure = ProcessFailed("HostError", f"embedding server {self._server_id} has failed: {error_line}")
         return msgspec.msgpack.encode(embedding_messages.RequestFailed(failure))
 
     def release_snapshots(self, snapshots: SnapshotsByTable) -> None:
@@ -100,7 +100,7 @@ class EmbeddingServer:
         try:
             return _REQUEST_DECODER.decode(request)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise ConfigError(f"row server {self._server_id} received an invalid request: {error}") from None
+            raise ConfigError(f"embedding server {self._server_id} received an invalid request: {error}") from None
 
     def _page_in_rows(
         self, command: embedding_messages.EmbeddingCommand | None, open_snapshots: SnapshotsByTable
@@ -178,7 +178,7 @@ class EmbeddingServer:
 
     def _get_table(self, table: int) -> _OpenedTable:
         if table not in self._tables:
-            raise ConfigError(f"row server {self._server_id} has no table {table}")
+            raise ConfigError(f"embedding server {self._server_id} has no table {table}")
         return self._tables[table]
 
     def _get_row_store(self, table: int) -> RowStore:
@@ -216,7 +216,7 @@ class EmbeddingServer:
         applied, fd = self._last_applied_steps[optimizer]
         if (steps := steps_to_apply(applied, recent_steps)) is None:
             raise HostError(
-                f"row server {self._server_id} has applied step {applied}, and has not heard of the next one"
+                f"embedding server {self._server_id} has applied step {applied}, and has not heard of the next one"
             )
         for step in steps:
             self._apply_step(optimizer, step)
@@ -322,7 +322,7 @@ class EmbeddingServer:
 
     def _snapshot_lost_error(self) -> HostError:
         return HostError(
-            f"the rows of row server {self._server_id} were not saved",
+            f"the rows of embedding server {self._server_id} were not saved",
             why="the server was restarted meanwhile, or newer checkpoints came faster than they are written",
         )
 

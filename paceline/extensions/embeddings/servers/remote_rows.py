@@ -173,7 +173,7 @@ class RemoteRows:
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
         raise ConfigError(
-            "an Embedding cannot be copied or pickled: its rows are on the row servers",
+            "an Embedding cannot be copied or pickled: its rows are on the embedding servers",
             fix="load its state_dict() into a new module",
         )
 
@@ -200,7 +200,7 @@ def _fetch_rows(client: EmbeddingClient, tables: Mapping[int, FetchedRows]) -> N
     for server, response in client.request_per_server(commands, embedding_messages.ReadRowsResponse).items():
         if len(response.results) != len(tables):
             raise HostError(
-                f"row server {server} has sent rows of {len(response.results)} tables, not of {len(tables)}"
+                f"embedding server {server} has sent rows of {len(response.results)} tables, not of {len(tables)}"
             )
         for rows, result in zip(tables.values(), response.results, strict=True):
             rows.apply_query_result(server, result)

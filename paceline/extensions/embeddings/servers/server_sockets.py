@@ -39,7 +39,9 @@ def listen(address: str) -> tuple[EmbeddingAddress, list[socket.socket]]:
         tcp_socket = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
     except OSError as error:
         unix_socket.close()
-        raise HostError(f"row servers cannot listen at {address}: {error.strerror}", fix="--interface NAME") from None
+        raise HostError(
+            f"embedding servers cannot listen at {address}: {error.strerror}", fix="--interface NAME"
+        ) from None
     return EmbeddingAddress(host_id(), name, (address, tcp_socket.getsockname()[1])), [unix_socket, tcp_socket]
 
 

@@ -127,7 +127,8 @@ def _wait_for_supervisor(run: EmbeddingCalls, host_index: int) -> HostServerAddr
     while not (payload := run.set_if_absent(f"keeper-{host_index}", b"")):
         if time.monotonic() > deadline_s:
             raise HostError(
-                f"no worker has started the row servers of machine {host_index} within {_SUPERVISOR_TIMEOUT_S:g} s"
+                f"no worker has started the embedding servers of machine {host_index} "
+                f"within {_SUPERVISOR_TIMEOUT_S:g} s"
             )
         time.sleep(POLL_INTERVAL_S)
     return msgspec.msgpack.decode(payload, type=HostServerAddresses)

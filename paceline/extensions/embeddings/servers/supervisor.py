@@ -94,7 +94,7 @@ class ServerSupervisor:
         try:
             self._directory = _create_locked_directory(Path(disk_temp_directory()))
         except OSError as error:
-            self._notify_user(f"cannot make a folder for rows in {disk_temp_directory()}: {error.strerror}")
+            self._notify_user(f"cannot make a directory for rows in {disk_temp_directory()}: {error.strerror}")
             return
         wakeup_read_fd, wakeup_write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -148,8 +148,8 @@ class ServerSupervisor:
                 continue
             server_id, forked_s = self._servers_by_pid.pop(pid)
             self._notify_user(
-                f"row server {server_id} {describe_exit_status(os.waitstatus_to_exitcode(status))}; another takes its "
-                f"place"
+                f"embedding server {server_id} {describe_exit_status(os.waitstatus_to_exitcode(status))}; "
+                "another takes its place"
             )
             time.sleep(max(forked_s + _MIN_RESTART_INTERVAL_S - time.monotonic(), 0.0))
             self._fork_server(server_id)

@@ -138,7 +138,7 @@ class WorkerEmbeddingTables(Extension):
         if self._worker.rank == 0 and not self._num_restarts:
             table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables)
             self._runtime.show_notice(
-                f"{table_names}: on {len(reader.client)} row server{'s' * (len(reader.client) > 1)}", "rows"
+                f"{table_names}: on {len(reader.client)} embedding server{'s' * (len(reader.client) > 1)}", "rows"
             )
         if self._worker.job.pace.averages_gradients:
             clipping.patch_clipping(self)
@@ -402,7 +402,7 @@ def check_job_supports_embeddings(job: Job) -> None:
     if option := next((option for option, is_set in unsupported.items() if is_set), ""):
         raise ConfigError(
             f"paceline.Embedding does not work with {option}",
-            why="row servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
+            why="embedding servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
             fix="leave that option out; or use nn.Embedding(..., sparse=True) if the number of ids is known",
         )
 
@@ -418,7 +418,7 @@ def _check_no_state_loaded(optimizer_tables: _OptimizerTables) -> None:
     if optimizer_tables.is_state_replaced:
         raise ConfigError(
             f"the script trains {optimizer_tables.tables[0].name} after it has loaded or cleared its optimizer's state",
-            why="after run.wrap, the state of the rows is on the row servers, and only steps change it",
+            why="after run.wrap, the state of the rows is on the embedding servers, and only steps change it",
             fix="call optimizer.load_state_dict(...) before run.wrap",
         )
 

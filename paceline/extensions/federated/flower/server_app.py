@@ -36,7 +36,7 @@ def main(grid: Grid, context: Context) -> None:
     output_path = Path(str(settings["leave"]))
     if not output_path.parent.is_dir():
         raise settings_error(
-            f"the server has no folder {output_path.parent} for the trained weights", "leave='/a/folder/here/file'"
+            f"the server has no directory {output_path.parent} for the trained weights", "leave='/a/folder/here/file'"
         )
     initial_arrays = ArrayRecord(initial_weights(settings))
     selected_strategy = choose_strategy(settings, initial_arrays)
@@ -134,9 +134,9 @@ def choose_strategy(settings: dict[str, Any], initial_arrays: ArrayRecord) -> st
     integer_tensors = [name for name, array in initial_arrays.items() if not array.dtype.startswith("float")]
     if integer_tensors and (clip or name in OPTIMIZER_STRATEGIES):
         raise settings_error(
-            f"{'clipping-norm' if clip else name} is set, and {integer_tensors[0]} has whole numbers",
+            f"{'clipping-norm' if clip else name} is set, and {integer_tensors[0]} has integers",
             "torch.nn.GroupNorm instead of BatchNorm",
-            why="Flower cannot clip whole numbers, and the statistics of a BatchNorm layer reveal data"
+            why="Flower cannot clip integers, and the statistics of a BatchNorm layer reveal data"
             if clip
             else "it would also change the statistics of a BatchNorm layer, whose variance can become negative",
         )

@@ -129,7 +129,7 @@ def test_resume_without_checkpoint_suggests_fresh_start(workdir: Path) -> None:
         resume_run([directory.name], {"run_dir": str(workdir)})
     assert caught.value.what == f"there is no checkpoint in {directory}"
     assert "after a minute of training" in caught.value.why
-    restart_hint = f"start the run anew: paceline run --config {directory}/config.toml"
+    restart_hint = f"start a new run: paceline run --config {directory}/config.toml"
     assert (
         caught.value.fix
         == f"{restart_hint}; or continue an older one: paceline resume {workdir}/20260134-0900-train-sync"
@@ -156,7 +156,7 @@ def test_resume_from_other_directory_names_script_directory(
 ) -> None:
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
-    with pytest.raises(UsageError, match=r"script 'other\.py' .* is not in this folder") as caught:
+    with pytest.raises(UsageError, match=r"script 'other\.py' .* is not in this directory") as caught:
         resume_run([], {"run_dir": str(workdir)})
     assert caught.value.fix.startswith(f"cd {tmp_path} && paceline resume {workdir}/")
 

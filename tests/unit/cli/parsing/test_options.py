@@ -194,7 +194,7 @@ def test_environment_can_name_config_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "environment", "says"),
     [
-        ({"workers": "two"}, {}, "--workers is 'two'; it must be a whole number"),
+        ({"workers": "two"}, {}, "--workers is 'two'; it must be an integer"),
         ({}, {"PACELINE_UNTIL_LOSS": "low"}, "PACELINE_UNTIL_LOSS is 'low'; it must be a number"),
         (
             {"checkpoint_every": "5 m"},

@@ -395,7 +395,7 @@ def test_load_by_path_does_not_fall_back(store_with_two_steps: CheckpointStore, 
     assert caught.value.fix
     with pytest.raises(ConfigError, match="cannot be used: nowhere is missing"):
         store_with_two_steps.load(tmp_path / "nowhere")
-    with pytest.raises(ConfigError, match=r"cannot be used: state\.json is not a folder"):
+    with pytest.raises(ConfigError, match=r"cannot be used: state\.json is not a directory"):
         store_with_two_steps.load(older / "state.json")
 
 
@@ -814,7 +814,7 @@ def test_missing_run_directory_is_reported(tmp_path: Path) -> None:
         write_checkpoint(CheckpointStore(tmp_path / "nowhere"), 1)
     where = tmp_path / "nowhere" / "checkpoints"
     assert caught.value.what == (f"the checkpoint of step 1 could not be written to {where}: No such file or directory")
-    assert caught.value.fix == "choose another folder with --run-dir"
+    assert caught.value.fix == "choose another directory with --run-dir"
     (tmp_path / "checkpoints").write_bytes(b"")
     with pytest.raises(HostError, match="Not a directory"):
         write_checkpoint(CheckpointStore(tmp_path), 1)

@@ -272,7 +272,7 @@ def test_restored_leases_are_limited_by_capacity() -> None:
     lease_table = make_lease_table(1)
     lease_table.restore_progress(0, RING_SIZE, range(RING_SIZE), 0)
     assert lease_table.num_released == RING_SIZE
-    with pytest.raises(ValueError, match="1025 batches were given back, and there is room for 1024"):
+    with pytest.raises(ValueError, match="1025 batches were released, and there is room for 1024"):
         make_lease_table(1).restore_progress(0, RING_SIZE + 1, range(RING_SIZE + 1), 0)
 
 

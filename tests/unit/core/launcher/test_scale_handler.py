@@ -16,7 +16,7 @@ def test_multi_host_server_count_cannot_change(servers: int) -> None:
     job = Job("a", servers=3, engine="ray", servers_apart=True, server_hosts=2)
     answer = ScaleHandler(job, Coordinator(2, 3)).describe_or_refuse(ScaleRequest(servers=servers))
     assert (answer.error_class, answer.output_lines) == ("UsageError", ())
-    assert answer.what == "the number of servers on 2 machines cannot change while the run goes on"
+    assert answer.what == "the number of servers on 2 machines cannot change while the run is active"
     assert answer.fix.endswith(f": paceline resume --servers {servers}")
 
 

@@ -80,7 +80,7 @@ def test_failed_worker_does_not_exempt_collective_waiters() -> None:
     run_state.mark_dead(2, permanent=True)
     run_state.journal.commit()  # worker 0 takes the lock as it leaves the collective call
     assert find_contributors(1, [1, 0, 0], run_state, [0, 0, 0], [0] * 3) == Waiting(
-        1, "worker 1 has not pushed round 1"
+        1, "worker 1 has not pushed step 1"
     )
 
 

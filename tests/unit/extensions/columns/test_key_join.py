@@ -49,7 +49,7 @@ def test_key_lookup_matches_dict(both: tuple[list[tuple[Any, ...]], ...], kind: 
 @pytest.mark.parametrize(
     ("asked", "others", "rows", "message"),
     [
-        ([7, 8], [7.0, 8.0], [0, 1], "holds whole numbers here and fractions in weather"),
+        ([7, 8], [7.0, 8.0], [0, 1], "holds integers here and fractions in weather"),
         (["007", "8"], [8, 7], [1, 0], '"007" here is 7 there'),
         ([7, 70], ["7", "007", "70"], [0, 2], "compared as text"),
         (["2013-01-01T05:00:00Z", "2013-01-02 05:00"], HOURS, [0, 2], "compared as times"),

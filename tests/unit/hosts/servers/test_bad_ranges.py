@@ -80,7 +80,7 @@ NEW = (COORDINATOR, server_protocol.AttachOptimizer(2, msgspec.msgpack.encode(RO
     [
         ([step(ONE, index=5)], "the coordinator named exchange 5; this server has 2"),
         ([step(ONE, index=1)], "is stepped as entries of the log come"),
-        ([step(ONE), step(ONE)], "round 1 behind round 1"),
+        ([step(ONE), step(ONE)], "step 1 behind step 1"),
         ([step()], r"what workers \[\] of 2"),
         ([step((7, 1.0, 1.0, ALL))], r"workers \[7\] of 2"),
         ([step((0, 1.0, 1.0, b"\1"))], "1 gradients for 2 parameters"),
@@ -108,7 +108,7 @@ NEW = (COORDINATOR, server_protocol.AttachOptimizer(2, msgspec.msgpack.encode(RO
         ([*rows(0, 5, 3), step(ONE)], "in the wrong order"),
         ([*rows(0, 5, 5), step(ONE)], "in the wrong order"),
         ([*rows(1, 96), apply(3, [(0, 1, 1.0, ALL)], [0])], "rows beyond the 96 rows of table 1"),
-        ([apply(3, [], [0], index=0)], "that is stepped in rounds"),
+        ([apply(3, [], [0], index=0)], "that is stepped synchronously"),
         ([apply(0, [], [0])], r"part 0; here are parts \[1, 3\] of 4"),
         ([apply(3, [], [])], "nobody gets a copy of"),
         ([apply(3, [], [2])], r"copy for workers \[2\] of 2"),
@@ -243,7 +243,7 @@ def latest_rows(
         (latest_rows([], 0), "that belong to another server"),
         (latest_rows([5, 6], 1), "received 16 bytes"),
         (latest_rows([5], 3), "received 48 bytes"),
-        (latest_rows([5], 1, number=3 + 2**11), "in round 3"),
+        (latest_rows([5], 1, number=3 + 2**11), "in step 3"),
     ],
 )
 def test_worker_refuses_invalid_rows(sent: list[SentMessage], why: str) -> None:

@@ -185,9 +185,7 @@ def test_skipped_step_is_detected_from_later_messages() -> None:
         for number in (4, 5, 4, 700):  # a round or a pass ahead
             deliver(gathering, number)
         deliver(gathering, 2**61)
-        with pytest.raises(
-            InvalidMessageError, match=f"worker 1 has spoken of round {2**61}, and now speaks of round 5"
-        ):
+        with pytest.raises(InvalidMessageError, match=f"worker 1 has spoken of step {2**61}, and now speaks of step 5"):
             deliver(gathering, 5)
 
 

@@ -114,7 +114,7 @@ def test_host_files_are_reused_only_if_identical(there: dict[str, object], packa
 @pytest.mark.parametrize(
     ("processor", "libc", "what"),
     [
-        ("aarch64", "2.36", r"another processor \(aarch64\)"),
+        ("aarch64", "2.36", r"a different CPU \(aarch64\)"),
         ("x86_64", "", "another C library than glibc"),
         ("x86_64", "2.9", "has glibc 2.9, and this machine's Python needs 2.31"),
     ],

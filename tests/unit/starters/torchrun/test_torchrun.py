@@ -142,7 +142,7 @@ def test_multiple_server_hosts_run_no_workers() -> None:
         ),
         ((2, 1, 2), {}, "host 1 needs 2 processes for its servers, and has 1 process", "--nproc-per-node 2 there"),
         ((2, 1, 2), {"server_hosts": 5}, "server-hosts is own:5, and all 5 processes are on 3 hosts", "on 6 hosts"),
-        ((2, 1, 2), {"server_hosts": "2"}, "server-hosts is '2'; it must be a whole number", ""),
+        ((2, 1, 2), {"server_hosts": "2"}, "server-hosts is '2'; it must be an integer", ""),
         ((2, 1, 2), {"server_hosts": -1}, "server-hosts is -1; it must be 0 or more", ""),
         ((2, 2, 2), {"servers_apart": False}, "server-hosts is 2; under torchrun it must be own:2", "own:2"),
     ],
