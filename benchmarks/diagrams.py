@@ -196,13 +196,13 @@ def networks() -> Diagram:
 
 
 def worker_states() -> Diagram:
-    """For whom a round, and the end of an epoch, wait: docs/design/rounds-and-log.md."""
-    picture = Diagram("States of a worker: trains, at the epoch barrier, parked, away, left", 300)
-    picture.box(8, 14, 198, ["at the epoch barrier", "no batch left, but others", "may still give some back"])
-    picture.box(234, 14, 198, ["parked", "waits until all others have", "finished the epoch"])
+    """For whom a step, and the end of an epoch, wait: docs/design/sync-steps-and-log.md."""
+    picture = Diagram("States of a worker: trains, end of shard, at barrier, restarting, exited", 300)
+    picture.box(8, 14, 198, ["end of shard", "no batch left, but others", "may still give some back"])
+    picture.box(234, 14, 198, ["at barrier", "waits until all others have", "finished the epoch"])
     picture.box(120, 124, 200, ["trains", "each step waits for it"], "inner")
-    picture.box(8, 214, 198, ["away", "killed. Steps do not wait,", "the end of an epoch does"])
-    picture.box(234, 214, 198, ["left", "its script has ended, or", "nobody replaces it"])
+    picture.box(8, 214, 198, ["restarting", "killed. Steps do not wait,", "the end of an epoch does"])
+    picture.box(234, 214, 198, ["exited", "its script has ended, or", "nobody replaces it"])
     picture.arrow((170, 122), (140, 88), both=True)
     picture.arrow((270, 122), (300, 88), both=True)
     picture.arrow((170, 178), (140, 212), both=True)

@@ -107,7 +107,7 @@ WAYS = {
         Way("least", "sockets and nothing else", "least"),
         Way("elsewhere", "paceline sync, started by others", "elsewhere"),
         Way("elsewhere_loader", "the same, with a wrapped loader", "elsewhere", loader=True),
-        Way("elsewhere_rows", "started by others, table on row servers", "elsewhere", rows=True),
+        Way("elsewhere_rows", "started by others, table on embedding servers", "elsewhere", rows=True),
         Way("elsewhere_ahead", "the same, with a wrapped loader", "elsewhere", rows=True, loader=True),
         Way("async_bare", "paceline async, no undo area", "paceline", pace="async", bare=True),
     )
@@ -291,8 +291,8 @@ def _save_nothing() -> None:
 
     step = ParamShard.update_shard
 
-    def bare(shard: ParamShard, *args: Any, rate: float = 1.0, **undo: Any) -> None:
-        step(shard, *args, lr_scale=rate)
+    def bare(shard: ParamShard, *args: Any, lr_scale: float = 1.0, **undo: Any) -> None:
+        step(shard, *args, lr_scale=lr_scale)
 
     ParamShard.update_shard = bare  # type: ignore[method-assign, assignment]
 

@@ -1,4 +1,4 @@
-"""Finds the processes of a run by its TMPDIR, and limits the memory of its row servers with a cgroup (version 1)."""
+"""Finds the processes of a run by its TMPDIR, and limits the memory of its embedding servers by a cgroup (v1)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LOOK_S, _END_S = 0.05, 30.0
 
 
 def processes_in(directory: Path) -> list[psutil.Process]:
-    """Returns the processes whose TMPDIR is ``directory``. Row servers are not among a launcher's children."""
+    """Returns the processes whose TMPDIR is ``directory``. Embedding servers are not among a launcher's children."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
@@ -25,10 +25,10 @@ def processes_in(directory: Path) -> list[psutil.Process]:
 
 
 class ServerMemory:
-    """While entered, moves the keeper and the row servers with this TMPDIR into a new cgroup below this process's own.
+    """While entered, moves the embedding servers with this TMPDIR and their supervisor into a new child cgroup.
 
     The limit covers pages of files, and all that the servers allocate. It does not cover the import of torch in the
-    keeper. Raises OSError if the cgroup cannot be made."""
+    supervisor. Raises OSError if the cgroup cannot be made."""
 
     def __init__(self, directory: Path, limit_bytes: int) -> None:
         lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
@@ -48,7 +48,7 @@ class ServerMemory:
         self._ended.set()
         self._thread.join()
         until_s = time.monotonic() + _END_S
-        while self._read("cgroup.procs") and time.monotonic() < until_s:  # the keeper deletes the rows
+        while self._read("cgroup.procs") and time.monotonic() < until_s:  # the supervisor deletes the rows
             time.sleep(_LOOK_S)
         self._group.rmdir()
 

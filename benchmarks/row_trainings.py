@@ -41,7 +41,7 @@ WAYS = {
         Way("rpc", "nn.Embedding on torch.distributed.rpc", "rpc", pace="async", keeps=True),
         Way("sparse", "nn.Embedding, paceline sync", "paceline"),
         Way("alone", "paceline.Embedding, one process", "apart", workers=1, keeps=True),
-        Way("sync", "paceline.Embedding, row server, sync", "paceline"),
+        Way("sync", "paceline.Embedding, embedding server, sync", "paceline"),
         Way("async", "the same, async", "paceline", pace="async"),
         Way("late", "sync, without early rows", "paceline"),
         Way("saving", "sync, a checkpoint every second", "paceline"),
@@ -96,7 +96,7 @@ def train_step(model: nn.Module, optimizer: optim.Optimizer, batch: Batch) -> No
 
 
 def wrap_filled(run: Any, data: ClickData, batches: int = _EPOCH_BATCHES) -> Any:
-    """Returns model, optimizer and loader of a run. A new run fills its row servers as from a checkpoint."""
+    """Returns model, optimizer and loader of a run. A new run fills its embedding servers as from a checkpoint."""
     model, optimizer = _model("sync", data)
     for table in model.tables:
         rows, store = table.window.row_source, RowStore(table.window.row_source.spec)

@@ -113,7 +113,9 @@ def _parse(argv: Sequence[str] | None) -> Any:
     parser.add_argument("--width", type=positive(int), default=16, help="floats of a row (default 16)")
     parser.add_argument("--rounds", type=positive(int), default=7, help="slices of each way (default 7)")
     parser.add_argument("--seconds", type=positive(float), default=0.5, help="of a slice (default 0.5)")
-    parser.add_argument("--server-memory", type=positive(int), metavar="MB", help="limit row servers by a cgroup (v1)")
+    parser.add_argument(
+        "--server-memory", type=positive(int), metavar="MB", help="limit embedding servers by a cgroup (v1)"
+    )
     return parser.parse_args(argv)
 
 
@@ -168,7 +170,7 @@ def _measure(group: int, ways: list[str], data: ClickData, options: Any, cores: 
         if (others := others_s / (time.monotonic() - began_s) / len(cores)) > QUIET:
             print(f"group {group}: other programs, or the kernel for the disk, took {others:.0%} of the cores")
         for way, limit in limits.items():
-            print(f"{way}: the row server had at most {limit.peak_bytes / 1e6:,.0f} MB; {limit.kills} kills")
+            print(f"{way}: the embedding server had at most {limit.peak_bytes / 1e6:,.0f} MB; {limit.kills} kills")
     return found
 
 

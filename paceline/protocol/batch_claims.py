@@ -1,4 +1,4 @@
-"""Decides which worker computes which batch of a step, with ``--batches-per-step`` (docs/design/one-hash.md).
+"""Decides which worker computes which batch of a step, with ``--batches-per-step`` (docs/design/bitwise-identical.md).
 
 Laws
   1. A worker *claims* a batch, computes it, and *stores* the gradient under the batch's number. A stored gradient

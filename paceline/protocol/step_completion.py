@@ -34,9 +34,9 @@ def check_shards_updated(
     rank: int,
     step: int | None = None,
 ) -> WaitDone | Waiting | TakeOverUpdate:
-    """Returns WaitDone if all workers have updated their shards of the parameters in step ``sync_id``. Returns Rescue
-    if worker ``rank`` must update a dead worker's shard. To wait for a gradient norm instead, pass the norm's ID as
-    ``sync_id`` and its step as ``step``."""
+    """Returns WaitDone if all workers have updated their shards of the parameters in step ``sync_id``. Returns
+    TakeOverUpdate if worker ``rank`` must update a dead worker's shard. To wait for a gradient norm instead, pass the
+    norm's ID as ``sync_id`` and its step as ``step``."""
     dead = [worker for worker in contributors if first_step[worker] > (sync_id if step is None else step)]
     rescuer = next(worker for worker in contributors if worker not in dead)
     for worker in contributors:

@@ -33,7 +33,7 @@ Laws
      epoch must wait again.
 
 ``exclusion.py`` decides by these laws which workers are excluded, and ``step_completion.py`` when a step is over.
-docs/design/rounds-and-log.md has the proof that all workers find the same contributors.
+docs/design/sync-steps-and-log.md has the proof that all workers find the same contributors.
 
 A *column* of the run state has a value for each worker.
 """

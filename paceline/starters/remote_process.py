@@ -49,10 +49,10 @@ REMOTE_DEATH_DETECTION_S = TENSOR_LINK_LIMITS.reconnect_timeout_s + 1.5
 class CoordinatorHandle(Protocol):
     """The coordinator's process, as seen by a rank that torchrun has started."""
 
-    def is_interrupted(self) -> None:
+    def forward_interrupt(self) -> None:
         """Forwards a Ctrl-C to the coordinator, if it runs on this host."""
 
-    def wait_until(self) -> int:
+    def wait_for_exit_code(self) -> int:
         """Waits until the run has ended, and returns its exit code. Returns 0 at once on other hosts."""
 
 
@@ -97,13 +97,13 @@ def run_idle_rank(coordinator: CoordinatorHandle, *, forward_signals: bool, may_
 
     def on_sigint(signum: int, frame: FrameType | None) -> None:
         if forward_signals:
-            coordinator.is_interrupted()
+            coordinator.forward_interrupt()
 
     with (
         handle_signals([signal.SIGINT], on_sigint),
         handle_signals([] if may_be_restarted else [signal.SIGTERM], on_sigterm),
     ):
-        sys.exit(coordinator.wait_until())
+        sys.exit(coordinator.wait_for_exit_code())
 
 
 class ExitHandler:
@@ -144,7 +144,7 @@ class ExitHandler:
             return
         is_worker = os.getpid() == self._pid
         if is_worker and self._coordinator is not None:
-            self._coordinator.is_interrupted()
+            self._coordinator.forward_interrupt()
         if self._interrupts.num_stop_requests > 1:
             if is_worker:
                 self._worker.abandon()  # ends the worker without waiting for the coordinator's answer
@@ -190,7 +190,7 @@ class ExitHandler:
             return  # this is a child process that the script has forked
         code = self.finish_worker()
         if self._coordinator is not None:
-            code = self._coordinator.wait_until() or code
+            code = self._coordinator.wait_for_exit_code() or code
         if code:
             with contextlib.suppress(OSError, ValueError):
                 sys.stdout.flush()

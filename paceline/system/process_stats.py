@@ -36,7 +36,6 @@ def process_state(proc: Path, pid: int) -> str:
 
 
 def has_signal_handler(pid: int, signum: int) -> bool:
-    """True if the process has a handler for this signal."""
     try:
         caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
     except (OSError, IndexError):

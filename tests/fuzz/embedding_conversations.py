@@ -80,7 +80,7 @@ _SNAPSHOT = [
 @cache
 def requests() -> list[bytes]:
     head, records, _ = map(_RESPONSE_DECODER.decode, _responses_to(_encode_requests(_SNAPSHOT))[-3:])
-    restore = embedding_messages.RestoreRecords(1, head.head, head.record_bytes, records.records)
+    restore = embedding_messages.RestoreRecords(1, head.encoded_metadata, head.record_bytes, records.records)
     saved = [
         embedding_messages.TakeSnapshots(1, [0]),
         embedding_messages.OpenSnapshot(0, 1),

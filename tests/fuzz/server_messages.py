@@ -57,8 +57,16 @@ def spec(*, log: bool) -> OptimizerSpec:
     job = Job(name="fuzz", workers=_WORKERS, servers=2, pace=Async() if log else Sync())
     optimizer = optim.Adagrad([{"params": [weight]}, {"params": [table]}], lr=0.1)
     described = build_optimizer_spec(optimizer, {}, {id(table)}, job, job.pace)[0]
-    sizes = {"workers": _WORKERS, "servers": 2, "shares": 2, "hosts": 2, "parts": 4 if log else 0, "stamps": True}
-    return msgspec.structs.replace(described, max_hyperparameter_bytes=512, **sizes)
+    return msgspec.structs.replace(
+        described,
+        max_hyperparameter_bytes=512,
+        max_workers=_WORKERS,
+        max_servers=2,
+        max_shards=2,
+        num_server_hosts=2,
+        num_async_shards=4 if log else 0,
+        track_row_versions=True,
+    )
 
 
 ROUNDS, LOG = spec(log=False), spec(log=True)
@@ -202,13 +210,13 @@ class _Link:
     """To nobody."""
 
     def __init__(self, peer: Peer) -> None:
-        self.peer, self.peer_left = peer, False
+        self.peer, self.closed_by_peer = peer, False
 
-    def send(self, message: Any, payload: Any = None, *, writes: bool = False) -> None: ...
+    def send(self, message: Any, payload: Any = None, *, write_directly: bool = False) -> None: ...
 
     def flush(self, timeout_s: float | None = None) -> None: ...
 
-    def end(self, reason: str) -> None: ...
+    def abort(self, reason: str) -> None: ...
 
 
 class ServerProtocolTarget:
@@ -357,7 +365,7 @@ def feed_spec(data: bytes) -> None:
 
 
 def mutate_spec(sample: bytes, random_: random.Random, damaged: Callable[[bytes], bytearray]) -> bytes:
-    """As ``worker_messages.twisted``."""
+    """As ``worker_messages.mutate_conversation``."""
     if random_.random() < 0.1:
         return bytes(damaged(sample))
     for _ in range(random_.randrange(1, 4)):
@@ -372,7 +380,8 @@ def _is_optimizers(error: Exception) -> bool:
     trace = error.__traceback__
     while trace is not None:
         code = trace.tb_frame.f_code
-        if "/torch/optim/" in code.co_filename or code.co_filename.endswith("kernels.py") or code.co_name == "clone":
+        is_clone = code.co_name in ("clone_optimizer", "clone_unsharded")
+        if "/torch/optim/" in code.co_filename or code.co_filename.endswith("kernels.py") or is_clone:
             return True
         trace = trace.tb_next
     return False
@@ -416,7 +425,7 @@ def _served(one: OptimizerSpec, memory: OptimizerMemory) -> ServerShard:
 
 
 class _Context:
-    """The board and the channel of a proxy."""
+    """The run state and the channel of a proxy."""
 
     rank = _SERVER
 
@@ -424,7 +433,7 @@ class _Context:
         self.run_state = self.channel = self
         self.job = Job("fuzz")
 
-    def ring(self, member: int) -> None: ...
+    def notify(self, member: int) -> None: ...
 
     def send(self, message: Any, **given: Any) -> None: ...
 

@@ -54,7 +54,7 @@ _STATE: Any = (
 _SHARE = bytes(4 * 32)  # of a reducer, in the one cell of what is dense
 _ROWS = torch.tensor([1, 3], dtype=torch.int32).numpy().tobytes().ljust(16, b"\0") + bytes(2 * 2 * 8)
 
-# One of each at least; ``test_fuzz.py`` holds that none is missing. Of workers 1 and 2 in turn, to worker 0.
+# One of each at least; ``test_decoders.py`` holds that none is missing. Of workers 1 and 2 in turn, to worker 0.
 
 
 def _step_messages(
@@ -361,9 +361,9 @@ def _value_locations(value: Any, found: list[tuple[Any, Any]]) -> list[tuple[Any
 class Network:
     """That of ``InterHostAllReduce``, to nobody."""
 
-    rank, others = 0, (1, 2)
+    rank, peer_ranks = 0, (1, 2)
 
-    def add(self, dist_optimizer: int, receiver: Any) -> None: ...
+    def register_allreduce(self, optimizer_index: int, allreduce: Any) -> None: ...
 
     def send(self, other: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None: ...
 
@@ -468,11 +468,11 @@ class ProxyTarget:
     def _take_call(self, inbox: TensorInbox, call: Any) -> None:
         if (
             call.is_call_to(RpcMethods.wrap_optimizer, RpcMethods.wrap_store)
-            and validate_descriptions(call.asked.parameters) <= _MAX_BYTES
+            and validate_descriptions(call.description.parameters) <= _MAX_BYTES
         ):
-            rebuild_optimizer(call.asked)
+            rebuild_optimizer(call.description)
         elif call.is_call_to(RpcMethods.broadcast, RpcMethods.wrap_buffers):
-            entries = decode_layout(call.table).entries
+            entries = decode_layout(call.layout).entries
             if validate_descriptions(entries) <= _MAX_BYTES:
                 for place, tensor in enumerate(make_zero_tensors(entries)):
                     inbox.take_into(f"state/{place}", tensor)

@@ -21,7 +21,7 @@ TIMEOUT_S = 200.0
 Node = tuple[Host, Runner]
 STEPS = 8  # of an epoch
 
-# Trains for EPOCHS epochs. Before step STANDS + 1, worker 0 does nothing any more. Before step DIES + 1, worker 1 is
+# Trains for EPOCHS epochs. Before step HANGS + 1, worker 0 does nothing any more. Before step DIES + 1, worker 1 is
 # killed, once.
 SCRIPT = """
 import json
@@ -39,7 +39,7 @@ optimizer, loader = run.wrap(optimizer, loader)
 steps, history = 0, []
 for epoch in range(int(os.environ["EPOCHS"])):
     for (numbers,) in loader:
-        if run.is_main and str(steps) == os.environ.get("STANDS"):
+        if run.is_main and str(steps) == os.environ.get("HANGS"):
             threading.Event().wait()
         if not run.is_main and str(steps) == os.environ.get("DIES") and not os.path.exists("died"):
             open("died", "w").close()
@@ -90,7 +90,7 @@ def await_finish(running: Sequence[RunningCommand]) -> CommandResult:
 
 @pytest.mark.slow
 def test_second_node_resumes_as_rank_0_after_first_is_killed(nodes: list[Node]) -> None:
-    running = start(nodes, 29521, EPOCHS="3", STANDS="12", PACELINE_CHECKPOINT_EVERY="10")
+    running = start(nodes, 29521, EPOCHS="3", HANGS="12", PACELINE_CHECKPOINT_EVERY="10")
     running[0].wait_for_output("the node of rank 1 has a copy of step 10")
     for process in running:
         process.close()

@@ -142,7 +142,7 @@ def test_small_sends_do_not_block_on_idle_reader(secure: bool) -> None:
         return memoryview(bytearray(size_bytes))
 
     little = [Push(number, 12_000) for number in range(2000)]  # 24 MB: more than kernels keep for two sockets
-    with LinkPair(secure=secure, place=place, patience=LinkLimits()) as pair:
+    with LinkPair(secure=secure, get_buffer=place, limits=LinkLimits()) as pair:
         near = pair.join()
         for push in little:
             near.send(push, payload(push))
@@ -163,7 +163,7 @@ def test_stuck_link_does_not_block_other_links(secure: bool) -> None:
     with (
         LinkPair(secure=secure) as one,
         LinkPair(secure=secure) as other,
-        LinkPair(secure=secure, place=place, patience=LinkLimits()) as stuck,
+        LinkPair(secure=secure, get_buffer=place, limits=LinkLimits()) as stuck,
     ):
         link = stuck.join()
         link.send(Push(3, MAX_PAYLOAD_BYTES), payload(Push(3, MAX_PAYLOAD_BYTES)))
@@ -183,7 +183,7 @@ def test_stuck_link_does_not_block_other_links(secure: bool) -> None:
 def test_tensor_is_sent_from_memory_to_memory(secure: bool) -> None:
     target = torch.zeros(1000, dtype=torch.bfloat16)
     source = torch.randn(3000).to(torch.bfloat16)[1000:2000]
-    with LinkPair(secure=secure, place=lambda link, message, size: as_bytes(target)) as pair:
+    with LinkPair(secure=secure, get_buffer=lambda link, message, size: as_bytes(target)) as pair:
         link = pair.join()
         link.send(Push(1, 2000), as_bytes(source))
         link.flush(WAIT_S)
@@ -275,7 +275,7 @@ def test_sender_blocks_under_backpressure() -> None:
         return memoryview(bytearray(size_bytes))
 
     small = LinkLimits(heartbeat_interval_s=0.1, silence_timeout_s=20, max_unacked_bytes=1_000_000)
-    with LinkPair(patience=small, place=place) as pair:
+    with LinkPair(limits=small, get_buffer=place) as pair:
         near = pair.join()
         for number in range(2):
             near.send(Push(number, 400_000), payload(Push(number, 400_000)), WAIT_S)
@@ -308,7 +308,7 @@ def test_application_rejection_ends_session_with_given_reason() -> None:
             raise InvalidMessageError("there is no such word")
         server.events.put(event)
 
-    server, client = LinkSide(0, sink=judge), LinkSide(1)
+    server, client = LinkSide(0, on_event=judge), LinkSide(1)
     listener = Listener(server.end, "127.0.0.1")
     near = connect(client.end, ("127.0.0.1", listener.port), WAIT_S)
     near.send(Word("absurd"))
@@ -321,7 +321,7 @@ def test_application_rejection_ends_session_with_given_reason() -> None:
 def test_new_incarnation_replaces_old_session() -> None:
     with LinkPair() as pair:
         pair.join()
-        joiner = LinkSide(1, me=Peer(1, "exchange", 1))
+        joiner = LinkSide(1, identity=Peer(1, "exchange", 1))
         link = connect(joiner.end, ("127.0.0.1", pair.listener.port), WAIT_S)
         assert "exchange 1 (restart 1) has replaced exchange 1" in (pair.server.event(LinkClosed).reason)
         assert pair.server.event(PeerConnected).link.peer == Peer(1, "exchange", 1)
@@ -347,8 +347,8 @@ def test_absent_peer_times_out() -> None:
         """Ends the link in the midst of a message, so it is never acknowledged."""
         link.abort("the process has died")
 
-    with LinkPair(patience=LinkLimits(), place=die) as pair:
-        pair.client = LinkSide(1, patience=LinkLimits(reconnect_timeout_s=0.3))
+    with LinkPair(limits=LinkLimits(), get_buffer=die) as pair:
+        pair.client = LinkSide(1, limits=LinkLimits(reconnect_timeout_s=0.3))
         near = pair.join()
         pair.listener.close()
         near.send(Push(0, 1000), payload(Push(0, 1000)))
@@ -371,7 +371,7 @@ def test_link_closed_right_after_connect_notifies_application() -> None:
             event.link.abort("the peer has left")
 
     with LinkPair() as pair:
-        client = LinkSide(1, sink=leave)
+        client = LinkSide(1, on_event=leave)
         assert connect(client.end, ("127.0.0.1", pair.listener.port), WAIT_S).end_reason == "the peer has left"
         assert client.wait_for_close() == "the peer has left"
 

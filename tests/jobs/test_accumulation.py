@@ -226,7 +226,9 @@ def test_batches_of_two_loaders_are_both_weighted() -> None:
             optimizer.zero_grad()
             (compute_loss(net, batch) + compute_loss(net, other)).backward()
             optimizer.step()
-            weights.append(local_runtime(run).dist_optimizers[0].memory.worker_slots[run.rank].weight(run.step))
+            weights.append(
+                local_runtime(run).dist_optimizers[0].memory.worker_slots[run.rank].averaging_weight(run.step)
+            )
         return weights
 
     assert run_job(body, elsewhere=False) == [[6.0, 6.0, 6.0], [6.0, 6.0, 4.0]]
@@ -245,7 +247,9 @@ def test_leftover_gradients_count_in_next_step() -> None:
                 if (number + 1) % ACCUMULATION_STEPS == 0 or number + 1 == length:
                     optimizer.step()
                     optimizer.zero_grad()
-                    weights.append(local_runtime(run).dist_optimizers[0].memory.worker_slots[run.rank].weight(run.step))
+                    weights.append(
+                        local_runtime(run).dist_optimizers[0].memory.worker_slots[run.rank].averaging_weight(run.step)
+                    )
         return weights
 
     assert run_job(body, elsewhere=False) == [[8.0, 6.0, 8.0, 6.0], [8.0, 12.0]]

@@ -172,7 +172,9 @@ class Stream(IterableDataset[Any]):
 
 
 either_kind = pytest.mark.parametrize(
-    "make", [lambda: index_loader(24, 2), lambda: DataLoader(Stream(), batch_size=2)], ids=["samples", "stream"]
+    "make_recorder",
+    [lambda: index_loader(24, 2), lambda: DataLoader(Stream(), batch_size=2)],
+    ids=["samples", "stream"],
 )
 
 

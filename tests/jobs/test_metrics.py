@@ -111,7 +111,7 @@ def test_every_worker_has_sample_count_of_step(pace: Pace, known: list[float]) -
 
 def test_samples_of_killed_worker_count_if_peers_report() -> None:
     merger = MetricsMerger(started_s=0.0)
-    sample_counts = {"samples": 4.0, "round_samples": 12.0}
+    sample_counts = {"samples": 4.0, "global_samples": 12.0}
     merger.add_rows(row(1, 3, **sample_counts) + row(2, 3, **sample_counts), 0)
     merger.add_rows(row(1, 3, **sample_counts), 1)
     merger.add_rows(row(1, 3, **sample_counts), 2)

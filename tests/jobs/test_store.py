@@ -23,7 +23,7 @@ places = pytest.mark.parametrize(
 @pytest.mark.sampled
 @places
 @pytest.mark.parametrize("pace", ["sync", "async", "bounded:1", "quorum:2", "local:4"])
-def test_pushes_are_summed(sandbox_prefix: dict[str, Any], pace: str) -> None:
+def test_pushes_are_summed(place: dict[str, Any], pace: str) -> None:
     from paceline.paces import parse_pace
 
     def body(run: Any) -> list[float]:
@@ -36,28 +36,28 @@ def test_pushes_are_summed(sandbox_prefix: dict[str, Any], pace: str) -> None:
         run.barrier()
         return [*sorted(set(store.pull("a").tolist())), *sorted(set(store.pull("b").tolist()))]
 
-    results = run_job(body, workers=3, pace=parse_pace(pace), **sandbox_prefix)
+    results = run_job(body, workers=3, pace=parse_pace(pace), **place)
     assert results == [[20.0 * (1 + 2 + 3), 5.0 + 3 * 10]] * 3
 
 
 @places
-def test_push_is_visible_to_sender_after_wait(sandbox_prefix: dict[str, Any]) -> None:
+def test_push_is_visible_to_sender_after_wait(place: dict[str, Any]) -> None:
     def body(run: Any) -> bool:
-        store = run.store(mine=torch.zeros(run.num_workers))
+        store = run.store(per_worker=torch.zeros(run.num_workers))
         seen = True
         for number in range(1, 30):
             one = torch.zeros(run.num_workers)
             one[run.rank] = 1.0
-            handle = store.push(mine=one)
+            handle = store.push(per_worker=one)
             store.wait(handle)
-            seen = seen and store.pull("mine")[run.rank].item() == number
+            seen = seen and store.pull("per_worker")[run.rank].item() == number
         return seen
 
-    assert run_job(body, workers=2, **sandbox_prefix) == [True, True]
+    assert run_job(body, workers=2, **place) == [True, True]
 
 
 @places
-def test_push_is_gradient_with_optimizer(sandbox_prefix: dict[str, Any]) -> None:
+def test_push_is_gradient_with_optimizer(place: dict[str, Any]) -> None:
     """The oracle: the same optimizer, stepped with the same gradients; what is not pushed is not stepped."""
     expected = [torch.nn.Parameter(torch.ones(70)), torch.nn.Parameter(torch.ones(5))]
     plain = optim.Adam(expected, lr=0.1)
@@ -73,7 +73,7 @@ def test_push_is_gradient_with_optimizer(sandbox_prefix: dict[str, Any]) -> None
             store.push(w=torch.full((70,), 1.0 + number), **also)
         return [store.pull("w"), store.pull("v")]
 
-    (found,) = run_job(body, workers=1, **sandbox_prefix)
+    (found,) = run_job(body, workers=1, **place)
     for actual, reference in zip(found, expected, strict=True):
         torch.testing.assert_close(actual, reference.detach())
 
@@ -147,7 +147,7 @@ WRONG = {
 @pytest.mark.sampled
 @places
 @pytest.mark.parametrize("message", WRONG)
-def test_mismatched_push_is_rejected_and_changes_nothing(message: str, sandbox_prefix: dict[str, Any]) -> None:
+def test_mismatched_push_is_rejected_and_changes_nothing(message: str, place: dict[str, Any]) -> None:
     def body(run: Any) -> list[str]:
         store = run.store(a=torch.zeros(4, 3), b=torch.zeros(2))
         with pytest.raises(ConfigError) as caught:
@@ -159,7 +159,7 @@ def test_mismatched_push_is_rejected_and_changes_nothing(message: str, sandbox_p
         assert store.pull("b").tolist() == [0, 0]
         return [caught.value.what]
 
-    for what in run_job(body, workers=2, **sandbox_prefix):
+    for what in run_job(body, workers=2, **place):
         assert what[0].startswith(message)
 
 

@@ -24,7 +24,9 @@ measure = autotuner.Autotuner.measure_window
 
 def measured(self, began):
     window = measure(self, began)
-    return window and replace(window, workers=[WorkerTimes(1.0, 1.0, 0.0)] * len(window.worker_times), idle=1.0)
+    if window is None:
+        return None
+    return replace(window, worker_times=[WorkerTimes(1.0, 1.0, 0.0)] * len(window.worker_times), idle_cores=1.0)
 
 
 if __name__ == "__main__":

@@ -260,16 +260,16 @@ run = paceline.init()
 model = nn.Linear(1, 1)
 optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(TensorDataset(torch.ones(3, 1)))
 model, optimizer, loader = run.wrap(model, optimizer, loader)
-rounds = run.worker.dist_optimizers[0].in_rounds
+synchronizer = run.worker.dist_optimizers[0].step_synchronizer
 for (x,) in loader:
     optimizer.zero_grad()
     model(x).sum().backward()
     if run.rank == 1:
-        while not rounds._memory.pushed[0]:
+        while not synchronizer._memory.last_pushed_step[0]:
             pass
         info = json.loads((run.directory / "run.json").read_text())
         os.kill(next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == ("worker", 0)), signal.SIGKILL)
-        while rounds._memory.since[0] != NEVER_STEP:  # until its replacement has mapped the memory
+        while synchronizer._memory.first_step[0] != NEVER_STEP:  # until its replacement has mapped the memory
             pass
     optimizer.step()
 """
@@ -303,7 +303,7 @@ run = paceline.init()
 counts, first, loader = job(48)
 other = torch.nn.Parameter(torch.zeros(3))
 first, second, loader = run.wrap(first, optim.SGD([other], lr=0.1), loader)
-since = run.worker.dist_optimizers[1].in_rounds._memory.since
+first_step = run.worker.dist_optimizers[1].step_synchronizer._memory.first_step
 for epoch in range(2):
     for batch, (numbers,) in enumerate(loader):
         mark(counts, numbers)
@@ -311,7 +311,7 @@ for epoch in range(2):
         if (epoch, batch, run.rank) == (0, 2, 1) and not os.path.exists("died"):
             open("died", "w").close()
             os.kill(os.getpid(), signal.SIGKILL)
-        while (epoch, batch, run.rank) == (0, 2, 0) and since[1] in (0, NEVER_STEP):
+        while (epoch, batch, run.rank) == (0, 2, 0) and first_step[1] in (0, NEVER_STEP):
             pass
         second.zero_grad()
         other.sum().backward()

@@ -208,7 +208,7 @@ def test_each_strategy_moves_towards_client_results(tmp_path: Path, name: str) -
 
     server, first = load(app / "server_app.py"), ArrayRecord({"weight": torch.zeros(3)})
     last = server.choose_strategy(config, first).start(InProcessGrid(client, 5, config), first, 2).arrays
-    server.save(last, first, tmp_path / "saved.safetensors")
+    server.save_weights(last, first, tmp_path / "saved.safetensors")
     weight = load_file(tmp_path / "saved.safetensors")["weight"]
     assert weight.dtype == torch.float32
     assert (weight > 0.01).all()
@@ -218,7 +218,7 @@ def test_fedprox_requires_proximal_term_in_script(tmp_path: Path) -> None:
     app, _ = export_app(tmp_path)
     context = Context(1, 1, {"partition-id": 0, "num-partitions": 2}, RecordDict(), {})
     with pytest.raises(ValueError, match="the script does not add FedProx's term"):
-        load(app / "client_app.py").environment(context, {"proximal-mu": 0.1, "server-round": 1})
+        load(app / "client_app.py").build_script_environment(context, {"proximal-mu": 0.1, "server-round": 1})
 
 
 @pytest.mark.long

@@ -26,7 +26,7 @@ WRAP = "optimizer, loader = run.wrap(optimizer, loader)\n"
 )
 def test_prefetch_counts_each_sample_once_per_epoch(options: str, loaders: int, runner: Runner) -> None:
     assert WRAP in kills.SCRIPT
-    script = kills.SCRIPT.replace(WRAP, f"{WRAP}loader._paceline.coming = len\n")
+    script = kills.SCRIPT.replace(WRAP, f"{WRAP}loader._paceline.prefetch_hook = len\n")
     script = script.replace("shuffle=True)", f"shuffle=True, num_workers={loaders})")
     runner.write("counting.py", kills.COUNTING_MODULE)
     arguments = [str(SAMPLES), str(EPOCHS), str(KILLS), "0.03", "1", "launcher"]

@@ -204,7 +204,7 @@ for epoch in range(4):
         if (epoch, i) == (1, 5) and not os.path.exists("stopped"):
             os.close(os.open("stopped", os.O_CREAT))
             print("stop me", flush=True)
-            while not paceline.core.process.process_context.current_context.board.interrupt:
+            while not paceline.core.process.process_context.current_context.run_state.is_interrupted:
                 os.sched_yield()
         train(x)
         total += i

@@ -62,7 +62,7 @@ NAMED_IN_STRINGS = {
     # preloaded for the workers
     "core/launcher/forkserver.py": ("run.initialization",),
     # loaded when a worker reports embedding servers
-    "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.server_manager",),
+    "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.embedding_hosts",),
     # never loaded: only compared with the module names of stack frames
     "extensions/first_step/fork_isolation.py": ("extensions.embeddings.servers.server_sockets",),
 }

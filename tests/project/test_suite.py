@@ -28,7 +28,7 @@ def test_support_code_and_tests_are_in_separate_directories() -> None:
     assert list((TESTS / "support").rglob("test_*.py")) == []
     files = [path for name in ("unit", "jobs", "process", "starters", "hosts") for path in (TESTS / name).rglob("*.py")]
     others = [path for path in files if not path.name.startswith(("test_", "conftest"))]
-    assert others == [TESTS / "process" / "released" / "train.py"]  # the script of stored runs
+    assert [path for path in others if "released" not in path.parts] == []  # but for the scripts of stored runs
 
 
 @pytest.mark.parametrize("share", [TEST_SHARE, CI_SAMPLED_SHARE, CI_LONG_SHARE])

@@ -223,19 +223,21 @@ class _Worker:
         words.on_write = self._note_seal
         self._gradient, self._claims = 0, BatchClaims(words, MAX_WORKERS)
         slots = [_Slot(self._weights, batch) for batch in range(world.per_step)]
-        slot = SimpleNamespace(parts=lambda: [torch.tensor([self._gradient])], settings=b"")
+        slot = SimpleNamespace(iter_transfer_views=lambda: [torch.tensor([self._gradient])], hyperparameters=b"")
         self._dist_optimizer: Any = SimpleNamespace(
-            number=run.first,
+            step=run.first,
             optimizer=None,
-            memory=SimpleNamespace(claims=self._claims, since=[0] * MAX_WORKERS, batch_slots=slots),
-            pushing=SimpleNamespace(measure=lambda: bool(self._gradient), write_batch=self._write_batch),
-            replica=SimpleNamespace(check_unchanged=lambda: None, write_settings=lambda _: None, slot=slot),
+            memory=SimpleNamespace(batch_claims=self._claims, first_step=[0] * MAX_WORKERS, batch_slots=slots),
+            pusher=SimpleNamespace(write_for_norm=lambda: bool(self._gradient), write_batch_gradient=self._write_batch),
+            replica=SimpleNamespace(
+                check_parameters_not_moved=lambda: None, write_hyperparameters=lambda _: None, slot=slot
+            ),
         )
         job = SimpleNamespace(
             batches_per_step=world.per_step, audit=world.audit, seed=world.seed, until_loss=None, patience=None
         )
         channel = SimpleNamespace(send=run.on_notice)
-        context: Any = SimpleNamespace(board=self._run_state, lock=self._lock, rank=rank, job=job, channel=channel)
+        context: Any = SimpleNamespace(run_state=self._run_state, lock=self._lock, rank=rank, job=job, channel=channel)
         self._gradients = BatchGradients(context, [self._dist_optimizer])
         self._buffers = _Buffers(column("buffer weights"), column("buffers"), world)
         self._buffers.value = world.buffers[run.first]
@@ -328,7 +330,7 @@ class _Slot:
     def __init__(self, weights: Cells, batch: int) -> None:
         self._weights, self._batch = weights, batch
 
-    def weight(self, number: int) -> float:
+    def averaging_weight(self, number: int) -> float:
         return float(self._weights[self._batch])
 
     def write_weight(self, number: int, weight: float) -> None:

@@ -131,7 +131,7 @@ class SimulatedBackward:
 class SimulatedDevice:
     """As core/exchange/device_gradients.py. The parameters are the steps that they have had."""
 
-    own_step: Callable[[], Any]
+    original_step: Callable[[], Any]
 
     def __init__(
         self, claims: Invariants, parameters: Any, optimizer: Any, replica: Any, memory: Any, rank: int
@@ -148,13 +148,13 @@ class SimulatedDevice:
             self.overlap.run(self._parameter.batches)
         return True
 
-    def write_edits(self, number: int) -> None:
+    def flag_edited_parameters(self, number: int) -> None:
         """These scripts change no parameters themselves."""
 
-    def measured(self) -> None:
+    def on_norm_computed(self) -> None:
         """``norm_of_average`` counts the norms."""
 
-    def take_factor(self) -> float | None:
+    def pop_clip_coef(self) -> float | None:
         """After one norm the script has clipped; after two it has changed the gradients otherwise."""
         norms, self._norms = self._norms, 0
         return 1.0 if norms == 1 else None

@@ -1,6 +1,6 @@
 """What is known not to hold yet is left out of the schedules, so that the rest is tested.
 
-A name is True once paceline holds it; README.md tells the stories.
+A flag is True once paceline handles the case that its comment describes.
 """
 
 from __future__ import annotations

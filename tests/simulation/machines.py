@@ -23,7 +23,7 @@ class Machines:
         self, count: int, seed: int = 0, kind: type[LeaderElection] = LeaderElection, min_workers: int | None = 1
     ) -> None:
         self._new: Callable[..., LeaderElection] = lambda me, **more: kind(me, [1] * count, min_workers, **more)
-        self.agents = {me: self._new(me, leads=me == 0) for me in range(count)}
+        self.agents = {me: self._new(me, is_leader=me == 0) for me in range(count)}
         self.random, self.now, self.beats, self.takeovers = random.Random(seed), 0, 0, 0
         self.cuts: set[frozenset[int]] = set()
         self.delays = range(MAX_DELAY_TICKS)

@@ -291,7 +291,7 @@ class SimulatedSlot(WorkerSlot):
 class SimulatedMemory:
     """A process's view of an exchange's segment, as core/memory/optimizer_memory.py's ``OptimizerMemory``."""
 
-    data_position, losses, requests = (
+    data_position, worker_losses, requested_action = (
         OptimizerMemory.data_position,
         OptimizerMemory.worker_losses,
         OptimizerMemory.requested_action,
@@ -299,30 +299,30 @@ class SimulatedMemory:
 
     def __init__(self, host: Host) -> None:
         segment = self._segment = host.step_optimizer
-        self.last_pushed_step, self.stepped = segment.column("pushed"), segment.column("stepped")
+        self.last_pushed_step, self.last_applied_step = segment.column("pushed"), segment.column("stepped")
         self.last_norm_request, self.last_norm_response = segment.column("asked"), segment.column("answered")
-        self.loads: Any = segment.column("loads")
-        self.first_step, self.attached = segment.column("since"), segment.column("attached")
-        self.server_group = segment.column("crew")
-        self.stages, self.held = segment.column("stages"), segment.column("held")
-        self.early = segment.column("early")
-        self.versions = segment.column("versions")
-        self.applied, self.clocks = segment.column("applied"), segment.column("clocks")
+        self.num_checkpoint_loads: Any = segment.column("loads")
+        self.first_step, self.attached_incarnation = segment.column("since"), segment.column("attached")
+        self.last_server_group = segment.column("crew")
+        self.all_reduce_status, self.replica_versions = segment.column("stages"), segment.column("held")
+        self.overlap_status = segment.column("early")
+        self.device_sync_counters = segment.column("versions")
+        self.last_applied_entry, self.worker_clocks = segment.column("applied"), segment.column("clocks")
         undo = segment.column("undo")
-        self.undo = [
+        self.undo_buffers = [
             UndoBuffer(undo[start : start + HEADER_WORDS], None)  # type: ignore[arg-type]  # nothing is torn, nothing saved
             for start in range(0, len(undo), HEADER_WORDS)
         ]
-        self.log = update_log.UpdateLog(segment.column("log"), host.workers)
-        self.slots = host.slots
+        self.update_log = update_log.UpdateLog(segment.column("log"), host.workers)
+        self.worker_slots = host.slots
         self.batch_slots = ()  # batches.py plays --batches-per-step
         self.ready_for_aggregation = [0] * host.workers  # nobody is on another host
 
-    def keep_journal(self, journal: UndoJournal, number: int) -> None:
+    def attach_journal(self, journal: UndoJournal, number: int) -> None:
         journal.register_segment(number, self._segment.words)
-        self.loads = journal.journaled_view(number, *self._segment.place("loads"))
+        self.num_checkpoint_loads = journal.journaled_view(number, *self._segment.place("loads"))
         kept = journal.journaled_view(number, *self._segment.place("log"))
-        self.log = update_log.UpdateLog(self.log.words, len(self.slots), kept)
+        self.update_log = update_log.UpdateLog(self.update_log.words, len(self.worker_slots), kept)
 
 
 class WatchedLeaseTable(LeaseTable):

@@ -112,7 +112,10 @@ class Mutant:
             return (GROUPS,)
         if self.module in (batch_claims, audit):
             return (BATCHES,)
-        in_rounds = self.module in (sync_steps, step_completion) and self.function not in ("quorum_met", "within_bound")
+        in_rounds = self.module in (sync_steps, step_completion) and self.function not in (
+            "check_quorum",
+            "check_staleness",
+        )
         return (
             WORLDS
             if self.module in (exclusion, participants, sharding, lease_table)

@@ -39,7 +39,7 @@ class Task:
 
     @property
     def ended(self) -> bool:
-        return self.flow.dead_variables
+        return self.flow.dead
 
 
 class Scheduler:

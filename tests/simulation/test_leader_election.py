@@ -148,21 +148,35 @@ CLAIMS = [
 ]
 # What is wrong -> text of leader_election.py, its replacement, and the claim that fails.
 MUTANTS = {
-    "follows a lower term": ("heartbeat.term >= self.term and ", "", partition_with_more_samples_wins),
+    "follows a lower term": ("and heartbeat.term >= self.term", "", partition_with_more_samples_wins),
     "obeys any coordinator": ("term.coordinator_id == self.term.coordinator_id and ", "", rebooted_host_rejoins),
-    "leaves a leader that it hears": ("not self.has_leader and "
-    "heartbeat.trained_samples", "heartbeat.trained_samples", random_faults_keep_invariants),
+    "leaves a leader that it hears": (
+        "not self.has_leader and heartbeat.trained_samples",
+        "heartbeat.trained_samples",
+        random_faults_keep_invariants,
+    ),
     "asks nobody": ("if heartbeat.has_leader and (", "if False and (", single_cut_link_keeps_coordinator),
     "ignores newer copies": ("not heartbeat.has_leader and (", "False and (", only_latest_copy_is_resumed),
     "needs no copy": ("local_samples != NO_CHECKPOINT and ", "", agent_without_copy_eventually_exits),
     "the newer term wins": ("return heartbeat.trained_samples, -", "return 0, ", partition_with_more_samples_wins),
-    "the winner keeps its term": ("elif not heartbeat.has_leader and", "elif False and", partition_with_more_samples_wins),
-    "compares moving numbers": ("and not any(heartbeat.is_leader", "and not any(False", one_of_two_equal_partitions_wins),
-    "continues a killed run": ("|= self._has_same_coordinator(heartbeat) or "
-    "may_change", "|= 0", killed_coordinator_ends_all_agents),
+    "the winner keeps its term": (
+        "elif not heartbeat.has_leader and",
+        "elif False and",
+        partition_with_more_samples_wins,
+    ),
+    "compares moving numbers": (
+        "and not any(heartbeat.is_leader",
+        "and not any(False",
+        one_of_two_equal_partitions_wins,
+    ),
+    "continues a killed run": (
+        "|= self._has_same_coordinator(heartbeat) or may_change",
+        "|= 0",
+        killed_coordinator_ends_all_agents,
+    ),
     "keeps a stop to itself": ("self.stop_requested |= heartbeat.stop_requested", "pass", user_stop_prevents_failover),
     "waits for ever": (" or self._leaderless_ticks > wait_ticks", "", agents_exit_without_standby),
-}  # fmt: skip
+}
 
 
 @pytest.mark.slow
@@ -179,6 +193,6 @@ def test_election_mutant_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -
     module = ModuleType("mutant")
     monkeypatch.setitem(sys.modules, "mutant", module)
     exec(source.replace(right, wrong), vars(module))
-    module.Beat = leader_election.ElectionHeartbeat  # type: ignore[attr-defined]
+    module.ElectionHeartbeat = leader_election.ElectionHeartbeat  # type: ignore[attr-defined]
     with pytest.raises(AssertionError):
-        claim(module.Succession)
+        claim(module.LeaderElection)

@@ -119,16 +119,19 @@ def test_schedules_cover_rare_events() -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "attempts.has_succeeded: stage >= after is flipped",
-        "rounds.close_round: seen[worker] >= number is flipped",
-        "rounds.holding: board.gone[worker] != LEFT is flipped",
-        "round_ends.all_stepped: rescuer == me is flipped",
-        "log.Log.append: kept[_APPENDED] = number is dropped",
-        "log.Log.offer: self._kept[_OFFERED + worker // 64] |= 1 << worker % 64 is dropped",
-        "ledger.Ledger.give_back: words[_RETURNED] += 1 is dropped",
+        "allreduce_commit.has_succeeded: stage >= next_attempt is flipped",
+        "sync_steps.find_contributors: snapshot[worker] >= sync_id is flipped",
+        "sync_steps.find_barrier_blocker: run_state.worker_state[worker] != EXITED is flipped",
+        "step_completion.check_shards_updated: rescuer == rank is flipped",
+        "update_log.UpdateLog.append: journaled[_LAST_APPENDED] = seq is dropped",
+        (
+            "update_log.UpdateLog.mark_ready: "
+            "self._journaled_words[_READY_MASK + worker // 64] |= 1 << worker % 64 is dropped"
+        ),
+        "lease_table.LeaseTable.release: words[_NUM_RELEASED] += 1 is dropped",
         "batch_claims.BatchClaims.next_batch: batch not in holders is flipped",
-        "audit.right_digest: a.worker != b.worker is flipped",
-        "ledger.Ledger.commit: words[start + _FIRST] = stop is dropped",
+        "audit.agreed_digest: a.worker != b.worker is flipped",
+        "lease_table.LeaseTable.commit: words[start + _FIRST_UNCOMMITTED] = stop is dropped",
     ],
 )
 def test_protocol_mutant_is_caught(name: str) -> None:

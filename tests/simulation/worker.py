@@ -96,9 +96,9 @@ class SimulatedWorkerProcess:
         for loader in range(LOADERS):  # as ``LocalRuntime.add_loader``
             runtime.data_shard = runtime.data_shard.with_batch_size(loader, 0)
         # None of these scripts loads a checkpoint of its own.
-        worker._duplicate_gradient_check = SimpleNamespace(look=lambda _: None)
+        worker._duplicate_gradient_check = SimpleNamespace(before_step=lambda _: None)
         runtime.epoch_tracker._epoch_hashes = SimpleNamespace(
-            record_epoch=lambda *_: None, write_sums=lambda: None, find=lambda _: None
+            record_epoch=lambda *_: None, write_last_record=lambda: None, find_epoch=lambda _: None
         )
         if plan.leased:
             for loader in range(LOADERS):
@@ -245,10 +245,10 @@ class SimulatedScript:
     def _step(self) -> None:
         for _ in range(self._plan.clips):
             self._claims.norm(self._rank, self._worker.grad_norm(self._dist_optimizer, b"\1", 1.0))
-        before = dict(self._dist_optimizer.memory.worker_slots[self._rank].copy)
+        before = dict(self._dist_optimizer.memory.worker_slots[self._rank].param_copy)
         self._worker.step_optimizer(0)
         if self._worker.runtime.progress.batch_dropped and not self._worker.runtime.fast_forward.are_steps_ignored:
-            after = self._dist_optimizer.memory.worker_slots[self._rank].copy
+            after = self._dist_optimizer.memory.worker_slots[self._rank].param_copy
             assert after != before, f"a push of worker {self._rank} is dropped though it is not late"
         self._claims.step(self._rank)
         self._parameter.clear()
@@ -396,7 +396,7 @@ class SimulatedExchange(DistOptimizer):
         self.global_optimizer: Any = SimpleNamespace() if isinstance(self._pace, Local) else self.optimizer
         self.memory: Any = SimulatedMemory(host)
         self.spec: Any = spec_of(host)
-        self.spec.groups = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
+        self.spec.process_group_backend = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
         self.inner_optimizer = None
         self.was_gradient_finite = True
         self._version_after_step, self._pulled_version, self._has_warned = 0, None, False
@@ -435,8 +435,8 @@ class SimulatedGroupExchange(ProcessGroupOptimizer, SimulatedExchange):
 class SimulatedReplica:
     """A worker's end of the exchange, as core/exchange/replica.py: what it brings is batches."""
 
-    has_aliases = True
-    mapped = None
+    has_shared_views = True
+    mapped_parameters = None
 
     def __init__(
         self,
@@ -447,15 +447,15 @@ class SimulatedReplica:
         memory: SimulatedMemory,
         rank: int,
         *,
-        views: bool,
-        travels: bool,
+        use_views: bool,
+        is_sent_remotely: bool,
     ) -> None:
-        self._claims, self._slot, self._rank = claims, memory.slots[rank], rank
+        self._claims, self._slot, self._rank = claims, memory.worker_slots[rank], rank
         self._parameter: Parameter = optimizer.parameter
-        self.loaded: tuple[Any, ...] = ()  # no values to tell saved weights apart
+        self.loaded_parameters: tuple[Any, ...] = ()  # no values to tell saved weights apart
         self._own: tuple[Batch, ...] = ()  # what local steps were made of, since the parameters were last replaced
 
-    def skip_zeros(self, slot: Any) -> None:
+    def enable_zero_block_skipping(self, slot: Any) -> None:
         pass
 
     def write_gradients(self) -> bool:
@@ -468,39 +468,39 @@ class SimulatedReplica:
     def own_step(self) -> None:
         self._own += self._parameter.batches
 
-    def add_gradients(self, *, first: bool) -> None:
-        before = () if first else self._slot.gradient
+    def accumulate_gradients(self, *, is_first: bool) -> None:
+        before = () if is_first else self._slot.gradient
         self._write(before + self._parameter.batches)
 
-    def write_difference(self) -> None:
+    def write_outer_gradient(self) -> None:
         self._write(self._own)
 
-    def pull(self, *, has_stepped: bool = False) -> None:
+    def pull_parameters(self, *, has_stepped: bool = False) -> None:
         self._own = ()
 
-    def write_edits(self, edits: Any, number: int) -> bool:
+    def write_parameter_edits(self, edits: Any, number: int) -> bool:
         """These scripts change no parameters themselves."""
         return False
 
-    def fingerprint(self) -> list[float]:
+    def parameter_norms(self) -> list[float]:
         return []
 
     def publish_parameters(self) -> None:
         self._claims.puts(self._rank)
 
-    def publish_state(self, optimizer: Any) -> None:
+    def publish_optimizer_state(self, optimizer: Any) -> None:
         self._claims.puts(self._rank)
 
-    def write_settings(self, optimizer: Any) -> None:
+    def write_hyperparameters(self, optimizer: Any) -> None:
         self._claims.may_push(self._rank)
 
-    def adopt(self, pages: None = None) -> None:
-        self.pull()
+    def bind_to_shared_parameters(self, pages: None = None) -> None:
+        self.pull_parameters()
 
-    def show_state(self) -> None:
+    def pull_optimizer_state(self) -> None:
         pass
 
-    def check_unchanged(self) -> None:
+    def check_parameters_not_moved(self) -> None:
         pass
 
     def wait_for_device(self) -> None:
@@ -546,15 +546,17 @@ class SimulatedShard:
         self._averaged: dict[int, tuple[Batch, ...]] = {}
         self._found: int | None = None  # how often a script had loaded the state that it holds
 
-    def forget(self) -> None:
+    def drop_state(self) -> None:
         self._claims.forgets()
         self._found = None
 
-    def resume(self) -> None:
+    def reload_state(self) -> None:
         if self._found is None:
             self._found = self._claims.puts_so_far
 
-    def average(self, slots: Sequence[Any], weights: Sequence[float], factors: Sequence[float] = ()) -> None:
+    def set_gradient_average(
+        self, slots: Sequence[Any], weights: Sequence[float], factors: Sequence[float] = ()
+    ) -> None:
         assert set(factors) <= {1.0}
         self._averaged = {}
         for slot in slots:
@@ -564,23 +566,23 @@ class SimulatedShard:
             self._averaged[rank] = slot.gradient
 
     def update_shard(
-        self, settings: None, has_gradient: None, *, rate: float = 1.0, undo: UndoBuffer, number: int
+        self, settings: None, has_gradient: None, *, lr_scale: float = 1.0, undo: UndoBuffer, step: int
     ) -> None:
         self._claims.begin_step(self._found)
-        done = undo.start_update(number)
+        done = undo.start_update(step)
         for chunk in range(CHUNKS):
             if done >= 2 * chunk + 2:
                 continue
             if done != 2 * chunk + 1:
                 undo.set_progress(2 * chunk + 1)
             undo.set_progress(2 * chunk + 2)
-            self._claims.stepped(number, (self._part, self._parts, chunk), self._averaged)
+            self._claims.stepped(step, (self._part, self._parts, chunk), self._averaged)
         self._claims.end_step()
 
-    def norm_term(self, chosen: None, order: float) -> float:
+    def partial_grad_norm(self, chosen: None, order: float) -> float:
         return float(sum(len(batches) for batches in self._averaged.values()))
 
-    def copy_to(self, copy: dict[int, int]) -> None:
+    def copy_parameters(self, copy: dict[int, int]) -> None:
         self._claims.turn()
         self._claims.may_copy(copy)
         copy[self._part] = self._claims.version(self._part)
@@ -590,9 +592,9 @@ class Resumed:
     """A checkpoint, as core/checkpoint/checkpoint_tensors.py: of what is the scripts' own nothing is in it."""
 
     def __init__(self, state: dict[str, Any]) -> None:
-        self.state = state
+        self.training_state = state
 
-    def own(self, rank: int, dist_optimizers: Any) -> None:
+    def worker_state(self, rank: int, dist_optimizers: Any) -> None:
         return None
 
 
@@ -600,20 +602,20 @@ class Snapshots:
     """What newcomers are told, and what is in a checkpoint, has no tensors here."""
 
     @staticmethod
-    def shared_groups(dist_optimizers: Any, models: Any) -> dict[str, Any]:
+    def model_and_optimizer_tensors(dist_optimizers: Any, models: Any) -> dict[str, Any]:
         return {}
 
     @staticmethod
-    def send(channel: Any, number: int, step: int, groups: Any, documents: Any) -> None:
+    def send_checkpoint_part(channel: Any, number: int, step: int, groups: Any, documents: Any) -> None:
         if "state" in documents:
             channel.send(messages.CheckpointPart(number, step, msgspec.json.encode(documents["state"])))
 
     @staticmethod
-    def pack(groups: Any, documents: Any) -> tuple[bytes, int]:
+    def pack_to_shared_memory(groups: Any, documents: Any) -> tuple[bytes, int]:
         return msgspec.json.encode(documents), os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
 
     @staticmethod
-    def unpack(layout: bytes, fd: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    def unpack_from_shared_memory(layout: bytes, fd: int) -> tuple[dict[str, Any], dict[str, Any]]:
         return {"kept": {}}, msgspec.json.decode(layout)
 
 
@@ -656,7 +658,13 @@ def job_of(plan: Plan) -> Job:
 
 def spec_of(host: Host) -> Any:
     return SimpleNamespace(
-        batches=0, workers=host.workers, servers=host.servers, parts=host.parts, damping=False, compensate=0, hosts=1
+        batches_per_step=0,
+        max_workers=host.workers,
+        max_servers=host.servers,
+        num_async_shards=host.parts,
+        staleness_damping=False,
+        delay_compensation=0,
+        num_server_hosts=1,
     )
 
 

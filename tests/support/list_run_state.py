@@ -11,30 +11,30 @@ from paceline.protocol.exclusion import excluded_workers
 class ListRunState:
     """A run state of plain lists, for two loaders."""
 
-    gone: list[int]
-    parked: list[int]
+    worker_state: list[int]
+    wait_state: list[int]
     finished: dict[int, list[int]] = field(default_factory=dict)
-    evaluated: list[int] = field(default_factory=lambda: [0, 0])
-    trained: list[int] = field(default_factory=lambda: [0, 0])
-    returned: list[int] = field(default_factory=lambda: [0, 0])
-    drained: list[int] = field(default_factory=lambda: [0, 0])
-    shardings: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
-    lost: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
-    common: int = 9
-    joins: int = 0
-    exits: list[int] = field(default_factory=lambda: [0])
-    written: list[int] | None = None  # stands for ``out``, if a test changes it while it is read
+    loader_evaluated: list[int] = field(default_factory=lambda: [0, 0])
+    loader_trained: list[int] = field(default_factory=lambda: [0, 0])
+    returned_batches: list[int] = field(default_factory=lambda: [0, 0])
+    drained_epochs: list[int] = field(default_factory=lambda: [0, 0])
+    sharding_ids: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
+    needs_reshard: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
+    any_rank: int = 9
+    num_joins: int = 0
+    num_exclusions: list[int] = field(default_factory=lambda: [0])
+    written: list[int] | None = None  # replaces ``excluded``, if a test changes it while it is read
 
     @property
-    def out(self) -> list[int]:
+    def excluded(self) -> list[int]:
         return self.written or [int(is_out) for is_out in excluded_workers(self)]
 
     @property
-    def width(self) -> int:
-        return len(self.gone)
+    def rank_limit(self) -> int:
+        return len(self.worker_state)
 
-    def passes(self, loader: int) -> list[int]:
-        return self.finished.get(loader, [0] * len(self.gone))
+    def finished_epochs(self, loader: int) -> list[int]:
+        return self.finished.get(loader, [0] * len(self.worker_state))
 
 
 def run_state(gone: str, parked: str, **finished: str) -> ListRunState:

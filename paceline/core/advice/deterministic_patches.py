@@ -32,7 +32,7 @@ def patch_pruning_and_update_bn(seed: int) -> None:
     shard."""
     _pruning_counter.num_masks = 0
     for pruning_class in (prune.RandomUnstructured, prune.RandomStructured):
-        original = getattr(pruning_class.compute_mask, "usual", pruning_class.compute_mask)
+        original = getattr(pruning_class.compute_mask, "original", pruning_class.compute_mask)
         pruning_class.compute_mask = _with_seeded_rng(original, seed)  # type: ignore[method-assign]
 
     def update_bn(loader: Any, model: nn.Module, device: Any = None) -> None:
@@ -49,5 +49,5 @@ def _with_seeded_rng(original: Callable[..., Any], seed: int) -> Callable[..., A
         with temporary_seed((seed + 1_000_003 * _pruning_counter.num_masks) % 2**63):
             return original(self, t, default_mask)
 
-    compute_mask.usual = original  # type: ignore[attr-defined]
+    compute_mask.original = original  # type: ignore[attr-defined]
     return compute_mask

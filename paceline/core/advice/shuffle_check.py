@@ -96,7 +96,6 @@ def _dataset_columns(loader: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_arange(column: Any) -> bool:
-    """True if the column seems to be 0, 1, 2, ..."""
     with suppress(Exception):  # of rows that are no numbers
         return all(bool(column[row] == row) for row in (0, 1, len(column) - 1))
     return False

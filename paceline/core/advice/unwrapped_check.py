@@ -105,7 +105,7 @@ class UnwrappedCheck:
         # ``id`` of each scheduler that was created before the first loader was wrapped.
         self._early_scheduler_ids: set[int] = set()
         self.lr_schedule_check = LrScheduleLengthCheck()
-        self._steps_at_last_lr_check = 0  # ``progress.own_steps`` at the last check
+        self._steps_at_last_lr_check = 0  # ``progress.num_worker_steps`` at the last check
         self._has_long_schedule = False  # True once the rates have shown a schedule that is too long
         # True once an optimizer was found that the script steps but has not wrapped.
         self._has_unwrapped_optimizer = False

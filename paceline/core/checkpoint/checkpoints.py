@@ -480,12 +480,10 @@ def _is_valid_file_name(name: str) -> bool:
 
 
 def checkpoint_step(path: Path) -> int:
-    """Returns the step of the checkpoint in this directory."""
     return _step_and_attempt(path)[0]
 
 
 def _new_directory_name(step: int, existing: Iterable[Path]) -> str:
-    """Returns the name of a new checkpoint's directory."""
     attempts = [attempt for existing_step, attempt in map(_step_and_attempt, existing) if existing_step == step]
     return f"step-{step:08d}" + (f"-{max(attempts) + 1}" if attempts else "")
 

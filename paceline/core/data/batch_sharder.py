@@ -188,7 +188,6 @@ class StreamSharder(BatchSharder):
 
 
 def loader_batch_size(loader: Any) -> int:
-    """Returns a loader's batch size; 0 if unknown."""
     sampler = getattr(loader, "batch_sampler", None) if isinstance(loader, DataLoader) else None
     return int(sampler.batch_size) if type(sampler) is BatchSampler else 0
 

@@ -80,18 +80,18 @@ class HangDetector:
 
     def _stuck_reason(self, process_key: ProcessKey, pid: int, now_s: float) -> str:
         """Returns why this process is stuck, or ""."""
-        its_state = process_state(self._procfs_path, pid)
-        if not its_state:
+        kernel_state = process_state(self._procfs_path, pid)
+        if not kernel_state:
             return ""  # the process has ended, so it is not stuck
         role, rank = process_key
         is_awaited = self._is_blocking_others(role, rank)
-        is_sleeping = is_awaited and its_state != "R"
+        is_sleeping = is_awaited and kernel_state != "R"
         # A worker may take any time for a batch while no other worker waits for it.
         is_blocking_worker = role == "worker" and is_awaited and self._run_state.is_awaited(rank)
         batch = self._run_state.current_batch[rank] if is_blocking_worker else 0
-        child = stopped_child_name(self._procfs_path, pid) if is_sleeping and its_state != "T" else ""
+        child = stopped_child_name(self._procfs_path, pid) if is_sleeping and kernel_state != "T" else ""
         stopped_s = self._unchanged_duration_s(
-            (process_key, "stopped"), (pid, child) if child or its_state == "T" else None, now_s
+            (process_key, "stopped"), (pid, child) if child or kernel_state == "T" else None, now_s
         )
         busy_s = self._unchanged_duration_s((process_key, "busy"), (pid, batch) if batch else None, now_s)
         if stopped_s >= STOPPED_TIMEOUT_S:

@@ -4,7 +4,7 @@ which marks the other workers.
 A process changes the run state under the run's lock: it begins to wait at an epoch's end, finishes an epoch, returns
 batches, or marks a worker as dead. When it releases the lock, it recomputes ``RunState.excluded`` for all workers
 (``protocol/exclusion.py``), and wakes the waiting ones. If it is killed before that, the next holder of the lock does
-so (docs/design/rounds-and-log.md).
+so (docs/design/sync-steps-and-log.md).
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class ParticipantTracker:
         run_state = self._run_state
         if not run_state.exclusions_outdated[0]:
             return
-        # Check for waiting workers before recomputing ``out``. The launcher may clear a dead worker's ``parked`` at any
-        # time without the lock, and the next holder of the lock must then recompute ``out`` again.
+        # Check for waiting workers before recomputing ``excluded``. The launcher may clear a dead worker's barrier at
+        # any time without the lock, and the next holder of the lock must then recompute ``out`` again.
         is_any_at_barrier = any(is_at_barrier(run_state.wait_state[worker]) for worker in range(run_state.rank_limit))
         excluded = excluded_workers(run_state)
         changed = [

@@ -339,7 +339,7 @@ class RunState(TrackedRunState):
         treat the new worker like the replacement of a dead worker (docs/design/checkpoints-and-scaling.md).
         """
         self.finished_epochs(COLLECTIVES_LOADER_ID)[worker] = collectives
-        # bypasses ``self.coming``, whose writes need the run's lock
+        # bypasses ``self.joining``, whose writes need the run's lock
         self._words[self.layout["joining"].start + worker] = 1
         self.leaving[worker] = 0
         self.permanently_lost[worker] = 0

@@ -190,6 +190,7 @@ class SnapshotFileHooks:
         SourceFileLoader.path_stats = patched_path_stats  # type: ignore[method-assign,assignment]
         SourceFileLoader.get_data = patched_get_data  # type: ignore[method-assign,assignment]
         io.open_code = patched_open_code
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
 
     def _module_source(self, file: str) -> bytes | None:
         """Returns ``_replacement_content`` of a module, and puts it into ``linecache`` for tracebacks."""
@@ -406,7 +407,6 @@ def _file_version(path: str) -> tuple[int, int, int] | None:
 
 
 def _create_memory_file(content: bytes) -> int:
-    """Returns the descriptor of a file in memory that has this content."""
     descriptor = memfd_create("paceline-file")
     os.pwrite(descriptor, content, 0)
     return descriptor

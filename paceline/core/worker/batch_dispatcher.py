@@ -39,16 +39,16 @@ _CONNECT_TIMEOUT_S = 60.0  # how long worker 0 waits for the other workers to co
 class _PeerLoaderCalls:
     """A stub that gives a loader another worker's epoch number, while worker 0 reads batches for that worker."""
 
-    current_epoch = 0
+    epoch = 0
 
-    def epoch(self, loader: int) -> int:
-        return self.current_epoch
+    def current_epoch(self, loader: int) -> int:
+        return self.epoch
 
     def shard_assignment(self, loader: int) -> None: ...
 
-    def before_first_fetch(self) -> None: ...
+    def before_fetch(self) -> None: ...
 
-    def report_fingerprint(self, loader: int, fingerprint: int) -> None: ...
+    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None: ...
 
 
 class BatchDispatcher:
@@ -134,7 +134,7 @@ class BatchDispatcher:
                             loader = self._make_sharder(rank, loader_calls)
                             # Use a separate generator: worker 0's script uses the global RNG at the same time.
                             loader.worker_seed_generator = torch.Generator().manual_seed(self._seed + rank)
-                        loader_calls.current_epoch = epoch
+                        loader_calls.epoch = epoch
                         if kind == "length":
                             response: Any = len(loader)
                         elif kind == "dealt":

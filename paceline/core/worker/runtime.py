@@ -219,7 +219,7 @@ class WorkerRuntime(Protocol):
     def set_output_file(self, weights: FinalWeightsWriter) -> None:
         """Registers the file for the trained weights (``--save-weights``), which the last worker saves when it ends.
 
-        Calls ``weights.keep_buffers()`` when training ends, before the script's next batch; at once if training has
+        Calls ``weights.snapshot_buffers()`` when training ends, before the script's next batch; at once if training has
         already ended.
         """
 

@@ -1,4 +1,5 @@
-"""Tracks the batches that a worker computes within one step of ``--batches-per-step`` (docs/design/one-hash.md).
+"""Tracks the batches that a worker computes within one step of ``--batches-per-step``
+(docs/design/bitwise-identical.md).
 
 The script calls ``optimizer.step()`` after every batch. If the step has another batch for this worker, the call only
 stores the gradient, and a ``scheduler.step()`` after it does nothing.

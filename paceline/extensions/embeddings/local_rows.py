@@ -139,7 +139,6 @@ class LocalRows:
         self._optimizer_ref = weakref.ref(optimizer)
 
     def drop_optimizer_state(self) -> None:
-        """Removes the optimizer's state from all rows."""
         metadata = self.store.table.metadata
         self.store.table.set_metadata(
             replace(

@@ -128,7 +128,6 @@ def int64_fields(records: Array) -> Array:
 
 
 def last_use_times(records: Array) -> Array:
-    """Returns a view of the records' times of last use."""
     return records.view(np.float64)[:, LAST_TIME_FIELD]
 
 

@@ -237,7 +237,6 @@ class RowStore:
         self.table.commit(self.table.state, row_indices)
 
     def initial_records(self, ids: Array) -> Array:
-        """Returns the records of untrained rows."""
         records = self.table.metadata.record_layout.blank_record().repeat(len(ids), axis=0)
         if not len(ids):  # torch cannot view an empty tensor as bytes
             return records

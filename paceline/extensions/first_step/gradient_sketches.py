@@ -157,7 +157,6 @@ def exceeds_rounding(relation: GradientRelation, full_batch: GradientSketch) -> 
 
 
 def approximate_norm(sketch: GradientSketch) -> float:
-    """Returns the approximate norm of a gradient."""
     return _norm(_concatenate_projections(sketch.grads_after_backward, list(sketch.grads_after_backward)))
 
 

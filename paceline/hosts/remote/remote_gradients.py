@@ -296,7 +296,7 @@ class RemoteGradientSender(DistOptimizerBase):
     def local_sparse_gradient(self, param: int) -> EncodedSparseGradient:
         return shared_sparse_gradient(self.replica.gradient_buffer, param, self.spec.param_layout.entries[param])
 
-    def clipped(self, clip_coef: torch.Tensor) -> None:
+    def on_clipped(self, clip_coef: torch.Tensor) -> None:
         self.clipping.on_clipped(clip_coef)
 
     def prepare_next_gradient(self, *, skip_gradient: bool = False) -> None:

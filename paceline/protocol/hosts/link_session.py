@@ -72,7 +72,6 @@ class SendWindow(Generic[T]):
         return self.unacked_bytes + size_bytes <= self._max_bytes and len(self._unacked) < self._max_messages
 
     def add(self, message: T, size_bytes: int) -> int:
-        """Adds a message to send, and returns its number."""
         assert self.has_capacity(size_bytes), "the window is full"
         self._unacked.append((message, size_bytes))
         self.unacked_bytes += size_bytes

@@ -154,12 +154,12 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
                 return False
             time.sleep(rendezvous.POLL_INTERVAL_S)
 
-    def is_interrupted(self) -> None:
+    def forward_interrupt(self) -> None:
         if self.is_running_locally:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGINT)
 
-    def wait_until(self) -> int:
+    def wait_for_exit_code(self) -> int:
         """Waits until the run has ended, and returns its exit code. On other hosts than the coordinator's, returns 0 at
         once: there the worker's proxy has reported how the run ended."""
         if self.host_id != host_id():
@@ -403,7 +403,7 @@ def _spawn_coordinator_process(
         store.set(_replication_address_key(generation), msgspec.json.encode(address))
 
     coordinator = _read_startup_reports(process, readable, forward_report)
-    process.returncode = 0  # so that Popen does not wait for the process: ``TorchrunCoordinator.wait_until`` does
+    process.returncode = 0  # so that Popen does not wait for the process: ``TorchrunCoordinator.wait_for_exit_code`` does
     return msgspec.structs.replace(
         coordinator, generation=generation, key_file=key_file, host_by_rank=hosts, file_snapshot=config.file_snapshot
     )

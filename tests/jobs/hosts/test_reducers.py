@@ -230,7 +230,7 @@ def test_rows_of_earlier_step_do_not_count_again(places: tuple[str, ...]) -> Non
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("rank", [1, pytest.param(2, marks=pytest.mark.long)])  # who has connected tries again for long
-@pytest.mark.parametrize("kind", ["GradientShare", "AveragedShare", "Given", "Averaged"])
+@pytest.mark.parametrize("kind", ["GradientShard", "AveragedShard", "GradientsSent", "AveragesSent"])
 def test_broken_link_falls_back_to_star(
     rank: int, kind: str, monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
@@ -265,12 +265,12 @@ def test_worker_that_exits_first_is_not_reported_lost(monkeypatch: pytest.Monkey
         0,
     )
 
-    def look(self: Any, dist_optimizer: Any, *, is_over: bool) -> None:
+    def look(self: Any, dist_optimizer: Any, *, finished: bool) -> None:
         nonlocal num_checks
         if dist_optimizer.is_in_allreduce and self._rank == 1:
             num_checks += 1
             assert num_checks < steps or has_left.wait(20)
-        check(self, dist_optimizer, finished=is_over)
+        check(self, dist_optimizer, finished=finished)
 
     def change(self: Any) -> None:
         if self._rank == 1:

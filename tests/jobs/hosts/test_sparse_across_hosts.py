@@ -169,7 +169,7 @@ def test_clipped_rows_go_through_coordinator(places: tuple[str, ...], seen: Traf
     assert (seen.aggregated_pushes, seen.norms, seen.left) == (2, 2, 0)
 
 
-@pytest.mark.parametrize("kind", ["SentRows", "Given"])
+@pytest.mark.parametrize("kind", ["SparseRowsFragment", "GradientsSent"])
 def test_link_broken_during_send_falls_back_to_star(
     kind: str, monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:

@@ -25,7 +25,7 @@ class TorchReduce:
     rounds = 0  # that the first host has averaged
 
     def __init__(self, index: int, peers: Any, table: Any, buckets: Any, averages: Any, hosts: Any, *_: Any, **__: Any):
-        leads = sorted([peers.rank, *peers.others])
+        leads = sorted([peers.rank, *peers.peer_ranks])
         options = distributed.ProcessGroupGloo._Options()
         options._devices = [distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         options._timeout = timedelta(seconds=60)
@@ -36,7 +36,7 @@ class TorchReduce:
         self.is_enabled = self.has_ended = False
         self._finished = 0
 
-    def use(self, own: Mapping[str, torch.Tensor], own_rows: Any, to: Any) -> None:
+    def bind_gradients(self, own: Mapping[str, torch.Tensor], own_rows: Any, to: Any) -> None:
         self._own, self._to = own, to
 
     def start_average(self, step: int, *, is_enabled: bool) -> None:

@@ -45,9 +45,11 @@ def test_gradients_apply_exactly_once_despite_kills(runner: Runner, pace: str) -
 
 @long
 def test_mutant_server_skipping_gradient_is_detected(runner: Runner) -> None:
-    mutant = "from paceline.core.exchange import recent_steps as m; usual = m._make_applied_step\n"
-    mutant += (
-        "m._step = lambda number, weights: usual(number, {w: weights[w] for w in weights if w != 1 or number != 26})\n"
+    mutant = (
+        "from paceline.core.exchange import recent_steps as m; original = m._make_applied_step\n"
+        "m._make_applied_step = lambda number, weights: original(\n"
+        "    number, {w: weights[w] for w in weights if w != 1 or number != 26}\n"
+        ")\n"
     )
     script = runner.write("mutant.py", mutant + Path(DENSE_REFERENCE_SCRIPT).read_text())
     ended = runner.paceline("run", "--workers", "2", str(script), "2")

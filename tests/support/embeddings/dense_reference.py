@@ -62,8 +62,8 @@ def install_faults():
             die()
         return is_sent
 
-    def sent(self, index, *, void):
-        send(self, index, void=void)
+    def sent(self, index, *, skip_gradient):
+        send(self, index, skip_gradient=skip_gradient)
         if is_due("server"):
             kill("paceline:r", 1)
         if is_due("keeper"):

@@ -41,14 +41,14 @@ class LinkSide:
     def __init__(self, host: int, *, secure: bool = True, key: JobKey = KEY, **changes: Any) -> None:
         self.events: queue.SimpleQueue[LinkEvent] = queue.SimpleQueue()
         settings: dict[str, Any] = {
-            "me": Peer(host, "exchange"),
-            "job": JOB,
-            "messages": Push | Word,
-            "sink": self.events.put,
-            "place": self._payload_buffer,
+            "identity": Peer(host, "exchange"),
+            "job_name": JOB,
+            "message_types": Push | Word,
+            "on_event": self.events.put,
+            "get_buffer": self._payload_buffer,
             "credentials": TlsCredentials.issue(key) if secure else None,
             "insecure": not secure,
-            "patience": FAST_LIMITS,
+            "limits": FAST_LIMITS,
         }
         self.end = LinkSettings(**(settings | changes))
         self._buffered: list[LinkEvent] = []

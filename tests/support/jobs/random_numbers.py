@@ -21,7 +21,7 @@ from paceline.core.worker import step_claims
 _RNG_LOCK = threading.RLock()
 _RNG_FUNCTIONS: list[tuple[Any, str]] = [
     (torch, "manual_seed"),
-    *((module, "seed_draws") for module in (indexed_batches, step_claims)),
+    *((module, "seed_stream") for module in (indexed_batches, step_claims)),
     *((torch, name) for name in ("rand", "randn", "randint", "randperm")),
     *((torch.Tensor, name) for name in ("random_", "uniform_", "normal_")),  # of torch's loaders and layers
 ]

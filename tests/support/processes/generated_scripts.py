@@ -181,7 +181,7 @@ def fault(place):
         if kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         os.kill(int(open("launcher").read()), signal.SIGINT)
-        while not paceline.core.process.process_context.current_context.board.interrupt:
+        while not paceline.core.process.process_context.current_context.run_state.is_interrupted:
             os.sched_yield()
 
 def build():

@@ -229,7 +229,7 @@ def test_non_training_commands_skip_heavy_imports(line: str, tmp_path: Path) -> 
     code = (
         f"import sys; sys.path.insert(0, {str(ROOT)!r})\n"
         "from paceline.cli.main import run_command_line\n"
-        "answer(sys.argv[1:])\n"
+        "run_command_line(sys.argv[1:])\n"
         "print(sorted({'torch', 'numpy', 'matplotlib'} & set(sys.modules)), file=sys.stderr)\n"
     )
     command = [sys.executable, "-c", code, *line.split()]

@@ -19,7 +19,7 @@ def test_small_arrays_are_coalesced_in_order(most: int, monkeypatch: pytest.Monk
     monkeypatch.setattr(tensor_inbox, "MAX_COALESCED_BYTES", most)
     come = TensorInbox()
     first, large, numbers = torch.arange(10.0), torch.rand(100_000), torch.tensor([3, 1])
-    with LinkPair(messages=remote_messages.AnyRemoteMessage, place=come.get_buffer) as pair:
+    with LinkPair(message_types=remote_messages.AnyRemoteMessage, get_buffer=come.get_buffer) as pair:
         letters = CoalescingSender(pair.join())
         sizes = [
             letters.send_range("first", first, 2, 6),
@@ -41,9 +41,9 @@ def test_small_arrays_are_coalesced_in_order(most: int, monkeypatch: pytest.Monk
                 sent.append(event.message)
     kinds = [type(message).__name__ for message in sent]
     expected = {
-        0: ["TensorPiece"] * 4 + ["Ask"],
-        20: ["Letter", "TensorPiece", "Letter", "Ask"],
-        128 * 1024: ["Letter", "TensorPiece", "Ask"],
+        0: ["TensorFragment"] * 4 + ["RpcRequest"],
+        20: ["CoalescedTensors", "TensorFragment", "CoalescedTensors", "RpcRequest"],
+        128 * 1024: ["CoalescedTensors", "TensorFragment", "RpcRequest"],
     }
     assert kinds == expected[most]
     assert come.take("first", torch.float32).tolist() == [0.0, 0.0, *range(2, 10)]

@@ -216,7 +216,7 @@ def test_length_at_limit_is_accepted() -> None:
 def test_oversized_message_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frame, "MAX_BODY_BYTES", 100)
     assert encode(messages.StepMetrics(bytes(90)))
-    with pytest.raises(FrameError, match="a Steps of 104 bytes is over the limit of 100"):
+    with pytest.raises(FrameError, match="a StepMetrics of 104 bytes is over the limit of 100"):
         encode(messages.StepMetrics(bytes(100)))
 
 

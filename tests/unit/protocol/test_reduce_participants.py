@@ -15,12 +15,12 @@ HERE, THERE = 1, 2  # places in the script
 
 @dataclass
 class RunState(ListRunState):
-    deaths: list[int] = field(default_factory=lambda: [0, 0])
-    settled: list[int] = field(default_factory=lambda: [0, 0])
+    num_deaths: list[int] = field(default_factory=lambda: [0, 0])
+    reconciled_deaths: list[int] = field(default_factory=lambda: [0, 0])
     leaving: list[int] = field(default_factory=lambda: [0, 0])
-    given_up: list[int] = field(default_factory=lambda: [0, 0])
+    permanently_lost: list[int] = field(default_factory=lambda: [0, 0])
     joining: list[int] = field(default_factory=lambda: [0, 0])
-    ended: list[int] = field(default_factory=lambda: [0, 0])
+    end_status: list[int] = field(default_factory=lambda: [0, 0])
 
 
 def participants_for(
@@ -43,7 +43,7 @@ def test_sum_includes_all_arrived_workers(trains: bool) -> None:
 
 
 def test_dead_worker_is_awaited_except_during_training() -> None:
-    for run_state in (RunState([0, RESTARTING], [0, 0]), RunState([0, 0], [0, 0], deaths=[0, 1])):
+    for run_state in (RunState([0, RESTARTING], [0, 0]), RunState([0, 0], [0, 0], num_deaths=[0, 1])):
         assert participants_for(None, run_state) == Waiting
         assert participants_for(None, run_state, trains=True) == (0,)
 
@@ -77,6 +77,6 @@ def test_worker_at_script_end_cannot_arrive() -> None:
     gone = [0, EXITED]
     assert participants_for(None, RunState(gone, [0, 0])) == ReduceMismatch(1)
     assert participants_for(None, RunState(gone, [0, 0]), trains=True) == (0,)
-    for excuse in ("leaving", "given_up", "joining"):
+    for excuse in ("leaving", "permanently_lost", "joining"):
         assert participants_for(None, RunState(gone, [0, 0], **{excuse: [0, 1]})) == (0,)
-    assert participants_for(None, RunState(gone, [0, 0], ended=[0, 2])) == (0,)  # Ctrl-C
+    assert participants_for(None, RunState(gone, [0, 0], end_status=[0, 2])) == (0,)  # Ctrl-C

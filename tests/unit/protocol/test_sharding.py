@@ -32,8 +32,8 @@ from tests.support.list_run_state import ListRunState, run_state
 def at_end_of_shard(gone: str = "000", *, empty: bool = False, sharding: int = 0) -> ListRunState:
     """Worker 1 is at the tail of a deal of its first pass over loader 0, the others are in that pass."""
     where = run_state(gone, "000", loader0="000")
-    where.shardings[0] = sharding
-    where.parked[1] = encode_end_of_shard(0, sharding, is_empty=empty)
+    where.sharding_ids[0] = sharding
+    where.wait_state[1] = encode_end_of_shard(0, sharding, is_empty=empty)
     return where
 
 
@@ -41,19 +41,19 @@ def at_end_of_shard(gone: str = "000", *, empty: bool = False, sharding: int = 0
 @pytest.mark.parametrize("empty", [False, True])
 def test_end_of_shard_waits_for_all_but_exited_workers(sharding: int, empty: bool) -> None:
     where = at_end_of_shard(sharding=sharding, empty=empty)
-    assert barrier_loader(where.parked[1]) == 0
+    assert barrier_loader(where.wait_state[1]) == 0
     assert has_resharded_batches(1, where) == Waiting(9, "worker 0 has not finished its part of the data")
-    where.gone[0], where.parked[2] = RESTARTING, encode_end_of_shard(0, sharding, is_empty=False)
+    where.worker_state[0], where.wait_state[2] = RESTARTING, encode_end_of_shard(0, sharding, is_empty=False)
     assert isinstance(has_resharded_batches(1, where), Waiting)
-    where.gone[0] = EXITED
+    where.worker_state[0] = EXITED
     assert has_resharded_batches(1, where) is False
-    where.lost[0] = 1
+    where.needs_reshard[0] = 1
     assert has_resharded_batches(1, where) is True
 
 
 def test_end_of_older_sharding_does_not_count_for_latest() -> None:
     where = at_end_of_shard("001")
-    where.parked[0], where.shardings[0] = encode_end_of_shard(0, 1, is_empty=False), 1
+    where.wait_state[0], where.sharding_ids[0] = encode_end_of_shard(0, 1, is_empty=False), 1
     assert has_resharded_batches(1, where) is True
     assert isinstance(has_resharded_batches(0, where), Waiting)
 
@@ -61,7 +61,7 @@ def test_end_of_older_sharding_does_not_count_for_latest() -> None:
 def test_end_of_shard_in_previous_epoch_stays_in_that_epoch() -> None:
     # Worker 1 was let go on by law 4, and has come to the tail of the next pass, whose deal has the same number.
     where = at_end_of_shard("001")
-    where.parked[0], where.finished[0] = encode_end_of_shard(0, 0, is_empty=False), [0, 1, 0]
+    where.wait_state[0], where.finished[0] = encode_end_of_shard(0, 0, is_empty=False), [0, 1, 0]
     assert needs_reshard(0, 2, where) == Waiting(0, "worker 0 has not finished its part of the data")
     assert needs_reshard(0, 1, where) is False
 
@@ -69,20 +69,20 @@ def test_end_of_shard_in_previous_epoch_stays_in_that_epoch() -> None:
 def test_lost_batches_are_tracked_per_epoch() -> None:
     where = at_end_of_shard("001")
     where.finished[0] = [1, 0, 0]
-    where.parked[0], where.parked[1] = (
+    where.wait_state[0], where.wait_state[1] = (
         encode_end_of_shard(0, 2, is_empty=False),
         encode_end_of_shard(0, 5, is_empty=False),
     )
-    where.shardings, where.lost = [5, 2, 0, 0], [0, 1, 1, 1]
+    where.sharding_ids, where.needs_reshard = [5, 2, 0, 0], [0, 1, 1, 1]
     assert needs_reshard(0, 1, where) is False
     where.finished[0] = [1, 1, 0]
-    where.parked[1] = encode_end_of_shard(0, 2, is_empty=False)
+    where.wait_state[1] = encode_end_of_shard(0, 2, is_empty=False)
     assert needs_reshard(0, 2, where) is True
-    where.shardings[0] = 6
+    where.sharding_ids[0] = 6
     assert has_resharded_batches(1, where) is True  # as it is due
-    where.lost[1] = 0
+    where.needs_reshard[1] = 0
     assert has_resharded_batches(1, where) is False
-    where.shardings[1] = 3
+    where.sharding_ids[1] = 3
     assert has_resharded_batches(1, where) is True
 
 
@@ -91,15 +91,15 @@ def test_epoch_is_settled_once_second_previous_is_finished() -> None:
     assert [can_shard_epoch(0, number, where) for number in range(4)] == [True, True, False, False]
     where.finished[0] = [1, 2, 0]
     assert [can_shard_epoch(0, number, where) for number in range(4)] == [True, True, True, False]
-    where.gone[0] = RESTARTING
+    where.worker_state[0] = RESTARTING
     assert not can_shard_epoch(0, 3, where)
-    where.gone[0] = EXITED
+    where.worker_state[0] = EXITED
     assert can_shard_epoch(0, 3, where)
 
 
 def test_end_of_shard_wait_ends_when_epoch_is_drained() -> None:
     where = at_end_of_shard("001")  # worker 0 may have joined since
-    where.drained[0] = 1
+    where.drained_epochs[0] = 1
     assert has_resharded_batches(1, where) is False
 
 
@@ -107,41 +107,41 @@ def test_resharding_waits_for_interrupted_worker_at_barrier() -> None:
     where = at_end_of_shard("001")
     where.finished[0] = [1, 0, 0]
     assert has_resharded_batches(1, where) is False
-    where.lost[0] = 1
+    where.needs_reshard[0] = 1
     assert has_resharded_batches(1, where) == Waiting(9, "worker 0 has left the pass, and may be about to step")
-    where.parked[0] = AWAITS_FINAL_AVERAGE  # its last local steps are in the next round
+    where.wait_state[0] = AWAITS_FINAL_AVERAGE  # its last local steps are in the next round
     assert needs_reshard(0, 1, where) == Waiting(0, "worker 0 has left the pass, and may be about to step")
-    where.parked[0] = 1
+    where.wait_state[0] = 1
     assert has_resharded_batches(1, where) is True
 
 
 def test_steps_exempt_end_of_shard_until_resharding() -> None:
     where = at_end_of_shard("001")
     assert find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]) == WaitDone((0,))
-    where.shardings[0] = 1
+    where.sharding_ids[0] = 1
     assert find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]) == Waiting(1, "worker 1 has not pushed step 3")
-    where.shardings[0], where.drained[0] = 0, 1
+    where.sharding_ids[0], where.drained_epochs[0] = 0, 1
     assert isinstance(find_contributors(3, [3, 2, 2], where, [1, 1, 1], [0, 0, 0]), Waiting)
 
 
 def test_servers_wait_for_worker_with_new_sharding() -> None:
     where = at_end_of_shard("101")
-    assert next_awaited_worker(where) == where.common
-    where.shardings[0] = 1
+    assert next_awaited_worker(where) == where.any_rank
+    where.sharding_ids[0] = 1
     assert next_awaited_worker(where) == 1
 
 
 def test_empty_shard_worker_continues_when_peer_evaluates() -> None:
     where = at_end_of_shard(empty=True)
-    where.evaluated[0] = 1
+    where.loader_evaluated[0] = 1
     assert has_resharded_batches(1, where) is False
-    where.parked[1] -= GOT_NO_BATCH
+    where.wait_state[1] -= GOT_NO_BATCH
     assert isinstance(has_resharded_batches(1, where), Waiting)
 
 
 def test_resharding_includes_empty_shard_worker() -> None:
     where = at_end_of_shard("101", empty=True)
-    where.lost[0] = 1
+    where.needs_reshard[0] = 1
     assert has_resharded_batches(1, where) is True
 
 
@@ -164,7 +164,7 @@ def test_sharding_history_follows_from_exclusions() -> None:
 @given(st.integers(0, 1023), st.integers(0, 1 << 20), st.booleans())
 def test_end_of_shard_position_encodes_loader_and_sharding(loader: int, sharding: int, empty: bool) -> None:
     where = run_state("0", "0")
-    where.shardings, where.lost, where.drained = [sharding] * 2048, [0] * 2048, [0] * 1024
-    where.parked[0] = encode_end_of_shard(loader, sharding, is_empty=empty)
-    assert barrier_loader(where.parked[0]) == loader
+    where.sharding_ids, where.needs_reshard, where.drained_epochs = [sharding] * 2048, [0] * 2048, [0] * 1024
+    where.wait_state[0] = encode_end_of_shard(loader, sharding, is_empty=empty)
+    assert barrier_loader(where.wait_state[0]) == loader
     assert needs_reshard(loader, 1, where) is False

@@ -148,9 +148,9 @@ class RacingColumn(list[int]):
 
 def test_quorum_ignores_worker_waiting_for_other_optimizer() -> None:
     where = run_state("000", "000", loader0="001")
-    where.parked = [AWAITS_QUORUM + 1, AWAITS_QUORUM, 1]
+    where.wait_state = [AWAITS_QUORUM + 1, AWAITS_QUORUM, 1]
     assert check_quorum(2, [1], where) == WaitDone((1,))
-    where.parked[0] = AWAITS_QUORUM
+    where.wait_state[0] = AWAITS_QUORUM
     assert check_quorum(2, [1], where) == Waiting(0, "1 of 2 pushes are there, worker 0's is not")
 
 
@@ -164,7 +164,7 @@ def test_quorum_ignores_worker_waiting_for_other_optimizer() -> None:
 )
 def test_single_worker_starts_final_local_sgd_sync(parked: list[int], first: int) -> None:
     where = run_state("000", "000", loader0="100")
-    where.parked = parked
+    where.wait_state = parked
     may = [
         worker
         for worker in range(3)
@@ -178,7 +178,7 @@ def test_worker_resuming_during_scan_can_still_push() -> None:
     where = run_state("000", "000")
 
     def give_back_and_park() -> None:
-        where.written, where.exits[0] = [0, 0, 1], 1
+        where.written, where.num_exclusions[0] = [0, 0, 1], 1
 
     where.written = RacingColumn([1, 0, 0], at=0, then=give_back_and_park)
     assert find_contributors(3, [2, 3, 2], where, NONE, NONE) == Waiting(0, "worker 0 has not pushed step 3")
@@ -186,23 +186,23 @@ def test_worker_resuming_during_scan_can_still_push() -> None:
 
 def test_empty_shard_worker_is_exempt_until_peer_evaluates() -> None:
     where = run_state("000", "010", loader0="010")
-    where.parked[1] += GOT_NO_BATCH
+    where.wait_state[1] += GOT_NO_BATCH
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
     assert can_pass_barrier(1, where) == Waiting(
-        where.common, "other workers have not finished their parts of the data"
+        where.any_rank, "other workers have not finished their parts of the data"
     )
-    where.evaluated = [0, 1]
+    where.loader_evaluated = [0, 1]
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
-    where.evaluated = [1, 0]
+    where.loader_evaluated = [1, 0]
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == Waiting(1, "worker 1 has not pushed step 3")
     assert can_pass_barrier(1, where) is True
 
 
 def test_empty_shard_worker_continues_when_all_are_blocked() -> None:
     where = run_state("000", "012", loader0="010", loader1="001")
-    where.parked[1] += GOT_NO_BATCH
+    where.wait_state[1] += GOT_NO_BATCH
     assert isinstance(can_pass_barrier(1, where), Waiting)
-    where.gone[0] = 1
+    where.worker_state[0] = 1
     assert can_pass_barrier(1, where) is True
     assert isinstance(can_pass_barrier(2, where), Waiting)
 
@@ -210,9 +210,9 @@ def test_empty_shard_worker_continues_when_all_are_blocked() -> None:
 def test_empty_shard_worker_at_training_loader_continues_last() -> None:
     """Worker 1 evaluates within the pass at whose end worker 0 stands."""
     where = run_state("00", "12", loader0="10", loader1="01")
-    where.parked = [place + GOT_NO_BATCH for place in where.parked]
+    where.wait_state = [place + GOT_NO_BATCH for place in where.wait_state]
     assert can_pass_barrier(0, where) is True
-    where.trained[0] = 1
+    where.loader_trained[0] = 1
     assert isinstance(can_pass_barrier(0, where), Waiting)
     assert can_pass_barrier(1, where) is True
 
@@ -221,7 +221,7 @@ def test_worker_exiting_during_scan_counts_as_done() -> None:
     where = run_state("00", "00", loader0="01")
 
     def finish_and_leave() -> None:
-        where.gone[0] = 1
+        where.worker_state[0] = 1
 
     where.finished[0] = RacingColumn(where.finished[0], at=0, then=finish_and_leave)
     assert find_barrier_blocker(0, 1, where) is None
@@ -268,7 +268,7 @@ def test_dying_worker_holds_step_until_reconciled() -> None:
     assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), NONE) == Waiting(
         1, "worker 1 has not pushed step 3"
     )
-    where.gone[1] = RESTARTING
+    where.worker_state[1] = RESTARTING
     assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), NONE) == WaitDone((0,))
 
 
@@ -289,7 +289,7 @@ def test_worker_dying_before_push_does_not_hold_step() -> None:
 def test_norm_only_step_of_dead_ends_before_batches_return() -> None:
     """Worker 0 waits at the tail of its pass; worker 1 has its norm of round 3, alone, and dies."""
     where, asked = run_state("00", "00", loader0="00"), [0, 3 * NORM_IDS_PER_STEP + 1]
-    where.parked[0] = 1 + AWAITS_LEASES
+    where.wait_state[0] = 1 + AWAITS_LEASES
     assert is_step_complete(3, [2, 2], [2, 2], (), parse_start_steps("0-"), asked, where) == AbandonedStep(())
     assert isinstance(is_step_complete(3, [2, 2], [2, 2], (), parse_start_steps("0-"), NONE, where), Waiting)
 
@@ -407,10 +407,10 @@ def test_first_server_publishes_group_size_after_stepping() -> None:
 def test_epoch_barrier_waits_for_joining_worker() -> None:
     where = run_state("20", "01", loader0="01")
     assert find_barrier_blocker(0, 1, where) == Waiting(0, "worker 0 has not finished its part of the data")
-    where.parked[1] += GOT_NO_BATCH
-    assert where.gone[0] == RESTARTING
+    where.wait_state[1] += GOT_NO_BATCH
+    assert where.worker_state[0] == RESTARTING
     assert isinstance(can_pass_barrier(1, where), Waiting)
-    where.gone[0] = 1
+    where.worker_state[0] = 1
     assert can_pass_barrier(1, where) is True
 
 
@@ -493,7 +493,7 @@ def test_staleness_bound_blocks_only_workers_too_far_ahead(clocks: list[int], st
 def at_end_of_shard(empty: bool) -> ListRunState:
     """Worker 1 is at the tail of its first pass over loader 0, worker 0 is in that pass."""
     where = run_state("00", "01", loader0="00")
-    where.parked[1] += AWAITS_LEASES + (GOT_NO_BATCH if empty else 0)
+    where.wait_state[1] += AWAITS_LEASES + (GOT_NO_BATCH if empty else 0)
     return where
 
 
@@ -501,43 +501,43 @@ def at_end_of_shard(empty: bool) -> ListRunState:
 def test_end_of_shard_wait_ends_on_returned_batches_or_drain(empty: bool) -> None:
     where = at_end_of_shard(empty)
     assert has_returned_batches(1, where) == Waiting(9, "other workers may still return unused batches")
-    where.returned[0] = 1
+    where.returned_batches[0] = 1
     assert has_returned_batches(1, where) is True
-    where.returned[0] = 0
+    where.returned_batches[0] = 0
     assert not is_epoch_drained(0, 1, where)
-    assert is_epoch_drained(0, 1, replace(where, parked=[1 + AWAITS_LEASES, where.parked[1]]))
-    assert is_epoch_drained(0, 1, replace(where, gone=[1, 0]))
-    assert not is_epoch_drained(0, 1, replace(where, gone=[1, 1]))
-    where.drained[0] = 1
+    assert is_epoch_drained(0, 1, replace(where, wait_state=[1 + AWAITS_LEASES, where.wait_state[1]]))
+    assert is_epoch_drained(0, 1, replace(where, worker_state=[1, 0]))
+    assert not is_epoch_drained(0, 1, replace(where, worker_state=[1, 1]))
+    where.drained_epochs[0] = 1
     assert has_returned_batches(1, where) is False
 
 
 def test_empty_shard_wait_ends_when_peer_evaluates() -> None:
     where = at_end_of_shard(empty=True)
-    where.evaluated[0] = 1
+    where.loader_evaluated[0] = 1
     assert has_returned_batches(1, where) is False
     assert isinstance(find_contributors(3, [3, 2], where, [1, 1], NONE), Waiting)
     where = at_end_of_shard(empty=False)
-    where.evaluated[0] = 1
+    where.loader_evaluated[0] = 1
     assert isinstance(has_returned_batches(1, where), Waiting)
     assert find_contributors(3, [3, 2], where, [1, 1], NONE) == WaitDone((0,))
 
 
 def test_empty_shard_wait_ends_first_when_all_are_blocked() -> None:
     where = at_end_of_shard(empty=True)
-    where.parked[0], where.finished[1] = 2, [1, 0]
+    where.wait_state[0], where.finished[1] = 2, [1, 0]
     assert has_returned_batches(1, where) is False
-    where.gone[0] = RESTARTING
+    where.worker_state[0] = RESTARTING
     assert isinstance(has_returned_batches(1, where), Waiting)
 
 
 def test_returned_batches_are_taken_while_peer_evaluates() -> None:
     where = at_end_of_shard(empty=True)
-    where.evaluated[0] = where.returned[0] = 1
+    where.loader_evaluated[0] = where.returned_batches[0] = 1
     assert has_returned_batches(1, where) is True
 
 
-@pytest.mark.parametrize("column", ["returned", "drained"])
+@pytest.mark.parametrize("column", ["returned_batches", "drained_epochs"])
 def test_steps_wait_for_end_of_shard_worker_that_may_continue(column: str) -> None:
     where = at_end_of_shard(empty=False)
     assert excluded_workers(where) == [False, True]
@@ -547,7 +547,7 @@ def test_steps_wait_for_end_of_shard_worker_that_may_continue(column: str) -> No
 
 def test_unsynced_loader_holds_no_worker_at_end_of_shard() -> None:
     where = at_end_of_shard(empty=False)
-    where.evaluated[0] = UNSYNCED
+    where.loader_evaluated[0] = UNSYNCED
     assert excluded_workers(where) == [False, False]
-    where.trained[0] = 1
+    where.loader_trained[0] = 1
     assert excluded_workers(where) == [False, True]

@@ -41,10 +41,10 @@ def train_and_checkpoint(run: Path, servers: int = 2, without: str = "") -> Any:
             dtype = str(values.dtype).removeprefix("torch.")
             files["model"][key] = RawTensor(dtype, tuple(values.shape), contiguous_bytes(values))
     for number, table in enumerate((model.users, model.films)):
-        whole = table.window.num_rows.store.snapshot()
+        whole = table.window.row_source.store.snapshot()
         records = whole.read_next_records(whole.num_rows)
         for server in range(servers):
-            store = RowStore(table.window.num_rows.spec)
+            store = RowStore(table.window.row_source.spec)
             store.restore(
                 whole.encoded_metadata,
                 records[ids_to_servers(int64_fields(records)[:, ID_FIELD].copy(), servers) == server],

@@ -20,14 +20,14 @@ from paceline.core.params.packing import TensorsByKey, pack
 class FakeDistOptimizer(SimpleNamespace):
     """A wrapped optimizer without hyper-parameters of its own."""
 
-    settings: Any = None
+    hyperparameters: Any = None
 
-    def own_state(self) -> dict[int, dict[str, Any]]:
+    def local_state(self) -> dict[int, dict[str, Any]]:
         return {}
 
-    def load_settings(self, groups: Any) -> None: ...
+    def load_hyperparameters(self, groups: Any) -> None: ...
 
-    def load_own_state(self, state: dict[int, dict[str, Any]]) -> None: ...
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None: ...
 
 
 def make_dist_optimizer() -> FakeDistOptimizer:

@@ -73,7 +73,7 @@ def test_count_is_first_dimension_of_first_tensor(batch: Any, samples: int) -> N
         (torch.tensor(1.0), "Tensor"),
         ({}, "dict"),
         ([[[[[FIVE_SAMPLES]]]]], "list"),
-        (SlottedBatch(), "Slotted"),
+        (SlottedBatch(), "SlottedBatch"),
         (iter([FIVE_SAMPLES]), "list_iterator"),
     ],
 )

@@ -175,9 +175,9 @@ VALUES = st.dictionaries(st.text(max_size=5), st.floats(), max_size=3)
 
 @settings(max_examples=50, suppress_health_check=[HealthCheck.function_scoped_fixture])  # each makes a run of its own
 @given(st.lists(st.tuples(st.floats() | st.none(), VALUES), max_size=5))
-def test_logged_values_round_trip(make: MakeRecorder, logged: list[Any]) -> None:
+def test_logged_values_round_trip(make_recorder: MakeRecorder, logged: list[Any]) -> None:
     """JSON has no form for NaN and infinity. A loss like that must not make its line unreadable."""
-    made = make()
+    made = make_recorder()
     for step, (loss, values) in enumerate(logged, start=1):
         made.write(metric(step, loss=loss, values=values))
     made.close("done", "", 0, 0.0)

@@ -60,9 +60,12 @@ class MappedMemory:
         os.close(fd)
 
 
+COLUMNS = ("last_pushed_step", "last_applied_step", "last_norm_request", "last_norm_response")
+
+
 def regions(memory: OptimizerMemory, spec: OptimizerSpec) -> Iterator[tuple[str, torch.Tensor]]:
     """Every range of bytes that has a meaning of its own, as uint8 over the shared memory."""
-    for name in ("pushed", "stepped", "asked", "answered"):
+    for name in COLUMNS:
         yield name, words_as_bytes(getattr(memory, name))
     yield "clocks", words_as_bytes(memory.worker_clocks)
     if spec.num_async_shards:
@@ -80,7 +83,7 @@ def regions(memory: OptimizerMemory, spec: OptimizerSpec) -> Iterator[tuple[str,
                 yield f"state {param} {start} {item.key}", as_bytes(tensor)
     for worker, slot in enumerate(memory.worker_slots):
         yield f"header {worker}", words_as_bytes(slot._words)
-        for name in ("mask", "chosen"):
+        for name in ("gradient_mask", "norm_mask"):
             yield f"{name} {worker}", torch.frombuffer(getattr(slot, name), dtype=torch.uint8)
         if spec.max_hyperparameter_bytes:
             yield (
@@ -184,7 +187,7 @@ def test_sparse_tables_have_indices_per_slot_and_no_copies() -> None:
 
 def test_columns_have_one_cell_per_member() -> None:
     (memory,) = MappedMemory(make_spec(make_table([((3,), "float32")]), [], 3, 2, 0)).views
-    lengths = [len(getattr(memory, name)) for name in ("pushed", "stepped", "asked", "answered")]
+    lengths = [len(getattr(memory, name)) for name in COLUMNS]
     assert lengths == [3, 5, 3, 3]
     assert len(memory.worker_slots) == 3
 

@@ -49,7 +49,7 @@ TERMINAL_SIZE_SCRIPT = r"""
 import os
 from paceline.core.process.standard_input import SharedStdin
 
-SharedStdin().open(0, lambda: False, lambda: None)
+SharedStdin().install_in_worker(0, lambda: False, lambda: None)
 size = os.get_terminal_size()
 print(os.popen("stty size").read().split(), size.columns, os.read(0, 100), os.read(0, 100))
 """

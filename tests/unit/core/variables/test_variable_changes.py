@@ -47,7 +47,7 @@ def script(setup, body, result, *, in_function):
 HARNESS = """
 def run(code, module, rounds, at_last_point):
     wrapped, found, points = [], {}, itertools.count()
-    variables = Variables(lambda: Capture(wrapped, set()))
+    variables = VariableTracker(lambda: ValueCapture(wrapped, set()))
 
     def wrap(model):
         wrapped.extend([*model.parameters(), *model.buffers()])
@@ -55,7 +55,7 @@ def run(code, module, rounds, at_last_point):
 
     def point():
         if (number := next(points)) == 0:
-            variables.note_initial()
+            variables.record_initial_values()
         if number == len(rounds):
             found["done"] = at_last_point(variables)
 
@@ -65,17 +65,18 @@ def run(code, module, rounds, at_last_point):
     return found["result"], found["done"]
 
 def saving(limit_bytes):
-    return lambda variables: msgspec.msgpack.encode(variables.changes(variables.look(), limit_bytes))
+    return lambda variables: msgspec.msgpack.encode(variables.collect_changes(variables.current_view(), limit_bytes))
 
 def restoring(data):
-    return lambda variables: variables.apply(msgspec.msgpack.decode(data, type=list[VariableChange]), resets=True)
+    changes = msgspec.msgpack.decode(data, type=list[VariableChange])
+    return lambda variables: variables.apply_changes(changes, reset_other_changes=True)
 """
 harness = {
     "itertools": itertools,
     "msgspec": msgspec,
-    "Capture": ValueCapture,
+    "ValueCapture": ValueCapture,
     "VariableChange": VariableChange,
-    "Variables": VariableTracker,
+    "VariableTracker": VariableTracker,
 }
 exec(HARNESS, harness)
 

@@ -257,7 +257,7 @@ used = int(Path("/proc/self/status").read_text().split("VmData:")[1].split()[0])
 resource.setrlimit(resource.RLIMIT_DATA, (used + (64 << 20),) * 2)  # all memory but mapped files
 for step in range(1, 60):
     train(step * 10_000)
-print(len(table.window.rows) * 2 * 64 * 4 >> 20)
+print(len(table.window.row_source) * 2 * 64 * 4 >> 20)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "292\n"), done.stderr

@@ -212,7 +212,7 @@ table, optimizer = make()
 table.load_state_dict(weights)
 optimizer.load_state_dict(state)
 train(0)
-print(len(table.window.rows))
+print(len(table.window.row_source))
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "500000\n"), done.stderr

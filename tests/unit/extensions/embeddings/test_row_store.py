@@ -289,7 +289,7 @@ def test_damaged_or_mismatched_snapshots_are_rejected() -> None:
     heads += [head[:at] + bytes([head[at] ^ 1]) + head[at + 1 :] for at in range(len(head))]
     heads += [
         encode_metadata(replace(described, **wrong))
-        for wrong in ({"steps": -1}, {"spec": replace(SPEC, embedding_dim=6)})
+        for wrong in ({"num_steps": -1}, {"spec": replace(SPEC, embedding_dim=6)})
     ]
     for damaged in [*heads, encode_metadata(described, b"123")]:
         with pytest.raises(ConfigError, match="damaged"):

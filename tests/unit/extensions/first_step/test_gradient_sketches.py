@@ -14,7 +14,7 @@ A, B, OTHER = RNG.normal(size=(3, 2, 64))
 
 def make_sketch(gradient: np.ndarray, samples: float = 4, **more: object) -> GradientSketch:
     sums = {"0.weight": gradient[0].tolist(), "0.bias": gradient[1].tolist()}
-    return GradientSketch(**({"gradients": sums, "stepped": sums, "samples": samples} | more))
+    return GradientSketch(**({"grads_after_backward": sums, "grads_at_step": sums, "num_samples": samples} | more))
 
 
 @pytest.mark.parametrize(
@@ -39,15 +39,20 @@ def test_halves_are_weighted_by_samples() -> None:
 
 
 def test_sum_divided_by_batch_size_is_not_plain_sum() -> None:
-    assert classify_gradients(make_sketch(A + B, is_divided=True), make_sketch(A), make_sketch(B)).kind == "divisor"
+    assert (
+        classify_gradients(make_sketch(A + B, is_loss_divided_by_samples=True), make_sketch(A), make_sketch(B)).kind
+        == "divisor"
+    )
 
 
 @pytest.mark.parametrize(
     ("factors", "kind"), [((1 / 8, 1 / 4), "equal"), ((1 / 8, 1 / 8), "sum"), ((0, 0), "sum")], ids=str
 )
 def test_sum_is_mean_if_script_divides_gradients_by_samples(factors: tuple[float, float], kind: str) -> None:
-    whole = make_sketch(A + B, 8, stepped=make_sketch((A + B) * factors[0]).grads_after_backward)
-    first, second = (make_sketch(half, stepped=make_sketch(half * factors[1]).grads_after_backward) for half in (A, B))
+    whole = make_sketch(A + B, 8, grads_at_step=make_sketch((A + B) * factors[0]).grads_after_backward)
+    first, second = (
+        make_sketch(half, grads_at_step=make_sketch(half * factors[1]).grads_after_backward) for half in (A, B)
+    )
     assert classify_gradients(whole, first, second).kind == kind
 
 
@@ -58,8 +63,8 @@ def test_sum_clipped_before_division_stays_sum() -> None:
             make_sketch(
                 gradient,
                 n,
-                stepped=make_sketch(gradient / n).grads_after_backward,
-                clipped=make_sketch(gradient).grads_after_backward,
+                grads_at_step=make_sketch(gradient / n).grads_after_backward,
+                grads_at_clip=make_sketch(gradient).grads_after_backward,
             )
             for gradient, n in sums
         )
@@ -73,7 +78,9 @@ def test_mean_denominator_is_reported() -> None:
         {"batch.numel()": 4, "int((batch != 0).sum())": 2},
     )
     found = classify_gradients(
-        make_sketch(0.8 * A + 0.2 * B), make_sketch(A, counts=first), make_sketch(B, counts=second)
+        make_sketch(0.8 * A + 0.2 * B),
+        make_sketch(A, candidate_divisors=first),
+        make_sketch(B, candidate_divisors=second),
     )
     assert found.suspect_names == ("int((batch != 0).sum())",)
     assert found.half_weights == pytest.approx((0.8, 0.2))
@@ -99,19 +106,19 @@ def test_batch_dependent_gradient_change_is_detected() -> None:
     """Each is scaled to the same norm between ``backward()`` and ``step()``."""
     clipped = [{"0.weight": (gradient[0] / np.linalg.norm(gradient)).tolist()} for gradient in ((A + B) / 2, A, B)]
     whole, first, second = (
-        make_sketch(gradient, stepped=s) for gradient, s in zip(((A + B) / 2, A, B), clipped, strict=True)
+        make_sketch(gradient, grads_at_step=s) for gradient, s in zip(((A + B) / 2, A, B), clipped, strict=True)
     )
     assert classify_gradients(whole, first, second).kind == "changes"
 
 
 def test_buffer_set_from_batch_is_detected() -> None:
-    first, second = (make_sketch(gradient, written={"codes": gradient[0].tolist()}) for gradient in (A, B))
+    first, second = (make_sketch(gradient, modified_tensors={"codes": gradient[0].tolist()}) for gradient in (A, B))
     found = classify_gradients(make_sketch((A + B) / 2), first, second)
     assert (found.kind, found.suspect_names) == ("writes", ("codes",))
 
 
 def test_step_counter_buffer_is_not_flagged() -> None:
-    first, second = (make_sketch(gradient, written={"steps": [1.0] * 64}) for gradient in (A, B))
+    first, second = (make_sketch(gradient, modified_tensors={"steps": [1.0] * 64}) for gradient in (A, B))
     assert classify_gradients(make_sketch((A + B) / 2), first, second).kind == "equal"
 
 

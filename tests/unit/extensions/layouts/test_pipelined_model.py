@@ -275,7 +275,7 @@ class KeepsAuxOutputs(nn.Module):
         (
             KeepsAuxOutputs,
             2,
-            "Watched cannot be spread by pipeline:2: none of its layers follow each other",
+            "KeepsAuxOutputs cannot be spread by pipeline:2: none of its layers follow each other",
             "run without --layout",
         ),
         (

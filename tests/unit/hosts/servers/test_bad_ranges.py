@@ -197,7 +197,7 @@ def test_server_address_is_accepted_only_once() -> None:
 
 @pytest.mark.parametrize("peer", [Peer(0, "server"), Peer(1, "worker")])
 def test_proxy_accepts_only_matching_server(peer: Peer) -> None:
-    context: Any = SimpleNamespace(job=Job("test"), rank=1, board=None, channel=None)
+    context: Any = SimpleNamespace(job=Job("test"), rank=1, run_state=None, channel=None)
     link: Any = SimpleNamespace(peer=peer)
     with pytest.raises(InvalidMessageError, match="one connection, of server 1"):
         _ServerProxy(context).on_event(PeerConnected(link))
@@ -288,46 +288,50 @@ replace = msgspec.structs.replace
 def with_entry(place: int, **changed: Any) -> dict[str, Any]:
     entries = list(ROUNDS.param_layout.entries)
     entries[place] = replace(entries[place], **changed)
-    return {"table": replace(ROUNDS.param_layout, entries=tuple(entries))}
+    return {"param_layout": replace(ROUNDS.param_layout, entries=tuple(entries))}
 
 
 @pytest.mark.parametrize(
     "changed",
     [
-        {"workers": 0},
-        {"workers": 2**40},
-        {"servers": -1},
-        {"parts": 2**40},
-        {"parts": -1},
-        {"shares": 2**40},
-        {"hosts": 0},
-        {"settings_bytes": 1},
-        {"settings_bytes": 2**40},
-        {"settings": b"\xc1"},
-        {"settings": b"\x90"},
-        {"compensate": float("nan")},
-        {"compensate": 1e39},
-        with_entry(0, shape=(2**20, 2**20), size=2**40),
-        with_entry(0, size=2**40),
+        {"max_workers": 0},
+        {"max_workers": 2**40},
+        {"max_servers": -1},
+        {"num_async_shards": 2**40},
+        {"num_async_shards": -1},
+        {"max_shards": 2**40},
+        {"num_server_hosts": 0},
+        {"max_hyperparameter_bytes": 1},
+        {"max_hyperparameter_bytes": 2**40},
+        {"hyperparameters": b"\xc1"},
+        {"hyperparameters": b"\x90"},
+        {"delay_compensation": float("nan")},
+        {"delay_compensation": 1e39},
+        with_entry(0, shape=(2**20, 2**20), numel=2**40),
+        with_entry(0, numel=2**40),
         with_entry(0, dtype="object"),
         with_entry(0, offset=64),
         with_entry(0, offset=-64),
-        with_entry(0, group=2),
+        with_entry(0, group_index=2),
         with_entry(0, stride=(2**40, 1)),
-        with_entry(1, row=3),
-        with_entry(1, row=-2),
-        with_entry(1, row=0),
+        with_entry(1, sparse_row_length=3),
+        with_entry(1, sparse_row_length=-2),
+        with_entry(1, sparse_row_length=0),
         with_entry(1, stride=(1, 96)),
-        {"table": replace(ROUNDS.param_layout, vector_sizes={"float32": 320})},
-        {"table": replace(ROUNDS.param_layout, vector_sizes=ROUNDS.param_layout.vector_sizes | {"float32": 2**50})},
-        {"state": (replace(ITEM, param_index=2),)},
-        {"state": (replace(ITEM, param_index=-1),)},
-        {"state": (replace(ITEM, dtype="object"),)},
-        {"state": (replace(ITEM, kind="nothing"),)},
-        {"state": (replace(ITEM, shape=(-1,)),)},
-        {"state": (replace(ITEM, shape=(2**60,)),)},
-        {"state": (replace(ITEM, kind="float", shape=(2,)),)},
-        {"state": (replace(ITEM, kind="like", shape=(3,)),)},
+        {"param_layout": replace(ROUNDS.param_layout, vector_sizes={"float32": 320})},
+        {
+            "param_layout": replace(
+                ROUNDS.param_layout, vector_sizes=ROUNDS.param_layout.vector_sizes | {"float32": 2**50}
+            )
+        },
+        {"state_items": (replace(ITEM, param_index=2),)},
+        {"state_items": (replace(ITEM, param_index=-1),)},
+        {"state_items": (replace(ITEM, dtype="object"),)},
+        {"state_items": (replace(ITEM, kind="nothing"),)},
+        {"state_items": (replace(ITEM, shape=(-1,)),)},
+        {"state_items": (replace(ITEM, shape=(2**60,)),)},
+        {"state_items": (replace(ITEM, kind="float", shape=(2,)),)},
+        {"state_items": (replace(ITEM, kind="like", shape=(3,)),)},
     ],
     ids=lambda changed: str(changed)[:80],
 )

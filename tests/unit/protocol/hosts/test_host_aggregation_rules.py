@@ -180,21 +180,32 @@ BEFORE, FIRST = (ROUND - 1) * NORM_IDS_PER_STEP + 1, ROUND * NORM_IDS_PER_STEP +
     ("changes", "expected"),
     [
         ({}, False),
-        ({"pushed": [ROUND - 1, ROUND]}, True),
-        ({"pushed": [ROUND - 1, ROUND], "since": [0, NEVER_STEP]}, True),  # it has died since
-        ({"offered": [0, ready_status(ROUND)]}, True),  # its host is to push it
-        ({"offered": [0, unaggregated_status(ROUND)]}, True),
-        ({"offered": [STATUS_OPTED_OUT, STATUS_OPTED_OUT]}, False),
-        ({"offered": [0, ready_status(ROUND - 1)]}, False),
-        ({"asked": [BEFORE, FIRST]}, True),
-        ({"offered": [0, ready_status(ROUND, FIRST)]}, True),
-        ({"asked": [FIRST, FIRST]}, False),  # this one has come there too
-        ({"asked": [BEFORE, FIRST], "offered": [ready_status(ROUND, FIRST), 0]}, False),
-        ({"asked": [BEFORE, FIRST], "answered": [BEFORE, FIRST]}, False),  # it has gone on
-        ({"asked": [BEFORE, FIRST], "since": [0, ROUND + 1]}, False),  # it was another process that did
+        ({"last_pushed_step": [ROUND - 1, ROUND]}, True),
+        ({"last_pushed_step": [ROUND - 1, ROUND], "first_step": [0, NEVER_STEP]}, True),  # it has died since
+        ({"ready_for_aggregation": [0, ready_status(ROUND)]}, True),  # its host is to push it
+        ({"ready_for_aggregation": [0, unaggregated_status(ROUND)]}, True),
+        ({"ready_for_aggregation": [STATUS_OPTED_OUT, STATUS_OPTED_OUT]}, False),
+        ({"ready_for_aggregation": [0, ready_status(ROUND - 1)]}, False),
+        ({"last_norm_request": [BEFORE, FIRST]}, True),
+        ({"ready_for_aggregation": [0, ready_status(ROUND, FIRST)]}, True),
+        ({"last_norm_request": [FIRST, FIRST]}, False),  # this one has come there too
+        ({"last_norm_request": [BEFORE, FIRST], "ready_for_aggregation": [ready_status(ROUND, FIRST), 0]}, False),
+        ({"last_norm_request": [BEFORE, FIRST], "last_norm_response": [BEFORE, FIRST]}, False),  # it has gone on
+        (
+            {"last_norm_request": [BEFORE, FIRST], "first_step": [0, ROUND + 1]},
+            False,
+        ),  # it was another process that did
     ],
     ids=str,
 )
 def test_worker_awaits_peer_that_has_not_arrived(changes: dict[str, list[int]], expected: bool) -> None:
-    words = {"pushed": [ROUND - 1] * 2, "asked": [BEFORE] * 2, "answered": [BEFORE] * 2, "since": [0, 0]}
-    assert is_waiting_for_rank(1, 0, ROUND, OptimizerWords(**({"offered": [0, 0]} | words | changes))) is expected
+    words = {
+        "last_pushed_step": [ROUND - 1] * 2,
+        "last_norm_request": [BEFORE] * 2,
+        "last_norm_response": [BEFORE] * 2,
+        "first_step": [0, 0],
+    }
+    assert (
+        is_waiting_for_rank(1, 0, ROUND, OptimizerWords(**({"ready_for_aggregation": [0, 0]} | words | changes)))
+        is expected
+    )

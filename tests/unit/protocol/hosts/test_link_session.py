@@ -186,9 +186,9 @@ def hello(**changes: Any) -> Hello:
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"session": b"short"}, "a session has 5 bytes; it must have 16"),
-        ({"lane": 2}, "lane 2; it must be 0 or 1"),
-        ({"received": -1}, "out of range"),
+        ({"session_id": b"short"}, "a session has 5 bytes; it must have 16"),
+        ({"direction": 2}, "lane 2; it must be 0 or 1"),
+        ({"received_seq": -1}, "out of range"),
         ({"attempt": 2**63}, "out of range"),
         ({"peer": Peer(-1, "exchange")}, "out of range"),
         ({"peer": Peer(1, "")}, "a role that is no word"),
@@ -212,12 +212,12 @@ KNOWN_SESSION = ExistingSession(b"s" * 16, Peer(1, "exchange", 2))
     ("changes", "known", "says"),
     [
         ({}, KNOWN_SESSION, None),
-        ({"resumes": True}, KNOWN_SESSION, None),
-        ({"session": b"n" * 16}, KNOWN_SESSION, None),
-        ({"peer": Peer(1, "exchange", 3), "session": b"n" * 16}, KNOWN_SESSION, None),
-        ({"job": "b"}, KNOWN_SESSION, "the peer belongs to job 'b', this process to job 'a'"),
-        ({"resumes": True}, None, "the session is unknown here"),
-        ({"resumes": True, "session": b"n" * 16}, KNOWN_SESSION, "the session is unknown here"),
+        ({"is_reconnect": True}, KNOWN_SESSION, None),
+        ({"session_id": b"n" * 16}, KNOWN_SESSION, None),
+        ({"peer": Peer(1, "exchange", 3), "session_id": b"n" * 16}, KNOWN_SESSION, None),
+        ({"job_name": "b"}, KNOWN_SESSION, "the peer belongs to job 'b', this process to job 'a'"),
+        ({"is_reconnect": True}, None, "the session is unknown here"),
+        ({"is_reconnect": True, "session_id": b"n" * 16}, KNOWN_SESSION, "the session is unknown here"),
         (
             {"peer": Peer(1, "exchange", 1)},
             KNOWN_SESSION,

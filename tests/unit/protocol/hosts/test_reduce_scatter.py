@@ -175,10 +175,10 @@ def test_solo_push_to_next_step_does_not_cancel_current_step() -> None:
 def test_skipped_step_is_detected_from_later_messages() -> None:
     """What it says is kept for that round, so that without it all would wait for its parts of this one."""
     for deliver in (
-        lambda gathering, number: gathering.part(1, number, 0),
-        lambda gathering, number: gathering.given(1, number),
-        lambda gathering, number: gathering.averaged(1, number),
-        lambda gathering, number: gathering.off(1, number),
+        lambda gathering, number: gathering.on_gradient_shard(1, number, 0),
+        lambda gathering, number: gathering.on_gradients_sent(1, number),
+        lambda gathering, number: gathering.on_averages_sent(1, number),
+        lambda gathering, number: gathering.on_cancelled(1, number),
     ):
         gathering = ReduceScatterTracker(0, range(2), (0,))
         gathering.start_step(4)

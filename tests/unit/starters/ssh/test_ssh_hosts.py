@@ -95,12 +95,12 @@ def test_missing_ssh_key_suggests_creating_one(tmp_path: Path, monkeypatch: pyte
     ("there", "packages", "script"),
     [
         ({}, True, True),
-        ({"torch": "2.9.1+cu128"}, True, True),  # for other devices, but the same version
-        ({"paceline": ""}, False, True),
-        ({"torch": "2.8.0"}, False, True),
-        ({"missing": ["/my work"]}, True, False),
-        ({"files": {SCRIPT: ""}}, True, False),
-        ({"files": {SCRIPT: "2e"}}, True, False),
+        ({"torch_version": "2.9.1+cu128"}, True, True),  # for other devices, but the same version
+        ({"paceline_version": ""}, False, True),
+        ({"torch_version": "2.8.0"}, False, True),
+        ({"missing_paths": ["/my work"]}, True, False),
+        ({"file_hashes": {SCRIPT: ""}}, True, False),
+        ({"file_hashes": {SCRIPT: "2e"}}, True, False),
     ],
 )
 def test_host_files_are_reused_only_if_identical(there: dict[str, object], packages: bool, script: bool) -> None:

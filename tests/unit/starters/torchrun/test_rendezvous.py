@@ -54,7 +54,7 @@ class Ranks:
         except PacelineError as error:
             torchrun_coordinator.publish_failure(self.store, TorchrunRank(0, world, False, "", "", True), error)
             raise
-        return self.start_coordinator(hosts=hosts)
+        return self.start_coordinator(host_by_rank=hosts)
 
 
 @pytest.fixture
@@ -143,7 +143,7 @@ def test_failure_ends_each_rank_once(ranks: Ranks) -> None:
 
 def test_restarted_remote_server_waits_for_next_coordinator(ranks: Ranks) -> None:
     """The one before it has taken its part of the parameters with it."""
-    apart = {"hosts": ["a", "b", "c"], "without_workers": 2, "server_ports": [0, 501]}
+    apart = {"host_by_rank": ["a", "b", "c"], "num_server_only_hosts": 2, "server_ports": [0, 501]}
     first = ranks.join(1)
     coordinator = ranks.start_coordinator(**apart)
     assert first.result() == (coordinator, 0)

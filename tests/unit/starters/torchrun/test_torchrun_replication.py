@@ -223,7 +223,8 @@ def test_foreign_files_are_refused(places: list[RunLocation], name: str) -> None
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"name": ".."}, {"name": "a/b"}, {"name": ""}, {"checkpoint": "step-00000001/.."}, {"files": {"a": -1}}]
+    "wrong",
+    [{"name": ".."}, {"name": "a/b"}, {"name": ""}, {"checkpoint": "step-00000001/.."}, {"size_by_file": {"a": -1}}],
 )
 def test_wrong_names_and_sizes_are_not_decoded(wrong: dict[str, object]) -> None:
     good = msgspec.to_builtins(RunManifest("one", NAME, 0, "step-00000001", {}))

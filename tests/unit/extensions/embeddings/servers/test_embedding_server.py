@@ -22,7 +22,7 @@ FIRST, SECOND, THIRD = AppliedStep(1, {0: 1.0, 1: 3.0}), AppliedStep(2, {1: 5.0}
 def value(server: EmbeddingServer, *steps: AppliedStep) -> float:
     (part,) = send_request(
         server, embedding_messages.ReadRows([embedding_messages.RowQuery(0, tensor_to_bytes(IDS))]), *steps
-    ).parts
+    ).results
     return bytes_to_tensor(part.values, torch.float64).unique().item()
 
 

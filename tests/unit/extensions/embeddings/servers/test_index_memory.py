@@ -49,5 +49,5 @@ def test_server_sends_memory_warning_with_rows(tmp_path: Path, monkeypatch: pyte
             server,
             embedding_messages.ReadRows([embedding_messages.RowQuery(0, tensor_to_bytes(IDS))]),
             AppliedStep(1, {0: 1.0}),
-        ).parts
+        ).results
     assert ["outgrowing" in warning.what for warning in part.warnings] == [True]

@@ -59,7 +59,7 @@ class ThreadStages:
         self.addresses = [("127.0.0.1", endpoint.port) for endpoint in endpoints]
         self.threads = [
             threading.Thread(
-                target=lambda n, d, m, o: serve_remote_stage(n, m, [o], d.lines(self.addresses)),
+                target=lambda n, d, m, o: serve_remote_stage(n, m, [o], d.connect_channels(self.addresses)),
                 args=(n, endpoint, *of),
             )
             for n, (endpoint, of) in enumerate(zip(endpoints, models, strict=True), 1)

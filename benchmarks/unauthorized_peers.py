@@ -1,16 +1,17 @@
-"""What strangers at a job's ports cost it: its speed beside them and without, in turns, and the memory of who listens.
+"""Measures what unauthorized peers at a job's ports cost it: speed, processor time and memory.
 
-    python -m benchmarks.strangers --job gpt --rounds 8 --seconds 2.5
+    python -m benchmarks.unauthorized_peers --job gpt --rounds 8 --seconds 2.5
 
-Two hosts train, one worker each, over TLS; a third one, which has no job key, bothers every port of the coordinator.
-*slow*: it opens ``--slow`` connections, says one byte on each, and keeps those that are not hung up. *wrong*: so many a
-second come with noise, with HTTP, with TLS and no certificate, and with one of another job's key.
+Two hosts train over TLS, with one worker each. A third host, which has no job key, connects to every port of the
+coordinator. *slow*: it opens ``--slow`` connections, sends one byte on each, and keeps those that are not closed.
+*wrong*: it makes ``--wrong`` connections a second, with noise, with HTTP, with TLS and no certificate, and with a
+certificate of another job's key.
 
-Speeds vary by more than strangers cost, so told is also what these take of the processor time of the coordinator's
-listening processes, while nobody trains: as they come, and in each second that follows.
+Speeds vary by more than these peers cost. So the benchmark also reports the processor time that they take from the
+coordinator's listening processes while no worker trains: while they connect, and in each second that follows.
 
-Hosts are network namespaces (root, ``ip``, ``tc``) and share this machine's cores, also the strangers': what they
-compute for their own handshakes is in the figures.
+Hosts are network namespaces (root, ``ip``, ``tc``) and share this machine's cores. So the figures include what the
+peers compute for their own handshakes.
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ Endpoint = tuple[str, int]
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--job", default="gpt", choices=JOBS, help="what is trained (default gpt)")
-    parser.add_argument("--rounds", type=int, default=8, help="slices with strangers and without (default 8)")
+    parser.add_argument("--rounds", type=int, default=8, help="slices with peers and without (default 8)")
     parser.add_argument("--seconds", type=float, default=2.5, help="how long a slice is (default 2.5)")
     parser.add_argument("--slow", type=int, default=10_000, help="slow connections (default 10000)")
-    parser.add_argument("--wrong", type=int, default=4, help="other strangers a second (default 4)")
+    parser.add_argument("--wrong", type=int, default=4, help="invalid connections a second (default 4)")
     options = parser.parse_args(argv)
     if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
@@ -104,7 +105,7 @@ def _unauthorized_peers(
 
 
 def _relative_speed(measure: Callable[[], float], peers: AbstractContextManager[None], *, first: bool) -> float:
-    """The speed beside strangers, as a share of that without them just before or after."""
+    """The speed with unauthorized peers, as a share of that without them just before or after."""
     quiet = measure() if first else 0.0
     with peers:
         bothered = measure()
@@ -112,7 +113,7 @@ def _relative_speed(measure: Callable[[], float], peers: AbstractContextManager[
 
 
 def _cpu_cost_s(peers: AbstractContextManager[None], listening: dict[int, list[Endpoint]]) -> tuple[float, float]:
-    """Of a processor, by those who listen: until all strangers are there, and in a second after that."""
+    """Of a processor, by those who listen: until all peers have connected, and in a second after that."""
     before_s = _cpu_s(listening)
     time.sleep(_STAY_S)
     baseline = (_cpu_s(listening) - before_s) / _STAY_S
