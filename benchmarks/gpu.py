@@ -212,7 +212,7 @@ def _run_member(place: Place, rank: int, directory: str) -> None:
 
     for number in range(3 if place.small else 20):
         moments = [now_s()]
-        group = groups.get_or_create(members, f"{number}", lambda: True)
+        group = groups.get_or_create_group(members, f"{number}", lambda: True)
         groups.all_reduce(group, [small], lambda: False)  # NCCL connects only now
         moments.append(now_s())
         groups.all_reduce(group, [large], lambda: False)
@@ -221,7 +221,7 @@ def _run_member(place: Place, rank: int, directory: str) -> None:
         moments.append(now_s())
         for values, begun_s, ended_s in zip(times_s.values(), moments, moments[1:], strict=False):
             values.append(ended_s - begun_s)
-    groups.all_reduce(groups.get_or_create(members, "idle", lambda: True), [small], lambda: False)
+    groups.all_reduce(groups.get_or_create_group(members, "idle", lambda: True), [small], lambda: False)
     time.sleep(_IDLE_S)
     begun_s = now_s()
     groups.close_groups()
@@ -236,7 +236,7 @@ def _leave_hanging(
     groups: ProcessGroups, members: tuple[int, ...], rank: int, tensor: torch.Tensor, now_s: Callable[[], float]
 ) -> float:
     """Returns the seconds from when a worker hears of a death until it can use its device again."""
-    group = groups.get_or_create(members, "hanging", lambda: True)
+    group = groups.get_or_create_group(members, "hanging", lambda: True)
     groups.all_reduce(group, [tensor], lambda: False)
     seen_s = time.monotonic() + _STUCK_S
     if rank:

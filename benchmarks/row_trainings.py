@@ -111,7 +111,7 @@ def wrap_filled(run: Any, data: ClickData, batches: int = _EPOCH_BATCHES) -> Any
 def _records(store: RowStore, data: ClickData) -> Iterator[Array]:
     """Yields all records, the most frequent first. Training creates them in roughly this order."""
     for start in range(0, data.table_rows, count := rows_per_chunk(store.table.metadata.record_layout.record_bytes)):
-        yield store.initial_records(np.arange(start, min(start + count, data.table_rows)) * _ODD)
+        yield store.build_initial_records(np.arange(start, min(start + count, data.table_rows)) * _ODD)
 
 
 def _model(way: str, data: ClickData) -> tuple[Any, optim.Optimizer]:

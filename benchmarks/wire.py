@@ -31,7 +31,7 @@ from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
 from paceline.network.link import Link, LinkSettings, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 
 KEY = JobKey(bytes(range(32)))  # of nothing but this benchmark
 SIZES_MB = (1.0, 4.0, 25.0, 100.0)
@@ -190,7 +190,7 @@ def _end(host: int, secure: bool, vector: memoryview) -> tuple[LinkSettings, que
 
     credentials = tls.TlsCredentials.issue(KEY) if secure else None
     end = LinkSettings(
-        identity=Peer(host, "bench"),
+        identity=PeerIdentity(host, "bench"),
         job_name="bench",
         message_types=Piece,
         on_event=events.put,

@@ -15,8 +15,8 @@ from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
     RESUME_LAST,
     announce_resume,
-    checkpoint_from_env,
     checkpoint_run_directory,
+    resume_checkpoint_from_env,
 )
 from paceline.cli.commands.run import train_and_report
 from paceline.cli.parsing.options import resolve_options, resolve_output_flags
@@ -39,16 +39,20 @@ from paceline.starters.coordinator_address import (
     warn_insecure,
     worker_and_server_ports,
 )
-from paceline.starters.copies.received_run import RunLocation
-from paceline.starters.copies.saved_runs import SavedRun
+from paceline.starters.copies.received_run import LocalRunPaths
+from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.torchrun.torchrun_coordinator import (
     FETCHING_REPORT,
     REPLICATION_REPORT,
     STARTED_REPORT,
     CoordinatorConfig,
-    TorchrunCoordinator,
+    TorchrunCoordinatorHandle,
 )
-from paceline.starters.torchrun.torchrun_replication import CheckpointReplicator, ReplicaNodeLinks, fetch_newest
+from paceline.starters.torchrun.torchrun_replication import (
+    CheckpointReplicator,
+    ReplicaNodeLinks,
+    fetch_latest_run_from_nodes,
+)
 from paceline.system.map_via_proc import host_id
 
 _HASH_SEED_NOTE = (
@@ -70,17 +74,17 @@ def main() -> NoReturn:
 def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack) -> int:
     try:
         script = Script(Path(config.script), tuple(config.args))
-        job = resolve_job(config)
+        job = build_job_from_options(config)
         nodes = (
-            exit_stack.enter_context(contextlib.closing(_listen_for_nodes(config, job)))
+            exit_stack.enter_context(contextlib.closing(_listen_for_replica_nodes(config, job)))
             if len(config.processes_per_host) > 1
             else None
         )
         resume = _find_resume_checkpoint(
-            config, nodes, RunLocation(job.run_dir, script.path), None if job.allow_changes else script.args
+            config, nodes, LocalRunPaths(job.run_dir, script.path), None if job.allow_changes else script.args
         )
         if resume is not None:
-            job = resolve_job(config, checkpoint_run_directory(resume) / "config.toml")
+            job = build_job_from_options(config, checkpoint_run_directory(resume) / "config.toml")
         interface = detect_local_address(job.interface) if job.interface is not None else None
         host = config.listen_address if interface is None else interface.address
         reserved_sockets = reserve_proxy_ports(host, job)
@@ -90,7 +94,7 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
     ports, server_ports = worker_and_server_ports(job, reserved_sockets)
     num_server_hosts = _num_server_only_hosts(job.servers_apart, job.server_hosts)
     stages, micro_batches = parse_layout(job.layout)
-    coordinator = TorchrunCoordinator(
+    coordinator = TorchrunCoordinatorHandle(
         job_id=config.job_id,
         listen_address=host,
         worker_ports=list(ports),
@@ -130,7 +134,7 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
             watch=on_record,
             argv=[str(program.path), *program.args],
             resume=resume,
-            roles=lambda job, exit_stack: endpoint.proxy_roles(),
+            roles=lambda job, exit_stack: endpoint.proxy_role_overrides(),
             report_fd=config.report_fd,
             files=config.file_snapshot,
         )
@@ -153,7 +157,7 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
     return train_and_report(job, script, resolve_output_flags({}, os.environ), engine, before_training=before_training)
 
 
-def _listen_for_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNodeLinks:
+def _listen_for_replica_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNodeLinks:
     """Opens a port for the job's other nodes, which keep copies of the checkpoints, and sends its address to rank 0.
 
     With a fixed ``--port``, uses the first port after the workers' and servers' ports.
@@ -172,21 +176,21 @@ def _listen_for_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNodeLinks:
 
 
 def _find_resume_checkpoint(
-    config: CoordinatorConfig, nodes: ReplicaNodeLinks | None, location: RunLocation, args: tuple[str, ...] | None
+    config: CoordinatorConfig, nodes: ReplicaNodeLinks | None, location: LocalRunPaths, args: tuple[str, ...] | None
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
     nodes are asked for their newest checkpoint too, and only runs with ``args`` count, unless that is None."""
     requested = os.environ.get(RESUME_ENV_VAR, "")
     if nodes is not None and requested == RESUME_LAST:
-        latest = fetch_newest(nodes, location, lambda: _notify_rank_0(config, FETCHING_REPORT), args)
-        if isinstance(latest, SavedRun):
+        latest = fetch_latest_run_from_nodes(nodes, location, lambda: _notify_rank_0(config, FETCHING_REPORT), args)
+        if isinstance(latest, SavedRunDescription):
             print(
                 f"note: run {latest.name!r} is done, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one",
                 file=sys.stderr,
             )
             return None
         requested = str(latest or RESUME_LAST)
-    return checkpoint_from_env({RESUME_ENV_VAR: requested}, location.script_path, location.runs_directory, args)
+    return resume_checkpoint_from_env({RESUME_ENV_VAR: requested}, location.script_path, location.runs_directory, args)
 
 
 def _notify_rank_0(config: CoordinatorConfig, status: str, text: str = "") -> None:
@@ -196,7 +200,7 @@ def _notify_rank_0(config: CoordinatorConfig, status: str, text: str = "") -> No
         raise HostError("rank 0 ended before the run began", why="its output has the reason") from None
 
 
-def resolve_job(config: CoordinatorConfig, config_path: Path | None = None) -> Job:
+def build_job_from_options(config: CoordinatorConfig, config_path: Path | None = None) -> Job:
     """Returns the run's options: from ``paceline.init``, else from environment variables, else from the config file.
 
     ``config_path``: path of the config file; None: the path in PACELINE_CONFIG. Raises UsageError, ConfigError.
@@ -219,7 +223,7 @@ def resolve_job(config: CoordinatorConfig, config_path: Path | None = None) -> J
     if not config.has_restarts:  # torchrun was started without --max-restarts
         values["restarts"] = 0
     job = Job(name=Path(config.script).stem, **values)
-    _check_server_hosts(job, config.processes_per_host)
+    _check_server_hosts_have_ranks(job, config.processes_per_host)
     return job
 
 
@@ -246,7 +250,7 @@ def _no_worker_hosts_error(hosts: Sequence[int], num_server_hosts: int) -> Usage
     )
 
 
-def _check_server_hosts(job: Job, hosts: Sequence[int]) -> None:
+def _check_server_hosts_have_ranks(job: Job, hosts: Sequence[int]) -> None:
     """Raises UsageError if torchrun has started too few processes on a host for the host's parameter servers. Skips the
     first host, where the coordinator starts the servers itself."""
     for host in range(1, job.server_hosts):

@@ -14,7 +14,7 @@ import msgspec
 
 from paceline.cli.commands.run import train_and_report
 from paceline.cli.parsing.options import OutputFlags
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.entrypoint import Script
@@ -22,7 +22,7 @@ from paceline.core.process.process_config import decode_job
 from paceline.events import Record, Summary
 from paceline.run_lock import agent_directory
 from paceline.starters.coordinator_address import reserve_proxy_ports
-from paceline.starters.ssh.agent_messages import AgentChannel, FailoverConfig
+from paceline.starters.ssh.agent_messages import AgentCoordinatorChannel, FailoverConfig
 from paceline.starters.ssh.ssh_coordinator import NO_CHECKPOINT_TEXT, SshCoordinator, latest_checkpoint_or_reset
 from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
 from paceline.system.prctl import die_with_parent
@@ -36,7 +36,7 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     """
     die_with_parent(parent_pid)
     takeover = msgspec.json.decode(sys.stdin.buffer.read(), type=FailoverConfig)
-    config, to_agent = takeover.agent_config, AgentChannel(socket.socket(fileno=agent_fd))
+    config, to_agent = takeover.agent_config, AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
     local_host, address = config.hosts[config.host_index], config.agent_addresses[config.host_index]
     surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]
     ranks = [*surviving_ranks, *(host for host in config.host_by_rank if host not in takeover.surviving_hosts)]
@@ -52,7 +52,10 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
             resume_text = (
                 f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
             )
-        lost_host, workers = config.hosts[takeover.lost_host].display_name, pluralize(len(surviving_ranks), "worker")
+        lost_host, workers = (
+            config.hosts[takeover.lost_host].display_name,
+            count_with_plural_noun(len(surviving_ranks), "worker"),
+        )
         coordination = SshCoordinator(
             config, to_agent, ranks, len(surviving_ranks), reserve_proxy_ports(address[0], job)
         )

@@ -34,7 +34,7 @@ def main(tokens: Sequence[str] | None = None) -> NoReturn:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # prints "?" where the terminal's encoding lacks a character
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, InterruptCounter().raise_if_new_request)
+        signal.signal(signal.SIGINT, InterruptCounter().raise_on_new_stop_signal)
     if args and args[0] in _TRAINING_COMMANDS:
         ignore_stdio_write_errors()
     try:

@@ -27,7 +27,7 @@ _VIRTUAL_INTERFACE_PREFIXES = (
 
 
 @dataclass(frozen=True)
-class Interface:
+class NetworkInterface:
     """A network interface. ``addresses``: IPv4 and IPv6. ``speed_mbit``: 0 if it is unknown."""
 
     name: str
@@ -46,7 +46,7 @@ class AdvertisedAddress:
 
 
 def choose_address(
-    interfaces: Sequence[Interface], requested: str | None = None, default_route: str | None = None
+    interfaces: Sequence[NetworkInterface], requested: str | None = None, default_route: str | None = None
 ) -> AdvertisedAddress:
     """Chooses the IP address at which other hosts reach this machine. Raises HostError if none matches ``requested``.
 
@@ -56,15 +56,15 @@ def choose_address(
     candidates = [
         (interface, address)
         for interface in interfaces
-        for address in sorted(interface.addresses, key=_preference_rank)
+        for address in sorted(interface.addresses, key=_address_sort_key)
     ]
     if requested is not None:
-        return _match_requested(requested, candidates, interfaces)
+        return _find_requested_address(requested, candidates, interfaces)
     reachable = [
         (interface, address)
         for interface, address in candidates
         if interface.is_up and not interface.name.startswith(_VIRTUAL_INTERFACE_PREFIXES)
-        if _preference_rank(address) < _LINK_LOCAL_RANK and not ipaddress.ip_address(address).is_loopback
+        if _address_sort_key(address) < _LINK_LOCAL_RANK and not ipaddress.ip_address(address).is_loopback
     ]
     for interface, address in reachable:
         if interface.name == default_route:
@@ -83,8 +83,8 @@ def choose_address(
     return AdvertisedAddress("127.0.0.1", "lo", "no other interface is up, so only this machine can connect")
 
 
-def _match_requested(
-    requested: str, candidates: list[tuple[Interface, str]], interfaces: Sequence[Interface]
+def _find_requested_address(
+    requested: str, candidates: list[tuple[NetworkInterface, str]], interfaces: Sequence[NetworkInterface]
 ) -> AdvertisedAddress:
     try:
         network = ipaddress.ip_network(requested, strict=False)
@@ -109,19 +109,19 @@ def _match_requested(
 _LINK_LOCAL_RANK = 2
 
 
-def _preference_rank(address: str) -> int:
+def _address_sort_key(address: str) -> int:
     parsed = ipaddress.ip_address(address)
     return _LINK_LOCAL_RANK if parsed.is_link_local else (0 if parsed.version == 4 else 1)
 
 
-def list_local_interfaces() -> list[Interface]:
+def list_local_interfaces() -> list[NetworkInterface]:
     import socket
 
     import psutil
 
     stats: Mapping[str, psutil._common.snicstats] = psutil.net_if_stats()
     return [
-        Interface(
+        NetworkInterface(
             name,
             tuple(
                 entry.address.partition("%")[0]

@@ -14,7 +14,14 @@ from paceline.network.job_key import KEY_FILE_ENV_VAR
 from paceline.network.link import HANDSHAKE_TIMEOUT_S, Link, LinkSettings
 from paceline.network.tcp_connection import DOWN, UP, DuplexConnection, PeerRefusedError, configure_socket
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts.link_session import SESSION_ID_BYTES, Hello, Peer, Refused, SessionLostError, Welcome
+from paceline.protocol.hosts.link_session import (
+    SESSION_ID_BYTES,
+    Hello,
+    PeerIdentity,
+    Refused,
+    SessionLostError,
+    Welcome,
+)
 
 
 def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float = 60.0, fix: str = "") -> Link:
@@ -41,15 +48,15 @@ def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float =
                 attempt,
                 UP,
                 received_seq,
-                link.first_connect_done.is_set(),
+                link.first_connect_done_event.is_set(),
             ),
         )
 
-    link = Link(settings, Peer(-1, "unknown"), session_id, dial)
-    if not link.first_connect_done.wait(timeout_s):
+    link = Link(settings, PeerIdentity(-1, "unknown"), session_id, dial)
+    if not link.first_connect_done_event.wait(timeout_s):
         link.abort(f"no connection within {timeout_s:g} s: {link.last_connect_error}")
-        link.first_connect_done.wait(HANDSHAKE_TIMEOUT_S)
-    if not link.was_connected:
+        link.first_connect_done_event.wait(HANDSHAKE_TIMEOUT_S)
+    if not link.has_ever_connected:
         assert link.end_reason is not None
         address_text = f"{address[0]}:{address[1]}"
         if "job key" in link.end_reason:
@@ -76,10 +83,10 @@ def _dial(link: Link, settings: LinkSettings, address: tuple[str, int], hello: H
             welcomes.append(_exchange_handshake(sock, msgspec.structs.replace(hello, direction=direction)))
             socks.append(sock)
         peer = welcomes[0].peer
-        if link.first_connect_done.is_set() and peer != link.peer:
+        if link.first_connect_done_event.is_set() and peer != link.peer:
             raise SessionLostError(f"{peer} answered in place of {link.peer}")
         link.peer = peer
-        connection = link.make_connection(socks[UP], socks[DOWN], welcomes[UP].received_seq)
+        connection = link.make_duplex_connection(socks[UP], socks[DOWN], welcomes[UP].received_seq)
         opened.pop_all()
         return connection
 

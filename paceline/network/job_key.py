@@ -41,9 +41,9 @@ class JobKey:
     @property
     def fingerprint(self) -> str:
         """16 hex digits that identify the key in logs and do not reveal it."""
-        return self.derive("fingerprint").hex()[:16]
+        return self.derive_subkey("fingerprint").hex()[:16]
 
-    def derive(self, purpose: str) -> bytes:
+    def derive_subkey(self, purpose: str) -> bytes:
         """Returns 32 bytes for one purpose, the same in every process (HKDF-SHA256, RFC 5869)."""
         from cryptography.hazmat.primitives import hashes
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF

@@ -47,7 +47,7 @@ from paceline.protocol.hosts.link_session import (
     InvalidMessageError,
     LinkLimits,
     LinkProtocolError,
-    Peer,
+    PeerIdentity,
     ReceiveWindow,
     SendWindow,
     SessionLostError,
@@ -123,7 +123,7 @@ class LinkSettings:
     Raises ConfigError without credentials, unless ``insecure`` is set.
     """
 
-    identity: Peer
+    identity: PeerIdentity
     job_name: str
     message_types: Any
     on_event: Callable[[LinkEvent], None]
@@ -164,15 +164,17 @@ class Link:
     def __init__(
         self,
         settings: LinkSettings,
-        peer: Peer,
+        peer: PeerIdentity,
         session_id: bytes,
         dial: Callable[[Link, int], DuplexConnection] | None,
     ) -> None:
-        self.settings, self.peer, self.session_id, self._dial = settings, peer, session_id, dial
+        self.settings, self.peer, self.session_id, self._dial_peer = settings, peer, session_id, dial
         limits = settings.limits
         lock = threading.RLock()
-        self._state_changed = threading.Condition(lock)  # notified when ``send``, ``flush`` or ``close`` may continue
-        self._writer_wakeup = threading.Condition(lock)  # notified when the writing thread has something to send
+        # Notified when ``send``, ``flush`` or ``close`` may continue.
+        self._state_changed_condition = threading.Condition(lock)
+        # Notified when the writing thread has something to send.
+        self._writer_wakeup_condition = threading.Condition(lock)
         self._send_window: SendWindow[_EncodedMessage] = SendWindow(
             limits.max_unacked_bytes, limits.max_unacked_messages
         )
@@ -190,13 +192,13 @@ class Link:
         self._should_request_ack = False  # the next frame must request an acknowledgement
         self._should_send_ack = False  # this process must send the peer an acknowledgement
         self._is_closing = self._is_sending_bye = self._has_sent_bye = False
-        self._frame_in_progress: _OutgoingFrame | None = None
+        self._frame_being_written: _OutgoingFrame | None = None
         self.closed_by_peer = False  # True once the peer has closed the link; all its messages have arrived by then
         # Set when the first connection is made, or when the link ends without one.
-        self.first_connect_done = threading.Event()
-        self.was_connected = False  # True once a first connection has been made
+        self.first_connect_done_event = threading.Event()
+        self.has_ever_connected = False  # True once a first connection has been made
         self._decoder = msgspec.msgpack.Decoder(settings.message_types)
-        self._use_checksum = settings.credentials is None
+        self._should_checksum_payloads = settings.credentials is None
         self._threads = [
             threading.Thread(target=target, name=f"paceline-{name}-{session_id.hex()[:6]}", daemon=True)
             for name, target in (("read", self._read_forever), ("write", self._write_forever))
@@ -218,9 +220,9 @@ class Link:
         view = None if payload is None else memoryview(payload).cast("B")
         body, payload_bytes = _encoder.encode(message), len(view or b"")
         size = len(body) + payload_bytes
-        wire.check_sizes(len(body), payload_bytes)
-        with self._state_changed:
-            if not self._send_window.has_capacity(size) and not self._state_changed.wait_for(
+        wire.check_frame_size_limits(len(body), payload_bytes)
+        with self._state_changed_condition:
+            if not self._send_window.has_capacity(size) and not self._state_changed_condition.wait_for(
                 lambda: self.end_reason is not None or self._is_closing or self._send_window.has_capacity(size),
                 timeout_s,
             ):
@@ -230,19 +232,19 @@ class Link:
             self._send_window.add((body, view or None), size)
             frame = self._frame_for_direct_write(size, write_directly=write_directly)
             if frame is None:
-                self._writer_wakeup.notify()
+                self._writer_wakeup_condition.notify()
         if frame is not None:
             self._write_or_disconnect(frame)
 
     def _frame_for_direct_write(self, size_bytes: int, *, write_directly: bool) -> _OutgoingFrame | None:
         """Returns the latest queued message if the calling thread should write it to the socket itself, else None."""
         connection = self._connection
-        if connection is None or self._frame_in_progress is not None or not self._send_window.has_one_unwritten:
+        if connection is None or self._frame_being_written is not None or not self._send_window.has_one_unwritten:
             return None
         can_write = write_directly or (
             size_bytes <= MAX_DIRECT_WRITE_BYTES and connection.send_socket.can_write_without_blocking(size_bytes)
         )
-        return self._select_frame(connection) if can_write else None
+        return self._take_next_frame(connection) if can_write else None
 
     @property
     def local_address(self) -> str:
@@ -254,12 +256,12 @@ class Link:
 
     def flush(self, timeout_s: float | None = None) -> None:
         """Waits until the peer has acknowledged all messages sent so far. Raises LinkEndedError, TimeoutError."""
-        with self._state_changed:
+        with self._state_changed_condition:
             seq = self._send_window.last_seq
             if self._send_window.acked_seq < seq:
                 self._should_request_ack = True
-                self._writer_wakeup.notify()
-            if not self._state_changed.wait_for(
+                self._writer_wakeup_condition.notify()
+            if not self._state_changed_condition.wait_for(
                 lambda: self._send_window.acked_seq >= seq or self.end_reason is not None, timeout_s
             ):
                 raise TimeoutError(f"{self.peer} has not acknowledged message {seq}")
@@ -268,20 +270,20 @@ class Link:
 
     def close(self, timeout_s: float = 5.0) -> None:
         """Waits for all acknowledgements, closes the session for both sides, and ends both threads."""
-        with self._state_changed:
+        with self._state_changed_condition:
             if self.end_reason is None:
                 self._is_closing = True
                 self._should_request_ack = True
                 self._notify_all()
-                self._state_changed.wait_for(self._is_close_complete, timeout_s)
+                self._state_changed_condition.wait_for(self._is_close_complete, timeout_s)
         self.abort(_CLOSED_REASON)
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(timeout_s)
 
     def _notify_all(self) -> None:
-        self._state_changed.notify_all()
-        self._writer_wakeup.notify()
+        self._state_changed_condition.notify_all()
+        self._writer_wakeup_condition.notify()
 
     def _is_close_complete(self) -> bool:
         is_idle_and_disconnected = (
@@ -293,7 +295,7 @@ class Link:
 
     def abort(self, reason: str) -> None:
         """Ends the session at once. Messages that the peer has not acknowledged may be lost."""
-        with self._state_changed:
+        with self._state_changed_condition:
             self.end_reason = self.end_reason or reason
             connection = self._connection
             self._notify_all()
@@ -311,7 +313,7 @@ class Link:
         both."""
         closed: list[socket.socket | DuplexConnection] = []
         replaced = None
-        with self._state_changed:
+        with self._state_changed_condition:
             if hello.direction in self._unpaired_sockets:
                 closed.append(self._unpaired_sockets[hello.direction][1])
             self._unpaired_sockets[hello.direction] = hello.attempt, sock
@@ -322,13 +324,13 @@ class Link:
             ) == 2:
                 up, down = self._pop_unpaired_sockets()
                 try:
-                    new_connection = self.make_connection(down, up, hello.received_seq)
+                    new_connection = self.make_duplex_connection(down, up, hello.received_seq)
                 except OSError:  # the new connection is broken already; the peer will connect again
                     closed += up, down
                 else:
                     closed += [] if self._pending_connection is None else [self._pending_connection]
                     self._pending_connection, replaced = new_connection, self._connection
-                    self._state_changed.notify_all()
+                    self._state_changed_condition.notify_all()
         for old in closed:
             old.close()
         if replaced is not None:
@@ -340,7 +342,7 @@ class Link:
         sockets, self._unpaired_sockets = self._unpaired_sockets, {}
         return [sockets[direction][1] for direction in (UP, DOWN) if direction in sockets]
 
-    def make_connection(
+    def make_duplex_connection(
         self, send_socket: socket.socket, recv_socket: socket.socket, peer_received_seq: int
     ) -> DuplexConnection:
         limits = self.settings.limits
@@ -348,7 +350,7 @@ class Link:
         configure_socket(recv_socket, limits.heartbeat_interval_s, limits.silence_timeout_s)
         return DuplexConnection(
             SendSocket(send_socket),
-            ReceiveSocket(recv_socket, self._on_bytes_received, self._on_receive_timeout),
+            ReceiveSocket(recv_socket, self._reset_silence_timer, self._raise_if_peer_silent),
             peer_received_seq,
         )
 
@@ -360,7 +362,7 @@ class Link:
         except Exception as error:  # this is the top of a thread, so no caller could report the error
             logger.exception("the link to %s", self.peer)
             reason = f"internal error in this process: {type(error).__name__}: {error}"
-        with self._state_changed:
+        with self._state_changed_condition:
             self.end_reason = self.end_reason or reason
             resources = [self._connection, self._pending_connection, *self._pop_unpaired_sockets()]
             self._connection = self._pending_connection = None
@@ -369,20 +371,20 @@ class Link:
             if resource is not None:
                 resource.close()
         self.settings.on_event(LinkClosed(self, self.end_reason))
-        self.first_connect_done.set()
+        self.first_connect_done_event.set()
 
     def _read_with_reconnects(self) -> str:
         """Reads messages, and reconnects after failures, until the session ends. Returns the reason for the end."""
         try:
-            while (connection := self._next_connection()) is not None:
+            while (connection := self._await_or_dial_connection()) is not None:
                 with closing(connection):
                     if not self._activate_connection(connection):
                         break
-                    self.settings.on_event(Reconnected(self) if self.was_connected else PeerConnected(self))
-                    self.was_connected = True
-                    self.first_connect_done.set()
-                    reason = self._read_connection(connection)
-                with self._state_changed:
+                    self.settings.on_event(Reconnected(self) if self.has_ever_connected else PeerConnected(self))
+                    self.has_ever_connected = True
+                    self.first_connect_done_event.set()
+                    reason = self._read_until_disconnected(connection)
+                with self._state_changed_condition:
                     if self.end_reason is not None or self._is_sending_bye:
                         return self.end_reason or _CLOSED_REASON
                 self.settings.on_event(Disconnected(self, reason))
@@ -396,7 +398,7 @@ class Link:
             return str(error)
         return self.end_reason or f"no connection to {self.peer} for {self.settings.limits.reconnect_timeout_s:g} s"
 
-    def _read_connection(self, connection: DuplexConnection) -> str:
+    def _read_until_disconnected(self, connection: DuplexConnection) -> str:
         """Reads messages until the connection breaks. Returns the reason."""
         reason = ""
         try:
@@ -405,7 +407,7 @@ class Link:
         except (OSError, EOFError, FrameError, LinkProtocolError) as error:
             reason = describe_connection_error(error)
         finally:
-            with self._state_changed:
+            with self._state_changed_condition:
                 if self._connection is connection:
                     self._connection = None
                 else:
@@ -417,11 +419,11 @@ class Link:
     def _read_frame(self, stream: wire.BufferedStream) -> None:
         header = wire.decode_header(stream.read(wire.HEADER_BYTES))
         received = self._read_message(stream, header) if header.kind == wire.MESSAGE else None
-        with self._state_changed:
+        with self._state_changed_condition:
             if self._send_window.acknowledge(header.acked_seq):
-                self._state_changed.notify_all()
+                self._state_changed_condition.notify_all()
                 if self._is_closing:  # the writing thread waits for the last acknowledgement to send the closing frame
-                    self._writer_wakeup.notify()
+                    self._writer_wakeup_condition.notify()
             # Mark the message as received before delivering it, so that an immediate reply carries its acknowledgement.
             if received is not None:
                 self._receive_window.record_received(header.seq, header.body_bytes + header.payload_bytes)
@@ -434,7 +436,7 @@ class Link:
                 or self._receive_window.is_ack_due(limits.max_unacked_bytes // 4, limits.max_unacked_messages // 4)
             )
             if self._should_send_ack:
-                self._writer_wakeup.notify()
+                self._writer_wakeup_condition.notify()
         if received is not None:
             self.settings.on_event(received)
         if header.kind == wire.BYE:
@@ -444,7 +446,7 @@ class Link:
     def _read_message(self, stream: wire.BufferedStream, header: wire.FrameHeader) -> PeerMessage | None:
         """Reads a message. Returns None if it was received before. Raises InvalidMessageError if it is invalid."""
         body = stream.read(header.body_bytes)
-        wire.check_body(header, body)
+        wire.verify_body_checksum(header, body)
         if not self._receive_window.is_new(header.seq):
             stream.read_into(memoryview(bytearray(header.payload_bytes)))
             return None
@@ -461,63 +463,63 @@ class Link:
             raise InvalidMessageError(f"{self.peer} sent {description}; expected {len(payload) or 'none'}")
         stream.read_into(payload)
         if header.flags & wire.FLAG_HAS_CHECKSUM:
-            wire.check_payload(header, wire.compute_checksum(payload))
+            wire.verify_payload_checksum(header, wire.compute_checksum(payload))
         return PeerMessage(self, message, payload)
 
-    def _on_bytes_received(self) -> None:
+    def _reset_silence_timer(self) -> None:
         self._heartbeat_timer.on_received(self.settings.clock())
 
-    def _on_receive_timeout(self) -> None:
-        if (silent_s := self._heartbeat_timer.excess_silence_s(self.settings.clock())) is not None:
+    def _raise_if_peer_silent(self) -> None:
+        if (silent_s := self._heartbeat_timer.silence_s_if_timed_out(self.settings.clock())) is not None:
             raise TimeoutError(f"{self.peer} sent nothing for {silent_s:.1f} s")
 
-    def _next_connection(self) -> DuplexConnection | None:
+    def _await_or_dial_connection(self) -> DuplexConnection | None:
         """Waits for or makes a connection; None if the session is over. Raises SessionLostError, ProtocolVersionError,
         PeerRefusedError."""
         start_s, attempts = self.settings.clock(), 0
         # no limit for the first connection: connect.py has its own timeout
-        is_first = self._dial is not None and not self.first_connect_done.is_set()
+        is_first = self._dial_peer is not None and not self.first_connect_done_event.is_set()
         timeout_s = math.inf if is_first else self.settings.limits.reconnect_timeout_s
         while True:
             remaining_s = start_s + timeout_s - self.settings.clock()
-            with self._state_changed:
+            with self._state_changed_condition:
                 if self.end_reason is not None or remaining_s <= 0:
                     return None
                 if self._pending_connection is not None:
                     connection, self._pending_connection = self._pending_connection, None
                     return connection
-                if self._dial is None:
-                    self._state_changed.wait(min(remaining_s, self.settings.limits.heartbeat_interval_s))
+                if self._dial_peer is None:
+                    self._state_changed_condition.wait(min(remaining_s, self.settings.limits.heartbeat_interval_s))
                     continue
                 attempts += 1
-                self._state_changed.wait_for(
+                self._state_changed_condition.wait_for(
                     lambda: self.end_reason is not None, retry_delay_s(attempts, random.random())
                 )
                 if self.end_reason is not None:
                     return None
             try:
-                return self._dial(self, self._receive_window.received_seq)
+                return self._dial_peer(self, self._receive_window.received_seq)
             except (OSError, EOFError, FrameError) as error:
                 self.last_connect_error = describe_connection_error(error)
                 # Before the first connection, this error means a wrong job key. Later, damaged data can cause it.
-                if not self.first_connect_done.is_set() and "job key" in self.last_connect_error:
+                if not self.first_connect_done_event.is_set() and "job key" in self.last_connect_error:
                     raise PeerRefusedError(self.last_connect_error) from None
 
     def _activate_connection(self, connection: DuplexConnection) -> bool:
-        with self._state_changed:
+        with self._state_changed_condition:
             if self.end_reason is not None:
                 return False
             self._send_window.resume(connection.peer_received_seq)
             self._receive_window.resume()
             self._heartbeat_timer = HeartbeatTimer(self.settings.limits, self.settings.clock())
-            self._frame_in_progress = None
+            self._frame_being_written = None
             self._connection = connection
             self._notify_all()
             return True
 
     def _drop_connection(self, connection: DuplexConnection, reason: str) -> None:
         """Closes a broken connection, so that the link reconnects. Any thread may call it."""
-        with self._state_changed:
+        with self._state_changed_condition:
             if self._connection is connection:
                 self._connection, self._disconnect_reason = None, reason
         connection.shutdown()
@@ -529,24 +531,24 @@ class Link:
             self._write_or_disconnect(frame)
 
     def _wait_for_next_frame(self) -> _OutgoingFrame | None:
-        with self._state_changed:
+        with self._state_changed_condition:
             while True:
                 if self.end_reason is not None or self._has_sent_bye:
                     return None
                 if self._connection is None:
-                    self._writer_wakeup.wait()
-                elif self._frame_in_progress is not None:
-                    self._writer_wakeup.wait(self.settings.limits.heartbeat_interval_s)
-                elif (frame := self._select_frame(self._connection)) is not None:
+                    self._writer_wakeup_condition.wait()
+                elif self._frame_being_written is not None:
+                    self._writer_wakeup_condition.wait(self.settings.limits.heartbeat_interval_s)
+                elif (frame := self._take_next_frame(self._connection)) is not None:
                     return frame
                 else:
-                    self._writer_wakeup.wait(self._heartbeat_timer.next_heartbeat_in_s(self.settings.clock()))
+                    self._writer_wakeup_condition.wait(self._heartbeat_timer.next_heartbeat_in_s(self.settings.clock()))
 
-    def _select_frame(self, connection: DuplexConnection) -> _OutgoingFrame | None:
+    def _take_next_frame(self, connection: DuplexConnection) -> _OutgoingFrame | None:
         """Returns the next frame to write: a message, a heartbeat or the closing frame BYE. None if none is due."""
         now_s, seq = self.settings.clock(), 0
         content: _EncodedMessage = b"", None
-        if (unwritten := self._send_window.next_to_write()) is not None:
+        if (unwritten := self._send_window.take_next_to_write()) is not None:
             kind, (seq, content) = wire.MESSAGE, unwritten
         elif self._is_closing and self._send_window.acked_seq == self._send_window.last_seq:
             kind = wire.BYE
@@ -560,10 +562,10 @@ class Link:
         self._should_request_ack = self._should_request_ack and not flags
         self._should_send_ack = False
         self._heartbeat_timer.on_sent(now_s)
-        self._frame_in_progress = _OutgoingFrame(
-            connection, kind, flags, seq, self._receive_window.acknowledge(), content
+        self._frame_being_written = _OutgoingFrame(
+            connection, kind, flags, seq, self._receive_window.take_seq_to_acknowledge(), content
         )
-        return self._frame_in_progress
+        return self._frame_being_written
 
     def _write_or_disconnect(self, frame: _OutgoingFrame) -> None:
         try:
@@ -578,18 +580,18 @@ class Link:
             self._drop_connection(frame.connection, "interrupted while writing")
             raise
         finally:
-            with self._state_changed:
-                if self._frame_in_progress is frame:
-                    self._frame_in_progress = None
+            with self._state_changed_condition:
+                if self._frame_being_written is frame:
+                    self._frame_being_written = None
                 self._has_sent_bye = self._has_sent_bye or frame.kind == wire.BYE
                 if self._is_closing:
                     self._notify_all()
                 elif self._send_window.has_unwritten or self._should_request_ack or self._should_send_ack:
-                    self._writer_wakeup.notify()
+                    self._writer_wakeup_condition.notify()
 
     def _write_frame(self, frame: _OutgoingFrame) -> None:
         (body, payload), flags, checksum = frame.content, frame.flags, 0
-        if payload is not None and self._use_checksum:
+        if payload is not None and self._should_checksum_payloads:
             flags, checksum = flags | wire.FLAG_HAS_CHECKSUM, wire.compute_checksum(payload)
         header = wire.encode_frame(frame.kind, flags, frame.seq, frame.acked_seq, body, len(payload or b""), checksum)
         frame.connection.send_socket.write(header, payload)

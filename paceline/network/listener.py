@@ -44,17 +44,17 @@ _TCP_INFO_RECEIVED = struct.Struct("=128xQ")  # linux/tcp.h: tcpi_bytes_received
 
 class RefusalLogLimiter:
     def __init__(self) -> None:
-        self._last_logged_s: dict[str, float] = {}  # reason of a refusal -> when it was last logged
+        self._last_logged_s_by_reason: dict[str, float] = {}  # reason of a refusal -> when it was last logged
 
     def should_log(self, now_s: float, reason: str) -> bool:
-        self._last_logged_s = {
+        self._last_logged_s_by_reason = {
             logged_reason: logged_s
-            for logged_reason, logged_s in self._last_logged_s.items()
+            for logged_reason, logged_s in self._last_logged_s_by_reason.items()
             if now_s - logged_s < LOG_WINDOW_S
         }
-        if reason in self._last_logged_s or len(self._last_logged_s) >= MAX_LOGS_PER_WINDOW:
+        if reason in self._last_logged_s_by_reason or len(self._last_logged_s_by_reason) >= MAX_LOGS_PER_WINDOW:
             return False
-        self._last_logged_s[reason] = now_s
+        self._last_logged_s_by_reason[reason] = now_s
         return True
 
 
@@ -63,7 +63,7 @@ class _HalfOpenConnection:
     sock: socket.socket
     address: str
     deadline_s: float
-    handshake: Generator[int, None, Hello] = field(init=False)
+    handshake_generator: Generator[int, None, Hello] = field(init=False)
 
 
 class Listener:
@@ -86,24 +86,24 @@ class Listener:
         self.num_refused = 0
         self._links: dict[tuple[int, str], Link] = {}
         # file descriptor -> connection that has not finished the handshake, the oldest first
-        self._half_open: dict[int, _HalfOpenConnection] = {}
+        self._half_open_connection_by_fd: dict[int, _HalfOpenConnection] = {}
         self._sock = open_listening_socket(host, port, reuse_port=reuse_port)
         self.port: int = self._sock.getsockname()[1]
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._sock, selectors.EVENT_READ)
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
-        self._stopping = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._serve, name=f"paceline-listen-{self.port}", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        self._stopping.set()
+        self._stop_event.set()
         with suppress(OSError):  # the listener is already closed
             self._wakeup_writer.send(b"!")
         self._thread.join(HANDSHAKE_TIMEOUT_S)
 
-    def close_all(self, timeout_s: float = 5.0) -> None:
+    def close_with_all_links(self, timeout_s: float = 5.0) -> None:
         """Stops listening, and closes all links that this listener has accepted."""
         # close links before the port: a broken link needs the port to reconnect
         for link in list(self._links.values()):
@@ -114,25 +114,27 @@ class Listener:
 
     def _serve(self) -> None:
         try:
-            while not self._stopping.is_set():
+            while not self._stop_event.is_set():
                 for key, _ in self._selector.select(self._select_timeout_s()):
                     if key.fileobj is self._sock:
                         self._accept()
-                    elif key.fileobj is not self._wakeup_reader and key.fd in self._half_open:
-                        self._advance_handshake(self._half_open[key.fd])
+                    elif key.fileobj is not self._wakeup_reader and key.fd in self._half_open_connection_by_fd:
+                        self._advance_handshake(self._half_open_connection_by_fd[key.fd])
                 now_s = self._settings.clock()
-                for expired in [pending for pending in self._half_open.values() if pending.deadline_s <= now_s]:
+                for expired in [
+                    pending for pending in self._half_open_connection_by_fd.values() if pending.deadline_s <= now_s
+                ]:
                     self._refuse(expired, f"the peer did not finish the handshake within {HANDSHAKE_TIMEOUT_S:g} s")
         finally:
-            for pending in list(self._half_open.values()):
-                self._unregister(pending)
+            for pending in list(self._half_open_connection_by_fd.values()):
+                self._unregister_half_open(pending)
                 pending.sock.close()
             self._selector.close()
             for sock in (self._sock, self._wakeup_reader, self._wakeup_writer):
                 sock.close()
 
     def _select_timeout_s(self) -> float | None:
-        first = next(iter(self._half_open.values()), None)
+        first = next(iter(self._half_open_connection_by_fd.values()), None)
         return None if first is None else max(min(first.deadline_s - self._settings.clock(), HANDSHAKE_TIMEOUT_S), 0.0)
 
     def _accept(self) -> None:
@@ -140,33 +142,33 @@ class Listener:
             sock, (host, port, *_) = self._sock.accept()
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                if self._half_open:
+                if self._half_open_connection_by_fd:
                     self._drop_oldest_half_open("this process has too many open files")
                 # pause, since the connection is still pending and would wake this thread again at once
-                self._stopping.wait(0.1)
+                self._stop_event.wait(0.1)
             return
-        if len(self._half_open) >= MAX_HALF_OPEN:
+        if len(self._half_open_connection_by_fd) >= MAX_HALF_OPEN:
             self._drop_oldest_half_open(f"more than {MAX_HALF_OPEN} concurrent unfinished handshakes")
         sock.setblocking(False)
         if self._settings.credentials is not None:
             # Start TLS only when the client has sent data. This halves the time that a silent client costs this thread.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _TLS_HEADER_BYTES)
         pending = _HalfOpenConnection(sock, f"{host}:{port}", self._settings.clock() + HANDSHAKE_TIMEOUT_S)
-        pending.handshake = self._handshake(pending)
-        self._half_open[sock.fileno()] = pending
+        pending.handshake_generator = self._handshake(pending)
+        self._half_open_connection_by_fd[sock.fileno()] = pending
         self._selector.register(sock, selectors.EVENT_READ)
 
     def _drop_oldest_half_open(self, reason: str) -> None:
-        self._refuse(next(iter(self._half_open.values())), reason)
+        self._refuse(next(iter(self._half_open_connection_by_fd.values())), reason)
 
     def _advance_handshake(self, pending: _HalfOpenConnection) -> None:
         try:
-            awaited_events = next(pending.handshake)
+            awaited_events = next(pending.handshake_generator)
             if _received_bytes(pending.sock) > MAX_HANDSHAKE_BYTES:
                 limit = f"{MAX_HANDSHAKE_BYTES // 1024} KiB"
                 raise FrameError(f"the peer sent more than {limit} before the handshake was finished")
         except StopIteration as done:
-            self._unregister(pending)
+            self._unregister_half_open(pending)
             self._admit_peer(pending, done.value)
         except (OSError, EOFError, FrameError, handshake.ProtocolVersionError) as error:
             self._refuse(
@@ -224,7 +226,7 @@ class Listener:
         link.add_peer_socket(pending.sock, hello)
 
     def _refuse(self, pending: _HalfOpenConnection, reason: str, *, send_reason: bool = False) -> None:
-        self._unregister(pending)
+        self._unregister_half_open(pending)
         self.num_refused += 1
         if self._log_limiter.should_log(self._settings.clock(), reason):
             self._on_refused(f"refused {pending.address}: {reason}")
@@ -238,8 +240,8 @@ class Listener:
             socket.socket.recv(pending.sock, MAX_HANDSHAKE_BYTES)
         pending.sock.close()
 
-    def _unregister(self, pending: _HalfOpenConnection) -> None:
-        if self._half_open.pop(pending.sock.fileno(), None) is not None:
+    def _unregister_half_open(self, pending: _HalfOpenConnection) -> None:
+        if self._half_open_connection_by_fd.pop(pending.sock.fileno(), None) is not None:
             self._selector.unregister(pending.sock)
 
 
@@ -272,7 +274,7 @@ def reserve_port(host: str, port: int = 0) -> socket.socket:
             opened.pop_all()
             return sock
     except OSError as error:
-        raise _listen_error(error, host, port) from None
+        raise _make_listen_error(error, host, port) from None
 
 
 def open_listening_socket(host: str, port: int, *, reuse_port: bool = False) -> socket.socket:
@@ -282,14 +284,14 @@ def open_listening_socket(host: str, port: int, *, reuse_port: bool = False) -> 
         family = _address_family(host, port) if host else socket.AF_INET
         return socket.create_server((host, port), family=family, backlog=_BACKLOG, reuse_port=reuse_port)
     except OSError as error:
-        raise _listen_error(error, host, port) from None
+        raise _make_listen_error(error, host, port) from None
 
 
 def _address_family(host: str, port: int) -> socket.AddressFamily:
     return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
 
 
-def _listen_error(error: OSError, host: str, port: int) -> HostError:
+def _make_listen_error(error: OSError, host: str, port: int) -> HostError:
     address_text = f"{host or 'any address'} port {port}"
     if error.errno == errno.EADDRINUSE:
         return HostError(

@@ -24,7 +24,7 @@ from paceline.network.listener import Listener
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_inbox import FRAGMENT_BYTES, MAX_INBOX_BYTES, tensor_link_settings
-from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 
 _ALIGNMENT_BYTES = 16
 Address = tuple[str, int]
@@ -51,21 +51,21 @@ class RemoteTensorChannel:
 
     def __init__(self) -> None:
         self._link: Link | None = None
-        self._link_attached = threading.Event()
+        self._link_attached_event = threading.Event()
         # Readable while received messages are waiting.
-        self._ready_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)
+        self._message_ready_eventfd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)
         self._received_messages: deque[tuple[TensorHeader, list[Tensor]] | None] = deque()
         self._partial_message: tuple[TensorHeader, list[Tensor]] | None = None
         self._missing_bytes = 0
 
     def attach_link(self, link: Link) -> None:
         self._link = link
-        self._link_attached.set()
+        self._link_attached_event.set()
 
     def send(self, header: TensorHeader, tensors: Sequence[Tensor] = ()) -> None:
         """Sends a message with tensors. Blocks while too much data is unacknowledged. Do not change the tensors before
         the peer has answered. Raises Closed if the link has ended."""
-        self._link_attached.wait()  # waits until ``attach_link`` has set ``self._link``
+        self._link_attached_event.wait()  # waits until ``attach_link`` has set ``self._link``
         assert self._link is not None
         tensors = [tensor.detach().contiguous() for tensor in tensors]
         tensor_specs = tuple((str(t.dtype).removeprefix("torch."), tuple(t.shape), 0) for t in tensors)
@@ -86,18 +86,18 @@ class RemoteTensorChannel:
         """Waits for the next message and its tensors. Raises Closed if the other process has ended."""
         while True:
             try:
-                os.eventfd_read(self._ready_fd)
+                os.eventfd_read(self._message_ready_eventfd)
                 break
             except InterruptedError:  # Python repeats most system calls after a signal, but not this one
                 continue
         received = self._received_messages.popleft()
         if received is None:
-            self._deliver(None)
+            self._enqueue_received_message(None)
             raise ChannelClosedError
         return received
 
     def fileno(self) -> int:
-        return self._ready_fd
+        return self._message_ready_eventfd
 
     @property
     def has_buffered_message(self) -> bool:
@@ -114,7 +114,7 @@ class RemoteTensorChannel:
     def on_event(self, event: LinkEvent) -> None:
         match event:
             case LinkClosed():
-                self._deliver(None)
+                self._enqueue_received_message(None)
             case PeerMessage(message=ChannelMessage(header=header), payload=payload):
                 tensors = [_allocate_tensor(*tensor_spec) for tensor_spec in header.tensor_specs]
                 self._partial_message = header, tensors
@@ -124,7 +124,7 @@ class RemoteTensorChannel:
             case PeerMessage(payload=memoryview() as payload):
                 self._missing_bytes -= len(payload)
         if self._partial_message is not None and not self._missing_bytes:
-            self._deliver(self._partial_message)
+            self._enqueue_received_message(self._partial_message)
             self._partial_message = None
 
     def get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
@@ -140,9 +140,9 @@ class RemoteTensorChannel:
         stop = message.offset_bytes + size_bytes
         return data[message.offset_bytes : stop] if 0 <= message.offset_bytes < stop <= len(data) else None
 
-    def _deliver(self, received: tuple[TensorHeader, list[Tensor]] | None) -> None:
+    def _enqueue_received_message(self, received: tuple[TensorHeader, list[Tensor]] | None) -> None:
         self._received_messages.append(received)
-        os.eventfd_write(self._ready_fd, 1)
+        os.eventfd_write(self._message_ready_eventfd, 1)
 
 
 @dataclass(frozen=True)
@@ -162,7 +162,12 @@ class ChannelConnector:
         return channel
 
     def listen(
-        self, address: Address, role: str, accept: Callable[[Peer], RemoteTensorChannel], *, reuse_port: bool = False
+        self,
+        address: Address,
+        role: str,
+        accept: Callable[[PeerIdentity], RemoteTensorChannel],
+        *,
+        reuse_port: bool = False,
     ) -> Listener:
         """Accepts connections. ``accept``: returns the channel for a new peer, or raises InvalidMessageError to refuse
         the peer. ``reuse_port``: the port was reserved with ``reserve_port``. Raises HostError."""
@@ -184,7 +189,12 @@ class ChannelConnector:
         self, role: str, on_event: Callable[[LinkEvent], None], get_buffer: Callable[[Link, Any, int], Any]
     ) -> LinkSettings:
         return tensor_link_settings(
-            Peer(self.rank, role), self.job_name, ChannelMessage | ChannelFragment, on_event, get_buffer, self.key
+            PeerIdentity(self.rank, role),
+            self.job_name,
+            ChannelMessage | ChannelFragment,
+            on_event,
+            get_buffer,
+            self.key,
         )
 
 

@@ -19,7 +19,7 @@ from torch.utils import _pytree as pytree
 from paceline.core.memory import disk_tensors
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.network import tensor_commands
-from paceline.network.tensor_commands import ParameterState, TensorRef
+from paceline.network.tensor_commands import ParameterOptimizerState, TensorRef
 
 _data_descriptor: Any = torch.Tensor.data
 # ``_METADATA_METHODS``: tensor methods that read only metadata, such as the shape. ``_VALUE_ATTRIBUTES``: tensor
@@ -39,7 +39,7 @@ class CommandClient(Protocol):
 
 
 @dataclass(frozen=True)
-class TensorOwner:
+class RemoteTensorAccessor:
     """Reads and writes one tensor that another process stores, and that tensor's optimizer state."""
 
     client: CommandClient
@@ -52,7 +52,7 @@ class TensorOwner:
 
     def fetch(self) -> Tensor:
         _, (values,) = self.client.request(tensor_commands.READ, self.tensor_ref)
-        return disk_tensors.move_to_file(values)
+        return disk_tensors.move_to_file_if_large(values)
 
     def put(self, values: Tensor) -> None:
         self.client.request(tensor_commands.WRITE, self.tensor_ref, [values.detach()])
@@ -70,14 +70,14 @@ class TensorOwner:
 
     def state(self) -> dict[str, Any]:
         response, tensors = self.client.request(tensor_commands.READ_STATE, self.tensor_ref.name)
-        state = msgpack.decode(response, type=ParameterState)
-        values = dict(zip(state.tensor_names, map(disk_tensors.move_to_file, tensors), strict=True))
+        state = msgpack.decode(response, type=ParameterOptimizerState)
+        values = dict(zip(state.tensor_names, map(disk_tensors.move_to_file_if_large, tensors), strict=True))
         unpacked: dict[str, Any] = unpack(state.packed_state, values)
         return unpacked
 
     def put_state(self, state: dict[str, Any]) -> None:
         tensors: TensorsByKey = {}
-        argument = ParameterState(self.tensor_ref.name, pack(state, tensors, ""), list(tensors))
+        argument = ParameterOptimizerState(self.tensor_ref.name, pack(state, tensors, ""), list(tensors))
         self.client.request(tensor_commands.WRITE_STATE, argument, list(tensors.values()))
 
 
@@ -86,7 +86,7 @@ class RemoteTensor(Tensor):
 
     is_remote = True
 
-    home: TensorOwner
+    home: RemoteTensorAccessor
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -137,7 +137,7 @@ def _accumulate_gradient(parameter: Tensor, fetched: Tensor) -> None:
             parameter.grad.add_(gradient)
 
 
-def make_remote(tensor: Tensor, owner: TensorOwner) -> None:
+def convert_to_remote_tensor(tensor: Tensor, owner: RemoteTensorAccessor) -> None:
     """Frees a tensor's memory. From now on ``owner`` reads and writes its values in another process."""
     _data_descriptor.__set__(tensor, _placeholder_like(tensor))
     tensor.__class__ = RemoteParameter if isinstance(tensor, nn.Parameter) else RemoteTensor
@@ -145,9 +145,9 @@ def make_remote(tensor: Tensor, owner: TensorOwner) -> None:
     tensor.home = owner
 
 
-def make_remote_gradient(parameter: Tensor, owner: TensorOwner) -> Tensor:
+def make_remote_gradient(parameter: Tensor, owner: RemoteTensorAccessor) -> Tensor:
     gradient = _placeholder_like(parameter)
-    make_remote(gradient, owner)
+    convert_to_remote_tensor(gradient, owner)
     return gradient
 
 

@@ -13,7 +13,7 @@ import msgspec
 from torch import Tensor
 
 WRITE = "write"  # sets a tensor's values. Argument: a ``TensorRef``, which names the tensor
-WRITE_STATE = "write state"  # sets a parameter's optimizer state. Argument: a ``ParameterState``
+WRITE_STATE = "write state"  # sets a parameter's optimizer state. Argument: a ``ParameterOptimizerState``
 READ = "read"  # returns a tensor's values. Argument: a ``TensorRef``, which names the tensor
 READ_STATE = "read state"  # returns a parameter's optimizer state. Argument: its name
 SCALE_GRADIENTS = "scale"  # multiplies all gradients by a factor. Argument: the factor
@@ -26,7 +26,7 @@ class TensorRef(msgspec.Struct, frozen=True):
     is_gradient: bool = False
 
 
-class ParameterState(msgspec.Struct, frozen=True):
+class ParameterOptimizerState(msgspec.Struct, frozen=True):
     """The optimizer state of one parameter. ``packed_state``: the state without tensors; ``tensor_names``: the tensors'
     names."""
 
@@ -50,7 +50,9 @@ def encode_argument(argument: Any) -> bytes:
     return msgspec.msgpack.encode(argument)
 
 
-def weighted_mean(gradients: Mapping[int, list[Tensor | None]], weights: Mapping[int, float]) -> list[Tensor | None]:
+def weighted_mean_gradients(
+    gradients: Mapping[int, list[Tensor | None]], weights: Mapping[int, float]
+) -> list[Tensor | None]:
     """Returns the weighted mean of the workers' gradients, by parameter. A missing gradient counts as zero."""
     if len(gradients) == 1:
         return next(iter(gradients.values()))

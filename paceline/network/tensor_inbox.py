@@ -21,7 +21,7 @@ from paceline.network.job_key import JobKey
 from paceline.network.link import GetPayloadBuffer, Link, LinkEvent, LinkSettings, PeerMessage
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.hosts.mirror_messages import StepApplied
 from paceline.protocol.hosts.remote_messages import CoalescedTensors, InlineTensor, RpcRequest, TensorFragment
 from paceline.protocol.messages import NonNegativeInt
@@ -44,7 +44,7 @@ _PackedDescription = tuple[Any, dict[str, tuple[str, tuple[NonNegativeInt, ...]]
 
 
 def tensor_link_settings(
-    identity: Peer,
+    identity: PeerIdentity,
     job_name: str,
     message_types: Any,
     on_event: Callable[[LinkEvent], None],
@@ -70,22 +70,22 @@ class Coalescer(Generic[T]):
     def __init__(self, send_items: Callable[[list[T]], Any]) -> None:
         self._send_items = send_items
         self._items: list[T] = []
-        self._size_bytes = 0
+        self._pending_bytes = 0
 
-    def try_reserve(self, size_bytes: int) -> bool:
+    def make_room_if_item_fits(self, size_bytes: int) -> bool:
         """Returns False if an item of this size is so large that the caller must send it alone. Sends the collected
         items if the new item would not fit into the same message."""
-        if self._size_bytes + size_bytes > MAX_COALESCED_BYTES:
+        if self._pending_bytes + size_bytes > MAX_COALESCED_BYTES:
             self.flush()
         return size_bytes <= MAX_COALESCED_BYTES
 
     def append(self, item: T, size_bytes: int) -> None:
         self._items.append(item)
-        self._size_bytes += size_bytes
+        self._pending_bytes += size_bytes
 
     def take_items(self) -> list[T]:
         """Removes and returns the collected items, for the caller to send in another message."""
-        items, self._items, self._size_bytes = self._items, [], 0
+        items, self._items, self._pending_bytes = self._items, [], 0
         return items
 
     def flush(self) -> None:
@@ -98,15 +98,15 @@ class CoalescingSender(Coalescer[InlineTensor]):
 
     def __init__(self, link: Link, *, write_directly: bool = False) -> None:
         super().__init__(lambda inline_tensors: link.send(CoalescedTensors(inline_tensors)))
-        self._link, self._write_directly = link, write_directly
+        self._link, self._should_write_directly = link, write_directly
 
     def send_range(self, name: str, tensor: torch.Tensor, start: int, stop: int) -> int:
         """Sends values ``[start, stop)`` of a flattened tensor. Returns their size in bytes. Do not change the tensor
         before the peer has answered, since large tensors are not copied. Raises LinkEndedError."""
         item_bytes = tensor.element_size()
         size = (stop - start) * item_bytes
-        if not self.try_reserve(size):
-            return send_range(self._link, name, tensor, start, stop, write_directly=self._write_directly)
+        if not self.make_room_if_item_fits(size):
+            return send_range(self._link, name, tensor, start, stop, write_directly=self._should_write_directly)
         if size:
             data = as_bytes(tensor)
             self.append(
@@ -142,11 +142,11 @@ class TensorInbox:
     get a buffer for a payload, and ``on_event`` with each event."""
 
     def __init__(self, max_bytes: int = MAX_INBOX_BYTES) -> None:
-        self._max_bytes = max_bytes
+        self._max_unread_bytes = max_bytes
         self.events: queue.SimpleQueue[LinkEvent] = queue.SimpleQueue()
-        self._destinations: dict[str, memoryview] = {}
+        self._exact_size_buffer_by_name: dict[str, memoryview] = {}
         self._fragment_callbacks: dict[str, Callable[[], None] | None] = {}
-        self._registered_buffers: dict[str, memoryview] = {}
+        self._max_size_buffer_by_name: dict[str, memoryview] = {}
         self.on_step_applied: Callable[[StepApplied], None] = lambda message: None
         self._unread_tensors: dict[str, bytearray] = {}
         self._unread_bytes = 0
@@ -158,11 +158,11 @@ class TensorInbox:
         """Receives tensors named ``name`` directly into ``tensor``. Do not use ``tensor`` while the peer may be
         sending. The link's thread calls ``on_fragment`` before it overwrites a part of the tensor."""
         if tensor.numel():
-            self._destinations[name], self._fragment_callbacks[name] = as_bytes(tensor), on_fragment
+            self._exact_size_buffer_by_name[name], self._fragment_callbacks[name] = as_bytes(tensor), on_fragment
 
     def register_buffer(self, name: str, tensor: torch.Tensor) -> None:
         """Makes received tensors named ``name`` arrive directly in ``tensor``. Smaller tensors fill its beginning."""
-        self._registered_buffers[name] = as_bytes(tensor)
+        self._max_size_buffer_by_name[name] = as_bytes(tensor)
 
     def on_event(self, event: LinkEvent) -> None:
         """Queues a link's event. A StepApplied message (a worker has applied a step) goes to ``on_step_applied`` at
@@ -195,9 +195,9 @@ class TensorInbox:
         """Returns the buffer into which a chunk of a tensor is received; None if the chunk is invalid or unexpected."""
         if not isinstance(message, TensorFragment):
             return None
-        buffer = self._destinations.get(message.name)
-        if buffer is None and 0 < message.total_bytes <= len(self._registered_buffers.get(message.name, b"")):
-            buffer = self._registered_buffers[message.name][: message.total_bytes]
+        buffer = self._exact_size_buffer_by_name.get(message.name)
+        if buffer is None and 0 < message.total_bytes <= len(self._max_size_buffer_by_name.get(message.name, b"")):
+            buffer = self._max_size_buffer_by_name[message.name][: message.total_bytes]
         if buffer is None:
             storage = self._unread_tensors.get(message.name)
             if storage is None or (message.offset_bytes == 0 and len(storage) != message.total_bytes):
@@ -216,7 +216,7 @@ class TensorInbox:
     def _allocate_buffer(self, name: str, size_bytes: int) -> bytearray | None:
         """Allocates memory for a received tensor. Returns None if all unread tensors would then exceed the limit."""
         other_tensors_bytes = self._unread_bytes - len(self._unread_tensors.get(name, b""))
-        if not 0 < size_bytes <= self._max_bytes - other_tensors_bytes:
+        if not 0 < size_bytes <= self._max_unread_bytes - other_tensors_bytes:
             return None
         try:
             storage = self._unread_tensors[name] = bytearray(size_bytes)
@@ -286,7 +286,9 @@ def describe_nested_dict(value: Any) -> Any:
     return _describe_packed(pack(value, tensors, ""), tensors) if value else None
 
 
-def make_meta_state(prefix: str, description: Any, parameters: Sequence[nn.Parameter]) -> ReceivedOptimizerState:
+def make_meta_optimizer_state(
+    prefix: str, description: Any, parameters: Sequence[nn.Parameter]
+) -> ReceivedOptimizerState:
     """Rebuilds an optimizer's state from its description ``description``, with tensors on the meta device."""
     if not description:
         return []

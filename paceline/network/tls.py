@@ -41,7 +41,7 @@ class TlsCredentials:
                 f"connections between machines need the package cryptography, which cannot be imported: {error}",
                 fix="pip install cryptography",
             ) from None
-        authority_key = Ed25519PrivateKey.from_private_bytes(key.derive("authority"))
+        authority_key = Ed25519PrivateKey.from_private_bytes(key.derive_subkey("authority"))
         authority = _derive_ca_certificate(authority_key, key)
         leaf_key = Ed25519PrivateKey.generate()
         leaf = _issue_leaf_certificate(leaf_key, authority_key, authority)
@@ -87,7 +87,7 @@ def _x509_name(common_name: str) -> Name:
 def _derive_ca_certificate(key: Ed25519PrivateKey, job_key: JobKey) -> Certificate:
     """Derives the certificate authority. It is the same in every process, as Ed25519 signatures are deterministic."""
     name = _x509_name(f"paceline job {job_key.fingerprint}")
-    serial = int.from_bytes(job_key.derive("serial")[:8], "big") | 1
+    serial = int.from_bytes(job_key.derive_subkey("serial")[:8], "big") | 1
     return _certificate_builder(name, name, key, serial, is_authority=True).sign(key, None)
 
 

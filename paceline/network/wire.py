@@ -46,7 +46,7 @@ class FrameHeader(NamedTuple):
     payload_checksum: int
 
 
-def check_sizes(body_bytes: int, payload_bytes: int) -> None:
+def check_frame_size_limits(body_bytes: int, payload_bytes: int) -> None:
     if body_bytes > MAX_BODY_BYTES:
         raise FrameError(f"a message of {body_bytes} bytes is over the limit of {MAX_BODY_BYTES}")
     if payload_bytes > MAX_PAYLOAD_BYTES:
@@ -63,7 +63,7 @@ def encode_frame(
     payload_checksum: int = 0,
 ) -> bytes:
     """Returns the frame's header and body. Raises FrameError if they are too large."""
-    check_sizes(len(body), payload_bytes)
+    check_frame_size_limits(len(body), payload_bytes)
     sizes = len(body), zlib.crc32(body), payload_bytes
     header = _HEADER.pack(MAGIC, kind, flags, 0, *sizes, seq, acked_seq, payload_checksum, 0)[:-_CRC_BYTES]
     return header + zlib.crc32(header).to_bytes(_CRC_BYTES, "little") + body
@@ -76,7 +76,7 @@ def decode_header(data: bytes | memoryview) -> FrameHeader:
         raise FrameError(f"a frame begins with {magic!r}, not {MAGIC!r}: the peer is not paceline, or bytes were lost")
     if crc != zlib.crc32(data[:-_CRC_BYTES]):
         raise FrameError("a frame's header is damaged: its checksum is wrong")
-    check_sizes(body, payload)
+    check_frame_size_limits(body, payload)
     if kind not in (MESSAGE, HEARTBEAT, BYE) or flags & ~(FLAG_ACK_REQUESTED | FLAG_HAS_CHECKSUM) or zero:
         raise FrameError(f"unknown frame: kind {kind}, flags {flags} and {zero}")
     if kind != MESSAGE and (body or payload or seq):
@@ -86,12 +86,12 @@ def decode_header(data: bytes | memoryview) -> FrameHeader:
     return FrameHeader(kind, flags, body, body_crc, payload, seq, acked_seq, checksum)
 
 
-def check_body(header: FrameHeader, body: bytes | bytearray | memoryview) -> None:
+def verify_body_checksum(header: FrameHeader, body: bytes | bytearray | memoryview) -> None:
     if zlib.crc32(body) != header.body_crc:
         raise FrameError("a message is damaged: its checksum is wrong")
 
 
-def check_payload(header: FrameHeader, checksum: int) -> None:
+def verify_payload_checksum(header: FrameHeader, checksum: int) -> None:
     if header.flags & FLAG_HAS_CHECKSUM and checksum != header.payload_checksum:
         raise FrameError(f"a payload of {header.payload_bytes} bytes is damaged: its checksum is wrong")
 

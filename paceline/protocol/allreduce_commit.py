@@ -21,24 +21,24 @@ from dataclasses import dataclass
 from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, IntColumn, Waiting
 
 READY, DONE, FAILED = 1, 2, 3  # a worker's stages in an all-reduce; READY: it is about to form the process group
-# upper limit of ``AllReduceAttempt.num_failures``; leaves room for step numbers up to 2^36 when an attempt is encoded
-# in 64 bits
+# upper limit of ``AllReduceAttempt.num_earlier_failures``; leaves room for step numbers up to 2^36 when an attempt is
+# encoded in 64 bits
 _MAX_FAILURES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
 class AllReduceAttempt:
     """One attempt to all-reduce the gradients of the workers ``members``. ``allreduce_id``: identifies the gradient
-    norm or the step (``step_allreduce_id``) that needs the average. ``num_failures``: how many all-reduces for this
-    optimizer had failed before."""
+    norm or the step (``step_allreduce_id``) that needs the average. ``num_earlier_failures``: how many all-reduces for
+    this optimizer had failed before."""
 
     allreduce_id: int
-    num_failures: int
+    num_earlier_failures: int
     members: tuple[int, ...]
 
     def encode_stage(self, stage: int) -> int:
         """Encodes the attempt and a worker's stage in it as one integer. Later attempts have higher values."""
-        return (self.allreduce_id * _MAX_FAILURES + self.num_failures) * 4 + stage
+        return (self.allreduce_id * _MAX_FAILURES + self.num_earlier_failures) * 4 + stage
 
 
 def step_allreduce_id(step: int) -> int:
@@ -46,7 +46,9 @@ def step_allreduce_id(step: int) -> int:
     return (step + 1) * NORM_IDS_PER_STEP
 
 
-def can_form_group(attempt: AllReduceAttempt, stages: IntColumn, is_lost: Callable[[int], bool]) -> bool | Waiting:
+def check_can_form_group(
+    attempt: AllReduceAttempt, stages: IntColumn, is_lost: Callable[[int], bool]
+) -> bool | Waiting:
     """Returns True when all workers of the all-reduce are ready to create its process group. Returns False if one has
     died or failed, since creating the group would then block."""
     for worker in attempt.members:

@@ -16,7 +16,7 @@ MAX_VOTES = 4
 
 class AuditVote(NamedTuple):
     worker: int
-    digest: int
+    gradient_hash: int
 
 
 def pick_audited_batch(seed: int, step: int, num_batches: int, probability: float) -> int | None:
@@ -28,17 +28,20 @@ def pick_audited_batch(seed: int, step: int, num_batches: int, probability: floa
 
 def agreed_digest(votes: Sequence[AuditVote]) -> int | None:
     """Returns the gradient hash on which two different workers agree, or None."""
-    return next((a.digest for a in votes for b in votes if a.digest == b.digest and a.worker != b.worker), None)
+    return next(
+        (a.gradient_hash for a in votes for b in votes if a.gradient_hash == b.gradient_hash and a.worker != b.worker),
+        None,
+    )
 
 
 def faulty_workers(votes: Sequence[AuditVote]) -> list[int]:
     """Returns the workers whose gradient differs from the one on which two workers agree. Empty until two agree."""
     agreed = agreed_digest(votes)
-    return [] if agreed is None else sorted({vote.worker for vote in votes if vote.digest != agreed})
+    return [] if agreed is None else sorted({vote.worker for vote in votes if vote.gradient_hash != agreed})
 
 
 def is_disputed(votes: Sequence[AuditVote]) -> bool:
-    return agreed_digest(votes) is None and len({vote.digest for vote in votes}) > 1
+    return agreed_digest(votes) is None and len({vote.gradient_hash for vote in votes}) > 1
 
 
 def next_voters(votes: Sequence[AuditVote], workers: Sequence[int]) -> list[int]:

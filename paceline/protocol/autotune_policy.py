@@ -64,27 +64,28 @@ class AutotunePolicy:
     value of each setting that may change. The initial value must be within the limits."""
 
     def __init__(self, limits: Mapping[str, tuple[int, int]]) -> None:
-        self._tunable_limits = dict(limits)
-        self._expected_values: dict[str, int] = {}
-        self._first_directions: dict[str, int] = {}  # setting -> direction of its first change: 1 (up) or -1 (down)
+        self._limits_by_tunable_setting = dict(limits)
+        self._expected_value_by_setting: dict[str, int] = {}
+        # Setting -> direction of its first change: 1 (up) or -1 (down).
+        self._first_direction_by_setting: dict[str, int] = {}
         # The last change, and the samples per second before it.
         self._change_on_trial: tuple[SettingChange, float] | None = None
-        self._cooldown_windows = 0
+        self._cooldown_windows_left = 0
         self._previous_window: MeasuredWindow | None = None
 
     def freeze_setting(self, name: str) -> None:
         """Stops tuning the setting ``name`` for the rest of the run."""
-        self._tunable_limits.pop(name, None)
+        self._limits_by_tunable_setting.pop(name, None)
         if self._change_on_trial is not None and self._change_on_trial[0].setting == name:
             self._change_on_trial = None
 
     def next_change(self, window: MeasuredWindow) -> SettingChange | None:
         """Returns the setting to change after this measurement period, or None."""
         for name, value in window.settings.items():
-            if self._expected_values.setdefault(name, value) != value:
+            if self._expected_value_by_setting.setdefault(name, value) != value:
                 self.freeze_setting(name)
-        if self._cooldown_windows:
-            self._cooldown_windows -= 1
+        if self._cooldown_windows_left:
+            self._cooldown_windows_left -= 1
             return None
         previous, self._previous_window = self._previous_window, window
         if previous is None:
@@ -95,23 +96,23 @@ class AutotunePolicy:
             (change, old_speed), self._change_on_trial = self._change_on_trial, None
             if speed < MIN_SPEEDUP * old_speed:
                 reason = f"{speed:,.0f} samples/s with {change.new_value}, {old_speed:,.0f} with {change.old_value}"
-                return self._record_change(
+                return self._start_trial_or_freeze(
                     SettingChange(change.setting, change.new_value, change.old_value, reason), speed
                 )
-        for name, (low, high) in self._tunable_limits.items():
+        for name, (low, high) in self._limits_by_tunable_setting.items():
             value = window.settings[name]
             suggestions = [_SUGGESTERS[name](value, measured) for measured in (previous, window)]
             desired, reason = min(suggestions, key=lambda suggestion: abs(suggestion[0] - value))
             desired = max(low, min(desired, high))
             if desired != value and (suggestions[0][0] > value) == (suggestions[1][0] > value):
-                return self._record_change(SettingChange(name, value, desired, reason), speed)
+                return self._start_trial_or_freeze(SettingChange(name, value, desired, reason), speed)
         return None
 
-    def _record_change(self, change: SettingChange, speed: float) -> SettingChange:
+    def _start_trial_or_freeze(self, change: SettingChange, speed: float) -> SettingChange:
         direction = 1 if change.new_value > change.old_value else -1
-        self._expected_values[change.setting] = change.new_value
-        self._cooldown_windows, self._previous_window = COOLDOWN_WINDOWS, None
-        if self._first_directions.setdefault(change.setting, direction) == direction:
+        self._expected_value_by_setting[change.setting] = change.new_value
+        self._cooldown_windows_left, self._previous_window = COOLDOWN_WINDOWS, None
+        if self._first_direction_by_setting.setdefault(change.setting, direction) == direction:
             self._change_on_trial = (change, speed)
         else:
             self.freeze_setting(change.setting)

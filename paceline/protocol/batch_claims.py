@@ -63,7 +63,7 @@ class OpenStep:
     allows_stealing: bool = True
 
 
-def words_needed(workers: int, batches: int) -> int:
+def claim_table_num_words(workers: int, batches: int) -> int:
     return _HEADER_WORDS + _RECORD_WORDS * (workers + batches)
 
 
@@ -75,7 +75,7 @@ class BatchClaims:
     """
 
     def __init__(self, words: SharedInts, workers: int) -> None:
-        self._words, self._batches_offset = words, _HEADER_WORDS + _RECORD_WORDS * workers
+        self._shared_words, self._batch_records_offset = words, _HEADER_WORDS + _RECORD_WORDS * workers
 
     def next_batch(self, step: OpenStep, worker: int, members: Sequence[int]) -> int | Waiting | None:
         """Returns the batch that ``worker`` should claim, Waiting if it has none now, or None if no batch is left."""
@@ -83,7 +83,7 @@ class BatchClaims:
             return None
         trusted = self._trusted_workers(step, members)
         holders = {self._claimed_batch(other, step): other for other in members if other != worker}
-        missing = [batch for batch in range(step.num_batches) if not self._is_stored(step, batch, trusted)]
+        missing = [batch for batch in range(step.num_batches) if not self._is_gradient_stored(step, batch, trusted)]
         free = [batch for batch in missing if batch not in holders] if worker in trusted else []
         assigned = [batch for batch in free if trusted[batch % len(trusted)] == worker]
         if assigned:
@@ -104,7 +104,7 @@ class BatchClaims:
             return step.audited_batch
         return Waiting(voters[0], f"worker {voters[0]} has not audited batch {step.audited_batch}") if voters else None
 
-    def make_claim(self, step: OpenStep, worker: int, members: Sequence[int], batch: int | None) -> BatchClaim:
+    def make_claim_message(self, step: OpenStep, worker: int, members: Sequence[int], batch: int | None) -> BatchClaim:
         """Returns the message that tells ``worker`` to compute ``batch``. If ``batch`` is None, the worker computes an
         arbitrary batch, and that gradient is not used."""
         trusted = self._trusted_workers(step, members)
@@ -123,14 +123,14 @@ class BatchClaims:
     def _is_distrusted(self, step: OpenStep, worker: int) -> bool:
         start = _HEADER_WORDS + _RECORD_WORDS * worker
         return (
-            self._words[start + _MISMATCH_STEP] == step.step_id
-            or self._words[start + _NUM_MISMATCHES] >= MAX_MISMATCHES
+            self._shared_words[start + _MISMATCH_STEP] == step.step_id
+            or self._shared_words[start + _NUM_MISMATCHES] >= MAX_MISMATCHES
         )
 
-    def _is_stored(self, step: OpenStep, batch: int, trusted: Sequence[int]) -> bool:
-        start = self._batches_offset + _RECORD_WORDS * batch
-        storing_worker = self._words[start + _STORING_WORKER]
-        if self._words[start + _STORED_STEP] != step.step_id:
+    def _is_gradient_stored(self, step: OpenStep, batch: int, trusted: Sequence[int]) -> bool:
+        start = self._batch_records_offset + _RECORD_WORDS * batch
+        storing_worker = self._shared_words[start + _STORING_WORKER]
+        if self._shared_words[start + _STORED_STEP] != step.step_id:
             return False
         # One batch per step may be audited, that is, computed twice. Keep its gradient even if a faulty worker stored
         # it: the audit corrects this gradient, but would not check a replacement.
@@ -141,59 +141,62 @@ class BatchClaims:
     def claim(self, step: OpenStep, worker: int, batch: int | None) -> None:
         """Records that ``worker`` has reached this step and computes ``batch`` (None: no batch)."""
         start = _HEADER_WORDS + _RECORD_WORDS * worker
-        self._words[start + _CLAIMED_BATCH] = 0 if batch is None else batch + 1
-        self._words[start + _ARRIVED_STEP] = step.step_id
+        self._shared_words[start + _CLAIMED_BATCH] = 0 if batch is None else batch + 1
+        self._shared_words[start + _ARRIVED_STEP] = step.step_id
 
     def release_claim(self, worker: int) -> None:
         """Records that ``worker`` has left its current step, which frees its batch. Needs no lock."""
-        self._words[_HEADER_WORDS + _RECORD_WORDS * worker + _ARRIVED_STEP] = 0
+        self._shared_words[_HEADER_WORDS + _RECORD_WORDS * worker + _ARRIVED_STEP] = 0
 
-    def has_arrived(self, step: OpenStep, worker: int) -> bool:
-        return self._words[_HEADER_WORDS + _RECORD_WORDS * worker + _ARRIVED_STEP] == step.step_id
+    def has_worker_reached_step(self, step: OpenStep, worker: int) -> bool:
+        return self._shared_words[_HEADER_WORDS + _RECORD_WORDS * worker + _ARRIVED_STEP] == step.step_id
 
     def _claimed_batch(self, worker: int, step: OpenStep) -> int:
         """Returns the batch that ``worker`` computes in this step, or -1."""
         return (
-            self._words[_HEADER_WORDS + _RECORD_WORDS * worker + _CLAIMED_BATCH] - 1
-            if self.has_arrived(step, worker)
+            self._shared_words[_HEADER_WORDS + _RECORD_WORDS * worker + _CLAIMED_BATCH] - 1
+            if self.has_worker_reached_step(step, worker)
             else -1
         )
 
     # --- gradients ---
 
-    def must_store(self, step: OpenStep, batch: int, members: Sequence[int], vote: AuditVote) -> bool:
+    def must_store_gradient(self, step: OpenStep, batch: int, members: Sequence[int], vote: AuditVote) -> bool:
         """True if a worker must store its gradient for ``batch``: no usable gradient is stored yet, or recomputing the
         batch has shown that the stored one is wrong."""
         if self.is_complete(step):
             return False
-        if not self._is_stored(step, batch, self._trusted_workers(step, members)):
+        if not self._is_gradient_stored(step, batch, self._trusted_workers(step, members)):
             return True
         is_confirmed = (
-            batch == step.audited_batch and audit.agreed_digest([*self.audit_votes(step), vote]) == vote.digest
+            batch == step.audited_batch and audit.agreed_digest([*self.audit_votes(step), vote]) == vote.gradient_hash
         )
-        return is_confirmed and self._words[self._batches_offset + _RECORD_WORDS * batch + _DIGEST] != vote.digest
+        return (
+            is_confirmed
+            and self._shared_words[self._batch_records_offset + _RECORD_WORDS * batch + _DIGEST] != vote.gradient_hash
+        )
 
     def invalidate_gradient(self, batch: int) -> None:
         """Marks the batch's gradient as missing. Call it before overwriting the gradient in shared memory."""
-        self._words[self._batches_offset + _RECORD_WORDS * batch + _STORED_STEP] = 0
+        self._shared_words[self._batch_records_offset + _RECORD_WORDS * batch + _STORED_STEP] = 0
 
     def mark_stored(self, step: OpenStep, batch: int, vote: AuditVote, settings_hash: int) -> None:
         """Records that the batch's gradient is in shared memory. ``vote``: the worker that computed it, and its hash.
         ``settings_hash``: a hash of the hyper-parameters."""
-        words, start = self._words, self._batches_offset + _RECORD_WORDS * batch
+        words, start = self._shared_words, self._batch_records_offset + _RECORD_WORDS * batch
         words[start + _STORING_WORKER], words[start + _DIGEST], words[start + _SETTINGS_HASH] = (
             vote.worker,
-            vote.digest,
+            vote.gradient_hash,
             settings_hash,
         )
         words[start + _STORED_STEP] = step.step_id
 
-    def have_same_settings(self, step: OpenStep) -> bool:
+    def have_same_hyperparameters(self, step: OpenStep) -> bool:
         """True if the optimizer had the same hyper-parameters at all batches of the step."""
         return (
             len(
                 {
-                    self._words[self._batches_offset + _RECORD_WORDS * batch + _SETTINGS_HASH]
+                    self._shared_words[self._batch_records_offset + _RECORD_WORDS * batch + _SETTINGS_HASH]
                     for batch in range(step.num_batches)
                 }
             )
@@ -203,16 +206,16 @@ class BatchClaims:
     # --- the audit ---
 
     def audit_votes(self, step: OpenStep) -> list[AuditVote]:
-        words = self._words
+        words = self._shared_words
         num_votes = words[_NUM_VOTES] if words[_VOTE_STEP] == step.step_id else 0
         return [
             AuditVote(words[offset], words[offset + 1]) for offset in range(_FIRST_VOTE, _FIRST_VOTE + 2 * num_votes, 2)
         ]
 
-    def add_vote(self, step: OpenStep, vote: AuditVote) -> list[int]:
+    def add_audit_vote(self, step: OpenStep, vote: AuditVote) -> list[int]:
         """Records a worker's gradient hash for the audited batch. Returns the workers whose gradients this proves
         wrong. Call it after ``mark_stored``."""
-        words, earlier_votes = self._words, self.audit_votes(step)
+        words, earlier_votes = self._shared_words, self.audit_votes(step)
         if len(earlier_votes) == MAX_VOTES or audit.agreed_digest(earlier_votes) is not None or self.is_complete(step):
             return []
         faulty = audit.faulty_workers([*earlier_votes, vote])
@@ -227,21 +230,21 @@ class BatchClaims:
         words[_VOTE_STEP] = step.step_id
         return faulty
 
-    def num_mismatches(self, worker: int) -> int:
+    def num_failed_audits(self, worker: int) -> int:
         """Returns how many of the worker's gradients proved wrong when other workers recomputed them."""
-        return self._words[_HEADER_WORDS + _RECORD_WORDS * worker + _NUM_MISMATCHES]
+        return self._shared_words[_HEADER_WORDS + _RECORD_WORDS * worker + _NUM_MISMATCHES]
 
     # --- the end of the step ---
 
     def mark_complete(self, step: OpenStep) -> None:
         """Marks the step as complete: no more gradients are stored. Call it when ``next_batch`` has returned None."""
-        self._words[_NUM_BATCHES] = step.num_batches
-        self._words[_COMPLETED_STEP] = step.step_id
+        self._shared_words[_NUM_BATCHES] = step.num_batches
+        self._shared_words[_COMPLETED_STEP] = step.step_id
 
     def is_complete(self, step: OpenStep) -> bool:
-        return self._words[_COMPLETED_STEP] == step.step_id
+        return self._shared_words[_COMPLETED_STEP] == step.step_id
 
     @property
-    def num_completed_batches(self) -> int:
+    def num_batches_in_last_step(self) -> int:
         """The number of batches in the last step whose gradients were all computed."""
-        return self._words[_NUM_BATCHES]
+        return self._shared_words[_NUM_BATCHES]

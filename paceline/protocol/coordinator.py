@@ -15,13 +15,13 @@ from paceline.protocol import messages
 from paceline.protocol.effects import (
     AbortRun,
     AddProcess,
-    AllocateMemory,
+    AllocateSharedMemory,
     CoordinatorEvent,
     DropDeadWorker,
     Effect,
     MessageReceived,
     RemoveWorker,
-    SendMemory,
+    SendSharedMemory,
     ShowMessage,
     StopServers,
 )
@@ -42,14 +42,14 @@ class _WorkerStatus:
     is_leaving: bool = False  # the launcher has asked the worker to leave the run
     script_finished: bool = False  # the user's script has ended
     process_exited: bool = False  # the worker's process has ended, and will not be replaced
-    is_lost: bool = False  # the worker has died, and will not be replaced
+    is_permanently_lost: bool = False  # the worker has died, and will not be replaced
     consecutive_deaths: int = 0  # how many times in a row the worker's process has died without finishing steps
     num_nonfinite_restarts: int = 0  # how many times the worker was replaced because of its NaN or infinite gradients
     num_step_reports: int = 0  # how many times the worker's current process has reported finished steps
     failure: messages.ProcessFailed | None = None  # the error that the worker's process has reported before it ends
 
     @property
-    def makes_progress(self) -> bool:
+    def has_made_progress(self) -> bool:
         """True if the worker has reported finished steps twice. One report proves nothing: a dying worker sends one
         too."""
         return self.num_step_reports > 1
@@ -64,20 +64,21 @@ class Coordinator:
     """
 
     def __init__(self, workers: int, servers: int, *, restarts: int = 0, min_workers: int | None = None) -> None:
-        self.desired_workers = workers
-        self._servers = ServerScaler(servers, restarts)
+        self.desired_num_workers = workers
+        self._server_scaler = ServerScaler(servers, restarts)
         self._max_restarts, self._min_workers = restarts, min_workers
         self.party_names: Sequence[str] = ()  # data owners (vertical federated learning) whose processes run here
         self.stop_reason = ""  # why training has ended; empty while training continues
-        self._failed = self._interrupted = False
+        self._has_failed = self._is_interrupt_requested = False
         self._workers = {rank: _WorkerStatus() for rank in range(workers)}
-        self._party_deaths: dict[int, int] = {}  # data owner -> how many times in a row its process has died
-        self._seen_exceptions: set[str] = set()  # texts of all exceptions that the workers' scripts have raised
+        # Data owner -> how many times in a row its process has died.
+        self._consecutive_deaths_by_party: dict[int, int] = {}
+        self._seen_exception_texts: set[str] = set()  # texts of all exceptions that the workers' scripts have raised
         # collective calls that wait for more workers: call number -> rank -> request
         self._pending_collectives: dict[int, dict[int, messages.RequestMemory]] = {}
         # call number -> request, for collective calls whose shared memory is already allocated
         self._allocated_collectives: dict[int, messages.RequestMemory] = {}
-        self._num_wrap_requests = 0
+        self._num_memory_requests = 0
         self.should_warn_unwrapped = True  # False after the warning, and if the script is not meant to train
 
     @property
@@ -100,11 +101,11 @@ class Coordinator:
     @property
     def was_interrupted(self) -> bool:
         """True if Ctrl-C has ended training early."""
-        is_any_lost = any(worker.is_lost for worker in self._workers.values())
-        return self._interrupted and (self.stop_reason == messages.INTERRUPTED or is_any_lost)
+        is_any_lost = any(worker.is_permanently_lost for worker in self._workers.values())
+        return self._is_interrupt_requested and (self.stop_reason == messages.INTERRUPTED or is_any_lost)
 
     @property
-    def _have_all_exited(self) -> bool:
+    def _have_all_workers_exited(self) -> bool:
         return all(worker.process_exited for worker in self._workers.values())
 
     @property
@@ -114,14 +115,14 @@ class Coordinator:
 
     def has_worker(self, rank: int) -> bool:
         """True if this worker belongs to the run. False also if it has died and will not be replaced."""
-        return rank in self._workers and not self._workers[rank].is_lost
+        return rank in self._workers and not self._workers[rank].is_permanently_lost
 
     def handle(self, event: CoordinatorEvent) -> list[Effect]:
         match event:
             case MessageReceived(role="worker", rank=rank, message=message):
                 return self._on_worker_message(rank, self._workers[rank], message)
             case MessageReceived(role="server", rank=rank, message=messages.ProcessJoined()):
-                return self._servers.on_server_ready(rank)
+                return self._server_scaler.on_server_ready(rank)
             case MessageReceived(role=role, rank=rank, message=messages.ProcessFailed() as failure):
                 return self._fail_run(role, rank, failure)
             case messages.ProcessExited(role="worker", rank=rank):
@@ -132,14 +133,14 @@ class Coordinator:
                 return self._on_server_exit(event)
             case messages.ScaleRequest(workers=workers, servers=servers):
                 effects = [] if workers is None else self._scale_workers(workers)
-                return effects if servers is None else [*effects, *self._servers.scale(servers)]
+                return effects if servers is None else [*effects, *self._server_scaler.scale(servers)]
             case messages.HostStatusChanged(rank=rank, is_reconnected=True) if (
                 not self.has_worker(rank) and not self.is_ending
             ):
-                self.desired_workers = max(self.desired_workers, rank + 1)
+                self.desired_num_workers = max(self.desired_num_workers, rank + 1)
                 return self._add_worker(rank)
-            case messages.Interrupt() if not self._interrupted:
-                self._interrupted = True
+            case messages.Interrupt() if not self._is_interrupt_requested:
+                self._is_interrupt_requested = True
                 return [ShowMessage("interrupt", "stopping after this step and saving a checkpoint")]
         return []
 
@@ -151,10 +152,10 @@ class Coordinator:
                 return self._warn_if_never_wrapped()
             case messages.StepMetrics():
                 worker.num_step_reports += 1
-                if worker.makes_progress:
+                if worker.has_made_progress:
                     was_replaced, worker.consecutive_deaths = worker.consecutive_deaths > 0, 0
-                    self._servers.deaths.clear()
-                    self._party_deaths.clear()
+                    self._server_scaler.consecutive_deaths_by_server.clear()
+                    self._consecutive_deaths_by_party.clear()
                     return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
             case messages.ProcessJoined(epoch=epoch):
                 worker.is_joining = False
@@ -166,8 +167,11 @@ class Coordinator:
             case messages.ScriptFinished() if not worker.script_finished:
                 worker.script_finished = True
                 if worker.is_leaving:
-                    return self._allocate_pending()
-                return [ShowMessage("leave", f"worker {rank} has finished", "worker", rank), *self._check_deadlock()]
+                    return self._allocate_pending_collectives()
+                return [
+                    ShowMessage("leave", f"worker {rank} has finished", "worker", rank),
+                    *self._fail_if_collective_deadlocked(),
+                ]
             case messages.TrainingEnded(reason=reason):
                 is_first, by_user = not self.stop_reason, reason == messages.INTERRUPTED
                 if is_first or by_user:
@@ -179,32 +183,36 @@ class Coordinator:
     # --- collective calls ---
 
     def _on_memory_request(self, rank: int, request: messages.RequestMemory) -> list[Effect]:
-        self._num_wrap_requests += 1
+        self._num_memory_requests += 1
         allocated = self._allocated_collectives.get(request.collective_id)
         if allocated is not None:
             if request.kind != allocated.kind:
-                return self._fail_run("worker", rank, _call_kind_failure(rank, request, allocated))
-            return [SendMemory(rank, request.collective_id)]
+                return self._fail_run("worker", rank, _collective_kind_failure(rank, request, allocated))
+            return [SendSharedMemory(rank, request.collective_id)]
         if request.collective_id == messages.REDUCE_COLLECTIVE_ID:
             self._allocated_collectives[request.collective_id] = request
-            return [AllocateMemory(request, include_servers=False, workers=(rank,))]
+            return [AllocateSharedMemory(request, include_servers=False, workers=(rank,))]
         self._pending_collectives.setdefault(request.collective_id, {})[rank] = request
         return self._allocate_if_ready(request.collective_id)
 
     def _allocate_if_ready(self, collective_id: int) -> list[Effect]:
         requests = self._pending_collectives[collective_id]
         for rank, worker in self._workers.items():
-            if rank not in requests and not worker.is_lost and not (worker.script_finished and worker.is_leaving):
-                return self._check_deadlock()
+            if (
+                rank not in requests
+                and not worker.is_permanently_lost
+                and not (worker.script_finished and worker.is_leaving)
+            ):
+                return self._fail_if_collective_deadlocked()
         del self._pending_collectives[collective_id]
         first = self._allocated_collectives[collective_id] = requests[min(requests)]
         for other, request in sorted(requests.items()):
             if request.kind != first.kind:
-                return self._fail_run("worker", other, _call_kind_failure(other, request, first))
-        servers = first.kind == "exchange" and self._servers.desired_count > 0
-        return [AllocateMemory(first, include_servers=servers, workers=tuple(sorted(requests)))]
+                return self._fail_run("worker", other, _collective_kind_failure(other, request, first))
+        servers = first.kind == "exchange" and self._server_scaler.desired_count > 0
+        return [AllocateSharedMemory(first, include_servers=servers, workers=tuple(sorted(requests)))]
 
-    def _allocate_pending(self) -> list[Effect]:
+    def _allocate_pending_collectives(self) -> list[Effect]:
         """Called when a worker has left: allocates memory for the collective calls that waited only for this worker."""
         return [
             effect
@@ -212,21 +220,24 @@ class Coordinator:
             for effect in self._allocate_if_ready(collective_id)
         ]
 
-    def _check_deadlock(self) -> list[Effect]:
+    def _fail_if_collective_deadlocked(self) -> list[Effect]:
         """Fails the run if a worker waits in a collective call for a worker whose script has ended."""
         if not self._pending_collectives or not self._finished_workers:
             return []
         _, requests = min(self._pending_collectives.items())
         waiting, missing = min(requests), min(self._finished_workers)
-        what = f"worker {missing} has finished, but worker {waiting} waits for it in {_format_call(requests[waiting])}"
-        return self._fail_run("worker", missing, _call_mismatch_failure(what))
+        what = (
+            f"worker {missing} has finished, but worker {waiting} waits for it in "
+            f"{_format_collective_call(requests[waiting])}"
+        )
+        return self._fail_run("worker", missing, _collective_mismatch_failure(what))
 
     # --- failures and ends of processes ---
 
     def _fail_run(self, role: str, rank: int, failure: messages.ProcessFailed) -> list[Effect]:
-        if self._failed:
+        if self._has_failed:
             return []
-        self._failed = True
+        self._has_failed = True
         return [ShowMessage("failed", _format_failure(role, rank, failure), role, rank), AbortRun(role, rank, failure)]
 
     def _on_worker_failure(self, rank: int, worker: _WorkerStatus, failure: messages.ProcessFailed) -> list[Effect]:
@@ -238,13 +249,13 @@ class Coordinator:
             # the cause may be the host, not the script.
             exception = failure.what.partition(" raised ")[2]
             if (
-                exception in self._seen_exceptions
-                or not worker.makes_progress
+                exception in self._seen_exception_texts
+                or not worker.has_made_progress
                 or not self._max_restarts
                 or not exception
             ):
                 return self._fail_run("worker", rank, failure)
-            self._seen_exceptions.add(exception)
+            self._seen_exception_texts.add(exception)
             worker.failure = failure
             return [ShowMessage("raised", _format_failure("worker", rank, failure), "worker", rank)]
         elif failure.error_class == "Poisoned":
@@ -257,29 +268,29 @@ class Coordinator:
 
     def _on_worker_exit(self, rank: int, worker: _WorkerStatus, exit_event: messages.ProcessExited) -> list[Effect]:
         death = _death_failure(f"worker {rank}", exit_event)
-        if not worker.script_finished and not self._failed:
+        if not worker.script_finished and not self._has_failed:
             # a worker on another host was lost; its host may come back
             is_remote = worker.failure is not None and worker.failure.error_class == "WorkersLost"
             outcome = "its place is kept" if is_remote else "another takes its place"
             failure, worker.failure = worker.failure or death, None
-            is_reported = failure.what.partition(" raised ")[2] in self._seen_exceptions
+            is_reported = failure.what.partition(" raised ")[2] in self._seen_exception_texts
             return self._replace_or_drop_worker(
                 rank, worker, f"worker {rank} has ended" if is_reported else failure.what, failure, outcome
             )
         worker.is_joining, worker.process_exited = False, True
-        if self._failed:
+        if self._has_failed:
             return []
         if exit_event.status not in (0, -9):  # SIGKILL (-9) is not an error here: the script had already ended
             return self._fail_by_death("worker", rank, death)
         if worker.is_leaving:
-            return self._remove_worker(rank)
-        if not self._have_all_exited:
+            return self._forget_departed_worker(rank)
+        if not self._have_all_workers_exited:
             return []
         return [*self._warn_if_never_wrapped(), StopServers()]
 
     def _warn_if_never_wrapped(self) -> list[Effect]:
         # No warning in vertical federated learning, where a script may only predict.
-        if self._num_wrap_requests or self.party_names or not self.should_warn_unwrapped:
+        if self._num_memory_requests or self.party_names or not self.should_warn_unwrapped:
             return []
         self.should_warn_unwrapped = False
         return [ShowMessage("warning", NEVER_WRAPPED_WARNING)]
@@ -298,50 +309,52 @@ class Coordinator:
         worker.consecutive_deaths += 1
         if (
             max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
-            and not self._interrupted
+            and not self._is_interrupt_requested
         ):
             return replacement_effects("worker", rank, what, outcome)
-        worker.is_lost = True
-        num_remaining = sum(not (other.is_lost or other.is_leaving) for other in self._workers.values())
+        worker.is_permanently_lost = True
+        num_remaining = sum(not (other.is_permanently_lost or other.is_leaving) for other in self._workers.values())
         if worker.is_joining:
             worker.is_joining = False
-            self.desired_workers -= 1
+            self.desired_num_workers -= 1
         elif (
-            num_remaining < (self.desired_workers if self._min_workers is None else self._min_workers)
-            and not self._interrupted
+            num_remaining < (self.desired_num_workers if self._min_workers is None else self._min_workers)
+            and not self._is_interrupt_requested
         ):
             if failure.error_class not in ("Poisoned", "NotBack"):
                 failure = _with_death_count(failure, worker.consecutive_deaths)
             return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail_run("worker", rank, failure)]
         worker.process_exited = True
-        ends_run = not num_remaining or self._interrupted
+        ends_run = not num_remaining or self._is_interrupt_requested
         if not ends_run:
             what += f"; the other{f' {num_remaining} go' if num_remaining > 1 else ' goes'} on without it"
         effects: list[Effect] = [
             ShowMessage("died", what, "worker", rank, ends_run),
             DropDeadWorker(rank),
-            *self._allocate_pending(),
+            *self._allocate_pending_collectives(),
         ]
-        return [*effects, StopServers()] if self._have_all_exited else effects
+        return [*effects, StopServers()] if self._have_all_workers_exited else effects
 
     def _on_server_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:
-        if self._failed or (self._have_all_exited and exit_event.status == 0):
+        if self._has_failed or (self._have_all_workers_exited and exit_event.status == 0):
             return []
         death = _death_failure(f"server {exit_event.rank}", exit_event)
-        if self._have_all_exited:
+        if self._have_all_workers_exited:
             return self._fail_by_death("server", exit_event.rank, death)
-        effects = self._servers.on_server_exit(
-            exit_event.rank, exit_event.status, death.what, may_replace=not self._interrupted
+        effects = self._server_scaler.on_server_exit(
+            exit_event.rank, exit_event.status, death.what, may_replace=not self._is_interrupt_requested
         )
-        deaths = self._servers.deaths.get(exit_event.rank, 1)
+        deaths = self._server_scaler.consecutive_deaths_by_server.get(exit_event.rank, 1)
         return effects or self._fail_by_death("server", exit_event.rank, _with_death_count(death, deaths))
 
     def _on_party_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:
         """Restarts the dead process of a data owner (vertical federated learning), unless all workers have ended."""
-        if exit_event.status == 0 or self._failed or self._have_all_exited:
+        if exit_event.status == 0 or self._has_failed or self._have_all_workers_exited:
             return []
         death = _death_failure(f"party {self.party_names[exit_event.rank]}", exit_event)
-        deaths = self._party_deaths[exit_event.rank] = self._party_deaths.get(exit_event.rank, 0) + 1
+        deaths = self._consecutive_deaths_by_party[exit_event.rank] = (
+            self._consecutive_deaths_by_party.get(exit_event.rank, 0) + 1
+        )
         if deaths > self._max_restarts:
             return self._fail_by_death("party", exit_event.rank, death)
         return replacement_effects("party", exit_event.rank, death.what)
@@ -352,23 +365,23 @@ class Coordinator:
     # --- scaling ---
 
     @property
-    def desired_servers(self) -> int:
-        return self._servers.desired_count
+    def desired_num_servers(self) -> int:
+        return self._server_scaler.desired_count
 
     @property
     def is_ending(self) -> bool:
         """True once the run is about to end, so that workers and servers can no longer be added or removed."""
-        return bool(self._failed or self._interrupted or self.stop_reason or self._finished_workers)
+        return bool(self._has_failed or self._is_interrupt_requested or self.stop_reason or self._finished_workers)
 
     def _scale_workers(self, workers: int) -> list[Effect]:
         """Starts and stops workers. The highest ranks leave first; worker 0 stays."""
-        self.desired_workers = workers
+        self.desired_num_workers = workers
         effects: list[Effect] = []
         for rank in range(workers):
-            if rank not in self._workers or self._workers[rank].is_lost:
+            if rank not in self._workers or self._workers[rank].is_permanently_lost:
                 effects += self._add_worker(rank)
         for rank, worker in sorted(self._workers.items(), reverse=True):
-            if rank >= workers and not worker.is_lost and not worker.is_leaving:
+            if rank >= workers and not worker.is_permanently_lost and not worker.is_leaving:
                 worker.is_leaving = True
                 effects.append(RemoveWorker(rank))
         return effects
@@ -377,16 +390,18 @@ class Coordinator:
         self._workers[rank] = _WorkerStatus(is_joining=True)
         return [AddProcess(rank)]
 
-    def _remove_worker(self, rank: int) -> list[Effect]:
+    def _forget_departed_worker(self, rank: int) -> list[Effect]:
         """Removes a worker that has left the run. Starts it again if the user has asked for more workers meanwhile."""
         del self._workers[rank]
-        num_remaining = sum(not worker.is_lost for worker in self._workers.values())
+        num_remaining = sum(not worker.is_permanently_lost for worker in self._workers.values())
         text = f"worker {rank} has left; {num_remaining} {'goes' if num_remaining == 1 else 'go'} on"
         effects: list[Effect] = [ShowMessage("leave", text, "worker", rank)]
         effects += (
-            self._add_worker(rank) if rank < self.desired_workers and not self.is_ending else self._allocate_pending()
+            self._add_worker(rank)
+            if rank < self.desired_num_workers and not self.is_ending
+            else self._allocate_pending_collectives()
         )
-        return [*effects, StopServers()] if self._have_all_exited else effects
+        return [*effects, StopServers()] if self._have_all_workers_exited else effects
 
 
 def _format_failure(role: str, rank: int, failure: messages.ProcessFailed) -> str:
@@ -394,21 +409,21 @@ def _format_failure(role: str, rank: int, failure: messages.ProcessFailed) -> st
     return failure.what if is_named else f"{role} {rank}: {failure.what}"
 
 
-def _call_kind_failure(
+def _collective_kind_failure(
     rank: int, request: messages.RequestMemory, first: messages.RequestMemory
 ) -> messages.ProcessFailed:
-    return _call_mismatch_failure(
-        f"worker {rank} is in {_format_call(request)}, but worker 0 is in {_format_call(first)}"
+    return _collective_mismatch_failure(
+        f"worker {rank} is in {_format_collective_call(request)}, but worker 0 is in {_format_collective_call(first)}"
     )
 
 
-def _call_mismatch_failure(what: str) -> messages.ProcessFailed:
+def _collective_mismatch_failure(what: str) -> messages.ProcessFailed:
     why = "all workers must make the same calls of run.wrap, run.barrier and run.store, in the same order"
     fix = "make these calls on every worker, not within `if run.is_main:` or another condition on the rank"
     return messages.ProcessFailed("ConfigError", what, why, fix)
 
 
-def _format_call(request: messages.RequestMemory) -> str:
+def _format_collective_call(request: messages.RequestMemory) -> str:
     return f"{request.call_site or 'run.wrap'} ({request.description})"
 
 

@@ -23,7 +23,7 @@ class DataSummary(msgspec.Struct, frozen=True):
     columns: dict[str, RowChecksums] = {}
 
 
-class DataChange(msgspec.Struct, frozen=True):
+class DatasetDifference(msgspec.Struct, frozen=True):
     """``description``: completes "the loader ...". ``split_changed``: True if rows may have moved to or from the test
     set."""
 
@@ -31,7 +31,7 @@ class DataChange(msgspec.Struct, frozen=True):
     split_changed: bool = False
 
 
-def compare_data(old: DataSummary, new: DataSummary) -> DataChange | None:
+def compare_data_summaries(old: DataSummary, new: DataSummary) -> DatasetDifference | None:
     """Returns how ``new`` differs from ``old``; None if it does not.
 
     Samples that were appended leave the split as it is. So do other values in some columns, as after a new
@@ -44,14 +44,18 @@ def compare_data(old: DataSummary, new: DataSummary) -> DataChange | None:
     if old.samples is not None and new.samples is not None and old.samples != new.samples:
         what = f"has {new.samples:,} samples instead of {old.samples:,}"
         if changed:
-            return DataChange(f"{what}, and other samples in the old positions", split_changed=True)
-        return DataChange(what, split_changed=bool(indices) and new.samples < old.samples)
+            return DatasetDifference(f"{what}, and other samples in the old positions", split_changed=True)
+        return DatasetDifference(what, split_changed=bool(indices) and new.samples < old.samples)
     if changed & indices or (varying and varying <= changed):
-        return DataChange("has other samples, or has them in another order", split_changed=True)
+        return DatasetDifference("has other samples, or has them in another order", split_changed=True)
     if changed:
-        return DataChange(f"has other values in {', '.join(sorted(changed))}")
+        return DatasetDifference(f"has other values in {', '.join(sorted(changed))}")
     if old.sampler != new.sampler:
-        return DataChange(f"has a {new.sampler} instead of a {old.sampler}") if old.sampler and new.sampler else None
+        return (
+            DatasetDifference(f"has a {new.sampler} instead of a {old.sampler}")
+            if old.sampler and new.sampler
+            else None
+        )
     return None
 
 

@@ -22,7 +22,7 @@ CoordinatorEvent = (
 )
 
 
-class AllocateMemory(msgspec.Struct, frozen=True):
+class AllocateSharedMemory(msgspec.Struct, frozen=True):
     """Create the shared memory of ``request``. Send it to ``workers`` and, if ``include_servers``, to all parameter
     servers."""
 
@@ -31,7 +31,7 @@ class AllocateMemory(msgspec.Struct, frozen=True):
     workers: tuple[int, ...]
 
 
-class SendMemory(msgspec.Struct, frozen=True):
+class SendSharedMemory(msgspec.Struct, frozen=True):
     """Send worker ``rank`` the shared memory of a collective call that the other workers have already made."""
 
     rank: int
@@ -93,8 +93,8 @@ class StopServers(msgspec.Struct, frozen=True):
 
 
 Effect = (
-    AllocateMemory
-    | SendMemory
+    AllocateSharedMemory
+    | SendSharedMemory
     | ReplaceProcess
     | AddProcess
     | RemoveWorker

@@ -17,15 +17,15 @@ from paceline.protocol.sync_steps import (
     RESTARTING,
     UNSYNCED,
     RunStateView,
-    barrier_loader,
-    barrier_sharding_id,
     epoch_slot,
     is_at_barrier,
     is_barrier_open,
+    loader_from_wait_state,
+    sharding_id_from_wait_state,
 )
 
 
-def excluded_workers(run_state: RunStateView) -> list[bool]:
+def excluded_flag_per_worker(run_state: RunStateView) -> list[bool]:
     """Returns for each worker whether steps go on without it: it has ended, has died, or waits at an epoch's end."""
     states = [run_state.worker_state[worker] for worker in range(run_state.rank_limit)]
     wait_states = [0 if state else run_state.wait_state[worker] for worker, state in enumerate(states)]
@@ -41,8 +41,8 @@ def excluded_workers(run_state: RunStateView) -> list[bool]:
         # loop: the other workers may have finished the training epoch that contains this evaluation.
         empty = [
             (
-                run_state.loader_trained[barrier_loader(wait_state)] != 0,
-                run_state.finished_epochs(barrier_loader(wait_state))[worker],
+                run_state.loader_trained[loader_from_wait_state(wait_state)] != 0,
+                run_state.finished_epochs(loader_from_wait_state(wait_state))[worker],
                 worker,
             )
             for worker, wait_state in enumerate(wait_states)
@@ -58,7 +58,7 @@ def _is_blocked_at_barrier(
 ) -> bool:
     """True if a worker at the end of an epoch must still wait for others. ``wait_state``: its value in
     ``RunState.wait_state``."""
-    loader = barrier_loader(wait_state)
+    loader = loader_from_wait_state(wait_state)
     epoch = run_state.finished_epochs(loader)[worker]
     if wait_state & GOT_NO_BATCH and run_state.loader_evaluated[loader]:
         return False  # the loop over this loader was an evaluation, which needs no barrier
@@ -69,6 +69,6 @@ def _is_blocked_at_barrier(
     has_more = (
         run_state.returned_batches[loader]
         if wait_state & AWAITS_LEASES
-        else run_state.sharding_ids[epoch_slot(loader, epoch)] > barrier_sharding_id(wait_state)
+        else run_state.sharding_ids[epoch_slot(loader, epoch)] > sharding_id_from_wait_state(wait_state)
     )
     return run_state.drained_epochs[loader] <= epoch and not has_more

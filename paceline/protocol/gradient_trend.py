@@ -46,10 +46,10 @@ def find_unstable_layer(history: Sequence[Mapping[str, float | None]]) -> Unstab
         if not all(layer in layer_norms for layer_norms in recent):
             continue
         norms = [_clamp_norm(layer_norms[layer]) for layer_norms in recent]
-        current, predicted = _extrapolate([norm / typical for norm in norms])
+        current, predicted = _fit_exponential_trend([norm / typical for norm in norms])
         if current >= GROWTH_RATIO and predicted >= EXPLODED_RATIO:
             candidates.append((predicted, UnstableLayer(layer, "explode", current)))
-        current, predicted = _extrapolate(
+        current, predicted = _fit_exponential_trend(
             [norm / max_norm for norm, max_norm in zip(norms, largest[-TREND_WINDOW:], strict=True)]
         )
         if current <= SMALL_RATIO and predicted <= VANISHED_RATIO:
@@ -61,7 +61,7 @@ def _clamp_norm(norm: float | None) -> float:
     return _MAX_NORM if norm is None else min(max(norm, _MIN_NORM), _MAX_NORM)
 
 
-def _extrapolate(values: Sequence[float]) -> tuple[float, float]:
+def _fit_exponential_trend(values: Sequence[float]) -> tuple[float, float]:
     """Fits an exponential curve to ``values``. Returns the fitted last value, and the prediction for ``len(values)``
     measurements later."""
     logs, middle = [math.log(value) for value in values], (len(values) - 1) / 2

@@ -10,7 +10,7 @@ from __future__ import annotations
 from paceline.protocol.sync_steps import ALIVE, RunStateView, Waiting
 
 
-def is_request_answered(joiner: int, run_state: RunStateView, collectives_loader: int) -> bool | Waiting:
+def check_state_request_answered(joiner: int, run_state: RunStateView, collectives_loader: int) -> bool | Waiting:
     """True if another worker has answered the request of the joining worker ``joiner``; False if no worker can.
 
     A worker cannot answer if it has ended or died, is joining itself, or waits in a collective call.
@@ -33,7 +33,7 @@ def is_request_answered(joiner: int, run_state: RunStateView, collectives_loader
     return run_state.state_responses[joiner] == run_state.state_requests[joiner]
 
 
-def requesting_workers(run_state: RunStateView) -> list[int]:
+def workers_awaiting_script_state(run_state: RunStateView) -> list[int]:
     """Returns the joining workers that have requested other workers' script state and have no answer yet."""
     return [
         w

@@ -249,11 +249,11 @@ class FileWriteStarted(Message, frozen=True, tag=45):
 
 class WeightsLoaded(Message, frozen=True, tag=47):
     """The script has loaded weights into the model at its source ``call_site``. ``call_site_id``: a hash of that line,
-    the same on all workers. ``num_loads``: how many times this line has loaded weights. ``fingerprint``: a hash of the
-    weights."""
+    the same on all workers. ``num_loads_at_call_site``: how many times this line has loaded weights. ``fingerprint``: a
+    hash of the weights."""
 
     call_site_id: int
-    num_loads: int
+    num_loads_at_call_site: int
     fingerprint: int
     call_site: str
 
@@ -268,17 +268,18 @@ class GradientFingerprint(Message, frozen=True, tag=48):
 class SharedSampleGradient(Message, frozen=True, tag=49):
     """Reports a worker's gradient on samples that other workers use too, so that the launcher can compare the workers.
 
-    ``num_epochs``: how many epochs came before. ``sample_fingerprint``: a hash of the samples. ``gradient_sums``: sums
-    of the gradient's values. ``gradient_noise``: how much the gradient changes when the worker computes it again.
+    ``num_finished_epochs``: how many epochs came before. ``sample_fingerprint``: a hash of the samples.
+    ``gradient_sums``: sums of the gradient's values. ``gradient_noise``: how much the gradient changes when the worker
+    computes it again.
     """
 
-    num_epochs: int
+    num_finished_epochs: int
     sample_fingerprint: int
     gradient_sums: list[float]
     gradient_noise: float = 0.0
 
 
-class PlateauRateSet(Message, frozen=True, tag=50):
+class PlateauLearningRateSet(Message, frozen=True, tag=50):
     """``ReduceLROnPlateau`` has set the learning ``learning_rate`` at this ``call_site`` of the script.
     ``call_site_id``: a hash of the line and the scheduler, the same on all workers. ``num_scheduler_steps``: how many
     times the scheduler has been stepped."""
@@ -296,13 +297,13 @@ class WorkerBlocked(Message, frozen=True, tag=46):
 
 
 class Interrupt(Message, frozen=True, tag=33):
-    """A process started by torchrun or Ray got a SIGTERM. This has the effect of pressing Ctrl-C ``num_presses``
+    """A process started by torchrun or Ray got a SIGTERM. This has the effect of pressing Ctrl-C ``num_ctrl_c_presses``
     times."""
 
-    num_presses: int
+    num_ctrl_c_presses: int
 
 
-class LongMessage(Message, frozen=True, tag=36):
+class OversizedMessageStub(Message, frozen=True, tag=36):
     """Stands in for a message that is too long for a socket. The first attached file descriptor holds the message."""
 
     size_bytes: int

@@ -24,7 +24,7 @@ def append_to_history(history: int, *, is_nonfinite: bool) -> int:
     return (history << 1 | is_nonfinite) & (1 << HISTORY_LENGTH) - 1
 
 
-def num_consecutive(history: int) -> int:
+def num_consecutive_nonfinite(history: int) -> int:
     """Returns how many gradients with NaN or infinity the worker has sent since its last good one."""
     return (~history & history + 1).bit_length() - 1
 
@@ -36,7 +36,7 @@ def choose_action(history: int, peer_histories: Sequence[int]) -> NonfiniteActio
     The worker is replaced after MAX_CONSECUTIVE bad gradients in a row, or if more than half of its last HISTORY_LENGTH
     are bad. The run has diverged instead if more than half of all workers' gradients in that period are bad.
     """
-    if num_consecutive(history) >= MAX_CONSECUTIVE:
+    if num_consecutive_nonfinite(history) >= MAX_CONSECUTIVE:
         window = MAX_CONSECUTIVE
     elif 2 * history.bit_count() > HISTORY_LENGTH:
         window = HISTORY_LENGTH

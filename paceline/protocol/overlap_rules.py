@@ -29,7 +29,7 @@ class ExpectedStep:
     gradient_weights: tuple[float | None, ...]
 
 
-def encode_status(step: int, *, is_final: bool, has_started: bool) -> int:
+def encode_overlap_status(step: int, *, is_final: bool, has_started: bool) -> int:
     """Encodes a worker's all-reduce status for step ``step`` as one integer. ``is_final``: its gradients come
     unchanged from one backward pass. ``has_started``: it has started the all-reduce of all buckets."""
     return step * 4 + _FINAL_FLAG * is_final + _STARTED_FLAG * has_started

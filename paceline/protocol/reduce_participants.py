@@ -55,9 +55,11 @@ def find_participants(
         if peer_call is not None and peer_call.call_site_id == local_call.call_site_id:
             participants.append(worker)
         elif run_state.worker_state[worker] == EXITED:
-            if not local_call.is_training and _has_finished(worker, run_state):
+            if not local_call.is_training and _has_script_finished(worker, run_state):
                 return ReduceMismatch(worker)
-        elif local_call.is_training and (first_epoch(worker) > local_call.epoch or _has_no_batches(worker, run_state)):
+        elif local_call.is_training and (
+            first_epoch(worker) > local_call.epoch or _has_no_batches_left(worker, run_state)
+        ):
             continue
         elif peer_call is None or (peer_call.is_training and peer_call.epoch < local_call.epoch):
             return Waiting(worker, f"worker {worker} has not come to this sum")
@@ -66,12 +68,12 @@ def find_participants(
     return tuple(participants)
 
 
-def _has_no_batches(worker: int, run_state: RunStateView) -> bool:
+def _has_no_batches_left(worker: int, run_state: RunStateView) -> bool:
     has_died = run_state.num_deaths[worker] > run_state.reconciled_deaths[worker]
     return has_died or is_excluded(worker, run_state) or run_state.wait_state[worker] == AWAITS_FINAL_AVERAGE
 
 
-def _has_finished(worker: int, run_state: RunStateView) -> bool:
+def _has_script_finished(worker: int, run_state: RunStateView) -> bool:
     """For a worker that has left the run: True if its script ran to the end, False if it was stopped, removed or
     lost."""
     is_exempt = run_state.leaving[worker] or run_state.permanently_lost[worker] or run_state.joining[worker]

@@ -13,72 +13,74 @@ class ServerScaler:
     def __init__(self, count: int, restarts: int) -> None:
         self.desired_count = self._num_active = self._announced_rank_limit = count
         self._group_version = 0  # how many times the set of active servers has changed
-        self.deaths: dict[int, int] = {}  # server -> how many times it has died since the workers last finished a step
+        # Server -> how many times it has died since the workers last finished a step.
+        self.consecutive_deaths_by_server: dict[int, int] = {}
         self._max_restarts = restarts
-        self._running = set(range(count))  # ranks of the servers that are running or will be restarted
-        self._joining_deaths: dict[int, int] = {}  # added server that is not ready yet -> how many times it has died
-        self._leaving: set[int] = set()  # servers that were asked to leave the run
+        self._running_ranks = set(range(count))  # ranks of the servers that are running or will be restarted
+        # Added server that is not ready yet -> how many times it has died.
+        self._deaths_by_joining_server: dict[int, int] = {}
+        self._leaving_ranks: set[int] = set()  # servers that were asked to leave the run
 
     def scale(self, count: int) -> list[Effect]:
         """Starts and stops servers. The highest ranks leave first; server 0 stays."""
         self.desired_count = count
-        self._leaving |= {rank for rank in self._running if rank >= count}
+        self._leaving_ranks |= {rank for rank in self._running_ranks if rank >= count}
         return self._start_missing()
 
     def on_server_ready(self, rank: int) -> list[Effect]:
         """Called when a server is ready. Lets an added server update parameters; does nothing for a restarted one."""
-        if self._joining_deaths.pop(rank, None) is None:
+        if self._deaths_by_joining_server.pop(rank, None) is None:
             return []
         text = f"server {rank} has joined and updates its part of the parameters"
-        notices = [] if rank in self._leaving else [ShowMessage("join", text, "server", rank)]
+        notices = [] if rank in self._leaving_ranks else [ShowMessage("join", text, "server", rank)]
         return [*notices, *self._update_server_group()]
 
     def on_server_exit(self, rank: int, status: int, what: str, *, may_replace: bool) -> list[Effect]:
         """Called when a server's process has ended. Replaces the server, unless it was asked to leave. Returns an empty
         list if the run must fail."""
-        if rank in self._leaving and status == 0:
+        if rank in self._leaving_ranks and status == 0:
             return self._remove_server(rank)
         if not may_replace:
             return []
-        if rank in self._joining_deaths:
-            self._joining_deaths[rank] += 1
-            if self._joining_deaths[rank] > self._max_restarts:
+        if rank in self._deaths_by_joining_server:
+            self._deaths_by_joining_server[rank] += 1
+            if self._deaths_by_joining_server[rank] > self._max_restarts:
                 self.desired_count = min(self.desired_count, rank)
-                self._leaving |= {other for other in self._running if other >= rank}
+                self._leaving_ranks |= {other for other in self._running_ranks if other >= rank}
                 return [
                     ShowMessage("died", f"{what}; the others go on without it", "server", rank),
                     *self._remove_server(rank),
                 ]
         else:
-            self.deaths[rank] = self.deaths.get(rank, 0) + 1
-            if self.deaths[rank] > self._max_restarts:
+            self.consecutive_deaths_by_server[rank] = self.consecutive_deaths_by_server.get(rank, 0) + 1
+            if self.consecutive_deaths_by_server[rank] > self._max_restarts:
                 return []
         return replacement_effects("server", rank, what)
 
     def _remove_server(self, rank: int) -> list[Effect]:
-        self._running.discard(rank)
-        self._leaving.discard(rank)
-        self._joining_deaths.pop(rank, None)
-        num_remaining = len(self._running)
+        self._running_ranks.discard(rank)
+        self._leaving_ranks.discard(rank)
+        self._deaths_by_joining_server.pop(rank, None)
+        num_remaining = len(self._running_ranks)
         text = f"server {rank} has left; {num_remaining} {'goes' if num_remaining == 1 else 'go'} on"
         return [ShowMessage("leave", text, "server", rank), *self._start_missing()]
 
     def _start_missing(self) -> list[Effect]:
         """Starts the missing servers. While a server is leaving, starts none with a higher rank, since higher ranks
         must leave too. Announces the wanted number of servers first; otherwise a new server would leave at once."""
-        missing = [rank for rank in range(self._rank_limit) if rank not in self._running]
-        self._running |= set(missing)
-        self._joining_deaths |= dict.fromkeys(missing, 0)
+        missing = [rank for rank in range(self._rank_limit) if rank not in self._running_ranks]
+        self._running_ranks |= set(missing)
+        self._deaths_by_joining_server |= dict.fromkeys(missing, 0)
         return [*self._update_server_group(), *(AddProcess(rank, "server") for rank in missing)]
 
     @property
     def _rank_limit(self) -> int:
-        return min([self.desired_count, *self._leaving])
+        return min([self.desired_count, *self._leaving_ranks])
 
     def _update_server_group(self) -> list[Effect]:
         """Announces which servers update the parameters, if that has changed. Excludes servers that were asked to
         leave, even if the user has asked for more servers since then."""
-        inactive = self._joining_deaths.keys() | self._leaving
+        inactive = self._deaths_by_joining_server.keys() | self._leaving_ranks
         num_active = next((rank for rank in range(self.desired_count) if rank in inactive), self.desired_count)
         rank_limit = self._rank_limit
         if (num_active, rank_limit) == (self._num_active, self._announced_rank_limit):

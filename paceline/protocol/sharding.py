@@ -24,51 +24,55 @@ ALL_BATCHES = 1 << 40  # a batch count that means "all batches assigned to the w
 
 class ShardAssignment(NamedTuple):
     """Says which batches of an epoch a worker reads: shard ``shard_index`` (-1: none) of ``num_shards`` equal shards.
-    The remaining batches are divided again when a worker is lost; ``earlier_progress`` lists, for each earlier
-    division, how many batches of each shard were trained on."""
+    The remaining batches are divided again when a worker is lost; ``batches_done_in_past_shardings`` lists, for each
+    earlier division, how many batches of each shard were trained on."""
 
     shard_index: int
     num_shards: int
-    earlier_progress: tuple[tuple[int, ...], ...] = ()
+    batches_done_in_past_shardings: tuple[tuple[int, ...], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ShardingHistory:
     """The history of how one epoch's batches were divided among workers; they are divided again when a worker is lost.
 
-    ``first_id``, ``latest_id``: the numbers of the first and the last division. ``shard_owners``: the workers in the
-    first division. ``removed_workers``: lost worker -> (the last division that includes it, how many of its batches
-    were trained on).
+    ``first_sharding_id``, ``latest_sharding_id``: the numbers of the first and the last division.
+    ``initial_shard_owners``: the workers in the first division. ``progress_by_lost_worker``: lost worker -> (the last
+    division that includes it, how many of its batches were trained on).
     """
 
-    first_id: int
-    latest_id: int
-    shard_owners: tuple[int, ...]
-    removed_workers: Mapping[int, tuple[int, int]]
+    first_sharding_id: int
+    latest_sharding_id: int
+    initial_shard_owners: tuple[int, ...]
+    progress_by_lost_worker: Mapping[int, tuple[int, int]]
 
     def owners_in_sharding(self, sharding: int) -> tuple[int, ...]:
         return tuple(
-            worker for worker in self.shard_owners if self.removed_workers.get(worker, (sharding, 0))[0] >= sharding
+            worker
+            for worker in self.initial_shard_owners
+            if self.progress_by_lost_worker.get(worker, (sharding, 0))[0] >= sharding
         )
 
-    def earlier_progress(self, sharding: int) -> tuple[tuple[int, ...], ...]:
+    def batches_done_in_past_shardings(self, sharding: int) -> tuple[tuple[int, ...], ...]:
         return tuple(
             tuple(
-                self.removed_workers[w][1] if self.removed_workers.get(w, (sharding, 0))[0] == earlier else ALL_BATCHES
+                self.progress_by_lost_worker[w][1]
+                if self.progress_by_lost_worker.get(w, (sharding, 0))[0] == earlier
+                else ALL_BATCHES
                 for w in self.owners_in_sharding(earlier)
             )
-            for earlier in range(self.first_id, sharding)
+            for earlier in range(self.first_sharding_id, sharding)
         )
 
     def has_shard(self, worker: int) -> bool:
-        return worker in self.shard_owners and worker not in self.removed_workers
+        return worker in self.initial_shard_owners and worker not in self.progress_by_lost_worker
 
     def shard_assignment(self, worker: int, sharding: int) -> ShardAssignment:
         shard_owners = self.owners_in_sharding(sharding)
         return ShardAssignment(
             shard_owners.index(worker) if self.has_shard(worker) else -1,
             len(shard_owners),
-            self.earlier_progress(sharding),
+            self.batches_done_in_past_shardings(sharding),
         )
 
 
@@ -78,7 +82,7 @@ def can_shard_epoch(loader: int, epoch: int, run_state: sync_steps.RunStateView)
     return sync_steps.is_barrier_open(loader, epoch - 1, run_state)
 
 
-def encode_end_of_shard(loader: int, sharding: int, *, is_empty: bool) -> int:
+def end_of_shard_wait_state(loader: int, sharding: int, *, is_empty: bool) -> int:
     """Returns the value of ``RunState.wait_state`` for a worker that has read its batches and waits for the other
     workers."""
     return loader + 1 + sync_steps.AWAITS_RESHARD + (sync_steps.GOT_NO_BATCH if is_empty else 0) + (sharding << 35)
@@ -86,7 +90,7 @@ def encode_end_of_shard(loader: int, sharding: int, *, is_empty: bool) -> int:
 
 def is_at_end_of_shard(worker: int, loader: int, epoch: int, run_state: sync_steps.RunStateView) -> bool:
     """True if the worker has read all batches assigned to it in epoch ``epoch``, and waits for the other workers."""
-    wait_state = encode_end_of_shard(
+    wait_state = end_of_shard_wait_state(
         loader, run_state.sharding_ids[sync_steps.epoch_slot(loader, epoch - 1)], is_empty=False
     )
     return (
@@ -95,18 +99,20 @@ def is_at_end_of_shard(worker: int, loader: int, epoch: int, run_state: sync_ste
     )
 
 
-def has_resharded_batches(worker: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
+def check_resharded_batches(worker: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
     """For a worker that has read all its batches of an epoch: returns True if a lost worker's batches are
     redistributed, and False if the epoch is over.
 
     Confirm the result with ``needs_reshard``, unless the run state already has this decision.
     """
     wait_state = run_state.wait_state[worker]
-    loader = sync_steps.barrier_loader(wait_state)
+    loader = sync_steps.loader_from_wait_state(wait_state)
     epoch = run_state.finished_epochs(loader)[worker] + 1
     if run_state.drained_epochs[loader] >= epoch:
         return False
-    if run_state.sharding_ids[sync_steps.epoch_slot(loader, epoch - 1)] > sync_steps.barrier_sharding_id(wait_state):
+    if run_state.sharding_ids[sync_steps.epoch_slot(loader, epoch - 1)] > sync_steps.sharding_id_from_wait_state(
+        wait_state
+    ):
         return True
     decision = needs_reshard(loader, epoch, run_state)
     if not isinstance(decision, sync_steps.Waiting):

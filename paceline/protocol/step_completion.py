@@ -58,7 +58,7 @@ class AbandonedStep:
     contributors: tuple[int, ...]
 
 
-def is_step_complete(
+def check_step_applied(
     step: int,
     pushed_steps: IntColumn,
     updated_steps: IntColumn,
@@ -103,7 +103,7 @@ def _check_step_once(
     return AbandonedStep(closed.contributors) if isinstance(closed, WaitDone) else closed
 
 
-def check_all_reached(step: int, column: IntColumn, members: Sequence[int]) -> WaitDone | Waiting:
+def check_all_reached_step(step: int, column: IntColumn, members: Sequence[int]) -> WaitDone | Waiting:
     """Returns WaitDone if ``column[member]`` has reached ``step`` for all these workers or servers, else Waiting."""
     for member in members:
         if column[member] < step:

@@ -18,7 +18,7 @@ class StopRules:
     target_loss: float | None = None
     patience: int | None = None
     best_loss: float = field(default=math.inf)
-    num_bad_checks: int = 0
+    num_checks_without_improvement: int = 0
 
     @property
     def needs_loss(self) -> bool:
@@ -40,9 +40,9 @@ class StopRules:
             return f"loss {loss:.6g} reached {self.target_loss:g}"
         if self.patience is not None:
             if loss < self.best_loss:
-                self.best_loss, self.num_bad_checks = loss, 0
+                self.best_loss, self.num_checks_without_improvement = loss, 0
             else:
-                self.num_bad_checks += 1
-                if self.num_bad_checks >= self.patience:
+                self.num_checks_without_improvement += 1
+                if self.num_checks_without_improvement >= self.patience:
                     return f"no better loss than {self.best_loss:.6g} in {self.patience} checks"
         return None

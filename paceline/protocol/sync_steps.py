@@ -161,11 +161,11 @@ def is_at_barrier(wait_state: int) -> bool:
     return NOT_WAITING < wait_state < AWAITS_FINAL_AVERAGE
 
 
-def barrier_loader(wait_state: int) -> int:
+def loader_from_wait_state(wait_state: int) -> int:
     return (wait_state & GOT_NO_BATCH - 1) - 1
 
 
-def barrier_sharding_id(wait_state: int) -> int:
+def sharding_id_from_wait_state(wait_state: int) -> int:
     return wait_state >> 35
 
 
@@ -175,18 +175,18 @@ def epoch_slot(loader: int, epoch: int) -> int:
     return 2 * loader + epoch % 2
 
 
-def can_pass_barrier(worker: int, run_state: RunStateView) -> bool | Waiting:
+def check_can_pass_barrier(worker: int, run_state: RunStateView) -> bool | Waiting:
     """True if a worker that waits at the barrier at the end of an epoch may continue."""
     return not is_excluded(worker, run_state) or Waiting(
         run_state.any_rank, "other workers have not finished their parts of the data"
     )
 
 
-def has_returned_batches(worker: int, run_state: RunStateView) -> bool | Waiting:
+def check_returned_batches(worker: int, run_state: RunStateView) -> bool | Waiting:
     """True if a worker that has run out of batches may take unused batches that other workers have given back. False if
     the epoch is over."""
     wait_state = run_state.wait_state[worker]
-    loader = barrier_loader(wait_state)
+    loader = loader_from_wait_state(wait_state)
     if run_state.drained_epochs[loader] > run_state.finished_epochs(loader)[worker]:
         return False
     if run_state.returned_batches[loader]:
@@ -264,7 +264,7 @@ def next_awaited_worker(run_state: RunStateView) -> int | None:
     return run_state.any_rank if alive else None
 
 
-def is_peer_waiting(
+def is_peer_waiting_for_rank(
     worker: int,
     rank: int,
     step: int,

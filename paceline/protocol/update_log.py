@@ -32,7 +32,7 @@ RING_SIZE = 2 * MAX_WORKERS
 _MASK_WORDS = MAX_WORKERS // 64  # a set of workers is a bit mask of this many 64-bit words
 _HEADER_WORDS = 16
 _ENTRY_WORDS = 8
-_LAST_ENTRY_WORDS = 4  # a ``LastEntry`` is stored in this many 64-bit words
+_LAST_ENTRY_WORDS = 4  # a ``WorkerLastLogEntry`` is stored in this many 64-bit words
 _LAST_APPENDED, _VERSION, _LAST_LOAD, _LAST_PUBLISHED, _READY_MASK = 0, 1, 2, 3, 4
 _SERVER_GROUP = 8
 
@@ -56,7 +56,7 @@ class LogEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class LastEntry:
+class WorkerLastLogEntry:
     """The last log entry that includes a given worker. ``num_members``: how many workers the entry includes."""
 
     seq: int
@@ -65,7 +65,7 @@ class LastEntry:
     num_members: int
 
 
-def words_needed(workers: int) -> int:
+def update_log_num_words(workers: int) -> int:
     return _HEADER_WORDS + RING_SIZE * _ENTRY_WORDS + workers * _LAST_ENTRY_WORDS
 
 
@@ -78,7 +78,7 @@ class UpdateLog:
     def __init__(self, words: SharedInts, workers: int, journaled: SharedInts | None = None) -> None:
         self.words, self._max_workers = words, workers
         self._journaled_words = words if journaled is None else journaled
-        self._last_entries_offset = _HEADER_WORDS + RING_SIZE * _ENTRY_WORDS
+        self._worker_last_entries_offset = _HEADER_WORDS + RING_SIZE * _ENTRY_WORDS
 
     @property
     def last_appended_seq(self) -> int:
@@ -101,7 +101,7 @@ class UpdateLog:
         return self.words[_LAST_LOAD]
 
     @property
-    def server_group(self) -> tuple[int, int]:
+    def server_group_start_and_size(self) -> tuple[int, int]:
         """Returns (first, size): ``size`` parameter servers apply the log entries from number ``first`` on. A caller
         without the run's lock must read ``last_published_seq`` first; the result then holds for entries up to
         ``last_published_seq``."""
@@ -124,7 +124,7 @@ class UpdateLog:
         for index, mask in enumerate(ranks_to_masks(members, _MASK_WORDS), start + 4):
             words[index] = mask
         for member in members:
-            offset = self._last_entries_offset + member * _LAST_ENTRY_WORDS
+            offset = self._worker_last_entries_offset + member * _LAST_ENTRY_WORDS
             journaled[offset + 1], journaled[offset + 2], journaled[offset + 3] = version, author_rank, len(members)
             journaled[offset] = seq
         journaled[_VERSION] = version
@@ -135,7 +135,7 @@ class UpdateLog:
         journaled[_LAST_APPENDED] = seq  # written last, since this adds the entry to the log
         return LogEntry(seq, kind, author_rank, version, staleness, tuple(members), server_group)
 
-    def restore_version(self, version: int) -> None:
+    def restore_param_version(self, version: int) -> None:
         """Sets the number of optimizer steps that a loaded checkpoint includes. Call it before the first ``append``."""
         self._journaled_words[_VERSION] = version
 
@@ -145,11 +145,11 @@ class UpdateLog:
         kind, author_rank, version, staleness = words[start], words[start + 1], words[start + 2], words[start + 3]
         return LogEntry(seq, kind & 0xFF, author_rank, version, staleness, self._read_worker_set(start + 4), kind >> 8)
 
-    def last_entry(self, worker: int) -> LastEntry:
+    def last_entry_of_worker(self, worker: int) -> WorkerLastLogEntry:
         """Returns the last log entry that includes this worker. The result is final once the entry is published."""
-        start = self._last_entries_offset + worker * _LAST_ENTRY_WORDS
+        start = self._worker_last_entries_offset + worker * _LAST_ENTRY_WORDS
         words = self.words
-        return LastEntry(words[start], words[start + 1], words[start + 2], words[start + 3])
+        return WorkerLastLogEntry(words[start], words[start + 1], words[start + 2], words[start + 3])
 
     @property
     def ready_workers(self) -> tuple[int, ...]:

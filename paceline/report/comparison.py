@@ -17,8 +17,8 @@ import numpy as np
 from paceline import config_file
 from paceline.errors import UsageError
 from paceline.paces import parse_pace
-from paceline.report.metric_series import FloatColumn, MetricSeries, final_loss, read_metric_series
-from paceline.report.run_directories import RunFiles
+from paceline.report.metric_series import BinnedMetricSeries, FloatColumn, final_loss, read_metric_series
+from paceline.report.run_directories import RunDirectoryContents
 
 # The winner must be this many times as fast on average, and each of its runs must beat all others.
 MIN_CLEAR_SPEEDUP = 1.1
@@ -26,7 +26,7 @@ _SMOOTHING_FRACTION = 0.05  # width of the loss's moving average, as a fraction 
 _PER_RUN_SETTINGS = ("name", "seed", "run_dir")  # settings that may differ between runs of the same configuration
 
 
-class RunCurve(NamedTuple):
+class RunLossCurve(NamedTuple):
     """The loss curve and speed of one run.
 
     ``smoothed_loss[i]`` is the moving average of the loss after ``time_s[i]`` seconds and ``samples_or_steps[i]``
@@ -34,7 +34,7 @@ class RunCurve(NamedTuple):
     exchanging gradients and waiting.
     """
 
-    run: RunFiles
+    run: RunDirectoryContents
     time_s: FloatColumn
     samples_or_steps: FloatColumn
     smoothed_loss: FloatColumn
@@ -47,14 +47,14 @@ class RunComparison(NamedTuple):
     """The result of comparing runs.
 
     ``curves_by_config`` maps the name of each configuration to its runs. ``shortest_run_length`` is the length of the
-    shortest run, in ``length_unit`` (samples or steps). ``best_common_loss`` is the lowest loss that every run has
-    reached; None if a run logged no loss.
+    shortest run, in ``length_unit`` (samples or steps). ``lowest_loss_reached_by_all`` is the lowest loss that every
+    run has reached; None if a run logged no loss.
     """
 
-    curves_by_config: dict[str, list[RunCurve]]
+    curves_by_config: dict[str, list[RunLossCurve]]
     shortest_run_length: int
     length_unit: str
-    best_common_loss: float | None
+    lowest_loss_reached_by_all: float | None
 
     def metrics_by_config(self) -> dict[str, dict[str, list[float | None]]]:
         """Returns configuration name -> metric name (speed, loss, ...) -> a list with one value for each run."""
@@ -72,15 +72,15 @@ class RunComparison(NamedTuple):
             for name, curves in self.curves_by_config.items()
         }
 
-    def _seconds_to_common_loss(self, curve: RunCurve) -> float | None:
+    def _seconds_to_common_loss(self, curve: RunLossCurve) -> float | None:
         return (
             None
-            if self.best_common_loss is None
-            else float(curve.time_s[curve.smoothed_loss <= self.best_common_loss][0])
+            if self.lowest_loss_reached_by_all is None
+            else float(curve.time_s[curve.smoothed_loss <= self.lowest_loss_reached_by_all][0])
         )
 
 
-def compare_runs(runs: Sequence[RunFiles]) -> RunComparison:
+def compare_runs(runs: Sequence[RunDirectoryContents]) -> RunComparison:
     """Reads the runs' metrics and groups the runs by configuration. Raises UsageError if a run has no steps, or no
     readable config.toml."""
     all_series = [read_metric_series(run.directory / "metrics.jsonl") for run in runs]
@@ -98,19 +98,21 @@ def compare_runs(runs: Sequence[RunFiles]) -> RunComparison:
     return RunComparison(curves_by_config, int(shortest_length), unit, float(lowest) if lowest < math.inf else None)
 
 
-def _build_run_curve(run: RunFiles, series: MetricSeries, unit: str, shortest_length: float) -> RunCurve:
+def _build_run_curve(
+    run: RunDirectoryContents, series: BinnedMetricSeries, unit: str, shortest_length: float
+) -> RunLossCurve:
     progress = series.samples if unit == "samples" else series.step
     ended_s = float(series.time_s[-1])
     # Training time in seconds, from the first batch on, without the start of the processes
     seconds = (run.summary.seconds if run.summary else 0.0) or ended_s - float(series.time_s[0])
-    return RunCurve(
+    return RunLossCurve(
         run,
         series.time_s - ended_s + seconds,
         progress,
         moving_average_loss(series, progress, _SMOOTHING_FRACTION * shortest_length),
         float(series.samples[-1]) / seconds if seconds else 0.0,
         final_loss(series) if series.loss_count.any() else None,
-        tuple(series.time_fractions().values()),
+        tuple(series.compute_exchange_wait_fractions().values()),
     )
 
 
@@ -119,7 +121,7 @@ def _last_finite_loss(losses: FloatColumn) -> float | None:
     return float(finite[-1]) if len(finite) else None
 
 
-def moving_average_loss(series: MetricSeries, progress: FloatColumn, window: float) -> FloatColumn:
+def moving_average_loss(series: BinnedMetricSeries, progress: FloatColumn, window: float) -> FloatColumn:
     """Returns the moving average of the loss over the last ``window`` samples. It is NaN before ``window`` samples have
     been trained on, and where no loss was logged within the window."""
     first = np.searchsorted(progress, progress - window, side="right")
@@ -135,14 +137,14 @@ def format_recommendation(comparison: RunComparison) -> str:
     is only one configuration."""
     if len(comparison.curves_by_config) < 2:
         return ""
-    if comparison.best_common_loss is None:
+    if comparison.lowest_loss_reached_by_all is None:
         return "only the speeds can be compared; for losses and a plot of them, call run.log(loss=loss) in the script"
     times = {
         name: [s for s in row["seconds_to_common_loss"] if s is not None]
         for name, row in comparison.metrics_by_config().items()
     }
     best, *other_configs = sorted(times, key=lambda name: fmean(times[name]))
-    loss = f"a loss of {comparison.best_common_loss:.3g}"
+    loss = f"a loss of {comparison.lowest_loss_reached_by_all:.3g}"
     tied = [best, *(name for name in other_configs if not _is_clearly_faster(times[best], times[name]))]
     if len(tied) > 1:
         sync_configs = [name for name in tied if name.startswith("sync")]
@@ -183,7 +185,7 @@ def list_caveats(comparison: RunComparison) -> list[str]:
     return caveats
 
 
-def _group_runs_by_config(runs: Sequence[RunFiles]) -> dict[str, list[int]]:
+def _group_runs_by_config(runs: Sequence[RunDirectoryContents]) -> dict[str, list[int]]:
     """Groups runs that differ only in their seed. Maps the name of each group to the indices of its runs.
 
     The name lists the synchronization mode and the settings that differ between groups. A run that repeats both the

@@ -15,7 +15,7 @@ MAX_BINS = 3000  # twice the plot's width in pixels
 FloatColumn: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
 
 
-class MetricSeries(NamedTuple):
+class BinnedMetricSeries(NamedTuple):
     """A run's metrics as arrays, with one element for each bin of consecutive steps.
 
     ``loss_count`` counts the losses in the bin; ``loss_sum``, ``loss_min`` and ``loss_max`` are their sum, minimum and
@@ -35,13 +35,13 @@ class MetricSeries(NamedTuple):
     waiting_s: FloatColumn
     exchanging_s: FloatColumn
 
-    def time_fractions(self) -> dict[str, float]:
+    def compute_exchange_wait_fractions(self) -> dict[str, float]:
         """Returns the fractions (0 to 1) of the workers' time spent computing, exchanging gradients and waiting."""
         times = {name: float(getattr(self, f"{name}_s").sum()) for name in ("computing", "exchanging", "waiting")}
         return {name: time / (sum(times.values()) or 1.0) for name, time in times.items()}
 
 
-def read_metric_series(path: Path, max_bins: int = MAX_BINS) -> MetricSeries:
+def read_metric_series(path: Path, max_bins: int = MAX_BINS) -> BinnedMetricSeries:
     """Reads metrics.jsonl as at most ``max_bins`` bins of consecutive steps; none if the file is missing. Several
     lines of one step, as after an epoch, share a bin."""
     values = array("d")
@@ -53,9 +53,9 @@ def read_metric_series(path: Path, max_bins: int = MAX_BINS) -> MetricSeries:
     steps = np.flatnonzero(np.diff(step, prepend=-1))  # index of each step's first line
     starts = steps[:: max(1, math.ceil(len(steps) / max_bins))]
     if not len(starts):
-        return MetricSeries(*[step] * len(MetricSeries._fields))
+        return BinnedMetricSeries(*[step] * len(BinnedMetricSeries._fields))
     has_loss, ends = np.isfinite(loss), np.append(starts[1:], len(step)) - 1
-    return MetricSeries(
+    return BinnedMetricSeries(
         step[ends],
         np.add.reduceat(has_loss.astype(float), starts),
         np.add.reduceat(np.where(has_loss, loss, 0.0), starts),
@@ -91,7 +91,7 @@ def smooth_series(values: FloatColumn) -> FloatColumn:
     return values
 
 
-def final_loss(series: MetricSeries) -> float:
+def final_loss(series: BinnedMetricSeries) -> float:
     """Returns the mean loss of the last 5 % of the steps, as in summary.json, or else the last logged loss.
 
     Returns NaN if the loss became NaN or infinite. metrics.jsonl omits such losses, so they are inferred: the run ends

@@ -10,7 +10,7 @@ import numpy as np
 
 from paceline.events import Notice, read_records
 from paceline.report.metric_series import (
-    MetricSeries,
+    BinnedMetricSeries,
     final_loss,
     read_gradient_norms,
     read_metric_series,
@@ -44,8 +44,8 @@ def plot_loss(directory: Path) -> Path | None:
     figure = _create_figure(8.0, 5.0)
     top, bottom = figure.subplots(2, 1, sharex=True, height_ratios=[5, 1])
     _draw_loss(top, series)
-    _draw_event_markers(top, series, directory / "events.jsonl")
-    _draw_time_fractions(bottom, series)
+    _draw_death_and_resume_markers(top, series, directory / "events.jsonl")
+    _draw_compute_wait_breakdown(bottom, series)
     bottom.set_xlim(series.step[0], max(series.step[-1], series.step[0] + 1))
     top.legend(frameon=False, fontsize=9, labelcolor=TEXT_COLOR, loc="best")
     _set_title(top, f"Loss of {directory.resolve().name}", describe_final_loss(series))
@@ -135,9 +135,9 @@ def plot_comparison(comparison: RunComparison, path: Path) -> Path | None:
                 _escape_mathtext(name), percentage, left=bar_start, color=fill, label="" if index else label
             )
             bar_start += percentage
-    if comparison.best_common_loss is not None:
+    if comparison.lowest_loss_reached_by_all is not None:
         for axes in (time_axes, samples_axes):
-            axes.axhline(comparison.best_common_loss, color=GREY, linewidth=0.8, linestyle=":")
+            axes.axhline(comparison.lowest_loss_reached_by_all, color=GREY, linewidth=0.8, linestyle=":")
         all_losses = np.concatenate(
             [curve.smoothed_loss for curves in comparison.curves_by_config.values() for curve in curves]
         )
@@ -201,8 +201,8 @@ def _style_and_save(figure: Figure, path: Path) -> Path | None:
     return path
 
 
-def _draw_loss(axes: Axes, series: MetricSeries) -> None:
-    drawn = MetricSeries(*(column[series.loss_count > 0] for column in series))
+def _draw_loss(axes: Axes, series: BinnedMetricSeries) -> None:
+    drawn = BinnedMetricSeries(*(column[series.loss_count > 0] for column in series))
     losses = drawn.loss_sum / drawn.loss_count
     logarithmic = drawn.loss_min.min() > 0 and losses.max() / losses.min() > LOG_SCALE_MIN_RATIO
     if drawn.loss_count.max() > 1:
@@ -217,7 +217,7 @@ def _draw_loss(axes: Axes, series: MetricSeries) -> None:
     axes.set_axisbelow(True)
 
 
-def describe_final_loss(series: MetricSeries) -> str:
+def describe_final_loss(series: BinnedMetricSeries) -> str:
     """Returns the final loss as text, and says how it was computed: as the mean of the last 5 % of the steps, or from
     the last step that logged a loss."""
     last_step, last_loss_step, loss = series.step[-1], series.step[series.loss_count > 0][-1], final_loss(series)
@@ -228,7 +228,7 @@ def describe_final_loss(series: MetricSeries) -> str:
     return f"{loss:#.3g}: the last loss, at step {last_loss_step:,.0f} of {last_step:,.0f}"
 
 
-def _draw_event_markers(axes: Axes, series: MetricSeries, events: Path) -> None:
+def _draw_death_and_resume_markers(axes: Axes, series: BinnedMetricSeries, events: Path) -> None:
     """Draws a vertical line at each step where a process died or the run was resumed."""
     notices = [notice for notice in read_records(events, Notice) if notice.kind in EVENT_MARKERS]
     for kind, (color, marker, label) in EVENT_MARKERS.items():
@@ -239,7 +239,7 @@ def _draw_event_markers(axes: Axes, series: MetricSeries, events: Path) -> None:
             axes.plot(steps, [0.98] * len(steps), marker, transform=transform, color=color, markersize=7, label=label)
 
 
-def _draw_time_fractions(axes: Axes, series: MetricSeries) -> None:
+def _draw_compute_wait_breakdown(axes: Axes, series: BinnedMetricSeries) -> None:
     times = np.array([getattr(series, f"{name}_s") for name in ACTIVITY_COLORS])
     total = np.where(times.sum(0), times.sum(0), 1.0)
     axes.stackplot(

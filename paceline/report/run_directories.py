@@ -29,7 +29,7 @@ UNFINISHED_STATUSES = ("starting", "running")
 
 
 @dataclass(frozen=True)
-class RunFiles:
+class RunDirectoryContents:
     """The contents of one run directory; None for a file that is missing or damaged."""
 
     directory: Path
@@ -48,7 +48,7 @@ class RunFiles:
             return self.summary.status
         if self.info is None:
             return "unreadable"
-        return "lost" if _is_run_lost(self.directory, self.info) else self.info.status
+        return "lost" if _is_run_unfinished_and_dead(self.directory, self.info) else self.info.status
 
     @property
     def coordinator_host(self) -> str:
@@ -59,7 +59,7 @@ class RunFiles:
         return ""
 
     @property
-    def unfinished_agent_dirs(self) -> list[Path]:
+    def agent_dirs_of_unfinished_run(self) -> list[Path]:
         """The directories of this host's agent processes (``--hosts``) for which the run is still unfinished, latest
         first.
 
@@ -89,11 +89,11 @@ class RunFiles:
         return latest.loss if latest else None
 
 
-def read_run(directory: Path) -> RunFiles:
+def read_run_directory(directory: Path) -> RunDirectoryContents:
     info = _read_json_or_none(directory / "run.json", RunInfo)
     # While a resumed run trains, its summary.json is out of date: it was written when the run last stopped.
     is_resumed = info is not None and info.status in UNFINISHED_STATUSES and is_locked(directory)
-    return RunFiles(
+    return RunDirectoryContents(
         directory,
         info,
         summary=None if is_resumed else _read_json_or_none(directory / "summary.json", Summary),
@@ -107,7 +107,7 @@ def is_running(directory: Path) -> bool:
     return any(map(is_locked, (directory, *agent_directories(directory))))
 
 
-def _is_run_lost(directory: Path, info: RunInfo) -> bool:
+def _is_run_unfinished_and_dead(directory: Path, info: RunInfo) -> bool:
     """True if the run is recorded as unfinished, but none of its processes holds a lock in its directory.
 
     False for a run that was started on another host, whose lock may be invisible here. With ``--hosts``, the lock of
@@ -120,27 +120,27 @@ def _is_run_lost(directory: Path, info: RunInfo) -> bool:
     return is_local and info.status in UNFINISHED_STATUSES and not is_locked(directory)
 
 
-def list_runs(directory: Path) -> list[RunFiles]:
+def list_runs(directory: Path) -> list[RunDirectoryContents]:
     """Returns the runs in a directory, the oldest first. The directory need not exist."""
-    return [read_run(path) for path in _sorted_run_directories(directory)]
+    return [read_run_directory(path) for path in _sorted_run_directories(directory)]
 
 
-def find_run(directory: Path, query: str | None) -> RunFiles:
+def find_run(directory: Path, query: str | None) -> RunDirectoryContents:
     """Returns the run whose path, name or part of a name (if unique) is ``query``. Raises UsageError.
 
     None selects the latest run. So does "last", unless a run has "last" in its name.
     """
     if query is not None and (Path(query) / "run.json").is_file():
-        return read_run(Path(query))
+        return read_run_directory(Path(query))
     paths = _sorted_run_directories(directory)
     if not paths:
         raise UsageError(f"no runs in {directory.absolute()}", options={"run_dir": "DIR"})
     names = [path.name for path in paths]
     if query is None or (query == "last" and not any(query in name for name in names)):
-        return read_run(paths[-1])
+        return read_run_directory(paths[-1])
     matches = [query] if query in names else [name for name in names if query in name]
     if len(matches) == 1:
-        return read_run(directory / matches[0])
+        return read_run_directory(directory / matches[0])
     if matches:
         what = f"{len(matches)} runs have {query!r} in their name"
         raise UsageError(what, why=f"the newest are {', '.join(matches[-5:])}", meant=(query, matches[-1]))
@@ -151,12 +151,12 @@ def find_run(directory: Path, query: str | None) -> RunFiles:
     raise UsageError(what, fix=shlex.join(["paceline", "runs", "list", "--run-dir", str(directory)]))
 
 
-def count_parameters(directory: Path) -> int:
+def read_run_parameter_count(directory: Path) -> int:
     """Returns the number of parameters of all models that the run has trained, 0 if unknown."""
     return sum(wrapped.parameters for wrapped in read_records(directory / "events.jsonl", Wrapped))
 
 
-def last_notices(directory: Path, max_records: int) -> list[Notice]:
+def read_last_notices(directory: Path, max_records: int) -> list[Notice]:
     return _read_last_records(directory / "events.jsonl", Notice, max_records)
 
 

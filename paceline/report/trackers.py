@@ -42,7 +42,7 @@ class TrackerSession(NamedTuple):
     finish: Callable[[Summary], None]
 
 
-class TrackedRun(NamedTuple):
+class TrackerRunInfo(NamedTuple):
     """The information needed to open a run in an experiment tracker. ``first_step`` is the first step to be logged: 1,
     or the first step after a resume."""
 
@@ -52,7 +52,9 @@ class TrackedRun(NamedTuple):
     first_step: int
 
 
-def add_trackers(job: Job, on_event: Callable[[Record], None], argv: Sequence[str]) -> Callable[[Record], None]:
+def wrap_callback_with_trackers(
+    job: Job, on_event: Callable[[Record], None], argv: Sequence[str]
+) -> Callable[[Record], None]:
     """Wraps the event callback ``on_event``, so that metrics also go to the job's experiment trackers. If a tracker
     fails, ``on_event`` gets a warning. Raises UsageError if a tracker is not installed, or if W&B has no login."""
     for name in job.trackers:
@@ -62,13 +64,13 @@ def add_trackers(job: Job, on_event: Callable[[Record], None], argv: Sequence[st
     def forward_event(record: Record) -> None:
         on_event(record)
         for tracker in trackers:
-            tracker.track_record(record)
+            tracker.enqueue_record(record)
         deadline_s = time.monotonic() + FLUSH_TIMEOUT_S * isinstance(record, Summary)
         for tracker in trackers:
             if isinstance(record, Summary):
                 tracker.thread.join(max(deadline_s - time.monotonic(), 0.0))
                 if tracker.thread.is_alive():
-                    tracker.warn_incomplete(f"it has not sent everything within {FLUSH_TIMEOUT_S:g} s")
+                    tracker.warn_of_missing_metrics(f"it has not sent everything within {FLUSH_TIMEOUT_S:g} s")
             if tracker.pending_warning:
                 text, tracker.pending_warning = tracker.pending_warning, ""
                 on_event(Notice(0.0, "warning", text))
@@ -89,25 +91,28 @@ def _check_tracker_available(name: str) -> None:
 
 class _BackgroundTracker:
     def __init__(self, name: str, job: Job, argv: Sequence[str]) -> None:
-        self.name, self._job, self._directory = name, job, Path()
+        self.name, self._job, self._run_directory = name, job, Path()
         values = {key: job.setting(key) for key in JOB_KEYS} | {"command": shlex.join(argv)}
-        self._settings = {key: value if isinstance(value, int | float) else str(value) for key, value in values.items()}
+        self._job_settings_to_log = {
+            key: value if isinstance(value, int | float) else str(value) for key, value in values.items()
+        }
         self.pending_warning = ""  # the next warning to show to the user; "" if there is none
-        self._is_incomplete = False  # True once the user was warned that some metrics did not reach the tracker
+        # True once the user was warned that some metrics did not reach the tracker.
+        self._has_warned_of_missing_metrics = False
         self._record_queue: SimpleQueue[Metric | Summary] = SimpleQueue()
         self.thread = Thread(target=self._run_upload_loop, name=f"paceline {name}", daemon=True)
         self.thread.start()
 
-    def track_record(self, record: Record) -> None:
+    def enqueue_record(self, record: Record) -> None:
         if isinstance(record, Started):
-            self._directory = Path(record.directory)
+            self._run_directory = Path(record.directory)
         elif isinstance(record, Metric | Summary) and self.thread.is_alive():
             self._record_queue.put(record)
 
-    def warn_incomplete(self, why: str) -> None:
+    def warn_of_missing_metrics(self, why: str) -> None:
         """Warns the user, only once, that some metrics do not reach the tracker."""
-        if not self._is_incomplete:
-            self._is_incomplete = True
+        if not self._has_warned_of_missing_metrics:
+            self._has_warned_of_missing_metrics = True
             self.pending_warning = format_warning(f"{self.name} does not get all metrics of this run", why=why)
 
     def _run_upload_loop(self) -> None:
@@ -122,22 +127,22 @@ class _BackgroundTracker:
                 continue  # a run that fails before its first step leaves no trace in the tracker
             try:
                 session = session or _TRACKER_OPENERS[self.name](
-                    TrackedRun(self._directory, self._job.name, self._settings, points[0][0])
+                    TrackerRunInfo(self._run_directory, self._job.name, self._job_settings_to_log, points[0][0])
                 )
                 session.log_metrics(points)
             except Exception as error:  # noqa: BLE001  whatever a tracker raises must not end the training
-                self._on_tracker_error(error, is_first=not retry_time_s, is_last=summary is not None)
+                self._warn_of_tracker_error(error, is_first=not retry_time_s, is_last=summary is not None)
                 retry_time_s = time.monotonic() + _RETRY_INTERVAL_S
         if session is not None:
             try:
                 session.finish(summary)
             except Exception as error:  # noqa: BLE001
-                self._on_tracker_error(error, is_last=True)
+                self._warn_of_tracker_error(error, is_last=True)
 
-    def _on_tracker_error(self, error: Exception, *, is_first: bool = False, is_last: bool) -> None:
+    def _warn_of_tracker_error(self, error: Exception, *, is_first: bool = False, is_last: bool) -> None:
         why = f"{type(error).__name__}: {error}"
         if is_last:
-            self.warn_incomplete(why)
+            self.warn_of_missing_metrics(why)
         elif is_first:
             self.pending_warning = format_warning(
                 f"{self.name} fails; it gets this run's metrics as soon as it works again", why=why
@@ -151,13 +156,13 @@ class _BackgroundTracker:
             if isinstance(record, Summary):
                 return record
             if len(points) == _MAX_BUFFERED_STEPS:
-                self.warn_incomplete(f"it is more than {_MAX_BUFFERED_STEPS:,} steps behind the training")
-            points.append(_metric_to_point(record))
+                self.warn_of_missing_metrics(f"it is more than {_MAX_BUFFERED_STEPS:,} steps behind the training")
+            points.append(_metric_to_step_and_values(record))
             if self._record_queue.empty():
                 return None
 
 
-def _metric_to_point(metric: Metric) -> tuple[int, dict[str, float]]:
+def _metric_to_step_and_values(metric: Metric) -> tuple[int, dict[str, float]]:
     seconds = metric.computing_s + metric.waiting_s + metric.exchanging_s
     speed = metric.samples / seconds if metric.samples and seconds else None
     values = {"loss": metric.loss, "epoch": metric.epoch, "samples_per_s": speed, **metric.values}
@@ -174,7 +179,7 @@ def _make_per_step_logger(send: Callable[[int, dict[str, float]], object]) -> Ca
     return log
 
 
-def _open_tensorboard(run: TrackedRun) -> TrackerSession:
+def _open_tensorboard(run: TrackerRunInfo) -> TrackerSession:
     # Writes into the run's directory, so that `tensorboard --logdir runs` shows all runs by their names.
     writer = import_module("torch.utils.tensorboard").SummaryWriter(
         run.directory, purge_step=run.first_step, flush_secs=10
@@ -188,7 +193,7 @@ def _open_tensorboard(run: TrackedRun) -> TrackerSession:
     return TrackerSession(_make_per_step_logger(log), lambda summary: writer.close())
 
 
-def _open_wandb(run: TrackedRun) -> TrackerSession:
+def _open_wandb(run: TrackerRunInfo) -> TrackerSession:
     wandb, project, id_path = import_module("wandb"), os.environ.get("WANDB_PROJECT"), run.directory / "wandb.id"
     settings = wandb.setup().settings
     # `wandb sync` overwrites a run that has the same ID. So in offline mode, each resume starts a new W&B run.
@@ -211,7 +216,7 @@ def _open_wandb(run: TrackedRun) -> TrackerSession:
     return TrackerSession(send, lambda summary: tracker_run.finish(summary.exit_code))
 
 
-def _open_mlflow(run: TrackedRun) -> TrackerSession:
+def _open_mlflow(run: TrackerRunInfo) -> TrackerSession:
     mlflow, id_path = import_module("mlflow"), run.directory / "mlflow.id"
     active_run = mlflow.active_run()  # not None on a retry, if the earlier call failed after `start_run`
     if active_run is None:
@@ -249,7 +254,7 @@ def _sanitize_mlflow_name(name: str) -> str:
     return "/".join(part for part in parts if part not in ("", ".", "..")) or "_"
 
 
-def _open_trackio(run: TrackedRun) -> TrackerSession:
+def _open_trackio(run: TrackerRunInfo) -> TrackerSession:
     tracker_run = import_module("trackio").init(run.project, run.directory.name, config=run.settings, resume="allow")
     return TrackerSession(
         _make_per_step_logger(lambda step, values: tracker_run.log(values, step)), lambda summary: tracker_run.finish()

@@ -15,12 +15,12 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
-from paceline.extensions.federated.privacy import OpacusSeeds
-from paceline.extensions.first_step.gradient_checks import GradientChecks
+from paceline.extensions.federated.privacy import OpacusSecretSeeder
+from paceline.extensions.first_step.gradient_checks import GradientCheckExtension
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
 
 if TYPE_CHECKING:
-    from paceline.extensions.columns.party_clients import WorkerParties
+    from paceline.extensions.columns.party_clients import WorkerPartyClients
 
 
 class ExtensionRegistry:
@@ -35,25 +35,25 @@ class ExtensionRegistry:
         notify_user: Callable[..., None],
     ) -> None:
         self._worker = worker
-        self._loaders = weakref.WeakSet[BatchSharder]()
+        self._wrapped_loaders = weakref.WeakSet[BatchSharder]()
         self._has_embedding_servers = self._has_local_table_check = False
-        self.parties: WorkerParties | None = None
-        worker.extensions += [OpacusSeeds(worker), GradientChecks(worker, models, notify_user)]
+        self.parties: WorkerPartyClients | None = None
+        worker.extensions += [OpacusSecretSeeder(worker), GradientCheckExtension(worker, models, notify_user)]
         if remote_stages is not None:
             remote_stages.attach(worker.runtime, notify_user)
             worker.extensions.append(remote_stages)
         elif context is not None and context.job.stages > 1:
-            from paceline.extensions.layouts.local_pipeline import LocalPipeline
+            from paceline.extensions.layouts.local_pipeline import LocalPipelineExtension
 
-            worker.extensions.append(LocalPipeline(worker, context, notify_user))
+            worker.extensions.append(LocalPipelineExtension(worker, context, notify_user))
         if context is not None and context.job.parties:
-            from paceline.extensions.columns.party_clients import WorkerParties
+            from paceline.extensions.columns.party_clients import WorkerPartyClients
 
             assert isinstance(worker.runtime, LocalRuntime)
-            self.parties = WorkerParties(context, worker.runtime, notify_user)
+            self.parties = WorkerPartyClients(context, worker.runtime, notify_user)
             worker.extensions.append(self.parties)
 
-    def add_for_optimizer(self, optimizer: optim.Optimizer) -> None:
+    def add_embedding_servers_if_needed(self, optimizer: optim.Optimizer) -> None:
         """Raises ConfigError if the optimizer trains an ``Embedding``, and the run's options do not allow that."""
         if self._has_embedding_servers or not any(map(is_active_rows_weight, parameter_set(optimizer))):
             return
@@ -61,27 +61,27 @@ class ExtensionRegistry:
         from paceline.extensions.embeddings.servers.worker_tables import WorkerEmbeddingTables
 
         if trainable_active_rows(optimizer):
-            self._add(WorkerEmbeddingTables(self._worker, self._host_address()))
+            self._add_extension(WorkerEmbeddingTables(self._worker, self._own_network_address()))
             self._has_embedding_servers = True
 
-    def add_for_model(self, model: nn.Module) -> None:
+    def add_local_table_check_if_needed(self, model: nn.Module) -> None:
         if not self._has_local_table_check and any(map(is_active_rows_weight, model.parameters())):
-            from paceline.extensions.embeddings.local_table_check import LocalTableCheck
+            from paceline.extensions.embeddings.local_table_check import UnwrappedTableConsistencyCheck
 
-            self._add(LocalTableCheck(self._worker))
+            self._add_extension(UnwrappedTableConsistencyCheck(self._worker))
             self._has_local_table_check = True
 
     def register_loader(self, loader: BatchSharder) -> None:
-        self._loaders.add(loader)
+        self._wrapped_loaders.add(loader)
         for extension in self._worker.extensions:
             extension.after_wrap_loader(loader)
 
-    def _add(self, extension: Extension) -> None:
+    def _add_extension(self, extension: Extension) -> None:
         self._worker.extensions.append(extension)
-        for loader in self._loaders:  # the script may wrap its loaders before its optimizers
+        for loader in self._wrapped_loaders:  # the script may wrap its loaders before its optimizers
             extension.after_wrap_loader(loader)
 
-    def _host_address(self) -> str:
+    def _own_network_address(self) -> str:
         from paceline.hosts.remote.remote_embedding_calls import coordinator_address
         from paceline.hosts.remote.remote_runtime import RemoteRuntime
 

@@ -36,7 +36,7 @@ class ObjectCollectives:
         by_worker = self._all_gather_values("run.gather", values, max_senders=MAX_WORKERS)
         if len(set(map(len, by_worker))) > 1:
             raise UsageError("the workers have called run.gather with different numbers of values")
-        gathered = tuple(_concatenate(parts) for parts in zip(*by_worker, strict=True))
+        gathered = tuple(_concatenate_worker_values(parts) for parts in zip(*by_worker, strict=True))
         return gathered[0] if len(gathered) == 1 else gathered
 
     def broadcast(self, values: Sequence[Any]) -> Any:
@@ -54,7 +54,7 @@ class ObjectCollectives:
         local_headers = np.zeros(MAX_WORKERS + 1, np.int64)
         local_header = min(len(payload), MAX_TOTAL_BYTES + 1) << 32 | crc32(payload)
         local_headers[[self._rank, -1]] = local_header, 1
-        *headers, num_calls = self._all_reduce_words(local_headers, call_name).tolist()
+        *headers, num_calls = self._all_reduce_int64_array(local_headers, call_name).tolist()
         ranks = [rank for rank, header in enumerate(headers) if header]
         if not ranks or num_calls != len(ranks):
             return []
@@ -71,7 +71,9 @@ class ObjectCollectives:
         if self._rank in senders and headers[self._rank] == local_header:
             offset = offsets[senders.index(self._rank)]
             buffer[offset : offset + len(payload)] = payload
-        data = self._all_reduce_words(np.frombuffer(buffer, np.int64), f"{call_name} of {total_bytes} bytes").tobytes()
+        data = self._all_reduce_int64_array(
+            np.frombuffer(buffer, np.int64), f"{call_name} of {total_bytes} bytes"
+        ).tobytes()
         payloads = []
         for rank, offset, size in zip(senders, offsets, sizes, strict=True):
             received = data[offset : offset + size]
@@ -83,7 +85,7 @@ class ObjectCollectives:
                 )
         return payloads
 
-    def _all_reduce_words(self, words: npt.NDArray[np.int64], call_name: str) -> npt.NDArray[np.int64]:
+    def _all_reduce_int64_array(self, words: npt.NDArray[np.int64], call_name: str) -> npt.NDArray[np.int64]:
         assert self._all_reduce is not None
         return self._all_reduce(ReduceValues(words, np.zeros(0)), call_name).integers
 
@@ -106,7 +108,7 @@ def _serialize_arguments(call_name: str, values: Sequence[Any]) -> tuple[bytes, 
     return serialize(document, tensors), next(devices, None)
 
 
-def _concatenate(parts: Sequence[Any]) -> Any:
+def _concatenate_worker_values(parts: Sequence[Any]) -> Any:
     """Joins tensors, arrays or lists along their first dimension. Other values become a list with one per worker."""
     try:
         if all(isinstance(part, torch.Tensor) for part in parts):

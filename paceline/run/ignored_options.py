@@ -25,7 +25,7 @@ _SINGLE_PROCESS_OPTIONS = (
 )
 
 
-def warn_if_ignored_by_launcher(options: Mapping[str, Any], context: ProcessContext) -> None:
+def warn_if_launcher_ignores_options(options: Mapping[str, Any], context: ProcessContext) -> None:
     """Warns that options passed to ``paceline.init`` are ignored, if they differ from the running job's settings. Does
     not warn about settings that the user has changed on the command line."""
     job, default = context.job, Job(name="")
@@ -42,7 +42,7 @@ def warn_if_ignored_by_launcher(options: Mapping[str, Any], context: ProcessCont
         )
 
 
-def warn_if_ignored_standalone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
+def warn_options_ignored_standalone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
     """Warns that options are ignored because the script was started with plain ``python``. Checks ``paceline.init``'s
     arguments and the PACELINE_* environment variables, but only options that would change the result."""
     variables = {

@@ -17,13 +17,13 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables import script_files
 from paceline.core.variables.restore_report import RestoreReport
 from paceline.core.variables.write_protection import WriteProtection
-from paceline.core.worker.file_write_tracker import guard_file_writes, make_torch_save_atomic
+from paceline.core.worker.file_write_tracker import install_file_write_guards, make_torch_save_atomic
 from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError
 from paceline.extensions.columns.run_columns import PartyRuntime, check_builder_is_function
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageScriptRunner
 from paceline.paces import parse_pace
-from paceline.run.ignored_options import warn_if_ignored_by_launcher, warn_if_ignored_standalone
+from paceline.run.ignored_options import warn_if_launcher_ignores_options, warn_options_ignored_standalone
 from paceline.run.session import Run
 
 if TYPE_CHECKING:
@@ -68,8 +68,8 @@ def init(**options: Any) -> Run:
             fix="move the program's code under: if __name__ == '__main__':",
         )
     if current_run is None:
-        if contexts.assigned_role is not None:
-            create_run_for_role(*contexts.assigned_role)
+        if contexts.ray_assigned_role is not None:
+            create_run_for_role(*contexts.ray_assigned_role)
         elif contexts.current_context is None and is_distributed_rank(os.environ):
             from paceline.starters.torchrun.torchrun import join_torchrun_job
 
@@ -78,9 +78,9 @@ def init(**options: Any) -> Run:
         else:
             if contexts.current_context is None:
                 warn_of_independent_copies(os.environ)
-                warn_if_ignored_standalone(options, os.environ)
+                warn_options_ignored_standalone(options, os.environ)
             else:
-                warn_if_ignored_by_launcher(options, contexts.current_context)
+                warn_if_launcher_ignores_options(options, contexts.current_context)
             create_run_for_role(contexts.current_context)
     assert current_run is not None
     return current_run
@@ -95,13 +95,13 @@ def create_run_for_role(
     if isinstance(role, ProcessContext) and role.role == "party":
         role = PartyRuntime.from_context(role)
     if isinstance(role, StageScriptRunner):
-        current_run = StageRun(role)
+        current_run = PipelineStageRun(role)
     elif isinstance(role, PartyRuntime):
-        current_run = PartyRun(role)
+        current_run = FederatedPartyRun(role)
     elif role is None or isinstance(role, ProcessContext):
         current_run = Run(role, stages=stages)
         if role is not None and role is not contexts.current_context:
-            guard_file_writes(role)
+            install_file_write_guards(role)
     else:
         current_run = Run(None, role, stages)
         make_torch_save_atomic()
@@ -116,11 +116,11 @@ def _set_up_restart_support(worker: Worker) -> None:
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     if runtime.job.save_variables:
         loops.script_variables = ScriptVariables(
-            runtime, files.logs, loops.discard_gradients, lambda: loops.after_fast_forward()
+            runtime, files.logs, loops.discard_gradients, lambda: loops.after_fast_forward_callback()
         )
-    loops.before_loop = runtime.script_state.before_checkpoint = files.logs.flush
+    loops.before_loop_callback = runtime.script_state.before_checkpoint_callback = files.logs.flush
     if runtime.variable_calls.restart_reason or files.write_protection is not None:
-        saved = None if loops.script_variables is None else loops.script_variables.pending_snapshot
+        saved = None if loops.script_variables is None else loops.script_variables.snapshot_to_restore
         _protect_files_during_replay(files.start_write_protection(saved), worker)
 
 
@@ -128,49 +128,49 @@ def _protect_files_during_replay(writes: WriteProtection, worker: Worker) -> Non
     runtime, loops, variables = worker.runtime, worker.script_loops, worker.script_loops.script_variables
 
     def is_replaying() -> bool:
-        if variables is not None and variables.pending_snapshot is not None:
+        if variables is not None and variables.snapshot_to_restore is not None:
             return True  # the replaced process has run all the code before the loop of its snapshot
         is_restored = variables is not None and variables.is_restored
         return runtime.is_replaying or not (is_restored or (loops.has_trained and not loops.is_on_dummy_batch))
 
     def follow_and_warn() -> None:
-        if not writes.poll_active():
-            loops.after_fast_forward, report = writes.poll_active, RestoreReport()
+        if not writes.update_and_check_active():
+            loops.after_fast_forward_callback, report = writes.update_and_check_active, RestoreReport()
             writes.report_new_files(report)
             if text := report.pop_warning(f"the script of worker {runtime.rank}"):
                 runtime.show_notice(text)
 
     writes.is_active = lambda: bool(runtime.variable_calls.restart_reason) and is_replaying()
     writes.is_replaying = lambda: loops.has_trained or loops.is_on_dummy_batch
-    loops.after_fast_forward = follow_and_warn if variables is None else writes.poll_active
+    loops.after_fast_forward_callback = follow_and_warn if variables is None else writes.update_and_check_active
     if variables is not None:
-        variables.before_warning = writes.report_new_files
+        variables.before_warning_callback = writes.report_new_files
 
 
-class StageRun(Run):
+class PipelineStageRun(Run):
     """The run object in a pipeline stage, a process that computes some of a worker's layers. In this process, the
     user's script runs only up to its first batch."""
 
     is_main = False
 
     def __init__(self, script: StageScriptRunner) -> None:
-        self._stage_script = script  # set first, because ``Run.__init__`` reads the rank from it
+        self._stage_script_runner = script  # set first, because ``Run.__init__`` reads the rank from it
         super().__init__(None)
 
     @property
     def num_workers(self) -> int:
-        return self._stage_script.stage_config.num_workers
+        return self._stage_script_runner.stage_config.num_workers
 
     @property
     def _rank(self) -> int:
-        return self._stage_script.stage_config.worker_rank
+        return self._stage_script_runner.stage_config.worker_rank
 
     def wrap(self, *objects: Any, share_parameters: bool = True, count: Callable[[Any], int] | None = None) -> Any:
-        self._stage_script.wrap(objects)
+        self._stage_script_runner.wrap(objects)
         return super().wrap(*objects)
 
 
-class PartyRun(Run):
+class FederatedPartyRun(Run):
     """The run object in a process that trains one table's sub-model (``--local-parties``, ``--party``). In this
     process, the user's script runs only up to ``run.columns``, which trains until the run is over and then ends the
     process."""

@@ -22,7 +22,7 @@ from paceline.errors import ConfigError, ScriptError, UsageError
 from paceline.events import Output, Record, Started, Summary
 from paceline.paces import Pace, parse_pace
 from paceline.report.plots import plot_gradient_norms, plot_loss
-from paceline.report.trackers import add_trackers
+from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
 
 
@@ -69,7 +69,7 @@ def launch(
             why="the first parameter is the worker's rank, as in torch.multiprocessing.spawn",
             fix=f"def {job.name}(rank, ...):",
         ) from None
-    show, directories = add_trackers(job, watch or print_worker_output, sys.argv), set[str]()
+    show, directories = wrap_callback_with_trackers(job, watch or print_worker_output, sys.argv), set[str]()
 
     def on_record(record: Record) -> None:
         if isinstance(record, Started):

@@ -6,6 +6,6 @@ from __future__ import annotations
 from functools import partial
 
 from paceline.core.launcher.run_local import run_local
-from paceline.extensions.columns.party_endpoints import create_party_roles
+from paceline.extensions.columns.party_endpoints import reserve_party_ports_and_roles
 
-launch_locally = partial(run_local, roles=create_party_roles)
+launch_locally = partial(run_local, roles=reserve_party_ports_and_roles)

@@ -23,7 +23,7 @@ from paceline.config_values import parse_layout
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.core.memory.optimizer_layout import OptimizerSpec
-from paceline.core.memory.optimizer_memory import per_worker_regions, size_bytes
+from paceline.core.memory.optimizer_memory import lazily_reserved_regions, size_bytes
 from paceline.core.params.flat_layout import unique_parameter_names
 from paceline.core.params.optimizer_state import OptimizerStateLayout
 from paceline.core.params.optimizers import inner_optimizers
@@ -31,7 +31,7 @@ from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.process import main_module, process_context
 from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.process.sandboxed_run import enter_sandbox
-from paceline.core.process.user_traceback import format_user_line, format_user_traceback
+from paceline.core.process.user_traceback import format_user_error_location, format_user_traceback
 from paceline.errors import PacelineError
 from paceline.extensions.layouts.layout_memory import MemoryDryRunResult, MemoryEstimate, estimates_for_separate_hosts
 from paceline.extensions.layouts.memory_estimator import MemoryEstimator, StopAtBackward
@@ -89,7 +89,7 @@ def _estimate_memory(config: ProcessConfig) -> MemoryDryRunResult:
                 incomplete_reason=f"the script raised {what}", traceback=format_user_traceback(error), exit_code=1
             )
         estimator.measure_activations()
-        estimates, line = run.memory_estimates(), format_user_line(error)
+        estimates, line = run.memory_estimates(), format_user_error_location(error)
         why = "" if isinstance(error, DataDependentOutputException) else f" ({what})"
         until = f"this counts what is needed up to {line}, which" if estimates else line
         return MemoryDryRunResult(estimates, f"{until} reads a value of the model, and a plan has none{why}")
@@ -107,7 +107,7 @@ class MemoryEstimateRun(Run):
         self.models: list[nn.Module] = []
         self._job, self._estimator, self._output_directory = job, estimator, directory
         self._optimizers: list[optim.Optimizer] = []
-        self._estimator_overhead_bytes, self._baseline_bytes = overhead_bytes, 0
+        self._estimator_overhead_bytes, self._baseline_rss_bytes = overhead_bytes, 0
 
     @property
     def num_workers(self) -> int:
@@ -125,11 +125,11 @@ class MemoryEstimateRun(Run):
     def wrap(self, *objects: Any, **_: Any) -> Any:
         for item in objects:
             if isinstance(item, nn.Module):
-                self._estimator.simulate_pipeline(item, lambda _: None)
+                self._estimator.install_simulated_pipeline(item, lambda _: None)
                 self.models.append(item)
             elif isinstance(item, optim.Optimizer):
                 self._optimizers += inner_optimizers(item)
-        self._baseline_bytes = _anonymous_rss_bytes() - self._estimator_overhead_bytes
+        self._baseline_rss_bytes = _anonymous_rss_bytes() - self._estimator_overhead_bytes
         return objects[0] if len(objects) == 1 else objects
 
     def memory_estimates(self) -> tuple[MemoryEstimate, ...]:
@@ -155,7 +155,7 @@ class MemoryEstimateRun(Run):
                     spec.param_layout, spec.state_items, spec.param_blocks
                 ).size_bytes
         estimates[0] = replace(estimates[0], optimizer_bytes=local_state_bytes)
-        estimates = [replace(estimate, program_bytes=self._baseline_bytes) for estimate in estimates]
+        estimates = [replace(estimate, program_bytes=self._baseline_rss_bytes) for estimate in estimates]
         if job.has_remote_stages:
             return tuple(estimates_for_separate_hosts(estimates, shared, job.workers))
         # Worker 0 also has a copy of the stages' gradients.
@@ -174,8 +174,10 @@ def _anonymous_rss_bytes() -> int:
 def _add_optimizer_memory(shared: MemoryEstimate, spec: OptimizerSpec, workers: int) -> MemoryEstimate:
     """Returns ``shared`` plus the shared memory that one optimizer needs. Everything other than parameters and
     gradients is counted as optimizer state."""
-    param_bytes = spec.param_layout.offsets_bytes()[""]
-    size = sum(stop - start for start, stop in reserved_ranges(size_bytes(spec), per_worker_regions(spec), workers))
+    param_bytes = spec.param_layout.vector_byte_offsets()[""]
+    size = sum(
+        stop - start for start, stop in reserved_ranges(size_bytes(spec), lazily_reserved_regions(spec), workers)
+    )
     return replace(
         shared,
         parameters_bytes=shared.parameters_bytes + param_bytes,

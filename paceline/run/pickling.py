@@ -18,7 +18,7 @@ from paceline.core.params.flat_layout import is_active_rows_weight
 _PATCHED_METHODS = ("step", "zero_grad", "train", "eval", "state_dict", "__getstate__")
 
 
-def drop_patched_methods(attributes: dict[str, Any]) -> dict[str, Any]:
+def without_patched_methods(attributes: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in attributes.items() if not (name in _PATCHED_METHODS and callable(value))}
 
 
@@ -39,7 +39,7 @@ def patch_optimizer_getstate(optimizer: optim.Optimizer) -> None:
             key = parameters.get(param_index, param_index)
             # A view would be saved with all of the shared memory behind it. An Embedding's state may exceed the RAM.
             state[key] = values if is_active_rows_weight(key) else tree_map_only(Tensor, Tensor.clone, values)
-        attributes = drop_patched_methods(attributes) | {"state": state}
+        attributes = without_patched_methods(attributes) | {"state": state}
         # Steps change the hyper-parameters of some optimizers, such as Prodigy's ``d``. Other groups are kept as they
         # are, since an outer optimizer may refer to them.
         pairs = list(zip(optimizer.param_groups, saved["param_groups"], strict=True))
@@ -64,6 +64,6 @@ def hide_patches_from_pickle(item: object) -> None:
 
     def getstate() -> Any:
         attributes = original_getstate()
-        return drop_patched_methods(attributes) if isinstance(attributes, dict) else attributes
+        return without_patched_methods(attributes) if isinstance(attributes, dict) else attributes
 
     vars(item)["__getstate__"] = getstate

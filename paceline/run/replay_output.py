@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any, TextIO, cast
 
-from paceline.core.process.source_loops import RunningLoop, running_loops
+from paceline.core.process.source_loops import RunningLoop, enclosing_user_loops
 
 _AFTER_END_NOTICE = "what the script prints in its remaining epochs is left out"
 REPLAY_NOTICE = "the script repeats finished epochs; what it prints there is left out"
@@ -24,16 +24,21 @@ class StdoutSilencer:
     def __init__(
         self, is_silenced: Callable[[], bool], notify_user: Callable[[str], None], notice: str = REPLAY_NOTICE
     ) -> None:
-        self._stream, self._is_silenced, self._notify_user, self._notice = sys.stdout, is_silenced, notify_user, notice
+        self._original_stdout, self._should_silence_fn, self._notify_user, self._silencing_notice_text = (
+            sys.stdout,
+            is_silenced,
+            notify_user,
+            notice,
+        )
         self._has_notified_user = False
         sys.stdout = cast("TextIO", self)
 
     def write(self, text: str) -> int:
-        if not self._is_silenced():
-            return self._stream.write(text)
+        if not self._should_silence_fn():
+            return self._original_stdout.write(text)
         if not self._has_notified_user:
             self._has_notified_user = True
-            self._notify_user(self._notice)
+            self._notify_user(self._silencing_notice_text)
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
@@ -41,7 +46,7 @@ class StdoutSilencer:
             self.write(line)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
+        return getattr(self._original_stdout, name)
 
 
 class PostTrainingSilencer:
@@ -52,18 +57,18 @@ class PostTrainingSilencer:
 
     def __init__(self, notify_user: Callable[[str], None]) -> None:
         self._notify_user = notify_user
-        self._enclosing_loop: RunningLoop | None = None  # around the latest loop over a loader, after the end
+        self._epoch_loop_to_silence: RunningLoop | None = None  # around the latest loop over a loader, after the end
         self._silenced_loop: RunningLoop | None = None
 
     def before_epoch(self, *, has_training_ended: bool) -> None:
-        loops = running_loops() if has_training_ended else []
-        self._enclosing_loop = next((loop for loop in loops if not loop.is_fetching_item()), None)
+        loops = enclosing_user_loops() if has_training_ended else []
+        self._epoch_loop_to_silence = next((loop for loop in loops if not loop.is_fetching_item()), None)
 
     def on_step(self) -> None:
-        if self._enclosing_loop is not None:
+        if self._epoch_loop_to_silence is not None:
             if self._silenced_loop is None:
                 StdoutSilencer(self._is_silenced, self._notify_user, _AFTER_END_NOTICE)
-            self._silenced_loop = self._enclosing_loop
+            self._silenced_loop = self._epoch_loop_to_silence
 
     def _is_silenced(self) -> bool:
         return self._silenced_loop is not None and self._silenced_loop.is_running()

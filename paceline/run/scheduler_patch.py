@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
 from paceline.core.worker.worker import Worker
-from paceline.run.pickling import drop_patched_methods, hide_patches_from_pickle
+from paceline.run.pickling import hide_patches_from_pickle, without_patched_methods
 
 _wrapped_optimizers: WeakSet[optim.Optimizer] = WeakSet()
 _patched_schedulers: WeakSet[LRScheduler] = WeakSet()
@@ -36,7 +36,7 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
             original_step(*args, **kwargs)
 
     def state_dict() -> dict[str, Any]:
-        return drop_patched_methods(original_state_dict())
+        return without_patched_methods(original_state_dict())
 
     original_state_dict = scheduler.state_dict
     scheduler.step = step  # type: ignore[method-assign]
@@ -44,22 +44,22 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
     hide_patches_from_pickle(scheduler)
 
 
-def skip_updates_while_accumulating(worker: Worker) -> None:
+def skip_lr_and_ema_on_accumulation(worker: Worker) -> None:
     """Makes all LR schedulers, even unwrapped ones, and ``AveragedModel`` skip their update when ``optimizer.step()``
     only accumulated a gradient (``--batches-per-step``)."""
     for scheduler in worker.runtime.script_state.find_schedulers(worker.dist_optimizers):
         patch_scheduler_step(scheduler, worker)
     _worker_by_model.update(dict.fromkeys(worker.script_loops.models, ref(worker)))
-    AveragedModel.update_parameters = _update_averaged_model  # type: ignore[method-assign]
+    AveragedModel.update_parameters = _update_average_if_stepped  # type: ignore[method-assign]
 
 
-def _update_averaged_model(self: AveragedModel, model: nn.Module) -> None:
+def _update_average_if_stepped(self: AveragedModel, model: nn.Module) -> None:
     worker = _worker_by_model[model]() if model in _worker_by_model else None
     if worker is None or worker.stepped:
         _original_update_parameters(self, model)
 
 
-def patch_one_cycle_lr(optimizer: optim.Optimizer) -> None:
+def make_one_cycle_lr_hold_last_rate(optimizer: optim.Optimizer) -> None:
     """Makes OneCycleLR schedulers of this optimizer keep their last learning rate after the schedule ends, even if the
     script has not passed them to ``run.wrap``."""
     _wrapped_optimizers.add(optimizer)

@@ -19,9 +19,9 @@ from torch import nn, optim
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from paceline.core.advice.deterministic_patches import patch_pruning_and_update_bn
-from paceline.core.advice.order_and_rnn_checks import RandomOrderCheck, warn_on_carried_rnn_state
+from paceline.core.advice.order_and_rnn_checks import RngUseBeforeLoopCheck, warn_on_carried_rnn_state
 from paceline.core.advice.partial_sum_check import PartialSumCheck
-from paceline.core.advice.plateau_scheduler_check import report_plateau_lrs
+from paceline.core.advice.plateau_scheduler_check import patch_plateau_to_report_lrs
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.kept_values import Values
 from paceline.core.data.batch_sharder import BatchSharder
@@ -39,7 +39,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest, reduce_in_chunks
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, UsageError
-from paceline.extensions.columns.run_columns import build_columns, check_builder_is_function
+from paceline.extensions.columns.run_columns import build_seeded_columns_module, check_builder_is_function
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
 from paceline.paces import Pace, Sync
 from paceline.run import scheduler_patch, weight_files
@@ -71,34 +71,35 @@ class Run:
             self.worker.runtime.unwrapped_check = self._unwrapped_check
         if context is not None:
             report_call_site_on_wakeup(context)
-        self._models: list[nn.Module] = []
+        self._wrapped_models: list[nn.Module] = []
         self._wrapped_optimizer_ids: set[int] = set()
-        self._broadcast_tensors: dict[int, torch.Tensor] = {}  # tensors already broadcast to all workers, by ``id``
+        # Tensors already broadcast to all workers, by ``id``.
+        self._already_broadcast_tensors: dict[int, torch.Tensor] = {}
         self._synced_buffers: list[BuffersWithCopyMask] = []
         self._has_called_wrap = False
-        self._directory: Path | None = None
+        self._standalone_directory: Path | None = None
         if self.worker is not None:
-            self._registry = ExtensionRegistry(self.worker, context, stages, self._models, self._notify_user)
+            self._extensions = ExtensionRegistry(self.worker, context, stages, self._wrapped_models, self._notify_user)
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
-        self._worker_seeds = PerRankSeeder(0 if self.worker and self.worker.job.batches_per_step else self._rank)
+        self._per_rank_seeder = PerRankSeeder(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         if self.worker is not None and self.worker.runtime.variable_calls.restart_reason:
             StdoutSilencer(self._is_output_silenced, self._notify_user)
         self._post_training_silencer = PostTrainingSilencer(self._notify_user)
         if self.worker is not None:
-            self.worker.on_step_after_end = self._post_training_silencer.on_step
+            self.worker.step_after_end_callback = self._post_training_silencer.on_step
         self._partial_sum_check = PartialSumCheck(self, self._notify_user)
 
     @property
     def rank(self) -> int:
         """This worker's number, from 0 to ``num_workers - 1``."""
-        self._unwrapped_check.script_read_rank = True
+        self._unwrapped_check.has_script_read_rank = True
         return self._rank
 
     @property
     def num_workers(self) -> int:
         """The run's target number of workers, which includes workers that are currently lost. ``paceline scale``
         changes it."""
-        self._unwrapped_check.script_read_num_workers = True
+        self._unwrapped_check.has_script_read_num_workers = True
         return self.worker.runtime.num_workers if self.worker else 1
 
     @property
@@ -122,7 +123,7 @@ class Run:
         """The number of optimizer steps that the run has done; 0 if the script runs alone (``python train.py``)."""
         if self.worker is None:
             return 0
-        self.worker.script_setup.has_read_run_step = True
+        self.worker.resume_setup_checker.has_read_run_step = True
         return self.worker.runtime.step_number
 
     @property
@@ -146,11 +147,11 @@ class Run:
         """The run's directory, for plots and other files. If the script runs alone, it is created on first use."""
         if self.worker is not None:
             return self.worker.runtime.directory
-        if self._directory is None:
+        if self._standalone_directory is None:
             name = Path(sys.argv[0]).stem or "python"
-            self._directory = Path("runs") / f"{time.strftime('%Y%m%d-%H%M%S')}-{name}-alone"
-            (self._directory / "plots").mkdir(parents=True, exist_ok=True)
-        return self._directory
+            self._standalone_directory = Path("runs") / f"{time.strftime('%Y%m%d-%H%M%S')}-{name}-alone"
+            (self._standalone_directory / "plots").mkdir(parents=True, exist_ok=True)
+        return self._standalone_directory
 
     def wrap(self, *objects: Any, share_parameters: bool = True, count: Callable[[Any], int] | None = None) -> Any:
         """Prepares models, optimizers, schedulers and loaders for distributed training. Returns them in the same order.
@@ -168,7 +169,7 @@ class Run:
         if self.worker is None:
             return objects[0] if len(objects) == 1 else objects
         self._register_models([item for item in objects if isinstance(item, nn.Module)])
-        self.worker.register_models(self._models)
+        self.worker.register_models(self._wrapped_models)
         for extension in self.worker.extensions:
             extension.before_wrap(objects)
         for item in objects:
@@ -177,13 +178,13 @@ class Run:
         for item in objects:
             if isinstance(item, nn.Module):
                 self._wrap_or_defer(item, partial(self._wrap_model, item))
-        self._worker_seeds.reseed()  # workers have built equal models; now each needs its own dropout masks
+        self._per_rank_seeder.reseed()  # workers have built equal models; now each needs its own dropout masks
         if not self._has_called_wrap:
             self._has_called_wrap = True
             patch_pruning_and_update_bn(self.worker.job.seed)
             if self._context is not None:
-                report_plateau_lrs(self._context, self.worker.runtime)
-            self._order_check = RandomOrderCheck(self._notify_user)
+                patch_plateau_to_report_lrs(self._context, self.worker.runtime)
+            self._random_order_check = RngUseBeforeLoopCheck(self._notify_user)
         for item in objects:
             if isinstance(item, LRScheduler):
                 scheduler_patch.patch_scheduler_step(item, self.worker)
@@ -201,10 +202,10 @@ class Run:
         UsageError.
         """
         check_builder_is_function(name, build)
-        parties = None if self.worker is None else self._registry.parties
+        parties = None if self.worker is None else self._extensions.parties
         if parties is not None and parties.has_party(name):
             return cast("Columns", parties.get_proxy_module(name))
-        columns = build_columns(name, build)
+        columns = build_seeded_columns_module(name, build)
         if self.worker is not None:
             columns.tell = self._notify_user
         return columns
@@ -217,7 +218,7 @@ class Run:
         ``optimizer``, pushed values are added to the tensors. Every worker must make this call, in the same order as
         its ``wrap`` calls. The call blocks until all workers have made it. Raises ConfigError.
         """
-        self._unwrapped_check.has_store = True
+        self._unwrapped_check.has_called_run_store = True
         return Store(self.worker, tensors, optimizer)
 
     def keep(self, *objects: Any, **values: Any) -> Values:
@@ -277,22 +278,31 @@ class Run:
     def _is_replaying_epochs(self) -> bool:
         """True while a restarted or resumed script re-runs its loop over already finished epochs, to catch up. False
         until the script first iterates over a wrapped loader."""
-        return self.worker is not None and self.worker.script_loops.has_started and self.worker.runtime.is_replaying
+        return (
+            self.worker is not None
+            and self.worker.script_loops.has_iterated_loader
+            and self.worker.runtime.is_replaying
+        )
 
     def _is_output_silenced(self) -> bool:
         return self._is_replaying_epochs() or (
             self.worker is not None and self.worker.script_loops.is_replaying_batches
         )
 
-    def _is_training(self) -> bool:
-        return torch.is_grad_enabled() and (not self._models or any(model.training for model in self._models))
+    def _is_train_mode_with_grad(self) -> bool:
+        return torch.is_grad_enabled() and (
+            not self._wrapped_models or any(model.training for model in self._wrapped_models)
+        )
 
     def _all_reduce(self, local_values: ReduceValues, call_name: str) -> ReduceValues:
         if self.worker is None:
             return local_values
         call_site, location = script_call_site()
         reduce_request = ReduceRequest(
-            call_site << 30 ^ crc32(call_name.encode()), f"{call_name} at {location}", local_values, self._is_training()
+            call_site << 30 ^ crc32(call_name.encode()),
+            f"{call_name} at {location}",
+            local_values,
+            self._is_train_mode_with_grad(),
         )
         return reduce_in_chunks(reduce_request, self.worker.all_reduce_sum)
 
@@ -306,10 +316,12 @@ class Run:
         job = self.worker.job
         for model in models:
             if job.begin_with is not None and self._rank == 0:
-                weight_files.load_initial_weights(Path(job.begin_with), model, len(self._models))
-            self._models.append(model)
+                weight_files.load_initial_weights(Path(job.begin_with), model, len(self._wrapped_models))
+            self._wrapped_models.append(model)
         if job.leave is not None:
-            self.worker.runtime.set_output_file(weight_files.FinalWeightsFile(Path(job.leave), self._models))
+            self.worker.runtime.set_final_weights_writer(
+                weight_files.FinalWeightsFile(Path(job.leave), self._wrapped_models)
+            )
 
     def _wrap_or_defer(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> None:
         assert self.worker is not None
@@ -323,16 +335,16 @@ class Run:
         self._wrapped_optimizer_ids.add(id(optimizer))
         callbacks = []
         for index, inner in enumerate(inner_optimizers(optimizer), len(self.worker.dist_optimizers)):
-            self._registry.add_for_optimizer(inner)
+            self._extensions.add_embedding_servers_if_needed(inner)
             callbacks += [
-                extension.prepare_optimizer(inner, index, self._models) for extension in self.worker.extensions
+                extension.prepare_optimizer(inner, index, self._wrapped_models) for extension in self.worker.extensions
             ]
-        wrapped = WrappedOptimizer(optimizer, self.worker, self._models, self._after_optimizer_step)
-        self._broadcast_tensors |= {id(parameter): parameter for parameter in wrapped.dist_optimizer.parameters}
+        wrapped = WrappedOptimizer(optimizer, self.worker, self._wrapped_models, self._run_post_step_hooks)
+        self._already_broadcast_tensors |= {id(parameter): parameter for parameter in wrapped.dist_optimizer.parameters}
         for callback in filter(None, callbacks):
             callback()
 
-    def _after_optimizer_step(self, optimizer: optim.Optimizer) -> None:
+    def _run_post_step_hooks(self, optimizer: optim.Optimizer) -> None:
         for buffers in self._synced_buffers:
             buffers.detect_partial_updates()
         assert self.worker is not None
@@ -346,23 +358,25 @@ class Run:
         assert self.worker is not None
         tensors = [pair for pair in (*model.named_parameters(), *model.named_buffers()) if not is_remote(pair[1])]
         tensors = [pair for pair in tensors if not is_active_rows_weight(pair[1])]
-        unsent = {id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._broadcast_tensors}
+        unsent = {
+            id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._already_broadcast_tensors
+        }
         if unsent:
             self.worker.runtime_for_collective.broadcast(list(unsent.values()))
-            self._broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
+            self._already_broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
         new_buffers = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in unsent]
-        self.worker.runtime.script_state.add_buffers(ModelBuffers(model, new_buffers))
+        self.worker.runtime.script_state.register_model_buffers(ModelBuffers(model, new_buffers))
         if new_buffers and (self.worker.job.worker_limit > 1 or self.worker.job.batches_per_step):
             buffers = BuffersWithCopyMask(model, new_buffers)
-            self.worker.runtime_for_collective.average_buffers(buffers)
+            self.worker.runtime_for_collective.register_buffers_to_average(buffers)
             self._synced_buffers.append(buffers)
         observe_model(model, self.worker)
-        self._unwrapped_check.on_model_wrapped(model)
+        self._unwrapped_check.record_initial_param_hashes(model)
         worker, job = self.worker, self.worker.job
         has_consecutive_batches = job.assign == "block" or job.data == "own" or job.split_batches
         if worker.runtime.num_workers > 1 and not has_consecutive_batches:
-            warn_on_carried_rnn_state(model, lambda: worker.script_loops.num_batches, self._notify_user)
-        self._registry.add_for_model(model)
+            warn_on_carried_rnn_state(model, lambda: worker.script_loops.num_batches_yielded, self._notify_user)
+        self._extensions.add_local_table_check_if_needed(model)
         for extension in worker.extensions:
             extension.after_wrap_model(model)
 
@@ -372,15 +386,20 @@ class Run:
         if self.worker is not None and self._rank == 0:
             self.worker.runtime.show_notice(text, kind)
 
-    def _before_epoch(self, sharder: BatchSharder) -> Iterator[Any] | None:
+    def _run_pre_epoch_hooks(self, sharder: BatchSharder) -> Iterator[Any] | None:
         """Runs before each iteration over a wrapped loader. May fork a copy of this process to check that distributed
         training is correct. Returns the batches to train on in that copy, and None in the worker itself."""
         assert self.worker is not None
-        self.worker.script_setup.before_loop()
-        self._worker_seeds.reseed()
+        self.worker.resume_setup_checker.record_hyperparams_before_loop()
+        self._per_rank_seeder.reseed()
         self._post_training_silencer.before_epoch(has_training_ended=self.finished)
         is_divided = self.worker.runtime.num_workers > 1 and self.worker.job.data != "own"
-        if self._rank == 0 and is_divided and self._is_training() and not self._unwrapped_check.script_read_num_workers:
+        if (
+            self._rank == 0
+            and is_divided
+            and self._is_train_mode_with_grad()
+            and not self._unwrapped_check.has_script_read_num_workers
+        ):
             self._partial_sum_check.before_epoch(sharder)
         results = (extension.before_epoch(sharder) for extension in self.worker.extensions)
         return next((batches for batches in results if batches is not None), None)
@@ -389,13 +408,13 @@ class Run:
         assert self.worker is not None
         if isinstance(item, nn.Module | optim.Optimizer | LRScheduler | ReduceLROnPlateau | WrappedLoader):
             return item
-        self._unwrapped_check.on_loader_wrapped(self.worker.dist_optimizers)
+        self._unwrapped_check.record_pre_wrap_schedulers(self.worker.dist_optimizers)
         loader = self.worker.wrap_loader(item, count)
-        getattr(loader, "_paceline", loader).loop_override_hook = self._before_epoch
+        getattr(loader, "_paceline", loader).loop_override_hook = self._run_pre_epoch_hooks
         if self._rank == 0 and self.worker.runtime.num_workers > 1 and isinstance(item, range):
-            loader._paceline.batch_hook = self._order_check
+            loader._paceline.batch_hook = self._random_order_check
         if hasattr(loader, "_paceline"):
-            self._registry.register_loader(loader._paceline)
+            self._extensions.register_loader(loader._paceline)
         return loader
 
 

@@ -12,7 +12,7 @@ from functools import partial
 import torch
 from torch import nn, optim
 
-from paceline.core.params.sparse_gradients import check_gradient
+from paceline.core.params.sparse_gradients import check_gradient_shape_and_indices
 from paceline.core.worker.runtime import SharedTensors
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, UsageError
@@ -99,7 +99,7 @@ class Store:
             raise ConfigError(f"{what} is a {type(value).__name__}; it must be a tensor")
         if value.is_complex() and not parameter.is_complex():
             raise ConfigError(f"{what} has dtype {value.dtype}; it must be real, as {parameter.dtype}")
-        check_gradient(value, parameter.shape, what)
+        check_gradient_shape_and_indices(value, parameter.shape, what)
         if not torch.isfinite(value.coalesce().values() if value.is_sparse else value).all():
             raise ConfigError(f"{what} has NaN or infinite values, which would stay in the store for all workers")
 

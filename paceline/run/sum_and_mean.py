@@ -32,25 +32,27 @@ class _FlattenedValue:
 
 def all_reduce_sum(arguments: Sequence[Any], all_reduce: AllReduceFn) -> Any:
     values = _flatten_arguments("run.sum", arguments)
-    return _unflatten_results(values, all_reduce(_concatenate_by_dtype(values), _format_call("run.sum", values)))
+    return _unflatten_results(
+        values, all_reduce(_pack_ints_and_floats(values), _describe_call_with_types("run.sum", values))
+    )
 
 
 def all_reduce_mean(arguments: Sequence[Any], weight: Any, all_reduce: AllReduceFn) -> Any:
     values = [
         replace(value, array=value.array.astype(np.float64)) for value in _flatten_arguments("run.mean", arguments)
     ]
-    weight, local_values = _validate_weight(weight), _concatenate_by_dtype(values)
+    weight, local_values = _validate_mean_weight(weight), _pack_ints_and_floats(values)
     # Avoids 0 * NaN: a value with weight 0 may be NaN, such as the mean loss of no batches.
     weighted = local_values.floats * weight if weight else np.zeros_like(local_values.floats)
     sent = ReduceValues(local_values.integers, np.append(weighted, weight))
-    total = all_reduce(sent, _format_call("run.mean", values))
+    total = all_reduce(sent, _describe_call_with_types("run.mean", values))
     if total is sent:  # the script runs alone: return its values without rounding
         return _unflatten_results(values, local_values)
     with np.errstate(invalid="ignore"):
         return _unflatten_results(values, ReduceValues(total.integers, total.floats[:-1] / total.floats[-1]))
 
 
-def _validate_weight(weight: Any) -> float:
+def _validate_mean_weight(weight: Any) -> float:
     try:
         as_float = float(weight)
     except (TypeError, ValueError, RuntimeError):
@@ -107,11 +109,11 @@ def _to_array_like(like: Any, flat: FlatArray) -> Any:
     return flat.reshape(like.shape).astype(like.dtype if like.dtype.kind == "f" else flat.dtype)[()]
 
 
-def _format_call(call_name: str, values: Sequence[_FlattenedValue]) -> str:
+def _describe_call_with_types(call_name: str, values: Sequence[_FlattenedValue]) -> str:
     return f"{call_name}({', '.join(value.type_description for value in values)})"
 
 
-def _concatenate_by_dtype(values: Sequence[_FlattenedValue]) -> ReduceValues:
+def _pack_ints_and_floats(values: Sequence[_FlattenedValue]) -> ReduceValues:
     integers = [value.array for value in values if value.array.dtype == np.int64]
     floats = [value.array for value in values if value.array.dtype == np.float64]
     return ReduceValues(np.concatenate([np.zeros(0, np.int64), *integers]), np.concatenate([np.zeros(0), *floats]))

@@ -66,7 +66,7 @@ class FinalWeightsFile:
         buffers = [buffer for model in self._models for buffer in model.buffers()]
         self._buffer_snapshot = {id(buffer): buffer.clone() for buffer in buffers if not _is_private_to_party(buffer)}
 
-    def named_entries(self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
+    def named_tensors_to_save(self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
         """Returns the entries of the weights file, by name. ``shared`` maps ``id(parameter)`` to a value that is used
         in place of that parameter. Buffers come from the end-of-training snapshot, if there is one."""
         overrides: dict[int, Tensor | T] = {**self._buffer_snapshot, **shared}
@@ -80,7 +80,9 @@ class FinalWeightsFile:
     def save_weights(self, latest_values: Mapping[int, Tensor]) -> None:
         """Saves the final weights. ``latest_values`` maps ``id(parameter)`` to the latest value of each parameter that
         the workers share. Raises ConfigError, HostError."""
-        group = {name: to_safetensors_entry(tensor) for name, tensor in self.named_entries(latest_values).items()}
+        group = {
+            name: to_safetensors_entry(tensor) for name, tensor in self.named_tensors_to_save(latest_values).items()
+        }
         write_weights(self._path, group, scalings_to_metadata(table_scalings.fitted_scalings))
 
 

@@ -28,11 +28,11 @@ class _State(defaultdict[Any, Any]):
     """A placeholder for ``optimizer.state``, used while the workers share one optimizer state. Records whether the
     script has called ``clear()``."""
 
-    is_cleared = False
+    was_cleared = False
 
     def clear(self) -> None:
         super().clear()
-        self.is_cleared = True
+        self.was_cleared = True
 
     def __reduce__(self) -> tuple[Any, ...]:
         return defaultdict(dict, self).__reduce__()  # type: ignore[return-value]  # an outer optimizer may refer to it
@@ -55,7 +55,7 @@ class WrappedOptimizer:
     ) -> None:
         """Blocks until every worker has wrapped its optimizer. Calls ``after_step`` after each applied gradient."""
         outer, (optimizer, *sibling_optimizers) = optimizer, inner_optimizers(optimizer)
-        self._optimizer, self._worker, self._models, self._after_step = optimizer, worker, models, after_step
+        self._optimizer, self._worker, self._models, self._after_step_callback = optimizer, worker, models, after_step
         self._original_step, self._optimizer_index = optimizer.step, len(worker.dist_optimizers)
         self.dist_optimizer = self._register_with_worker()
         self._gradient_norm_meter = GradientNormMeter(worker.job.watch_gradients)
@@ -63,9 +63,9 @@ class WrappedOptimizer:
         self._patch_step()
         self._patch_zero_grad(optimizer)
         grad_scaler.patch_grad_scaler(optimizer, worker, self._optimizer_index)
-        scheduler_patch.patch_one_cycle_lr(optimizer)
-        if self.dist_optimizer.spec.needs_unsharded_step and self.dist_optimizer.local_stepper is None:
-            self._expose_shared_state()
+        scheduler_patch.make_one_cycle_lr_hold_last_rate(optimizer)
+        if self.dist_optimizer.spec.needs_unsharded_step and self.dist_optimizer.original_step_caller is None:
+            self._patch_methods_for_shared_state()
         optimizer.register_load_state_dict_post_hook(lambda _: self._broadcast_state())
         patch_optimizer_getstate(optimizer)
         if outer is not optimizer:
@@ -88,28 +88,28 @@ class WrappedOptimizer:
         trained = {id(parameter) for parameter in dist_optimizer.parameters}
         self._frozen_parameters = [parameter for parameter in all_parameters if id(parameter) not in trained]
         self._registered_param_ids = [id(parameter) for parameter in all_parameters]
-        if dist_optimizer.local_stepper is not None:
-            dist_optimizer.local_stepper.original_step = self._original_step
-        self._detects_state_clear = (
-            dist_optimizer.local_stepper is None and not dist_optimizer.spec.needs_unsharded_step
+        if dist_optimizer.original_step_caller is not None:
+            dist_optimizer.original_step_caller.original_step = self._original_step
+        self._should_detect_state_clear = (
+            dist_optimizer.original_step_caller is None and not dist_optimizer.spec.needs_unsharded_step
         )
-        self._install_state_placeholder()
+        self._install_clear_detecting_state()
         return dist_optimizer
 
-    def _install_state_placeholder(self) -> None:
-        if self._detects_state_clear:
+    def _install_clear_detecting_state(self) -> None:
+        if self._should_detect_state_clear:
             self._optimizer.state = _State(dict, self._optimizer.state)
 
     def _broadcast_state(self) -> None:
         """Sends the state that the script has loaded into its optimizer, or has cleared, to all workers."""
         for extension in self._worker.extensions:
             extension.after_state_load(self._optimizer_index)
-        self._worker.runtime.after_state_load(self._optimizer_index)
-        self._install_state_placeholder()
+        self._worker.runtime.broadcast_loaded_optim_state(self._optimizer_index)
+        self._install_clear_detecting_state()
 
     def _broadcast_state_if_cleared(self) -> None:
         state = self._optimizer.state
-        is_cleared = self._detects_state_clear and (not isinstance(state, _State) or state.is_cleared)
+        is_cleared = self._should_detect_state_clear and (not isinstance(state, _State) or state.was_cleared)
         if is_cleared and not self._worker.runtime.finished:
             self._broadcast_state()
 
@@ -129,7 +129,7 @@ class WrappedOptimizer:
         self._lr_range_test.set_lr(self._optimizer, self._worker.runtime.step_number)
         norms = self._gradient_norm_meter.measure_if_due(self._worker.runtime.step_number, self.dist_optimizer)
         if self._worker.step_optimizer(self._optimizer_index):
-            self._after_step(self._optimizer)
+            self._after_step_callback(self._optimizer)
             if norms:
                 self._worker.runtime.log(None, norms)
 
@@ -142,21 +142,21 @@ class WrappedOptimizer:
             if closure is not None:
                 with torch.enable_grad():
                     loss = closure()
-            self._worker.script_setup.before_step(self._optimizer_index)
+            self._worker.resume_setup_checker.before_step(self._optimizer_index)
             self._reregister_if_params_changed()
             self._broadcast_state_if_cleared()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
             # Here ``_run_distributed_step`` calls the original ``step``, which runs the step hooks itself.
-            if self.dist_optimizer.local_stepper is not None:
+            if self.dist_optimizer.original_step_caller is not None:
                 self._run_distributed_step()
                 return loss
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):
                 hook(optimizer, (), {})
             self._run_distributed_step()
             if not self._worker.stepped:
-                scheduler_patch.skip_updates_while_accumulating(self._worker)
+                scheduler_patch.skip_lr_and_ema_on_accumulation(self._worker)
                 return loss
-            self._refresh_param_groups()
+            self._pull_shared_hyperparameters()
             for hook in list(optimizer._optimizer_step_post_hooks.values()):
                 hook(optimizer, (), {})
             return loss
@@ -164,17 +164,17 @@ class WrappedOptimizer:
         step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # keeps LR schedulers from patching it again
         optimizer.step = step  # type: ignore[method-assign]
 
-    def _expose_shared_state(self) -> None:
+    def _patch_methods_for_shared_state(self) -> None:
         """Patches ``state_dict()``, ``train()`` and ``eval()`` of a third-party optimizer, so that they see the
         optimizer state that is kept in shared memory."""
         optimizer = self._optimizer
 
         def save(_: Any, saved: dict[str, Any]) -> None:
-            unsharded_step.strip_group_values(saved["param_groups"], saved["state"], into_groups=True)
+            unsharded_step.strip_hyperparams_from_state(saved["param_groups"], saved["state"], into_groups=True)
 
         def load(_: Any) -> None:
             states = [optimizer.state.get(parameter, {}) for parameter in self.dist_optimizer.parameters]
-            unsharded_step.invalidate_group_values(states, self.dist_optimizer.spec.state_items)
+            unsharded_step.invalidate_stored_hyperparams(states, self.dist_optimizer.spec.state_items)
 
         optimizer.register_state_dict_post_hook(save)
         optimizer.register_load_state_dict_post_hook(load)
@@ -182,7 +182,7 @@ class WrappedOptimizer:
             if callable(getattr(optimizer, name, None)):
                 setattr(optimizer, name, _with_shared_state(optimizer, getattr(optimizer, name)))
 
-    def _refresh_param_groups(self) -> None:
+    def _pull_shared_hyperparameters(self) -> None:
         """Copies hyperparameters that the optimizer step itself has changed, such as Prodigy's ``d``, from shared
         memory to the ``param_groups`` of the script's optimizer."""
         dist_optimizer = self.dist_optimizer
@@ -191,11 +191,11 @@ class WrappedOptimizer:
             and isinstance(dist_optimizer, DistOptimizer)
             and dist_optimizer.step_synchronizer is not None
         ):
-            indices = unsharded_step.group_value_holders(dist_optimizer.spec.state_items)
+            indices = unsharded_step.first_param_index_per_group(dist_optimizer.spec.state_items)
             states = {
                 dist_optimizer.parameters[index]: dist_optimizer.memory.state.param_state(index) for index in indices
             }
-            unsharded_step.copy_values_to_groups(self._optimizer.param_groups, states)
+            unsharded_step.copy_hyperparams_to_groups(self._optimizer.param_groups, states)
 
     def _patch_zero_grad(self, optimizer: optim.Optimizer) -> None:
         """Patches ``optimizer.zero_grad()`` to also reset the worker's count of the samples in the accumulated
@@ -216,7 +216,7 @@ def _with_shared_state(optimizer: optim.Optimizer, method: Callable[[], Any]) ->
     @wraps(method)
     def call() -> Any:
         optimizer.state_dict()  # fills ``optimizer.state`` from shared memory
-        unsharded_step.strip_group_values(optimizer.param_groups, optimizer.state)
+        unsharded_step.strip_hyperparams_from_state(optimizer.param_groups, optimizer.state)
         try:
             return method()
         finally:

@@ -8,7 +8,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 
 
-class ActorTask(msgspec.Struct, frozen=True):
+class RemoteProcessTask(msgspec.Struct, frozen=True):
     """Tells a new process what to run: server ``rank``, or a stage of worker ``rank``."""
 
     is_server: bool

@@ -21,8 +21,8 @@ from paceline.config import Job
 from paceline.errors import ConfigError
 from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
 from paceline.network.listener import reserve_port
-from paceline.starters.shell_quoting import in_any_shell
-from paceline.system.spawn import python_command
+from paceline.starters.shell_quoting import quote_command_for_any_shell
+from paceline.system.spawn import python_call_command
 
 
 def reserve_proxy_ports(host: str, job: Job) -> list[socket.socket]:
@@ -81,7 +81,7 @@ def temporary_job_key(environment: MutableMapping[str, str]) -> Iterator[str]:
         environment.pop(KEY_ENV_VAR, None)
 
 
-def is_insecure(environment: Mapping[str, str]) -> bool:
+def is_insecure_env_set(environment: Mapping[str, str]) -> bool:
     """True if PACELINE_INSECURE turns encryption off. Raises ConfigError if there is a job key too."""
     name = "PACELINE_INSECURE"
     text = environment.get(name, "").strip().lower()
@@ -93,7 +93,7 @@ def is_insecure(environment: Mapping[str, str]) -> bool:
     return insecure
 
 
-def serve_store(host: str) -> Any:
+def start_tcp_store_server(host: str) -> Any:
     """Serves a torch TCPStore, through which the run's processes find each other."""
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -115,9 +115,11 @@ def start_module_process(
     ``ssh_prefix``: an ssh command prefix, to start the process on another host. ``python``: the command that starts
     Python. ``options``: arguments for Popen.
     """
-    command = python_command(module, "main", *arguments, python=python)
+    command = python_call_command(module, "main", *arguments, python=python)
     process = subprocess.Popen(
-        [*ssh_prefix, in_any_shell(*command)] if ssh_prefix else command, stdin=subprocess.PIPE, **options
+        [*ssh_prefix, quote_command_for_any_shell(*command)] if ssh_prefix else command,
+        stdin=subprocess.PIPE,
+        **options,
     )
     assert process.stdin is not None
     # A config with the user's files does not fit into the pipe, and the process may read it only a minute later.

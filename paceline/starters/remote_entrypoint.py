@@ -31,9 +31,9 @@ from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import run_remote_server
 from paceline.network.job_key import JobKey, job_key_from_env
-from paceline.starters.actor_task import ActorTask
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
-from paceline.starters.remote_process import ExitHandler, connect_worker
+from paceline.starters.remote_process import WorkerExitHandler, connect_worker_to_proxy
 from paceline.system.prctl import die_with_parent, set_process_name
 
 _READ_CHUNK_BYTES = 1 << 15
@@ -48,7 +48,7 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
     ``agent_fd``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
     """
     die_with_parent(parent_pid)
-    task = msgspec.json.decode(sys.stdin.buffer.read(), type=ActorTask)
+    task = msgspec.json.decode(sys.stdin.buffer.read(), type=RemoteProcessTask)
     endpoint = task.endpoint
     try:
         key = _resolve_job_key(task)
@@ -62,29 +62,31 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
             )
         stage_config = _pipeline_stage_config(task, key) if task.num_stages > 1 else None
         if stage_config is not None and stage_config.stage_index:
-            contexts.assigned_role = StageScriptRunner(stage_config), None
+            contexts.ray_assigned_role = StageScriptRunner(stage_config), None
             install_snapshot_reads(task.file_snapshot, None, f"stage {task.stage} of worker {task.rank}")
             _init_threads_seed_device(task, task.seed)
             main_module.run_as_main(task.script, task.args)
             sys.exit(0)
         topology = Topology(task.host_by_rank, _connect_tcp_store(task) if task.tcp_store_port else None)
-        worker = connect_worker(task.rank, 0, endpoint.job_name, (endpoint.host, task.proxy_port), key, topology)
+        worker = connect_worker_to_proxy(
+            task.rank, 0, endpoint.job_name, (endpoint.host, task.proxy_port), key, topology
+        )
     except PacelineError as error:
         sys.stderr.write(f"error: {error}\n")
         sys.exit(error.exit_code)
     if agent_fd >= 0 and isinstance(worker, RemoteWorker):
         worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
-    exit_handler = ExitHandler(worker, None)
+    exit_handler = WorkerExitHandler(worker, None)
     try:
         stages = None if stage_config is None else MultiHostPipeline(stage_config)
     except PacelineError as error:
-        exit_handler.report_error(error)
+        exit_handler.report_error_to_coordinator(error)
         sys.exit(error.exit_code)
     # Exit handlers run in reverse order: send the last output, report the worker's end, then end its stages.
     exit_handler.install()
-    output = _OutputForwarder(worker)
+    output = _StdioToCoordinatorForwarder(worker)
     output.start()
-    contexts.assigned_role = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
+    contexts.ray_assigned_role = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
     set_process_name(f"paceline:w{task.rank}", [str(task.script), *task.args])
     skip_reason = _LOCAL_DATA_REASON if worker.job.data == "own" else ""
     install_snapshot_reads(
@@ -102,7 +104,9 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
     except SystemExit as script_exit:
         if script_exit.code not in (None, 0) and not worker.finished:
             output.stop()  # sends the output first: the error makes the coordinator end the run
-            exit_handler.report_error(ScriptError(f"worker {task.rank}: the script exited with {script_exit.code!r}"))
+            exit_handler.report_error_to_coordinator(
+                ScriptError(f"worker {task.rank}: the script exited with {script_exit.code!r}")
+            )
         raise
     except BaseException:
         output.stop()
@@ -110,13 +114,13 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
     sys.exit(0)
 
 
-def _init_threads_seed_device(task: ActorTask, seed: int) -> None:
+def _init_threads_seed_device(task: RemoteProcessTask, seed: int) -> None:
     torch.set_num_threads(task.threads)
     seed_all(seed)  # so that all workers start with the same parameters, even if the script sets no seed
     assign_gpu(task.local_rank, task.script, task.args)
 
 
-def _pipeline_stage_config(task: ActorTask, key: JobKey | None) -> StageConfig:
+def _pipeline_stage_config(task: RemoteProcessTask, key: JobKey | None) -> StageConfig:
     local_address, store = local_address_for_peer(task.endpoint.host), _connect_tcp_store(task)
     return StageConfig(
         task.rank,
@@ -131,7 +135,7 @@ def _pipeline_stage_config(task: ActorTask, key: JobKey | None) -> StageConfig:
     )
 
 
-def _connect_tcp_store(task: ActorTask) -> Any:
+def _connect_tcp_store(task: RemoteProcessTask) -> Any:
     """Connects to torch's TCPStore at the coordinator, through which the run's processes find each other."""
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
@@ -145,7 +149,7 @@ def _connect_tcp_store(task: ActorTask) -> Any:
         ) from None
 
 
-def _resolve_job_key(task: ActorTask) -> JobKey | None:
+def _resolve_job_key(task: RemoteProcessTask) -> JobKey | None:
     if task.endpoint.insecure:
         return None
     key = JobKey(bytes.fromhex(task.job_key_hex)) if task.job_key_hex else job_key_from_env(os.environ)
@@ -157,10 +161,10 @@ def _resolve_job_key(task: ActorTask) -> JobKey | None:
     return key
 
 
-class _OutputForwarder:
+class _StdioToCoordinatorForwarder:
     def __init__(self, worker: RemoteWorker | AdoptedWorker) -> None:
         self._worker = worker
-        self._original_fds = (os.dup(1), os.dup(2))
+        self._original_stdout_stderr_fds = (os.dup(1), os.dup(2))
         self._pipe_read_fd, writable = os.pipe()
         for fd in (1, 2):
             os.dup2(writable, fd)
@@ -176,13 +180,13 @@ class _OutputForwarder:
     def _forward_output(self) -> None:
         while data := os.read(self._pipe_read_fd, _READ_CHUNK_BYTES):
             # also writes to the original stdout, whose tail is shown if the worker never connects
-            os.write(self._original_fds[0], data)
+            os.write(self._original_stdout_stderr_fds[0], data)
             self._worker.log_output(data)
 
     def stop(self) -> None:
         """Sends the remaining output to the coordinator. Later output goes only to the Ray actor."""
         sys.stdout.flush()
         sys.stderr.flush()
-        for fd, original_fd in zip((1, 2), self._original_fds, strict=True):
+        for fd, original_fd in zip((1, 2), self._original_stdout_stderr_fds, strict=True):
             os.dup2(original_fd, fd)
         self._thread.join(_FINAL_FLUSH_TIMEOUT_S)  # the thread runs longer only if a child process keeps the pipe open

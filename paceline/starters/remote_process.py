@@ -35,7 +35,7 @@ from paceline.network.job_key import JobKey
 from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS, tensor_link_settings
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.system import allocator
 from paceline.system.signals import handle_signals
 
@@ -56,7 +56,7 @@ class CoordinatorHandle(Protocol):
         """Waits until the run has ended, and returns its exit code. Returns 0 at once on other hosts."""
 
 
-def connect_worker(
+def connect_worker_to_proxy(
     rank: int,
     incarnation: int,
     job: str,
@@ -69,7 +69,7 @@ def connect_worker(
     deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
     while True:
         channel = ProxyChannel(rank)
-        local_peer = Peer(rank, "worker", incarnation)
+        local_peer = PeerIdentity(rank, "worker", incarnation)
         settings = tensor_link_settings(
             local_peer, job, remote_messages.AnyRemoteMessage, channel.on_event, channel.inbox.get_buffer, key
         )
@@ -106,7 +106,7 @@ def run_idle_rank(coordinator: CoordinatorHandle, *, forward_signals: bool, may_
         sys.exit(coordinator.wait_for_exit_code())
 
 
-class ExitHandler:
+class WorkerExitHandler:
     """Handles signals, exceptions and the exit code of this process, from ``paceline.init`` to its end."""
 
     def __init__(
@@ -121,36 +121,36 @@ class ExitHandler:
         ends only this process. ``may_be_restarted``: a SIGTERM may mean that the launcher restarts the process."""
         self._worker, self._coordinator, self._may_be_restarted = worker, coordinator, may_be_restarted
         self._sigterm_delay_s = sigterm_delay_s
-        self._interrupts, self._has_received_sigterm, self._pid = InterruptCounter(), False, os.getpid()
+        self._interrupt_counter, self._has_received_sigterm, self._worker_pid = InterruptCounter(), False, os.getpid()
         self._exit_code = 0
 
     def install(self) -> None:
         allocator.retain_freed_memory(os.environ)
         lazy_dynamo.defer_dynamo_import()
         shield_loaders_from_sigterm()
-        self._original_excepthook, sys.excepthook = sys.excepthook, self._on_uncaught_exception
-        atexit.register(self._on_exit)
+        self._original_excepthook, sys.excepthook = sys.excepthook, self._report_uncaught_exception
+        atexit.register(self._finish_worker_at_exit)
         if threading.current_thread() is not threading.main_thread():
             return
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, self._on_sigint)
+            signal.signal(signal.SIGINT, self._stop_run_on_sigint)
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and self._sigterm_delay_s is not None:
-            signal.signal(signal.SIGTERM, self._on_sigterm)
+            signal.signal(signal.SIGTERM, self._schedule_stop_on_sigterm)
 
-    def _on_sigint(self, signum: int, frame: FrameType | None) -> None:
+    def _stop_run_on_sigint(self, signum: int, frame: FrameType | None) -> None:
         """First Ctrl-C: all workers stop after the same step. Second: this process exits at once. Also runs in child
         processes that the script has forked, such as a DataLoader's, since torchrun sends signals to all."""
-        if not self._interrupts.record_signal(signum):
+        if not self._interrupt_counter.record_stop_signal(signum):
             return
-        is_worker = os.getpid() == self._pid
+        is_worker = os.getpid() == self._worker_pid
         if is_worker and self._coordinator is not None:
             self._coordinator.forward_interrupt()
-        if self._interrupts.num_stop_requests > 1:
+        if self._interrupt_counter.num_stop_requests > 1:
             if is_worker:
                 self._worker.abandon()  # ends the worker without waiting for the coordinator's answer
             raise KeyboardInterrupt
 
-    def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
+    def _schedule_stop_on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         """Handles SIGTERM: asks all workers to stop after the same step. SLURM and Kubernetes send SIGTERM about 30 s
         before they stop a host. Launchers also send SIGTERM to all processes after one has died. So this request is
         delayed, to let the coordinator notice the death first."""
@@ -161,19 +161,19 @@ class ExitHandler:
             timer.daemon = True
             timer.start()
 
-    def _on_uncaught_exception(
+    def _report_uncaught_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
-        if os.getpid() != self._pid:
+        if os.getpid() != self._worker_pid:
             self._original_excepthook(kind, error, trace)  # in a child process that the script has forked
         elif isinstance(error, RunAbortedError | ChannelClosedError) and isinstance(self._worker, AdoptedWorker):
-            self._worker.on_run_stopped(str(error))
+            self._worker.report_run_stopped(str(error))
             self._exit_code = STOPPED_EXIT_CODE
         elif not isinstance(error, KeyboardInterrupt):
             self._original_excepthook(kind, error, trace)
-            self.report_error(error)
+            self.report_error_to_coordinator(error)
 
-    def report_error(self, error: BaseException) -> None:
+    def report_error_to_coordinator(self, error: BaseException) -> None:
         if isinstance(error, PacelineError):
             failure = messages.ProcessFailed.from_error(error)
         else:
@@ -185,8 +185,8 @@ class ExitHandler:
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
             self._worker.report_exception(failure)
 
-    def _on_exit(self) -> None:
-        if os.getpid() != self._pid:
+    def _finish_worker_at_exit(self) -> None:
+        if os.getpid() != self._worker_pid:
             return  # this is a child process that the script has forked
         code = self.finish_worker()
         if self._coordinator is not None:
@@ -205,6 +205,6 @@ class ExitHandler:
         except KeyboardInterrupt:
             return 1
         except PacelineError as error:  # for example, the disk for the trained weights is full
-            self.report_error(error)
+            self.report_error_to_coordinator(error)
             return 1
         return self._exit_code

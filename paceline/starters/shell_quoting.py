@@ -9,7 +9,7 @@ import shlex
 _UNSAFE_IN_QUOTES = re.compile(r"([!'\\])")
 
 
-def in_any_shell(*words: str) -> str:
+def quote_command_for_any_shell(*words: str) -> str:
     """Returns a command for the login shell of another machine, which may be sh, csh or fish."""
     return " ".join(map(_portable_shell_quote, words))
 

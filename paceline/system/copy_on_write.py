@@ -15,7 +15,7 @@ from typing import TypeAlias
 import numpy as np
 
 from paceline.system import segment
-from paceline.system.system_calls import check_result, libc
+from paceline.system.system_calls import check_libc_result, libc
 
 ByteRange: TypeAlias = tuple[int, int]  # a range of bytes [start, stop)
 _PAGE_BYTES = mmap.PAGESIZE
@@ -31,13 +31,13 @@ class CopyOnWriteMapping:
 
     def __init__(self, fd: int, span: ByteRange) -> None:
         first = span[0] // segment.HUGE_PAGE_BYTES * segment.HUGE_PAGE_BYTES
-        self._aligned_mapping = segment.map_aligned(
+        self._aligned_mapping = segment.map_huge_page_aligned(
             fd, -(-(span[1] - first) // _PAGE_BYTES) * _PAGE_BYTES, first, mmap.MAP_PRIVATE
         )
         self.memory = self._aligned_mapping[span[0] - first : span[1] - first]
         self._address = segment.mapped_address(self.memory)
         self._dirty_ranges: list[ByteRange] = []
-        self._last_page_faults = -1  # the process's page fault count when the written pages were last looked up
+        self._page_faults_at_last_scan = -1  # the process's page fault count when the written pages were last looked up
 
     def dirty_ranges(self) -> list[ByteRange]:
         """Returns the byte ranges of the pages that this process has written to. Takes a microsecond if the process has
@@ -45,8 +45,8 @@ class CopyOnWriteMapping:
         import resource  # imported late, since Windows does not have it
 
         usage = resource.getrusage(resource.RUSAGE_SELF)
-        if (faults := usage.ru_minflt + usage.ru_majflt) != self._last_page_faults:
-            self._last_page_faults, self._dirty_ranges = faults, self._scan_dirty_ranges()
+        if (faults := usage.ru_minflt + usage.ru_majflt) != self._page_faults_at_last_scan:
+            self._page_faults_at_last_scan, self._dirty_ranges = faults, self._scan_dirty_ranges()
         return self._dirty_ranges
 
     def _scan_dirty_ranges(self) -> list[ByteRange]:
@@ -63,7 +63,7 @@ class CopyOnWriteMapping:
         edges = np.flatnonzero(np.diff(is_written, prepend=False, append=False)) * _PAGE_BYTES + (start - self._address)
         return [(first, end) for first, end in edges.clip(0, len(self.memory)).reshape(-1, 2).tolist()]
 
-    def copy_all_pages(self) -> None:
+    def make_all_pages_private(self) -> None:
         """Makes a private copy of every page, so that later changes of the shared memory are no longer visible here."""
         start = self._page_address_range((0, 1))[0] - segment.mapped_address(self._aligned_mapping)
         first_bytes = np.frombuffer(self._aligned_mapping, np.uint8)[start::_PAGE_BYTES]
@@ -73,10 +73,10 @@ class CopyOnWriteMapping:
         """Discards this process's writes to these pages, so that they show the shared memory's contents again."""
         for span in spans:
             start, stop = self._page_address_range(span)
-            check_result(libc().madvise(start, stop - start, mmap.MADV_DONTNEED))
-            self._last_page_faults = -1
+            check_libc_result(libc().madvise(start, stop - start, mmap.MADV_DONTNEED))
+            self._page_faults_at_last_scan = -1
 
-    def subtract_pages(self, spans: Iterable[ByteRange], excluded: Iterable[ByteRange]) -> list[ByteRange]:
+    def ranges_minus_excluded_pages(self, spans: Iterable[ByteRange], excluded: Iterable[ByteRange]) -> list[ByteRange]:
         """Returns the byte ranges ``spans`` minus all pages that overlap a range in ``excluded``. Both must be
         sorted."""
         remaining = list(spans)

@@ -1,8 +1,8 @@
 """Protects the user's files from a script that runs for ``paceline plan`` or ``--dry-run`` (``sandboxed_run.py``).
 
 ``mount_overlays`` mounts overlay file systems, so that the process's writes, renames and deletions only change a
-temporary directory. Where no overlay can be mounted, as in most containers, ``copy_directory`` gives the process a copy
-of its directory, and ``restrict_writes`` forbids writing elsewhere.
+temporary directory. Where no overlay can be mounted, as in most containers, ``copy_directory_into_sandbox`` gives the
+process a copy of its directory, and ``restrict_writes`` forbids writing elsewhere.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from paceline.system.system_calls import check_result, libc
+from paceline.system.system_calls import check_libc_result, libc
 
 # Directories with devices, sockets and shared memory; never overlaid or copied.
 _SYSTEM_DIRECTORIES = ("/dev", "/proc", "/run", "/sys")
@@ -48,7 +48,7 @@ def mount_overlays(directory: Path, user_directories: set[str]) -> None:
     lines = Path("/proc/self/mountinfo").read_text(errors="surrogateescape").splitlines()
     mounts = {re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), line.split()[4]) for line in lines}
     overlay = partial(_mount_overlay, changes_directory=changes_directory, option=option)
-    overlaid = _overlay_tree("/", mounts, overlay)
+    overlaid = _mount_overlays_recursively("/", mounts, overlay)
     for path in sorted(user_directories - overlaid):
         if not _contains_mounts(path, mounts):
             overlay(path, fds[path])
@@ -65,7 +65,7 @@ def _unshare_mount_namespace() -> str:
     option = ""
     user, group, current = os.geteuid(), os.getegid(), os.stat(".")
     if libc().unshare(_CLONE_NEWNS) != 0:
-        check_result(libc().unshare(_CLONE_NEWNS | _CLONE_NEWUSER))
+        check_libc_result(libc().unshare(_CLONE_NEWNS | _CLONE_NEWUSER))
         option = ",userxattr"
         if (current.st_uid, current.st_gid) != (user, group):
             raise OSError(errno.EOVERFLOW, "the current directory belongs to another user or group")
@@ -75,7 +75,7 @@ def _unshare_mount_namespace() -> str:
     return option
 
 
-def _overlay_tree(path: str, mounts: set[str], overlay: Callable[[str, int], None]) -> set[str]:
+def _mount_overlays_recursively(path: str, mounts: set[str], overlay: Callable[[str, int], None]) -> set[str]:
     """Mounts an overlay over a directory, or over its subdirectories if it contains mounts. Returns the covered
     directories."""
     if is_system_path(path):
@@ -85,7 +85,9 @@ def _overlay_tree(path: str, mounts: set[str], overlay: Callable[[str, int], Non
             subdirectories = [entry.path for entry in os.scandir(path) if entry.is_dir(follow_symlinks=False)]
         except PermissionError:
             return set()
-        return set[str]().union(*(_overlay_tree(subdirectory, mounts, overlay) for subdirectory in subdirectories))
+        return set[str]().union(
+            *(_mount_overlays_recursively(subdirectory, mounts, overlay) for subdirectory in subdirectories)
+        )
     try:
         lower = os.open(path, os.O_PATH)
         try:
@@ -127,14 +129,14 @@ def _make_read_only(path: str) -> None:
 
 def _mount(source: str | None, target: str, *, kind: str | None = None, flags: int = 0, options: str = "") -> None:
     texts = [None if text is None else os.fsencode(text) for text in (source, target, kind)]
-    check_result(libc().mount(*texts, ctypes.c_ulong(flags), os.fsencode(options)))
+    check_libc_result(libc().mount(*texts, ctypes.c_ulong(flags), os.fsencode(options)))
 
 
 def is_system_path(path: str) -> bool:
     return any(path == directory or path.startswith(f"{directory}/") for directory in _SYSTEM_DIRECTORIES)
 
 
-def copy_directory(source: Path, root: Path) -> Path:
+def copy_directory_into_sandbox(source: Path, root: Path) -> Path:
     """Copies the directory ``source`` to the same path below ``root``, and returns the copy's path. The other entries
     of its parent directories become symbolic links to the originals.
     """
@@ -175,18 +177,18 @@ def copy_directory(source: Path, root: Path) -> Path:
 
 def restrict_writes(directories: list[str]) -> None:
     """Forbids this process and its child processes to change files outside of ``directories`` (Landlock)."""
-    version = check_result(libc().syscall(_LANDLOCK_CREATE, None, 0, 1))
+    version = check_libc_result(libc().syscall(_LANDLOCK_CREATE, None, 0, 1))
     # Forbids writing, deleting and creating files; also moving (from Landlock ABI 2) and truncating (from ABI 3).
     rights = 0b1_1111_1111_0010 | (version >= 2) << 13 | (version >= 3) << 14
-    rules = check_result(libc().syscall(_LANDLOCK_CREATE, ctypes.byref(ctypes.c_uint64(rights)), 8, 0))
+    rules = check_libc_result(libc().syscall(_LANDLOCK_CREATE, ctypes.byref(ctypes.c_uint64(rights)), 8, 0))
     for directory in directories:
         with suppress(FileNotFoundError):
             opened = os.open(directory, os.O_PATH)
             rule = rights.to_bytes(8, sys.byteorder) + opened.to_bytes(4, sys.byteorder)
-            check_result(libc().syscall(_LANDLOCK_ADD, rules, 1, rule, 0))
+            check_libc_result(libc().syscall(_LANDLOCK_ADD, rules, 1, rule, 0))
             os.close(opened)
-    check_result(libc().prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
-    check_result(libc().syscall(_LANDLOCK_RESTRICT, rules, 0))
+    check_libc_result(libc().prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    check_libc_result(libc().syscall(_LANDLOCK_RESTRICT, rules, 0))
     os.close(rules)
 
 

@@ -18,12 +18,12 @@ from paceline.system.process_stats import measure_activity
 @dataclass(frozen=True)
 class CpuUsage:
     """CPU time in seconds. ``busy_s`` and ``idle_s`` are sums over all cores since the machine started.
-    ``process_tree_s`` is the CPU time of this process and of all processes that it has started."""
+    ``process_tree_cpu_s`` is the CPU time of this process and of all processes that it has started."""
 
     timestamp_s: float
     busy_s: float
     idle_s: float
-    process_tree_s: float
+    process_tree_cpu_s: float
 
     @classmethod
     def measure(cls) -> CpuUsage:
@@ -35,7 +35,7 @@ class CpuUsage:
 def idle_cores(before: CpuUsage, after: CpuUsage) -> float:
     """Returns how many of the cores that this process may use were idle on average between two measurements."""
     seconds = max(after.timestamp_s - before.timestamp_s, 1e-9)
-    free = usable_cores() - (after.process_tree_s - before.process_tree_s) / seconds
+    free = usable_cores() - (after.process_tree_cpu_s - before.process_tree_cpu_s) / seconds
     return max(min((after.idle_s - before.idle_s) / seconds, free), 0.0)
 
 
@@ -43,7 +43,7 @@ def cores_used_by_other_programs(before: CpuUsage, after: CpuUsage) -> float:
     """Returns how many cores other programs used on average between two measurements. Returns 0 if this was too little
     to slow down training: below 10 % of the cores, or not more than the idle cores."""
     seconds = max(after.timestamp_s - before.timestamp_s, 1e-9)
-    other_cores = (after.busy_s - before.busy_s - (after.process_tree_s - before.process_tree_s)) / seconds
+    other_cores = (after.busy_s - before.busy_s - (after.process_tree_cpu_s - before.process_tree_cpu_s)) / seconds
     idle = (after.idle_s - before.idle_s) / seconds
     return other_cores if other_cores > 0.1 * usable_cores() and other_cores > idle else 0.0
 

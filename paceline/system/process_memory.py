@@ -39,7 +39,7 @@ def descendants_peak_bytes() -> int:
     return total
 
 
-def release_freed_memory() -> None:
+def return_freed_memory_to_os() -> None:
     """Returns freed memory to the kernel. Does nothing without glibc."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:

@@ -32,7 +32,7 @@ class ProcessActivity:
 
 def process_state(proc: Path, pid: int) -> str:
     """Returns a process's state: R (computes), S or D (sleeps), T (stopped), or "" if it is gone."""
-    return (_read_stat(proc / str(pid)) or ("", [""]))[1][0]
+    return (_read_proc_stat(proc / str(pid)) or ("", [""]))[1][0]
 
 
 def has_signal_handler(pid: int, signum: int) -> bool:
@@ -45,7 +45,7 @@ def has_signal_handler(pid: int, signum: int) -> bool:
 
 def stopped_child_name(proc: Path, pid: int) -> str:
     """Returns the name of a child process, at any depth, that is stopped by a signal, or ""."""
-    child_stats = filter(None, map(_read_stat, islice(_walk_process_tree(proc, pid), 1, None)))
+    child_stats = filter(None, map(_read_proc_stat, islice(_walk_process_tree(proc, pid), 1, None)))
     return next((name for name, rest in child_stats if rest[0] == "T"), "")
 
 
@@ -58,7 +58,7 @@ def measure_activity(proc: Path, pid: int) -> ProcessActivity:
     ticks = io_bytes = 0
     names = []
     for directory in _walk_process_tree(proc, pid):
-        if stat := _read_stat(directory):
+        if stat := _read_proc_stat(directory):
             names.append(stat[0])
             ticks += sum(map(int, stat[1][11:15]))  # CPU time, also of ended child processes
             io_bytes += _read_io_bytes(directory)
@@ -79,7 +79,7 @@ def _walk_process_tree(proc: Path, pid: int) -> Iterator[Path]:
                 yield from _walk_process_tree(proc, int(child))
 
 
-def _read_stat(directory: Path) -> tuple[str, list[str]] | None:
+def _read_proc_stat(directory: Path) -> tuple[str, list[str]] | None:
     """Returns the program's name from /proc/PID/stat, and the fields after the name, from the process state on."""
     try:
         name, _, rest = (directory / "stat").read_text().partition("(")[2].rpartition(")")

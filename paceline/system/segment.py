@@ -97,7 +97,11 @@ def attach(fd: int) -> memoryview:
     """Maps the whole segment, readable and writable. The descriptor may be closed afterwards. Raises HostError."""
     size_bytes = os.fstat(fd).st_size
     try:
-        return memoryview(mmap.mmap(fd, size_bytes)) if size_bytes < HUGE_PAGE_BYTES else map_aligned(fd, size_bytes)
+        return (
+            memoryview(mmap.mmap(fd, size_bytes))
+            if size_bytes < HUGE_PAGE_BYTES
+            else map_huge_page_aligned(fd, size_bytes)
+        )
     except OSError as error:
         raise HostError(
             f"{_format_mb(size_bytes)} of shared memory could not be mapped: {error.strerror}",
@@ -106,7 +110,7 @@ def attach(fd: int) -> memoryview:
         ) from None
 
 
-def map_aligned(fd: int, size_bytes: int, offset: int = 0, sharing_flag: int | None = None) -> memoryview:
+def map_huge_page_aligned(fd: int, size_bytes: int, offset: int = 0, sharing_flag: int | None = None) -> memoryview:
     """Maps a file from ``offset`` on, at an address that is a multiple of HUGE_PAGE_BYTES, as ``use_huge_pages`` needs.
     ``sharing_flag``: MAP_PRIVATE, or None for MAP_SHARED. Raises OSError.
 
@@ -134,7 +138,7 @@ def allocate_private(size_bytes: int) -> mmap.mmap:
     return memory
 
 
-def map_file(descriptor: int, size_bytes: int, directory: str | Path) -> mmap.mmap:
+def reserve_and_map_file(descriptor: int, size_bytes: int, directory: str | Path) -> mmap.mmap:
     """Maps the whole file, after making it at least ``size_bytes`` long. Reserves the space: a write to a full disk
     would end the process by SIGBUS. Errors name ``directory``. Raises HostError."""
     try:

@@ -10,7 +10,9 @@ PACKAGE_DIRECTORY = Path(__file__).parents[1]  # symbolic links are not resolved
 IMPORT_ROOT = str(Path(__file__).resolve().parents[2])  # the entry of ``sys.path`` that makes paceline importable
 
 
-def python_command(module: str, function: str, *arguments: int, python: Sequence[str] = (sys.executable,)) -> list[str]:
+def python_call_command(
+    module: str, function: str, *arguments: int, python: Sequence[str] = (sys.executable,)
+) -> list[str]:
     """Returns the command that calls ``function(*arguments)`` of ``module``. ``python``: the command to start Python.
 
     The new process finds paceline even if it is not installed. ``-P`` keeps the working directory out of ``sys.path``,

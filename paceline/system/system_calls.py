@@ -28,7 +28,7 @@ def libc() -> ctypes.CDLL:
     return library
 
 
-def check_result(result: int) -> int:
+def check_libc_result(result: int) -> int:
     """Returns the result of a C function. Raises OSError if the result is negative."""
     if result < 0:
         raise errno_error()
@@ -46,7 +46,7 @@ def memfd_create(name: str) -> int:
     flags = _MFD_CLOEXEC | _MFD_ALLOW_SEALING
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
-    return check_result(libc().memfd_create(os.fsencode(name), flags))
+    return check_libc_result(libc().memfd_create(os.fsencode(name), flags))
 
 
 def seal_size(memfd: int) -> None:
@@ -59,7 +59,7 @@ def seal_size(memfd: int) -> None:
 def reserve_disk_space(fd: int, start: int, size_bytes: int) -> None:
     """Allocates disk space for a range of a file, even beyond its end, without changing the file's size. Raises
     OSError, for example on file systems that do not support this."""
-    check_result(libc().fallocate(fd, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
+    check_libc_result(libc().fallocate(fd, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
 
 
 def allocate_file_range(fd: int, start: int, size_bytes: int) -> None:
@@ -80,7 +80,7 @@ def pidfd_open(pid: int) -> int:
     """Returns a descriptor of the process, which becomes readable when the process ends."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return check_result(libc().syscall(_PIDFD_OPEN, ctypes.c_int(pid), 0))
+    return check_libc_result(libc().syscall(_PIDFD_OPEN, ctypes.c_int(pid), 0))
 
 
 def pidfd_kill(pidfd: int) -> None:
@@ -88,4 +88,4 @@ def pidfd_kill(pidfd: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
     else:
-        check_result(libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signal.SIGKILL), None, 0))
+        check_libc_result(libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signal.SIGKILL), None, 0))

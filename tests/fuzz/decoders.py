@@ -27,7 +27,7 @@ from paceline.core.checkpoint import checkpoints, safetensors
 from paceline.core.memory import batch_serialization
 from paceline.network import handshake, wire
 from paceline.protocol import frame, messages
-from paceline.protocol.hosts.link_session import Hello, Peer, Refused, Welcome
+from paceline.protocol.hosts.link_session import Hello, PeerIdentity, Refused, Welcome
 from tests.fuzz import embedding_conversations, server_messages, worker_messages
 from tests.support.example_messages import EXAMPLES
 
@@ -226,13 +226,13 @@ def _feed_wire(data: bytes) -> None:
     while True:
         header = wire.decode_header(stream.read(wire.HEADER_BYTES))
         body = stream.read(header.body_bytes)
-        wire.check_body(header, body)
+        wire.verify_body_checksum(header, body)
         if header.kind == wire.MESSAGE:
             wire.decode_body(_DECODER, body)
         if header.payload_bytes > len(_BUFFER):
             raise frame.FrameError("nobody expects so much")
         stream.read_into(_BUFFER[: header.payload_bytes])
-        wire.check_payload(header, wire.compute_checksum(_BUFFER[: header.payload_bytes]))
+        wire.verify_payload_checksum(header, wire.compute_checksum(_BUFFER[: header.payload_bytes]))
 
 
 def _wire_samples() -> list[bytes]:
@@ -265,7 +265,7 @@ def _feed_handshake(data: bytes) -> None:
 
 
 def _handshake_samples() -> list[bytes]:
-    peer = Peer(3, "exchange", 1)
+    peer = PeerIdentity(3, "exchange", 1)
     handshakes = [
         Hello("20261121-train", peer, b"s" * 16, 4, 1, 812, True),
         Welcome(peer, 77),
@@ -325,4 +325,4 @@ def _manifest_samples() -> list[bytes]:
 
 def _fix_manifest_checksum(data: bytearray) -> None:
     body, _, _ = bytes(data).rpartition(b",")
-    data[:] = body + checkpoints._checksum_field(body)
+    data[:] = body + checkpoints._encode_checksum_field(body)

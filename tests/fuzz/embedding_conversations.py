@@ -111,7 +111,7 @@ class _ReplayClient(embedding_client.EmbeddingClient):
     """A client whose socket is a list of answers."""
 
     def __init__(self, given: Sequence[bytes]) -> None:
-        super().__init__([embedding_messages.EmbeddingAddress("", b"", None)], b"")
+        super().__init__([embedding_messages.EmbeddingServerAddress("", b"", None)], b"")
         self._given = iter(given)
 
     def _send(self, server: int, request: bytes) -> None: ...

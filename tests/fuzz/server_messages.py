@@ -20,7 +20,7 @@ from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.core.params.optimizer_state import OptimizerStateLayout
 from paceline.errors import HostError
-from paceline.hosts.allreduce.mirror import register_state_destinations
+from paceline.hosts.allreduce.mirror import register_param_and_state_buffers
 from paceline.hosts.codecs.codec_registry import make_codec
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.remote_server import RemoteServer, ServerStoppedError
@@ -33,7 +33,7 @@ from paceline.network.tensor_inbox import TensorInbox
 from paceline.paces import Async, Sync
 from paceline.protocol import messages
 from paceline.protocol.hosts import mirror_messages, remote_messages, server_protocol
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 from tests.fuzz.worker_messages import REFUSES as _REFUSES
 from tests.fuzz.worker_messages import Saying, _encode, _mutate_message, _read, _write_payload
 
@@ -130,8 +130,8 @@ def _messages_to_server() -> list[list[tuple[int, Any, bytes]]]:
     return [
         *_steps(),
         [
-            (COORDINATOR, server_protocol.FetchValues(0, 7), b""),
-            (COORDINATOR, server_protocol.FetchValues(1, 5), b""),
+            (COORDINATOR, server_protocol.FetchParamsOrState(0, 7), b""),
+            (COORDINATOR, server_protocol.FetchParamsOrState(1, 5), b""),
             (COORDINATOR, server_protocol.RunEnded("over"), b""),
         ],
         [
@@ -153,8 +153,8 @@ def _messages_to_proxy() -> list[list[tuple[int, Any, bytes]]]:
         server_protocol.SyncStepApplied(0, 3),
         server_protocol.AsyncStepApplied(1, 1, 2),
         server_protocol.AsyncStepApplied(1, 3, 3),
-        server_protocol.ValuesFetched(0, 7),
-        server_protocol.ServerTerminated(),
+        server_protocol.ParamsOrStateFetched(0, 7),
+        server_protocol.ServerSigtermReceived(),
         server_protocol.ServerFailed(messages.ProcessFailed("ConfigError", "w", "y", "f")),
     ]
     pieces = [
@@ -209,7 +209,7 @@ def server_conversations() -> list[bytes]:
 class _Link:
     """To nobody."""
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: PeerIdentity) -> None:
         self.peer, self.closed_by_peer = peer, False
 
     def send(self, message: Any, payload: Any = None, *, write_directly: bool = False) -> None: ...
@@ -270,11 +270,15 @@ class _Server:
     def __init__(self) -> None:
         self.is_spoilt = False
         server = self._server = RemoteServer.__new__(RemoteServer)
-        self._coordinator: Any = _Link(Peer(_SERVER, "proxy"))
-        server._server_index, server._coordinator_link, server._events = _SERVER, self._coordinator, queue.SimpleQueue()
-        server._worker_inboxes, server._coordinator_inbox, server._dist_optimizers = {}, TensorInbox(0), {}
-        server._worker_links, server._pending_pulls, server._registration_lock = {}, {}, threading.Lock()
-        self._links = {sender: _Link(Peer(sender - 1, "worker")) for sender in (1, 2, UNKNOWN_PEER)}
+        self._coordinator: Any = _Link(PeerIdentity(_SERVER, "proxy"))
+        server._server_index, server._coordinator_link, server._event_queue = (
+            _SERVER,
+            self._coordinator,
+            queue.SimpleQueue(),
+        )
+        server._worker_inboxes, server._coordinator_inbox, server._server_optimizer_by_index = {}, TensorInbox(0), {}
+        server._worker_links, server._pending_pull_by_worker, server._registration_lock = {}, {}, threading.Lock()
+        self._links = {sender: _Link(PeerIdentity(sender - 1, "worker")) for sender in (1, 2, UNKNOWN_PEER)}
         for index, encoded in enumerate(SPECS):
             server._on_coordinator_event(
                 PeerMessage(self._coordinator, server_protocol.AttachOptimizer(index, encoded), None)
@@ -282,13 +286,18 @@ class _Server:
 
     def reset(self) -> None:
         server = self._server
-        server._events, server._pending_pulls, server._worker_links = queue.SimpleQueue(), {}, {}
-        server._dist_optimizers = {index: held for index, held in server._dist_optimizers.items() if index < len(SPECS)}
-        for held in server._dist_optimizers.values():
+        server._event_queue, server._pending_pull_by_worker, server._worker_links = queue.SimpleQueue(), {}, {}
+        server._server_optimizer_by_index = {
+            index: held for index, held in server._server_optimizer_by_index.items() if index < len(SPECS)
+        }
+        for held in server._server_optimizer_by_index.values():
             held.memory._memory[:] = bytes(len(held.memory._memory))
-            held.num_loads, held._last_applied_steps = 0, dict.fromkeys(held.param_shards, 0)
+            held.num_checkpoints_loaded, held._last_applied_step_by_shard = (
+                0,
+                dict.fromkeys(held.param_range_by_shard, 0),
+            )
             held.memory.state.block_has_state.fill_(1)  # an Adagrad has state from the beginning
-            held._last_sent_steps.clear()
+            held._sent_step_by_worker_and_shard.clear()
 
     def receive(self, conversation: list[Saying], decoders: dict[Any, msgspec.msgpack.Decoder[Any]]) -> None:
         server, joined = self._server, set()
@@ -323,9 +332,9 @@ class _Server:
         self._server._on_coordinator_event(event)
 
     def _take(self) -> None:
-        while not self._server._events.empty():
+        while not self._server._event_queue.empty():
             try:
-                self._server._handle_event(self._server._events.get())
+                self._server._handle_event(self._server._event_queue.get())
             except Exception as error:
                 self.is_spoilt = not isinstance(error, ServerStoppedError)  # some of it may have been done
                 if isinstance(error, REFUSES):
@@ -341,12 +350,12 @@ def feed_spec(data: bytes) -> None:
     if size_bytes(one) > _MAX_BYTES:
         return
     held = ServerOptimizer(0, one, _SERVER, "none")
-    held.num_loads = 0
+    held.num_checkpoints_loaded = 0
     held.memory.state.block_has_state.fill_(1)  # an Adagrad has state from the beginning
     mask = b"\1" * len(one.param_layout.entries)
     try:
         if one.num_async_shards:
-            for part in held.param_shards:
+            for part in held.param_range_by_shard:
                 held.apply_async_step(
                     server_protocol.ApplyAsyncStep(0, part, 1, 0, [(0, 1, 1.0, mask)], [0], one.hyperparameters)
                 )
@@ -391,8 +400,8 @@ class _ProxyReceiver:
     """The proxy of server 1."""
 
     def __init__(self) -> None:
-        self._link: Any = _Link(Peer(_SERVER, SERVER_ROLE))
-        self._stranger: Any = _Link(Peer(_SERVER, "worker"))
+        self._link: Any = _Link(PeerIdentity(_SERVER, SERVER_ROLE))
+        self._stranger: Any = _Link(PeerIdentity(_SERVER, "worker"))
         self._memories = [OptimizerMemory(bytearray(size_bytes(one)), one) for one in SPECS.values()]
 
     def receive(self, conversation: list[Saying], decoder: msgspec.msgpack.Decoder[Any]) -> None:
@@ -404,13 +413,13 @@ class _ProxyReceiver:
             memory._memory[:] = bytes(len(memory._memory))
             is_colocated = _served(one, memory)
             made = _RemoteServerShard(is_colocated, index, encoded, self._link, context, proxy.raise_if_failed)
-            made._requested_sync_step, made._requested_async_steps, made._last_fetch_id = (
+            made._last_requested_sync_step, made._last_requested_entry_by_shard, made._last_fetch_id = (
                 3,
                 [3] * one.num_async_shards,
                 7,
             )
-            register_state_destinations(proxy.inbox, index, memory, one.param_layout)
-            proxy._remote_shards[index] = made
+            register_param_and_state_buffers(proxy.inbox, index, memory, one.param_layout)
+            proxy._remote_shard_by_optimizer[index] = made
         for sent in conversation:
             link = self._link if sent.sender < AT_WORKER else self._stranger
             _tell(link, decoder, sent, proxy.get_buffer, proxy.on_event)
@@ -442,7 +451,7 @@ class _WorkerReceiver:
     """Worker 0, which waits for server 1."""
 
     def __init__(self) -> None:
-        self._link: Any = _Link(Peer(_SERVER, SERVER_ROLE))
+        self._link: Any = _Link(PeerIdentity(_SERVER, SERVER_ROLE))
         self._memory = OptimizerMemory(bytearray(size_bytes(ROUNDS)), ROUNDS)
         links = self._links()
         self._spread = ShardedPushPull(0, ROUNDS, links)
@@ -451,22 +460,27 @@ class _WorkerReceiver:
 
     def _links(self) -> ServerLinks:
         links = ServerLinks.__new__(ServerLinks)
-        links._state_changed, links.inboxes = threading.Condition(), {_SERVER: TensorInbox(2**20)}
-        links._received_versions, links._sparse_updates, links._lost_reason, links._last_request_id = {}, [], None, 0
-        links.delta_callbacks = {}
+        links._state_changed_condition, links.inbox_by_server = threading.Condition(), {_SERVER: TensorInbox(2**20)}
+        links._received_version_by_shard, links._pending_sparse_updates, links._lost_reason, links._last_request_id = (
+            {},
+            [],
+            None,
+            0,
+        )
+        links.apply_delta_callbacks = {}
         links.links_by_server = {_SERVER: self._link}
         return links
 
     def receive(self, conversation: list[Saying], decoder: msgspec.msgpack.Decoder[Any]) -> None:
         links = self._spread._links = self._links()
-        self._spread.register_destinations(self._memory, make_codec("int8"))
+        self._spread.register_param_receive_buffers(self._memory, make_codec("int8"))
         for sent in conversation:
             _tell(self._link, decoder, sent, links._get_buffer, links._on_event)
         links._on_event(LinkClosed(self._link, "over"))
-        inbox = links.inboxes[_SERVER]
+        inbox = links.inbox_by_server[_SERVER]
         for command in (
-            remote_messages.WaitForServers(3, is_sent_unrequested=True, num_loads=0),
-            remote_messages.WaitForServers(3, is_sent_unrequested=False, num_loads=0),
+            remote_messages.WaitForServers(3, is_sent_unrequested=True, num_checkpoints_loaded=0),
+            remote_messages.WaitForServers(3, is_sent_unrequested=False, num_checkpoints_loaded=0),
         ):
             self._spread.pull_parameters(command, {1: self._table}.__getitem__)
         assert sum(map(len, inbox._unread_tensors.values())) == inbox._unread_bytes <= 2**20

@@ -23,7 +23,7 @@ from paceline.errors import ConfigError
 from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.reducers import InterHostAllReduce
 from paceline.hosts.codecs import codec_registry
-from paceline.hosts.links.rebuild_optimizer import make_zero_tensors, rebuild_optimizer, validate_descriptions
+from paceline.hosts.links.rebuild_optimizer import make_zero_tensors, rebuild_optimizer, validate_tensor_descriptions
 from paceline.network import wire
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol import messages
@@ -35,7 +35,7 @@ from paceline.protocol.hosts.rpc_methods import (
     Notifications,
     OptimizerDescription,
     ParameterDescription,
-    PushedGradients,
+    PushedGradientsInfo,
     RemoteProcessInfo,
     RpcMethods,
     make_rpc_stub,
@@ -116,10 +116,10 @@ def _notifications() -> list[Any]:
     notes.forbid_replay()
     notes.set_muted(True)
     notes.report_gradient_fingerprint(3)
-    notes.report_row_order("dataset.x", 3, 4)
+    notes.report_row_order_hashes("dataset.x", 3, 4)
     notes.report_batch_norm()
     notes.set_clip_coef(0.5)
-    notes.release_claim()
+    notes.release_batch_claim()
     return made
 
 
@@ -144,12 +144,12 @@ def _calls() -> list[Any]:
     proxy.wrap_buffers(msgspec.msgpack.encode(_table()))
     proxy.wrap_loader(9, 32)
     proxy.set_if_absent("plan", b"\1")
-    proxy.subscribe_to_steps(0)
+    proxy.register_embedding_optimizer(0)
     proxy.report_servers(b"\1")
     proxy.barrier()
     proxy.push_parameter_edits(0, b"\1\0")
     proxy.claim_batch(4, False)
-    proxy.store_batch_gradient(False, PushedGradients(b"\1\0"), b"")
+    proxy.store_batch_gradient(False, PushedGradientsInfo(b"\1\0"), b"")
     proxy.begin_loop(0, 12, True, 3)
     proxy.get_split_sizes(0, 1, 0, 8)
     proxy.get_split_history(0, 1, 0)
@@ -158,16 +158,16 @@ def _calls() -> list[Any]:
     proxy.start_lease(0)
     proxy.wait_for_more_batches(0)
     proxy.end_loop(0, 4)
-    proxy.step_optimizer(0, False, PushedGradients(b"\1\1", {1: -3}, True, 0.5), settings, b"")
-    proxy.step_optimizer(0, False, PushedGradients(b"\1\1", {1: -3}, is_finite=True), settings, b"\1\0")
+    proxy.step_optimizer(0, False, PushedGradientsInfo(b"\1\1", {1: -3}, True, 0.5), settings, b"")
+    proxy.step_optimizer(0, False, PushedGradientsInfo(b"\1\1", {1: -3}, is_finite=True), settings, b"\1\0")
     proxy.flush({0: settings})
-    proxy.grad_norm(0, PushedGradients(b"\1\1", {1: 2}), b"\1\0", 2.0)
+    proxy.grad_norm(0, PushedGradientsInfo(b"\1\1", {1: 2}), b"\1\0", 2.0)
     proxy.all_reduce_sum(1, "run.sum at train.py:9", True, b"\0" * 8, b"\0" * 16)
     proxy.load_checkpoint(0, False, _STATE, 2)
     proxy.get_optimizer_state(0)
     proxy.finish(True, False, ["model"])
     proxy.report_exception(_FAILED)
-    proxy.is_participating()
+    proxy.join_run_unless_replaying()
     proxy.before_first_fetch()
     proxy.needs_dummy_batch(0)
     proxy.leave_allreduce(0)
@@ -207,7 +207,7 @@ def _all_messages() -> list[Any]:
         remote_messages.GetFinalWeights(),
         mirror_messages.SendAverage(0, 7, [2.0, 1.0]),
         mirror_messages.SendLocalGradient(0),
-        mirror_messages.CommitStep(0, _FOLLOW, mirror_messages.CheckpointMetadata(b"{}", 0, b"\1", 1)),
+        mirror_messages.ApplyMirrorStep(0, _FOLLOW, mirror_messages.CheckpointMetadata(b"{}", 0, b"\1", 1)),
         remote_messages.SnapshotEmbeddings(7, {0: RecentSteps(7, (AppliedStep(7, {0: 2.0}),))}),
         remote_messages.WorkerResponse(_STATE),
         remote_messages.WorkerResponse(None, _FAILED),
@@ -226,12 +226,12 @@ def _status() -> remote_messages.RemoteStatus:
     return remote_messages.RemoteStatus(
         step=7,
         loader_epochs=[1],
-        batches_applied={0: True},
-        local_step_counts=[2],
-        updated_optimizers={0: [1]},
-        mirror_steps={0: _FOLLOW},
-        parameters_sent={1: mirror_messages.ParametersSent(7, 0, True)},
-        unshared_optimizers=[2],
+        was_batch_applied_by_loader={0: True},
+        num_local_steps_by_optimizer=[2],
+        changed_tables_by_optimizer={0: [1]},
+        mirror_step_by_optimizer={0: _FOLLOW},
+        sent_version_by_optimizer={1: mirror_messages.ParametersSent(7, 0, True)},
+        optimizers_leaving_allreduce=[2],
         shardings=[None, ShardAssignment(0, 2, ((1, 2),))],
         num_workers=2,
         param_group_scalars=[{"group.d": 0.5}],
@@ -408,7 +408,7 @@ class ReducerTarget:
 
     def _average(self, reducers: InterHostAllReduce) -> None:
         """What of it is to be averaged."""
-        gathering = reducers._tracker
+        gathering = reducers._reduce_scatter_tracker
         while gathering.has_ready_sub_bucket:
             cell, ticket = gathering.pop_ready_sub_bucket()
             reducers._average_sub_bucket(gathering.step, cell, gathering.host_weights)
@@ -460,20 +460,20 @@ class ProxyTarget:
                 inbox.take_packed("state", kept)
             case remote_messages.RpcResponse(value=value, status=status):
                 inbox.take_optimizer_state("state", value, self._parameters)
-                for command in status.mirror_steps.values():
+                for command in status.mirror_step_by_optimizer.values():
                     self._follow(command)
-            case mirror_messages.CommitStep(command=command):
+            case mirror_messages.ApplyMirrorStep(command=command):
                 self._follow(command)
 
     def _take_call(self, inbox: TensorInbox, call: Any) -> None:
         if (
             call.is_call_to(RpcMethods.wrap_optimizer, RpcMethods.wrap_store)
-            and validate_descriptions(call.description.parameters) <= _MAX_BYTES
+            and validate_tensor_descriptions(call.description.parameters) <= _MAX_BYTES
         ):
             rebuild_optimizer(call.description)
         elif call.is_call_to(RpcMethods.broadcast, RpcMethods.wrap_buffers):
             entries = decode_layout(call.layout).entries
-            if validate_descriptions(entries) <= _MAX_BYTES:
+            if validate_tensor_descriptions(entries) <= _MAX_BYTES:
                 for place, tensor in enumerate(make_zero_tensors(entries)):
                     inbox.take_into(f"state/{place}", tensor)
         elif call.is_call_to(RpcMethods.step_optimizer, RpcMethods.push_store):

@@ -17,7 +17,7 @@ def test_group_is_recreated_after_abort(tmp_path: Path) -> None:
     groups = ProcessGroups("nccl", tmp_path / "group", 0)
     for name in ("first", "second", "third"):
         bucket = torch.full((1000,), 2.0, device="cuda")
-        groups.all_reduce(groups.get_or_create((0,), name, lambda: True), [bucket], lambda: False)
+        groups.all_reduce(groups.get_or_create_group((0,), name, lambda: True), [bucket], lambda: False)
         assert torch.equal(bucket.cpu(), torch.full((1000,), 2.0))
         groups.close_groups()
 

@@ -120,7 +120,7 @@ def test_new_first_node_fetches_sigterm_checkpoint(nodes: list[Node]) -> None:
     assert counts(ended) == [float(epochs)] * 64
     assert ended.summary["samples"] == epochs * 64
     (copy,) = list_runs(nodes[1][1].cwd / "runs")
-    assert (copy.status, CheckpointStore(copy.directory).list_paths()) == ("done", [])
+    assert (copy.status, CheckpointStore(copy.directory).list_checkpoint_paths()) == ("done", [])
 
 
 def test_restarted_rank_receives_checkpoint_copies(nodes: list[Node]) -> None:

@@ -21,11 +21,11 @@ from paceline.network import handshake, tls, wire
 from paceline.network.connect import connect
 from paceline.network.link import Disconnected, PeerConnected
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.link_session import VERSION, Hello, Peer, Refused
+from paceline.protocol.hosts.link_session import VERSION, Hello, PeerIdentity, Refused
 from tests.support.hosts.link_pair import JOB, KEY, OTHER_KEY, WAIT_S, LinkPair, LinkSide, Push, payload
 
 MAX_BYTES = 64 * 2**20
-HELLO = Hello(JOB, Peer(7, "exchange"), b"s" * 16, 1, 0, 0, False)
+HELLO = Hello(JOB, PeerIdentity(7, "exchange"), b"s" * 16, 1, 0, 0, False)
 
 
 def connect_plain(port: int) -> socket.socket:

@@ -32,7 +32,7 @@ from paceline.network.tcp_connection import SendSocket
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.wire import MAX_PAYLOAD_BYTES, encode_frame
 from paceline.protocol.frame import FrameError
-from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from tests.support.hosts.faulty_proxy import DOWN, UP, Faults, FaultyProxy
 from tests.support.hosts.link_pair import JOB, OTHER_KEY, WAIT_S, LinkPair, LinkSide, Push, Word, payload, send_all
 
@@ -92,7 +92,7 @@ def test_tls_key_is_replaced_at_record_limit(monkeypatch: pytest.MonkeyPatch) ->
 def test_messages_and_payloads_arrive_in_order_both_ways(secure: bool) -> None:
     with LinkPair(secure=secure) as pair:
         near, far = pair.both()
-        assert (near.peer, far.peer) == (Peer(0, "exchange"), Peer(1, "exchange"))
+        assert (near.peer, far.peer) == (PeerIdentity(0, "exchange"), PeerIdentity(1, "exchange"))
         there, back = make_pushes(100, 1), make_pushes(100, 2)
         threads = [send_all(near, there), send_all(far, back)]
         assert pair.server.take(100) == there
@@ -298,7 +298,7 @@ def test_oversized_or_invalid_message_is_reported() -> None:
         near = pair.join()
         with pytest.raises(FrameError, match="over the limit"):
             near.send(Push(1), memoryview(bytearray(MAX_PAYLOAD_BYTES + 1)))
-        near.send(Peer(1, "not a message here"))
+        near.send(PeerIdentity(1, "not a message here"))
         assert "sent an invalid message" in pair.server.wait_for_event(LinkClosed).reason
 
 
@@ -321,10 +321,10 @@ def test_application_rejection_ends_session_with_given_reason() -> None:
 def test_new_incarnation_replaces_old_session() -> None:
     with LinkPair() as pair:
         pair.join()
-        joiner = LinkSide(1, identity=Peer(1, "exchange", 1))
+        joiner = LinkSide(1, identity=PeerIdentity(1, "exchange", 1))
         link = connect(joiner.end, ("127.0.0.1", pair.listener.port), WAIT_S)
         assert "exchange 1 (restart 1) has replaced exchange 1" in (pair.server.event(LinkClosed).reason)
-        assert pair.server.event(PeerConnected).link.peer == Peer(1, "exchange", 1)
+        assert pair.server.event(PeerConnected).link.peer == PeerIdentity(1, "exchange", 1)
         assert "has been replaced by exchange 1 (restart 1)" in pair.client.wait_for_close()
         with pytest.raises(HostError, match=r"has been replaced by exchange 1 \(restart 1\)"):
             connect(pair.client.end, ("127.0.0.1", pair.listener.port), WAIT_S)
@@ -378,7 +378,7 @@ def test_link_closed_right_after_connect_notifies_application() -> None:
 
 def test_key_is_required_unless_insecure() -> None:
     with pytest.raises(ConfigError, match="need a job key"):
-        LinkSettings(identity=Peer(0, "exchange"), job_name=JOB, message_types=Word, on_event=print)
+        LinkSettings(identity=PeerIdentity(0, "exchange"), job_name=JOB, message_types=Word, on_event=print)
 
 
 def test_plain_and_tls_mismatch_is_reported_on_both_sides() -> None:

@@ -33,7 +33,7 @@ class Center(nn.Module):
 
 def make_script_state(model: nn.Module) -> ScriptState:
     script_state = ScriptState()
-    script_state.add_buffers(ModelBuffers(model, list(model.named_buffers())))
+    script_state.register_model_buffers(ModelBuffers(model, list(model.named_buffers())))
     return script_state
 
 

@@ -30,7 +30,7 @@ def test_backward_starts_all_reduce_of_each_shard() -> None:
     early, started = prepare(model)
     model(torch.tensor([[2.0, 4.0]])).sum().backward()
     assert early.are_gradients_final()
-    assert early.has_started_all()
+    assert early.has_started_all_buckets()
     assert [bucket.tolist() for bucket in started] == [[0.25] * 3 + [0.5, 1.0] * 3]
 
 
@@ -57,9 +57,9 @@ def test_missing_gradient_holds_back_bucket() -> None:
     model = nn.Linear(2, 3)
     early, started = prepare(model)
     model.bias.sum().backward()
-    assert not early.has_started_all()
+    assert not early.has_started_all_buckets()
     assert not started
-    early.start_remaining()
+    early.start_remaining_all_reduces()
     assert len(started) == 1
 
 

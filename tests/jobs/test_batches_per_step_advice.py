@@ -89,15 +89,15 @@ class SumsBeforeStep(Script):
 @pytest.mark.parametrize(
     ("script", "refusal"),
     [
-        (Accumulates, determinism_errors.accumulation_error()),
-        (SkipsBatch, determinism_errors.accumulation_error()),
+        (Accumulates, determinism_errors.batch_without_step_error()),
+        (SkipsBatch, determinism_errors.batch_without_step_error()),
         (SkipsFirstBatch, determinism_errors.step_without_batch_error()),
         (StepsTwice, determinism_errors.step_without_batch_error()),
         (HasNoLoader, determinism_errors.step_without_batch_error()),
         (HasTwoOptimizers, determinism_errors.second_optimizer_error()),
         (ClipsOneLayer, determinism_errors.partial_clipping_error()),
         (ScalesAfterClipping, determinism_errors.grad_changed_after_norm_error()),
-        (SumsBeforeStep, determinism_errors.sum_before_step_error()),
+        (SumsBeforeStep, determinism_errors.run_sum_before_step_error()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -191,11 +191,11 @@ class Overflows(Script):
 @pytest.mark.parametrize(
     ("script", "options", "warning"),
     [
-        (Script, {}, determinism_errors.several_batches_note()),
+        (Script, {}, determinism_errors.several_batches_per_step_note()),
         (Script, {"patience": 9}, determinism_errors.loss_stop_rule_warning()),
-        (SumsAfterEachBatch, {}, determinism_errors.sum_mid_step_warning()),
+        (SumsAfterEachBatch, {}, determinism_errors.run_sum_mid_step_warning()),
         (BreaksWithinStep, {}, determinism_errors.break_mid_step_warning()),
-        (SetsRateByCount, {}, determinism_errors.settings_differ_warning(1)),
+        (SetsRateByCount, {}, determinism_errors.hyperparams_differ_warning(1)),
         (MakesScheduleLater, {}, determinism_errors.late_scheduler_warning()),
         (EditsParameters, {}, determinism_errors.parameter_edit_warning()),
         (Overflows, {}, determinism_errors.grad_scaler_skip_warning()),
@@ -218,7 +218,7 @@ def test_loop_without_steps_warns_if_batch_is_read_twice() -> None:
             workers=BATCHES_PER_STEP + 1,
             batches_per_step=BATCHES_PER_STEP,
         )
-    assert (counts[0], warnings.count(determinism_errors.uneven_reads_warning())) == (len(BATCHES) + 1, 1)
+    assert (counts[0], warnings.count(determinism_errors.uneven_eval_batches_warning())) == (len(BATCHES) + 1, 1)
 
 
 @pytest.mark.parametrize("is_own_batch", [True, False])

@@ -114,7 +114,7 @@ def test_waiting_worker_resumes_when_bound_is_doubled() -> None:
         else:
             assert waits[0].wait(60)
             run_state.pace_doublings = 1
-            run_state.wake_all()
+            run_state.wake_all_futex_waiters()
             assert waits[1].wait(60)
         for _ in range(8):
             counts.set_gradient(run.rank)

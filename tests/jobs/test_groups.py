@@ -138,9 +138,9 @@ def test_buckets_keep_memory_format_of_parameters() -> None:
     layer = nn.Conv2d(8, 16, 3).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     buckets = GradientBuckets([*layer.parameters()])
     layer(torch.ones(2, 8, 9, 9)).sum().backward()
-    assert [view.stride() for view in buckets.parameter_views] == [p.grad.stride() for p in layer.parameters()]
+    assert [view.stride() for view in buckets.grad_view_by_param] == [p.grad.stride() for p in layer.parameters()]
     buckets.fill(0, 0.5)
-    assert all(torch.equal(v, p.grad / 2) for v, p in zip(buckets.parameter_views, layer.parameters(), strict=True))
+    assert all(torch.equal(v, p.grad / 2) for v, p in zip(buckets.grad_view_by_param, layer.parameters(), strict=True))
 
 
 @pytest.mark.local_workers  # remote ones use no process groups
@@ -172,7 +172,7 @@ def test_nccl_store_file_stays_until_group_is_closed(tmp_path: Path, monkeypatch
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)
     monkeypatch.setattr(os, "environ", {})
     groups = ProcessGroups("nccl", tmp_path / "group", 0)
-    groups.all_reduce(groups.get_or_create((0, 1), "both", lambda: True), [torch.ones(1)], lambda: False)
+    groups.all_reduce(groups.get_or_create_group((0, 1), "both", lambda: True), [torch.ones(1)], lambda: False)
     assert (os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"], os.environ["NCCL_SOCKET_IFNAME"]) == ("0", "lo")
     assert len(list(tmp_path.iterdir())) == 1
     groups.close_groups()
@@ -191,7 +191,7 @@ def test_worker_exits_if_nccl_close_hangs(
     monkeypatch.setattr(os, "kill", kill)
     monkeypatch.setattr(process_groups, "_NCCL_HANG_TIMEOUT_S", 0.01)
     groups = ProcessGroups("nccl", tmp_path / "group", 3)
-    groups._groups["stuck"] = process_groups._GroupHandle(SimpleNamespace(abort=is_over.wait))
+    groups._group_by_name["stuck"] = process_groups._GroupHandle(SimpleNamespace(abort=is_over.wait))
     groups.close_groups()
     assert killed == [(os.getpid(), signal.SIGKILL)]
     assert "worker 3 ends itself: NCCL" in capsys.readouterr().err
@@ -203,7 +203,7 @@ def test_workers_count_distinct_gpus() -> None:
 
     def body(run: Any) -> tuple[int, int]:
         run.wrap(optim.SGD([nn.Parameter(torch.ones(3))], lr=0.1))
-        count = local_runtime(run).collectives.count_distinct
+        count = local_runtime(run).collectives.count_distinct_across_workers
         return count(f"GPU {run.rank}"), count("GPU 0" if run.rank else "")
 
     assert run_job(body, workers=3) == [(3, 1)] * 3

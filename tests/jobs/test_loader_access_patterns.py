@@ -336,7 +336,7 @@ def test_training_loader_is_not_classified_as_evaluation(how: str) -> None:
             pairs = zip(one, other, strict=False) if how == "side by side" else [(next(iter(one)), next(iter(other)))]
             for (a,), (b,) in pairs:
                 weight.step(a + b)
-        local_runtime(run).epoch_tracker.count_peeked_epochs()
+        local_runtime(run).epoch_tracker.count_trained_peeks_as_epochs()
         return 1 in local_runtime(run).context.run_state.loader_evaluated[:2]
 
     assert run_job(body) == [False, False]

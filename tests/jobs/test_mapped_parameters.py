@@ -41,7 +41,7 @@ def _train(model: nn.Module, optimizer: optim.Optimizer, steps: int) -> torch.Te
 def _private_bytes(run: Run) -> int:
     mapped = local_runtime(run).dist_optimizers[0].replica.mapped_parameters
     assert mapped is not None
-    return sum(stop - start for start, stop in mapped._pages.dirty_ranges())
+    return sum(stop - start for start, stop in mapped._copy_on_write_mapping.dirty_ranges())
 
 
 def test_unmodified_parameters_are_not_copied() -> None:

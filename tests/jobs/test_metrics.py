@@ -115,7 +115,7 @@ def test_samples_of_killed_worker_count_if_peers_report() -> None:
     merger.add_rows(row(1, 3, **sample_counts) + row(2, 3, **sample_counts), 0)
     merger.add_rows(row(1, 3, **sample_counts), 1)
     merger.add_rows(row(1, 3, **sample_counts), 2)
-    merger.on_worker_died(2)
+    merger.record_worker_death(2)
     assert [metric.samples for metric in metrics(merger, everything=True)] == [12, 12]
     merger.add_rows(row(2, 3, **sample_counts), 1)  # too late
     assert [metric.samples for metric in metrics(merger, everything=True)] == [0]
@@ -126,7 +126,7 @@ def test_unreported_samples_of_killed_worker_count_once() -> None:
     merger.add_rows(row(1, samples=4.0) + row(2, samples=4.0), 0)
     merger.add_rows(row(1, samples=3.0), 1)
     assert [metric.samples for metric in metrics(merger)] == [7, 4]
-    merger.on_worker_died(1, trained_samples=9)
+    merger.record_worker_death(1, trained_samples=9)
     assert [(metric.step, metric.samples) for metric in metrics(merger)] == [(2, 6)]
     merger.add_rows(row(3, samples=3.0), 1)  # of its replacement
     merger.add_unreported_samples(0, 8)
@@ -185,7 +185,7 @@ def test_logged_values_attach_to_next_reported_step() -> None:
     merger.add_logged_values(3, {"b": 4.0})
     merger.add_rows(row(2) + row(3), 0)
     assert [metric.values for metric in metrics(merger)] == [{"a": 3.0, "late": 2.0}, {"b": 4.0}]
-    assert merger._logged_values == {}
+    assert merger._logged_values_by_step == {}
 
 
 def test_incomplete_steps_are_reported_at_end() -> None:
@@ -269,7 +269,7 @@ def test_steps_do_not_wait_for_dead_worker() -> None:
     merger.add_rows(row(1, 2) + row(2, 2) + row(3, 1), 0)
     merger.add_rows(row(1, 2), 1)
     assert steps(merger) == [1]
-    merger.on_worker_died(1)
+    merger.record_worker_death(1)
     assert steps(merger) == [2, 3]
 
 
@@ -277,7 +277,7 @@ def test_slow_worker_causes_no_duplicate_step_after_death() -> None:
     """With a log, a step of two workers may consist of two pushes of the same worker."""
     merger = MetricsMerger(started_s=0.0)
     merger.add_rows(row(1, 2) + row(1, 2) + row(2, 2), 0)
-    merger.on_worker_died(1)
+    merger.record_worker_death(1)
     assert steps(merger) == [1]
     merger.add_rows(row(2, 2) + row(3, 2), 1)  # of its newcomer
     merger.add_rows(row(4, 2) + row(4, 2) + row(5, 2), 0)
@@ -291,7 +291,7 @@ def test_steps_wait_for_earlier_steps_of_slow_worker() -> None:
     merger.add_rows(row(1, 2), 0)
     merger.add_rows(row(1, 2), 1)
     assert steps(merger) == [1]
-    merger.on_worker_died(1)
+    merger.record_worker_death(1)
     merger.add_rows(row(4, 1) + row(5, 1), 1)  # of its newcomer, when worker 0 had nothing more to read
     assert steps(merger) == []
     merger.add_rows(row(2, 2) + row(3, 1), 0)
@@ -301,7 +301,7 @@ def test_steps_wait_for_earlier_steps_of_slow_worker() -> None:
 def test_late_report_of_new_worker_adds_no_step() -> None:
     merger = MetricsMerger(started_s=0.0)
     merger.add_rows(row(1, 2, samples=4.0) + row(2, 2, samples=4.0) + row(2, 2, samples=4.0) + row(3, 2), 0)
-    merger.on_worker_died(1)
+    merger.record_worker_death(1)
     assert steps(merger) == [1, 2]
     merger.add_rows(row(1, 2, samples=4.0), 1)
     late, rest = metrics(merger, everything=True)
@@ -310,7 +310,7 @@ def test_late_report_of_new_worker_adds_no_step() -> None:
 
 def test_step_waits_for_new_contributor() -> None:
     merger = MetricsMerger(started_s=0.0)
-    merger.on_worker_died(1)
+    merger.record_worker_death(1)
     merger.add_rows(row(1, 1) + row(2, 2) + row(3, 2), 0)
     assert steps(merger) == [1]
     merger.add_rows(row(2, 2), 1)

@@ -16,7 +16,7 @@ from paceline.extensions.columns.party import PartyTrainer
 from paceline.extensions.columns.party_channels import LocalSocketTransport
 from paceline.extensions.columns.party_endpoints import PartyEndpoint
 from paceline.extensions.columns.party_process import PartyProcess
-from paceline.extensions.columns.submodel_files import SubmodelFileStore, delete_unused_files
+from paceline.extensions.columns.submodel_files import SubmodelFileStore, delete_long_unused_files
 from paceline.run import weight_files
 from paceline.run.session import Run
 from tests.support.jobs.driver import run_job
@@ -146,6 +146,6 @@ def test_part_unused_for_a_year_is_deleted(tmp_path: Path) -> None:
         os.utime(path, (0, 0))
     parts.load(marks[0])
     parts.save("run", {"weight": torch.full((2,), 2.0)})
-    delete_unused_files(tmp_path)
+    delete_long_unused_files(tmp_path)
     left = [path.stem.removeprefix("run-") for path in tmp_path.glob("parts/*")]
     assert sorted(left) == sorted(mark.hex() for mark in marks[:2])

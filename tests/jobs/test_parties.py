@@ -17,7 +17,7 @@ from paceline.extensions.columns.party import PartyTrainer
 from paceline.extensions.columns.party_channels import LocalSocketTransport
 from paceline.extensions.columns.party_endpoints import PartyEndpoint
 from paceline.extensions.columns.party_process import PartyProcess
-from paceline.extensions.columns.run_columns import build_columns
+from paceline.extensions.columns.run_columns import build_seeded_columns_module
 from paceline.run.session import Run
 from tests.support.hosts.faulty_proxy import FaultyProxy
 from tests.support.jobs.driver import run_job
@@ -96,7 +96,7 @@ def train_single_process(names, workers):
     tensors = data(names)
     step = BATCH * workers
     batches = [[tensor[start : start + step] for tensor in tensors] for start in range(0, ROWS, step)]
-    return fit(*prepare({name: build_columns(name, build(name)) for name in names}), batches)
+    return fit(*prepare({name: build_seeded_columns_module(name, build(name)) for name in names}), batches)
 
 
 def train(run, names, clips=True):
@@ -139,7 +139,9 @@ def party(directory, points=(), through=lambda address: address):
     def live(endpoint: PartyEndpoint) -> None:
         while True:
             mortal = CrashingParty(
-                endpoint.name, build_columns(endpoint.name, build(endpoint.name)), directory / endpoint.name
+                endpoint.name,
+                build_seeded_columns_module(endpoint.name, build(endpoint.name)),
+                directory / endpoint.name,
             )
             mortal.points = points
             try:

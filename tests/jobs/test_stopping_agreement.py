@@ -15,9 +15,9 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.protocol.sharding import has_resharded_batches
+from paceline.protocol.sharding import check_resharded_batches
 from paceline.protocol.stopping import LOSS_CHECK_INTERVAL
-from paceline.protocol.sync_steps import AWAITS_RESHARD, Waiting, barrier_loader, find_barrier_blocker
+from paceline.protocol.sync_steps import AWAITS_RESHARD, Waiting, find_barrier_blocker, loader_from_wait_state
 from tests.support.jobs.driver import local_runtime, run_job
 
 Loss = Callable[[Any, int, int], float]  # (run, pass, batch) -> what the script logs
@@ -62,9 +62,9 @@ def make_slow(run: Any, behind: int) -> None:
 
     def can_go_no_further() -> bool | Waiting:
         dist_optimizer = local_runtime(run).dist_optimizers[0].memory
-        parked = barrier_loader(run_state.wait_state[behind])
+        parked = loader_from_wait_state(run_state.wait_state[behind])
         if run_state.wait_state[behind] & AWAITS_RESHARD:
-            held = isinstance(has_resharded_batches(behind, run_state), Waiting)
+            held = isinstance(check_resharded_batches(behind, run_state), Waiting)
         else:
             held = (
                 parked >= 0

@@ -41,7 +41,7 @@ def test_checkpoint_starts_whichever_worker_pushes_first(
             if run.rank == first and alone:
                 turns.release()
         assert run.worker is not None
-        return int(local_runtime(run).context.run_state.checkpoint_step)
+        return int(local_runtime(run).context.run_state.requested_checkpoint_step)
 
     assert max(run_job(body, pace=pace, checkpoint_every="20s")) > 0
 
@@ -77,7 +77,7 @@ def test_first_checkpoint_defaults_to_one_minute(clock: Clock) -> None:
 def test_slow_checkpoints_are_saved_less_often_by_default(copied_s: float, interval_s: int, clock: Clock) -> None:
     times = CheckpointTimer(Job("test"))
     seconds_until_due(times, clock)
-    times.on_saved(copied_s)
+    times.restart_and_adapt_interval(copied_s)
     assert seconds_until_due(times, clock) == interval_s
 
 
@@ -85,7 +85,7 @@ def test_user_interval_is_kept(clock: Clock) -> None:
     times = CheckpointTimer(Job("test", checkpoint_every="10s"))
     for copied_s in (0.0, 5.0):
         assert seconds_until_due(times, clock) == 10
-        times.on_saved(copied_s)
+        times.restart_and_adapt_interval(copied_s)
 
 
 @pytest.mark.parametrize("every", [7, "never"])

@@ -124,7 +124,7 @@ def assert_old_or_new(folder: Path, step: int) -> set[str]:
         assert loaded.step == {"two.....": 2, "new.....": step}[name]
         assert bytes(loaded.tensors["model"]["weight"].data) == name.encode() * 64
         # What has a name is whole, and as many are there as before.
-        visible = [store.load(path).json_documents["state"] for path in store.list_paths()]
+        visible = [store.load(path).json_documents["state"] for path in store.list_checkpoint_paths()]
         assert len(visible) >= 2
         assert visible[-1] == name
         seen.add(name)

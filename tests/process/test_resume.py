@@ -55,7 +55,7 @@ def test_checkpoints_are_saved_by_time_interval(pace: str, runner: Runner) -> No
     ended = running.end()
     assert ended.code == 130, ended.err
     checkpoints = CheckpointStore(ended.directory)
-    for path in checkpoints.list_paths():
+    for path in checkpoints.list_checkpoint_paths():
         assert checkpoints.load(path).json_documents.keys() == {"state", "script", "worker-0", "worker-1"}
 
 

@@ -21,11 +21,11 @@ from paceline.core.variables.saved_variables import SavedVariables
 from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
 from paceline.extensions.embeddings.export_file import ExportedTableMetadata, ExportMetadata, LookupOptions
 from paceline.extensions.embeddings.row_records import OptimizerStateColumn, RecordLayout, TableMetadata
-from paceline.extensions.embeddings.row_table import TableState
+from paceline.extensions.embeddings.row_table import CommittedTableState
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
-from paceline.starters.ssh.agent_messages import AgentConfig, RunHost
+from paceline.starters.ssh.agent_messages import AgentConfig, RunHostDescription
 
 KEYS: dict[Any, str] = {
     TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order",
@@ -39,7 +39,7 @@ KEYS: dict[Any, str] = {
     _ManifestEntry: "size_bytes sha256",
     _HeaderEntry: "dtype shape data_offsets",
     TableSpec: "width dtype seed scale admit expire_steps expire_s distinct_ids",
-    TableState: "head applied dropped_at restored_at records_file index_file entries redo",
+    CommittedTableState: "head applied dropped_at restored_at records_file index_file entries redo",
     OptimizerStateColumn: "name width start",
     RecordLayout: "width dtype state optimizer",
     TableMetadata: "spec layout rows steps time_s scalars",
@@ -48,7 +48,7 @@ KEYS: dict[Any, str] = {
     LookupOptions: "padding_idx mode include_last_offset",
     _Owner: "pid host began_s",
     AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
-    RunHost: "name host cores script args directory",
+    RunHostDescription: "name host cores script args directory",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code",
     Process: "role rank pid host",

@@ -23,7 +23,7 @@ from paceline.core.epochs.data_position import make_epoch_id
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.memory import run_state as run_state_module
 from paceline.protocol import audit
-from paceline.protocol.batch_claims import MAX_MISMATCHES, BatchClaim, BatchClaims, words_needed
+from paceline.protocol.batch_claims import MAX_MISMATCHES, BatchClaim, BatchClaims, claim_table_num_words
 from paceline.protocol.messages import UserNotice
 from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting
 from tests.simulation.memory import Cells, Futexes, Host, Segment, SimulatedLock, SimulatedRunState
@@ -77,7 +77,7 @@ class _Run:
         for column in (gone, out):
             self.host.run_state.stored |= {column + place: EXITED for place in range(self._workers, MAX_WORKERS)}
         members = 2 * (world.per_step + 1)
-        columns = {"claims": words_needed(MAX_WORKERS, world.per_step), "gradients": 2 * world.per_step}
+        columns = {"claims": claim_table_num_words(MAX_WORKERS, world.per_step), "gradients": 2 * world.per_step}
         columns |= {"weights": world.per_step, "buffer weights": members, "buffers": members}
         self.memory = Segment(self.scheduler, columns | {"applied": 1, "pushed": MAX_WORKERS})
         self.memory.stored[self.memory.place("applied")[0]] = self.first
@@ -168,7 +168,7 @@ class _Run:
         """Checks what step ``number`` applies. Returns the buffers after it."""
         world, before = self.world, self.world.buffers[number - 1]
         assert self.sealed == number, f"step {number} is applied without a seal"
-        assert claims.num_completed_batches == world.counts[number - 1]
+        assert claims.num_batches_in_last_step == world.counts[number - 1]
         gradients, weights, counted = self.memory.raw("gradients"), self.memory.raw("weights"), []
         for batch in range(world.counts[number - 1]):
             right, found, is_audited = world.gradient(number, batch, before), gradients[2 * batch], False
@@ -241,7 +241,7 @@ class _Worker:
         self._gradients = BatchGradients(context, [self._dist_optimizer])
         self._buffers = _Buffers(column("buffer weights"), column("buffers"), world)
         self._buffers.value = world.buffers[run.first]
-        self._gradients.model_buffers.append(self._buffers)
+        self._gradients.buffer_averagers.append(self._buffers)
 
     def live(self, is_new: bool) -> None:
         run, gradients, dist_optimizer = self._run, self._gradients, self._dist_optimizer
@@ -319,7 +319,9 @@ class _Worker:
             run_state.wait_until(late)
             with self._lock:
                 if self._applied[0] < number and late() is None:
-                    after = run.check_step(number, self._claims, self._claims.audit_votes(self._gradients._open_step))
+                    after = run.check_step(
+                        number, self._claims, self._claims.audit_votes(self._gradients._current_step_info)
+                    )
                     self._applied[0] = number
                     self._world.buffers.append(after)
         assert self._buffers.value == self._world.buffers[number], f"worker {self._rank} has other buffers"
@@ -341,21 +343,21 @@ class _Buffers(BufferAverager):
     """A model's buffers as one number, ``value``. ``publish_buffers`` is the real one."""
 
     def __init__(self, weights: Cells, values: Cells, world: BatchWorld) -> None:
-        self._weights, self._values, self._num_workers = weights, values, world.per_step + 1  # type: ignore[assignment]
+        self._averaging_weights, self._values, self._num_workers = weights, values, world.per_step + 1  # type: ignore[assignment]
         views = [[SimpleNamespace(copy_=partial(values.__setitem__, place))] for place in range(len(values))]
-        self._shared_views = views  # type: ignore[assignment]
+        self._buffer_views_by_slot = views  # type: ignore[assignment]
         self.value = 0
 
     @property
     def _named_buffers(self) -> Any:  # type: ignore[override]
         return [("buffer", self.value)]
 
-    def matches_published(self, step: int, member: int) -> bool:
+    def buffers_match_published(self, step: int, member: int) -> bool:
         return bool(self._values[self._slot_index(step, member)] == self.value)
 
     def average(self, step: int, members: Sequence[int]) -> None:
         places = [self._slot_index(step, member) for member in members]
-        if values := [self._values[place] for place in places if self._weights[place] > 0]:
+        if values := [self._values[place] for place in places if self._averaging_weights[place] > 0]:
             self.value = _mean(values)
 
 

@@ -16,9 +16,9 @@ from paceline.protocol.sync_steps import (
     EXITED,
     GOT_NO_BATCH,
     RESTARTING,
-    barrier_loader,
-    barrier_sharding_id,
     epoch_slot,
+    loader_from_wait_state,
+    sharding_id_from_wait_state,
 )
 from paceline.protocol.update_log import LogEntry, UpdateLog
 from tests.simulation import known
@@ -203,17 +203,18 @@ class Invariants:
         read may where others evaluate, or where everybody stands. Nobody goes on at a tail for nothing."""
         assert rank not in self._leaving or self._task != f"worker {rank}", f"worker {rank} has not left"
         run_state = self._host.run_state
-        if not before or now or self._task != f"worker {rank}" or barrier_loader(before) >= LOADERS:
+        if not before or now or self._task != f"worker {rank}" or loader_from_wait_state(before) >= LOADERS:
             return
         if run_state.raw("reconciled_deaths")[rank] < run_state.raw("num_deaths")[rank]:
             return  # a newcomer draws the consequences of the death of its own predecessor
-        loader, workers = barrier_loader(before), range(self._plan.places)
+        loader, workers = loader_from_wait_state(before), range(self._plan.places)
         passes, gone, parked = self._passes(loader), run_state.raw("worker_state"), run_state.raw("wait_state")
         if before & (AWAITS_LEASES | AWAITS_RESHARD):
             may = run_state.raw("drained_epochs")[loader] > passes[rank] or (
                 run_state.raw("returned_batches")[loader]
                 if before & AWAITS_LEASES
-                else run_state.raw("sharding_ids")[epoch_slot(loader, passes[rank])] > barrier_sharding_id(before)
+                else run_state.raw("sharding_ids")[epoch_slot(loader, passes[rank])]
+                > sharding_id_from_wait_state(before)
             )
             if before & GOT_NO_BATCH and not may:
                 dead = run_state.raw("num_deaths")
@@ -237,7 +238,7 @@ class Invariants:
         for worker, (gone, parked) in enumerate(
             zip(run_state.raw("worker_state"), run_state.raw("wait_state"), strict=False)
         ):
-            at_tail = barrier_loader(parked) == loader and bool(parked & (AWAITS_LEASES | AWAITS_RESHARD))
+            at_tail = loader_from_wait_state(parked) == loader and bool(parked & (AWAITS_LEASES | AWAITS_RESHARD))
             is_own = self._task == f"worker {worker}"
             there = worker >= self._plan.places or gone or passes[worker] + (at_tail or is_own) >= now
             if not there and is_own:
@@ -254,7 +255,7 @@ class Invariants:
             return
         self._leaving.discard(rank)
         for worker in places:
-            loader = barrier_loader(parked[worker])
+            loader = loader_from_wait_state(parked[worker])
             if (
                 gone[worker]
                 or worker == rank
@@ -271,7 +272,7 @@ class Invariants:
             place = epoch_slot(loader, passes[worker])
             is_due = not run_state.raw("needs_reshard")[place] and {*done, *stand} == set(places)
             newest = run_state.raw("sharding_ids")[place]
-            may = run_state.raw("drained_epochs")[loader] > passes[worker] or newest > barrier_sharding_id(
+            may = run_state.raw("drained_epochs")[loader] > passes[worker] or newest > sharding_id_from_wait_state(
                 parked[worker]
             )
             assert may or not is_due, f"worker {rank} has left, and worker {worker} is not told that a pass is drained"
@@ -283,8 +284,8 @@ class Invariants:
     def shardings(self, rank: int, number: int, sharding: ShardAssignment) -> None:
         """A worker reads a part of pass ``number``."""
         self._shard_owners.setdefault(number, set()).add(rank)
-        self.met["another deal"] += bool(sharding.earlier_progress)
-        self.met["a third deal"] += len(sharding.earlier_progress) > 1
+        self.met["another deal"] += bool(sharding.batches_done_in_past_shardings)
+        self.met["a third deal"] += len(sharding.batches_done_in_past_shardings) > 1
 
     @property
     def _has_periods(self) -> bool:

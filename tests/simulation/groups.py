@@ -56,7 +56,7 @@ class SimulatedGroups:
         self._host, self._rank = host, rank
         self._joined_groups: dict[str, list[Any]] = {}  # with the number of collectives begun, and of those waited for
 
-    def get_or_create(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> list[Any]:
+    def get_or_create_group(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> list[Any]:
         if name not in self._joined_groups:
             if not barrier():
                 raise RuntimeError("a member has died")
@@ -116,10 +116,10 @@ class SimulatedBackward:
     def are_gradients_final(self) -> bool:
         return self._is_final
 
-    def has_started_all(self) -> bool:
+    def has_started_all_buckets(self) -> bool:
         return self._started == 2
 
-    def start_remaining(self) -> None:
+    def start_remaining_all_reduces(self) -> None:
         while self._start is not None and self._started < 2:
             self._begin(None)
         self._start, self._started = None, 0
@@ -141,11 +141,11 @@ class SimulatedDevice:
         self._steps: dict[int, Averaged] = {}
         self._average: Averaged = {}
         self._norms = 0
-        self.overlap = SimulatedBackward(self._host, rank)
+        self.backward_overlap = SimulatedBackward(self._host, rank)
 
     def is_finite(self) -> bool:
         if not self._norms:
-            self.overlap.run(self._parameter.batches)
+            self.backward_overlap.run(self._parameter.batches)
         return True
 
     def flag_edited_parameters(self, number: int) -> None:
@@ -159,7 +159,7 @@ class SimulatedDevice:
         norms, self._norms = self._norms, 0
         return 1.0 if norms == 1 else None
 
-    def read_masks(self, step: int, members: tuple[int, ...]) -> None:
+    def read_gradient_masks(self, step: int, members: tuple[int, ...]) -> None:
         """These scripts have one parameter."""
 
     def average(
@@ -172,16 +172,16 @@ class SimulatedDevice:
             self._average, again = all_reduce([] if weight is None else [own, own])
             assert self._average == again, "the buckets have different averages"
 
-    def arm_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
-        self.overlap.expect(start_all_reduce)
+    def enable_backward_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
+        self.backward_overlap.expect(start_all_reduce)
 
     def discard_buckets(self) -> None:
-        self.overlap.reset_buckets()
+        self.backward_overlap.reset_buckets()
 
     def step_with_average(self, step: int, contributors: tuple[int, ...]) -> None:
         self._claims.steps_own(self._rank, step, contributors, self._average)
         self._steps[step] = self._average
-        self.overlap.reset_buckets()
+        self.backward_overlap.reset_buckets()
         self._tell()
 
     def norm_of_average(self, norm_type: float) -> float:

@@ -66,7 +66,7 @@ class Machines:
         self._checked(me, agent.tick)
         for (sender, _), wire in self._wires.items():
             if sender == me:
-                wire.append((self.now + self.random.choice(self.delays), agent.heartbeat))
+                wire.append((self.now + self.random.choice(self.delays), agent.outgoing_heartbeat))
         if agent.should_exit:
             self.lose(me)
 

@@ -150,7 +150,7 @@ class Host:
                 "applied": parts,
                 "clocks": workers,
                 "undo": runtimes * HEADER_WORDS,
-                "log": update_log.words_needed(workers) if parts else 0,
+                "log": update_log.update_log_num_words(workers) if parts else 0,
             },
         )
         self.slots = [SimulatedSlot(Segment(scheduler, {f"slot {worker}": 32})) for worker in range(workers)]
@@ -199,14 +199,14 @@ class SimulatedRunState(RunState):
 
     def may_sleep_through(self, host: Host, task: Task) -> bool:
         """A sleeper looks again within half a second. Does it have to? For the simulation: no turn."""
-        if sum(host.run_state.stored.get(place, 0) for place in _ALARMS) != self._handled_wakeups:
+        if sum(host.run_state.stored.get(place, 0) for place in _ALARMS) != self._num_handled_wakeups:
             return True  # the launcher's call came between its last look and its sleep
         if host.over:
             return True  # the launcher's message to a server came then
         if task.name.startswith("server") and host.run_state.stored[14] <= int(task.name.split()[1]):
             return True  # so did the word that it is to leave
         deaths = host.run_state.raw("num_deaths")[: host.workers]
-        servers = range(host.workers, self.max_members)
+        servers = range(host.workers, self.max_workers_and_servers)
         if any(deaths) and task.name.startswith("worker") and task.asleep_on in map(self._event_of, servers):
             return True  # it is parked and waits for a round, to settle a death in it; others free it in the meantime
         for worker, died in enumerate(deaths):
@@ -278,7 +278,7 @@ class SimulatedSlot(WorkerSlot):
         self.sparse_indices = {}
         self.gradient: Any = ()
         self.param_copy: Any = {}  # part -> the version that it is of
-        self.param_edits = self.epoch_end_edits = None  # type: ignore[assignment]
+        self.manual_param_edits = self.epoch_end_param_edits = None  # type: ignore[assignment]
 
     @property
     def hyperparameters_version(self) -> int:
@@ -344,8 +344,13 @@ class SimulatedLeases(WorkerLeases):
         journal.register_segment(segment, words)
         self.lease_table = WatchedLeaseTable(journal.journaled_view(segment, 0, len(words)), host.workers)
         self.lease_table.on_draw = host.on_draw if loader == 0 else None
-        self._lock, self._rank, self._max_workers, self._on_returned = lock, rank, host.workers, tell
-        self._num_read, self._num_batches, self._reserved_batch, self._is_exhausted = 0, None, None, False
+        self._lock, self._rank, self._max_workers, self._publish_returned_count = lock, rank, host.workers, tell
+        self._num_batches_read_in_epoch, self._num_batches_in_epoch, self._reserved_batch_index, self._is_exhausted = (
+            0,
+            None,
+            None,
+            False,
+        )
         self._stored = host.ledgers[loader].stored
 
     def acquire(self, total: int | None, min_index: int = 0) -> int | None:

@@ -90,7 +90,7 @@ def rebooted_host_rejoins(kind: Kind) -> None:
 def killed_coordinator_ends_all_agents(kind: Kind) -> None:
     def kill(world: Machines) -> None:
         world.cut(0, 1)  # the standby learns it from the third machine
-        world.agents[0].on_coordinator_exit()
+        world.agents[0].end_run_if_leader()
 
     for world in at_every_heartbeat(kind, kill):
         assert (world.agents, world.takeovers) == ({}, 0)

@@ -22,7 +22,7 @@ import msgspec
 from paceline.config import Job
 from paceline.core.checkpoint import worker_checkpointer
 from paceline.core.data import lease_table
-from paceline.core.data.batch_sharder import shard_stream_with_counts
+from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
 from paceline.core.epochs import fast_forward, state_transfer
@@ -86,15 +86,15 @@ class SimulatedWorkerProcess:
         worker = Worker(runtime)
         # Simulated scripts have no counters to restore after a death.
         record: Any = runtime.script_counters
-        record.write_record = lambda *_: None
+        record.write_counter_record = lambda *_: None
         record.restore = lambda load: load and load()
         model: Any = SimpleNamespace(training=True)
         worker.register_models([model])
         dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
         self._open(runtime, dist_optimizer, run_state)
-        runtime.epoch_tracker.batch_sizes = [0] * LOADERS
+        runtime.epoch_tracker.batch_size_by_loader = [0] * LOADERS
         for loader in range(LOADERS):  # as ``LocalRuntime.add_loader``
-            runtime.data_shard = runtime.data_shard.with_batch_size(loader, 0)
+            runtime.data_shard = runtime.data_shard.adjust_resume_to_batch_size(loader, 0)
         # None of these scripts loads a checkpoint of its own.
         worker._duplicate_gradient_check = SimpleNamespace(before_step=lambda _: None)
         runtime.epoch_tracker._epoch_hashes = SimpleNamespace(
@@ -105,8 +105,8 @@ class SimulatedWorkerProcess:
                 self._ask(runtime, run_state)
                 tell = partial(runtime.epoch_tracker.publish_returned_batches, loader)
                 runtime.leases[loader] = SimulatedLeases(host, loader, run_state.journal, lock, rank, tell)
-                resumed = runtime._resume_state() if runtime.leases[loader].is_unused else None
-                if resumed is not None:  # as ``LocalRuntime._share_leases``
+                resumed = runtime._checkpoint_to_resume() if runtime.leases[loader].has_never_started_epoch else None
+                if resumed is not None:  # as ``LocalRuntime._allocate_shared_lease_table``
                     runtime.leases[loader].restore_from_checkpoint(*resumed.training_state["loaders"][loader]["ledger"])
         loaders = [Loader(index, worker, plan, rank, self._claims) for index in range(LOADERS)]
         try:
@@ -126,37 +126,37 @@ class SimulatedWorkerProcess:
 
         def close(entry: LogEntry) -> None:
             self._claims.closes(entry)
-            runtime._on_log_entry(dist_optimizer, 0, entry)
+            runtime._record_async_step(dist_optimizer, 0, entry)
 
-        dist_optimizer.attach_memory(dist_optimizer.memory, 1, close)
+        dist_optimizer.attach_shared_memory(dist_optimizer.memory, 1, close)
         if dist_optimizer.step_synchronizer is not None:
-            dist_optimizer.pusher.is_mirrored = self._rank in self._plan.mirrored
+            dist_optimizer.pusher.applies_step_to_host_replica = self._rank in self._plan.mirrored
         runtime.dist_optimizers.append(dist_optimizer)
         if not collectives._wait_for_initial_values():
             if isinstance(dist_optimizer, ProcessGroupOptimizer):
-                dist_optimizer.group_synchronizer.on_initial_state_published()
-            resumed = runtime._resume_state()
+                dist_optimizer.group_synchronizer.mark_initial_state_published()
+            resumed = runtime._checkpoint_to_resume()
             if resumed is not None:
-                dist_optimizer.load_counters(resumed.training_state["exchanges"][0])
-            collectives._mark_initialized()
+                dist_optimizer.load_checkpoint_counters(resumed.training_state["exchanges"][0])
+            collectives._mark_shared_memory_filled()
         dist_optimizer.pull_initial_parameters(-1)
         runtime.progress.sample_counter.register_optimizer()
 
     def _ask(self, runtime: LocalRuntime, run_state: SimulatedRunState) -> None:
         """As ``Collectives.allocate_shared``."""
         collectives, rank = runtime.collectives, self._rank
-        collectives.collective_id += 1
+        collectives.last_collective_id += 1
         passes = run_state.finished_epochs(COLLECTIVES_LOADER_ID)
-        passes[rank] = max(passes[rank], collectives.collective_id)
-        self._send(messages.RequestMemory(collectives.collective_id, "simulated", b"", 1, ""))
-        if collectives.is_participating:
+        passes[rank] = max(passes[rank], collectives.last_collective_id)
+        self._send(messages.RequestMemory(collectives.last_collective_id, "simulated", b"", 1, ""))
+        if collectives.has_joined_run:
             with runtime.context.lock:
-                run_state.participants.enter_barrier(rank, COLLECTIVES_LOADER_ID + 1)
-        while collectives.collective_id not in self.given:
+                run_state.participant_tracker.enter_barrier(rank, COLLECTIVES_LOADER_ID + 1)
+        while collectives.last_collective_id not in self.given:
             self._host.scheduler.sleep(f"worker {rank}'s channel")
-        if collectives.is_participating:
+        if collectives.has_joined_run:
             with runtime.context.lock:
-                run_state.participants.leave_barrier(rank)
+                run_state.participant_tracker.leave_barrier(rank)
 
     def _receive(self) -> tuple[messages.ScriptStateSent, tuple[int, ...]]:
         while not self.kept:
@@ -238,13 +238,13 @@ class SimulatedScript:
         """A checkpoint of the script's own."""
         self._worker.after_load([self._parameter])
         self._dist_optimizer.load_broadcaster.broadcast_pending_load()
-        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_loads)
-        self._worker.runtime.after_state_load(0)
-        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_loads)
+        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_checkpoints_loaded)
+        self._worker.runtime.broadcast_loaded_optim_state(0)
+        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_checkpoints_loaded)
 
     def _step(self) -> None:
         for _ in range(self._plan.clips):
-            self._claims.norm(self._rank, self._worker.grad_norm(self._dist_optimizer, b"\1", 1.0))
+            self._claims.norm(self._rank, self._worker.averaged_gradient_norm(self._dist_optimizer, b"\1", 1.0))
         before = dict(self._dist_optimizer.memory.worker_slots[self._rank].param_copy)
         self._worker.step_optimizer(0)
         if self._worker.runtime.progress.batch_dropped and not self._worker.runtime.fast_forward.are_steps_ignored:
@@ -279,14 +279,14 @@ class Loader(WorkerLoader):
         """Of the pass in progress, as the loader's ``len`` tells it."""
         return super().__len__()
 
-    def nominal_length(self) -> int:
+    def nominal_num_batches(self) -> int:
         return 0
 
-    def exact_length(self) -> int:
+    def exact_num_batches(self) -> int:
         return len(self._assigned_batches()[2])
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Batch, int]]:
-        self._epoch_tracker.before_fetch()
+        self._epoch_tracker.before_first_fetch()
         if leases is None:
             number, sharding, assigned = self._assigned_batches()
             is_trained = (
@@ -300,7 +300,7 @@ class Loader(WorkerLoader):
             return
         number, _, named = self._named()
         if self._plan.streamed:
-            yield from shard_stream_with_counts(
+            yield from shard_stream_with_sample_counts(
                 named, DataShard(0, 1, "round_robin", 0), number, None, lambda _: 1, leases
             )
         else:
@@ -328,7 +328,7 @@ class Loader(WorkerLoader):
         )
         before = [
             trained.batches_per_worker
-            for trained in self._worker.runtime.data_shard.for_sharding(sharding).trained_records(
+            for trained in self._worker.runtime.data_shard.with_assignment(sharding).trained_batch_records(
                 self._loader_id, number
             )
         ]
@@ -388,23 +388,28 @@ class SimulatedExchange(DistOptimizer):
     def __init__(self, context: ProcessContext, host: Host) -> None:
         self.parameter = Parameter()
         self.parameters: Any = [self.parameter]
-        self.params_with_active_rows = self.parameters
+        self.params_and_embedding_rows = self.parameters
         self.optimizer: Any = SimpleNamespace(
             parameter=self.parameter, state={}, param_groups=[], register_state_dict_pre_hook=lambda _: None
         )
-        self._context, self._pace, self._use_shared_views, self.lock = context, context.job.pace, True, context.lock
+        self._context, self._pace, self._should_use_shared_views, self.lock = (
+            context,
+            context.job.pace,
+            True,
+            context.lock,
+        )
         self.global_optimizer: Any = SimpleNamespace() if isinstance(self._pace, Local) else self.optimizer
         self.memory: Any = SimulatedMemory(host)
         self.spec: Any = spec_of(host)
         self.spec.process_group_backend = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
         self.inner_optimizer = None
         self.was_gradient_finite = True
-        self._version_after_step, self._pulled_version, self._has_warned = 0, None, False
+        self._version_after_step, self._pulled_version, self._has_warned_of_lost_edits = 0, None, False
 
     def _map_copy_on_write(self, fd: int) -> None:
         return None
 
-    def on_epoch_end(self) -> None:
+    def publish_epoch_end_edits(self) -> None:
         pass
 
     def refresh_parameters(self, peer_ranks: Any = ()) -> None:
@@ -422,8 +427,8 @@ class SimulatedExchange(DistOptimizer):
     def local_state(self) -> Any:
         return {}
 
-    def attach_memory(self, memory: Any, segment_id: int, on_step_entry: Any) -> None:
-        super().attach_memory(memory, segment_id, on_step_entry)
+    def attach_shared_memory(self, memory: Any, segment_id: int, on_step_entry: Any) -> None:
+        super().attach_shared_memory(memory, segment_id, on_step_entry)
         if self.inner_optimizer is not None:
             self.inner_optimizer.original_step = self.replica.own_step  # type: ignore[attr-defined]
 
@@ -569,7 +574,7 @@ class SimulatedShard:
         self, settings: None, has_gradient: None, *, lr_scale: float = 1.0, undo: UndoBuffer, step: int
     ) -> None:
         self._claims.begin_step(self._found)
-        done = undo.start_update(step)
+        done = undo.start_or_resume_update(step)
         for chunk in range(CHUNKS):
             if done >= 2 * chunk + 2:
                 continue

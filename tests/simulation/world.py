@@ -21,13 +21,13 @@ from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import (
     AbortRun,
     AddProcess,
-    AllocateMemory,
+    AllocateSharedMemory,
     CoordinatorEvent,
     DropDeadWorker,
     MessageReceived,
     RemoveWorker,
     ReplaceProcess,
-    SendMemory,
+    SendSharedMemory,
     SetServerGroup,
     StopServers,
 )
@@ -192,7 +192,7 @@ class World:
             run_state.journal.register_segment(100 + loader, segment.words)
         lock = SimulatedLock(self.scheduler, run_state.journal)
         coordinator = Coordinator(self.plan.workers, self.plan.servers, restarts=0, min_workers=1)
-        coordinator._servers._max_restarts = _RESTARTS
+        coordinator._server_scaler._max_restarts = _RESTARTS
         over, given = False, 0
         while not over:
             while not self._inbox:
@@ -222,13 +222,13 @@ class World:
             )
             left = died and run_state.worker_state[event.rank] == EXITED
             if left:
-                run_state.wake_all()
+                run_state.wake_all_futex_waiters()
             finish_effects = (
                 coordinator.handle(MessageReceived("worker", event.rank, messages.ScriptFinished())) if left else []
             )
             for effect in (*finish_effects, *coordinator.handle(event)):
                 match effect:
-                    case AllocateMemory(request=request, workers=workers):
+                    case AllocateSharedMemory(request=request, workers=workers):
                         given = request.collective_id
                         for rank in workers:
                             self._give(rank, request.collective_id)
@@ -238,7 +238,7 @@ class World:
                     case SetServerGroup(server_group=server_group, server_rank_limit=kept):
                         self.claims.met["another crew"] += 1
                         run_state.server_group, run_state.desired_servers = server_group, kept
-                        run_state.wake_all()
+                        run_state.wake_all_futex_waiters()
                     case AddProcess(rank=rank):
                         self._opened += 1
                         self.claims.met["added"] += 1
@@ -246,7 +246,7 @@ class World:
                         self._start_worker(rank)
                     case RemoveWorker(rank=rank):
                         run_state.leaving[rank] = 1
-                    case SendMemory(rank=rank, collective_id=number):
+                    case SendSharedMemory(rank=rank, collective_id=number):
                         self._give(rank, number)
                     case ReplaceProcess(rank=rank):
                         lock.try_recover()
@@ -262,7 +262,7 @@ class World:
                         over = True
         self.host.over = True
         to_servers.send(messages.StopProcess("all workers have finished"))
-        run_state.wake_all()
+        run_state.wake_all_futex_waiters()
 
     def _stop(self, part: messages.CheckpointPart) -> None:
         """There is a checkpoint; some time later the run is stopped."""

@@ -23,7 +23,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.ProcessExited("worker", 1, 99, -9), [12, "worker", 1, 99, -9]),
     (messages.ForkserverReady({"torch": "2"}), [13, {"torch": "2"}]),
     (messages.Interrupt(2), [33, 2]),
-    (messages.LongMessage(70_000), [36, 70_000]),
+    (messages.OversizedMessageStub(70_000), [36, 70_000]),
     (messages.ProcessJoined(2), [40, 2]),
     (messages.EmbeddingServersStarted(b"x"), [61, b"x"]),
     (messages.ScaleRequest(4, 2), [41, 4, 2]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paceline.protocol.exclusion import excluded_workers
+from paceline.protocol.exclusion import excluded_flag_per_worker
 
 
 @dataclass
@@ -27,7 +27,7 @@ class ListRunState:
 
     @property
     def excluded(self) -> list[int]:
-        return self.written or [int(is_out) for is_out in excluded_workers(self)]
+        return self.written or [int(is_out) for is_out in excluded_flag_per_worker(self)]
 
     @property
     def rank_limit(self) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from paceline.cli.commands.run import create_console
 from paceline.cli.commands.run_monitor import follow_run, request_stop
-from paceline.cli.commands.runs import resume_command, run_argument
+from paceline.cli.commands.runs import resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_result_line
@@ -20,7 +20,7 @@ from paceline.cli.terminal.output import print_error
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Summary
-from paceline.report.run_directories import RunFiles, find_run, is_running, list_runs, read_run
+from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
 from paceline.system.signals import handle_signals
 
 _POLL_INTERVAL_S = 0.05
@@ -30,64 +30,74 @@ _AGENT_START_TIMEOUT_S = 30.0
 
 def attach_run(arguments: Sequence[str], flags: Flags) -> int:
     """Runs ``paceline attach``: shows a run's progress until it ends. Returns its exit code, or 0 after Ctrl-C."""
-    run = _select_run(arguments, flags)
+    run = _named_or_latest_run(arguments, flags)
     directory = run.directory
-    if not is_running(directory) and not _rejoin_run(run):
+    if not is_running(directory) and not _restart_agent_to_rejoin(run):
         raise _not_running_error(run)
     job = resolve_options({}, {}, str(directory / "config.toml")).to_job(run.name)
     console = create_console(job, OutputFlags())
-    console.log(f"run {formatting.format_path(directory)}; Ctrl-C leaves it alone, `paceline stop` stops it")
+    console.log(
+        f"run {formatting.format_path_relative_to_cwd(directory)}; Ctrl-C leaves it alone, `paceline stop` stops it"
+    )
     # A shell starts background jobs with SIGINT ignored.
-    with handle_signals([signal.SIGINT], InterruptCounter().raise_if_new_request):
+    with handle_signals([signal.SIGINT], InterruptCounter().raise_on_new_stop_signal):
         try:
             summary = follow_run(directory, console)
         except KeyboardInterrupt:
             return 0
         finally:
             console.clear_progress_line()
-    console.log(*_summary_lines(directory, summary))
+    console.log(*_result_and_resume_hint_lines(directory, summary))
     if summary.status == "failed":
-        print_error(PacelineError(summary.reason, fix=f"paceline runs show {run_argument(directory)}"), sys.stderr)
+        print_error(
+            PacelineError(summary.reason, fix=f"paceline runs show {run_name_for_command_line(directory)}"), sys.stderr
+        )
     return summary.exit_code
 
 
 def stop_run(arguments: Sequence[str], flags: Flags) -> int:
-    run = _select_run(arguments, flags)
+    run = _named_or_latest_run(arguments, flags)
     if not is_running(run.directory):
         raise _not_running_error(run)
     request_stop(run.directory)
     print(f"stopping {run.name} after this step ...", flush=True)
     while is_running(run.directory):
         time.sleep(_POLL_INTERVAL_S)
-    summary = read_run(run.directory).summary
-    lines = ["stopped; no coordinator has answered"] if summary is None else _summary_lines(run.directory, summary)
+    summary = read_run_directory(run.directory).summary
+    lines = (
+        ["stopped; no coordinator has answered"]
+        if summary is None
+        else _result_and_resume_hint_lines(run.directory, summary)
+    )
     print(*lines, sep="\n")
     return 0
 
 
-def _select_run(arguments: Sequence[str], flags: Flags) -> RunFiles:
+def _named_or_latest_run(arguments: Sequence[str], flags: Flags) -> RunDirectoryContents:
     """Returns the run that the user names, else the newest run that is still active, else the newest run."""
     directory = runs_root_directory(flags)
     active_runs = [] if arguments else [run for run in list_runs(directory) if is_running(run.directory)]
     return active_runs[-1] if active_runs else find_run(directory, next(iter(arguments), None))
 
 
-def _not_running_error(run: RunFiles) -> UsageError:
+def _not_running_error(run: RunDirectoryContents) -> UsageError:
     what = f"run {run.name!r} is not going on here"
-    return UsageError(what, why=f"its status is {run.status}", fix=f"paceline runs show {run_argument(run.directory)}")
+    return UsageError(
+        what, why=f"its status is {run.status}", fix=f"paceline runs show {run_name_for_command_line(run.directory)}"
+    )
 
 
-def _summary_lines(directory: Path, summary: Summary) -> list[str]:
-    run, lines = read_run(directory), [format_result_line(summary)]
+def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str]:
+    run, lines = read_run_directory(directory), [format_result_line(summary)]
     engine = run.info.engine if run.info is not None else "local"
     if summary.status != "done" and engine == "ssh":
-        lines.append(f"Continue on {run.coordinator_host} with: paceline resume {run_argument(directory)}")
+        lines.append(f"Continue on {run.coordinator_host} with: paceline resume {run_name_for_command_line(directory)}")
     elif summary.status != "done" and (command := resume_command(directory, engine)):
         lines.append(f"Continue with: {command}")
     return lines
 
 
-def _rejoin_run(run: RunFiles) -> bool:
+def _restart_agent_to_rejoin(run: RunDirectoryContents) -> bool:
     """Makes this machine rejoin an unfinished ``--hosts`` run, by restarting the agent process that starts its workers.
     Returns False if there is nothing to rejoin. Raises HostError if the agent does not start."""
     from paceline.starters.coordinator_address import start_module_process
@@ -95,7 +105,7 @@ def _rejoin_run(run: RunFiles) -> bool:
     from paceline.starters.ssh.agent_messages import load_agent_config
 
     directory = run.directory
-    for agent_directory in run.unfinished_agent_dirs if run.summary is None else ():
+    for agent_directory in run.agent_dirs_of_unfinished_run if run.summary is None else ():
         if (config := load_agent_config(agent_directory)) is None or not Path(config.working_directory).is_dir():
             continue
         with (agent_directory / "hand.log").open("wb") as log:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from paceline.cli.parsing.command_table import COMMANDS, subcommands
+from paceline.cli.parsing.command_table import COMMANDS, subcommand_names
 from paceline.cli.parsing.options import Flags, option_descriptions, parse_option_label
 from paceline.errors import UsageError
 
@@ -41,14 +41,14 @@ def _bash_case_branches() -> Iterator[str]:
     for name in sorted(COMMANDS, reverse=True):
         labels = ["--help", *option_descriptions(COMMANDS[name].options)]
         options = " ".join(dict.fromkeys(parse_option_label(label)[0] for label in labels))
-        yield f'        "{name} "*) options="{options}" commands="{" ".join(subcommands(name))}" ;;'
+        yield f'        "{name} "*) options="{options}" commands="{" ".join(subcommand_names(name))}" ;;'
 
 
 def _fish_completion_lines() -> Iterator[str]:
     for name, command in COMMANDS.items():
         condition = "; and ".join(f"__fish_seen_subcommand_from {word}" for word in name.split())
         line = f"complete -c paceline -n {shlex.quote(condition or '__fish_use_subcommand')}"
-        for subcommand in subcommands(name):
+        for subcommand in subcommand_names(name):
             yield f"{line} -f -a {subcommand} -d {shlex.quote(COMMANDS[f'{name} {subcommand}'.strip()].summary)}"
         for label, text in option_descriptions(command.options).items():
             option, value = parse_option_label(label)

@@ -8,22 +8,22 @@ import signal
 from contextlib import suppress
 
 from paceline.cli.terminal.console import Console, with_timestamp
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.events import Metric, Notice, Record, Started
 
 VICTIM_RANK = 1  # the worker to kill; not worker 0, which prints the script's output
 
 
-class DemoKiller:
+class DemoWorkerKiller:
     """Forwards a run's events to ``console``, and kills worker 1 once half of the ``samples`` have been trained on."""
 
     def __init__(self, job: Job, samples: int, console: Console) -> None:
-        self._job, self._total_samples, self._console = job, samples, console
+        self._job, self._dataset_size, self._console = job, samples, console
         self._victim_pid: int | None = None
         self._trained_samples = 0
         self._kill_step = 0  # the step after which the worker was killed; 0 if it was not killed
-        self._full_step_samples = 0  # number of samples in a step to which all workers contribute
+        self._samples_per_full_step = 0  # number of samples in a step to which all workers contribute
         self._steps_without_victim = 0  # number of steps taken while the killed worker was missing
         self._is_victim_replaced = False
         self.samples_per_s: float | None = None  # mean speed until the kill
@@ -42,13 +42,13 @@ class DemoKiller:
                 self._trained_samples += record.samples
                 if self._kill_step:
                     self._is_victim_replaced |= (
-                        self._steps_without_victim > 0 and record.samples == self._full_step_samples
+                        self._steps_without_victim > 0 and record.samples == self._samples_per_full_step
                     )
                     self._steps_without_victim += (
-                        not self._is_victim_replaced and record.samples < self._full_step_samples
+                        not self._is_victim_replaced and record.samples < self._samples_per_full_step
                     )
-                elif self._victim_pid is not None and 2 * self._trained_samples >= self._total_samples:
-                    self._full_step_samples = record.samples
+                elif self._victim_pid is not None and 2 * self._trained_samples >= self._dataset_size:
+                    self._samples_per_full_step = record.samples
                     self._kill_worker(self._victim_pid, record)
 
     def _kill_worker(self, pid: int, metric: Metric) -> None:
@@ -57,7 +57,7 @@ class DemoKiller:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
 
-    def report_lines(self) -> list[str]:
+    def recovery_report_lines(self) -> list[str]:
         """Returns the lines to print after the run: how many steps ran without the killed worker, and how many samples
         were trained on."""
         if not self._kill_step:
@@ -67,8 +67,9 @@ class DemoKiller:
             kill_line += ", and the others went on"
         elif self._is_victim_replaced:
             kill_line += (
-                f"; the others made {pluralize(self._steps_without_victim, 'step')} until another process had taken "
+                f"; the others made {count_with_plural_noun(self._steps_without_victim, 'step')} until another process "
+                f"had taken "
                 f"its place"
             )
-        verdict = ": none lost, none twice" if self._trained_samples == self._total_samples else ""
-        return [kill_line, f"{self._total_samples:,} samples in the data, {self._trained_samples:,} counted{verdict}"]
+        verdict = ": none lost, none twice" if self._trained_samples == self._dataset_size else ""
+        return [kill_line, f"{self._dataset_size:,} samples in the data, {self._trained_samples:,} counted{verdict}"]

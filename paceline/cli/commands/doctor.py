@@ -44,7 +44,9 @@ def measure_peer_network(
 ) -> int:
     """Prints the speed of the network to ``peer`` (HOST:PORT). Raises HostError, ConfigError, UsageError."""
     host, port = parse_peer_address(peer)
-    return _print_check_results(NetworkProbe(environment, insecure=insecure).check_network(host, port), as_json, screen)
+    return _print_check_results(
+        NetworkProbe(environment, insecure=insecure).measure_network_as_checks(host, port), as_json, screen
+    )
 
 
 def serve_network_probes(

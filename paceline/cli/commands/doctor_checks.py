@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from paceline import __version__
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.core.memory.atomics import atomic_view
 from paceline.errors import HostError, PacelineError
 from paceline.network import advertised_address
@@ -28,7 +28,7 @@ from paceline.network.job_key import KEY_FILE_ENV_VAR, job_key_from_env
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkSettings, PeerConnected, PeerMessage
 from paceline.network.listener import open_listening_socket
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.system import host_limits, segment
 
 OK, ADVICE, FAILED = "ok", "advice", "trouble"
@@ -71,15 +71,15 @@ def run_host_checks(
     checks: dict[str, Callable[[], tuple[str, str]]] = {
         "versions": _check_versions,
         "optimizers": _check_compiled_optimizers,
-        "cores": _check_cores,
-        "memory": _check_memory,
+        "cores": _check_cpu_cores_and_load,
+        "memory": _check_free_memory,
         "shared memory": _check_shared_memory,
         "files": _check_open_file_limit,
-        "accelerators": _check_accelerators,
-        "address": lambda: _check_address(interface),
-        "port": lambda: _check_port(port),
-        "clock": _check_clock,
-        "disk": lambda: _check_disk(directory),
+        "accelerators": _check_gpus,
+        "address": lambda: _check_advertised_address(interface),
+        "port": lambda: _check_port_is_free(port),
+        "clock": _check_system_date_plausible,
+        "disk": lambda: _check_disk_writable_and_free(directory),
         "job key": lambda: _check_job_key(environment),
     }
     return [_run_check(what, check) for what, check in checks.items()]
@@ -123,7 +123,7 @@ def _check_compiled_optimizers() -> tuple[str, str]:
     return "not compiled: Adam steps take up to 1.5 times as long, sparse rows several times as long", fix
 
 
-def _check_cores() -> tuple[str, str]:
+def _check_cpu_cores_and_load() -> tuple[str, str]:
     num_cores, load = host_limits.usable_cores(), os.getloadavg()[0]
     message = f"{num_cores} of {os.cpu_count()} usable, load {load:.1f}"
     return (
@@ -133,7 +133,7 @@ def _check_cores() -> tuple[str, str]:
     )
 
 
-def _check_memory() -> tuple[str, str]:
+def _check_free_memory() -> tuple[str, str]:
     free = host_limits.available_memory_bytes()
     fix = "use few workers: each needs about 0.3 GB, and memory for its model" if free < 10**9 else ""
     return f"{free / 1e9:.1f} GB free", fix
@@ -157,7 +157,7 @@ def _check_open_file_limit() -> tuple[str, str]:
     return f"a process may open {soft} files (limit {hard})", "ulimit -n 4096" if soft < 1024 else ""
 
 
-def _check_accelerators() -> tuple[str, str]:
+def _check_gpus() -> tuple[str, str]:
     import torch
 
     from paceline.core.exchange.process_groups import choose_backend
@@ -169,7 +169,7 @@ def _check_accelerators() -> tuple[str, str]:
             f"by {backend.group_backend}" if backend.group_backend else f"in shared memory ({backend.fallback_reason})"
         )
         if backend.group_backend == "nccl":
-            message += f" with at most {pluralize(len(names), 'worker')}, in shared memory with more"
+            message += f" with at most {count_with_plural_noun(len(names), 'worker')}, in shared memory with more"
         return f"{', '.join(names)}; --pace sync averages gradients {message}", ""
     if Path("/dev/nvidiactl").exists():
         fix = "install torch with CUDA, or a matching driver; python -m torch.utils.collect_env shows both"
@@ -177,7 +177,7 @@ def _check_accelerators() -> tuple[str, str]:
     return f"none; the CPU has {torch.backends.cpu.get_cpu_capability()}", ""
 
 
-def _check_address(interface: str | None) -> tuple[str, str]:
+def _check_advertised_address(interface: str | None) -> tuple[str, str]:
     try:
         route = advertised_address.default_route_interface(Path("/proc/net/route").read_text())
     except OSError:
@@ -190,12 +190,12 @@ def _check_address(interface: str | None) -> tuple[str, str]:
     return f"{message}, which only this machine can reach", fix
 
 
-def _check_port(port: int) -> tuple[str, str]:
+def _check_port_is_free(port: int) -> tuple[str, str]:
     with open_listening_socket("", port) as sock:
         return f"{sock.getsockname()[1]} is free", ""
 
 
-def _check_clock() -> tuple[str, str]:
+def _check_system_date_plausible() -> tuple[str, str]:
     now = datetime.now(UTC)
     message = f"{now:%Y-%m-%d %H:%M:%S} UTC"
     if not 2025 <= now.year < 2100:
@@ -203,7 +203,7 @@ def _check_clock() -> tuple[str, str]:
     return message, ""
 
 
-def _check_disk(directory: Path) -> tuple[str, str]:
+def _check_disk_writable_and_free(directory: Path) -> tuple[str, str]:
     existing_parent = next(path for path in (directory.absolute(), *directory.absolute().parents) if path.exists())
     if not os.access(existing_parent, os.W_OK):
         raise HostError(f"{existing_parent} is not writable", fix="choose another directory with --run-dir")
@@ -233,18 +233,19 @@ class NetworkSpeeds:
 
 
 class NetworkProbe:
-    """One end of a network measurement: ``serve`` runs in ``doctor --listen``, ``check_network`` in ``doctor
+    """One end of a network measurement: ``serve`` runs in ``doctor --listen``, ``measure_network_as_checks`` in
+    ``doctor
     --peer``."""
 
     def __init__(self, environment: Mapping[str, str], *, insecure: bool = False) -> None:
         key = None if insecure else job_key_from_env(environment)
-        self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._link_event_queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._payload_buffer = memoryview(bytearray(_PAYLOAD_BYTES))
         self.link_settings = LinkSettings(
-            identity=Peer(os.getpid(), "doctor"),
+            identity=PeerIdentity(os.getpid(), "doctor"),
             job_name=_JOB_NAME,
             message_types=ProbeRequest | ProbeResponse,
-            on_event=self._events.put,
+            on_event=self._link_event_queue.put,
             get_buffer=self._get_receive_buffer,
             credentials=None if key is None else TlsCredentials.issue(key),
             insecure=insecure,
@@ -256,7 +257,7 @@ class NetworkProbe:
     def serve(self, on_connected: Callable[[], None], max_connections: int | None = None) -> None:
         """Answers every machine that connects, until Ctrl-C or until ``max_connections`` connections have ended."""
         while max_connections is None or max_connections > 0:
-            match self._events.get():
+            match self._link_event_queue.get():
                 case PeerConnected():
                     on_connected()
                 case PeerMessage(link, ProbeRequest(num_payloads)):
@@ -275,7 +276,7 @@ class NetworkProbe:
             version, round_trips_s = "", []
             for _ in range(_NUM_PINGS):
                 start_s = time.perf_counter()
-                version = self._request(link, ProbeRequest(), 0)
+                version = self._send_probe_and_wait(link, ProbeRequest(), 0)
                 round_trips_s.append(time.perf_counter() - start_s)
             start_s = time.perf_counter()
             for _ in range(_NUM_PAYLOADS):
@@ -284,7 +285,7 @@ class NetworkProbe:
             upload_s = time.perf_counter() - start_s
             self._wait_for_responses(_NUM_PAYLOADS)
             start_s = time.perf_counter()
-            self._request(link, ProbeRequest(_NUM_PAYLOADS), _NUM_PAYLOADS)
+            self._send_probe_and_wait(link, ProbeRequest(_NUM_PAYLOADS), _NUM_PAYLOADS)
             download_s = time.perf_counter() - start_s
             start_s = time.perf_counter()
             # Measures both directions at once, as in an all-reduce: the peer answers each 1 MiB message with 1 MiB
@@ -299,7 +300,7 @@ class NetworkProbe:
             version, median(round_trips_s), size_mb / upload_s, size_mb / download_s, size_mb / duplex_s
         )
 
-    def check_network(self, host: str, port: int, timeout_s: float = 10.0) -> list[CheckResult]:
+    def measure_network_as_checks(self, host: str, port: int, timeout_s: float = 10.0) -> list[CheckResult]:
         """Measures latency and bandwidth to another machine, and returns the results as lines for the user."""
         speeds = self.measure_speeds(host, port, timeout_s)
         version = speeds.version
@@ -309,10 +310,10 @@ class NetworkProbe:
             CheckResult("link", f"{host}:{port} answers; {encryption}"),
             CheckResult("peer", f"paceline {version}", ADVICE if fix else OK, fix),
             CheckResult("round trip", f"{speeds.round_trip_s * 1e3:.2f} ms (median of {_NUM_PINGS})"),
-            check_bandwidth(speeds),
+            bandwidth_check_result(speeds),
         ]
 
-    def _request(self, link: Link, probe: ProbeRequest, num_payloads: int) -> str:
+    def _send_probe_and_wait(self, link: Link, probe: ProbeRequest, num_payloads: int) -> str:
         link.send(probe)
         return self._wait_for_responses(1 + num_payloads)
 
@@ -321,7 +322,7 @@ class NetworkProbe:
         version = ""
         while count:
             try:
-                event = self._events.get(timeout=_RESPONSE_TIMEOUT_S)
+                event = self._link_event_queue.get(timeout=_RESPONSE_TIMEOUT_S)
             except queue.Empty:
                 raise HostError(f"the other machine did not answer within {_RESPONSE_TIMEOUT_S:g} s") from None
             match event:
@@ -332,7 +333,7 @@ class NetworkProbe:
         return version
 
 
-def check_bandwidth(speeds: NetworkSpeeds) -> CheckResult:
+def bandwidth_check_result(speeds: NetworkSpeeds) -> CheckResult:
     min_mb_s = min(speeds.there_mb_s, speeds.back_mb_s)
     message = f"{speeds.there_mb_s:,.0f} MB/s there, {speeds.back_mb_s:,.0f} MB/s back"
     message += f", {speeds.both_mb_s:,.0f} MB/s each way at once"

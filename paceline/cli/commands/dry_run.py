@@ -18,12 +18,12 @@ from paceline.cli.parsing.options import (
     resolve_options,
     unknown_env_var_warnings,
 )
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
-from paceline.starters.ssh.ssh_hosts import local_host_names, parse_worker_hosts, threads_per_worker
+from paceline.starters.ssh.ssh_hosts import local_names_and_addresses, parse_worker_hosts, threads_per_worker
 from paceline.system.host_limits import usable_cores
 
 ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown even if they have their default value
@@ -32,16 +32,19 @@ ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown 
 def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) -> int:
     """Prints a run's options, processes and directory without training. With --layout, also prints a memory estimate.
     Returns the exit code."""
-    screen = _create_screen_and_warn(show)
+    screen = _create_screen_warn_unknown_env(show)
     json_result: dict[str, Any] = {"status": "dry-run", "script": str(program.path), "args": program.args}
-    json_result |= {"job": _add_legacy_names(_option_values(job)), "sources": _add_legacy_names(settings.sources)}
+    json_result |= {
+        "job": _add_legacy_option_names(_option_values(job)),
+        "sources": _add_legacy_option_names(settings.sources),
+    }
     if not show.json:
         _print_settings(job, settings, screen, show_all=show.all)
-        threads = format_effective_value(job, "threads")
-        processes = pluralize(job.workers, "worker") + f" of {job.stages} processes" * (job.stages > 1)
+        threads = format_effective_option_value(job, "threads")
+        processes = count_with_plural_noun(job.workers, "worker") + f" of {job.stages} processes" * (job.stages > 1)
         if threads.isdecimal():
-            processes += f" with {pluralize(int(threads), 'thread')}" + " each" * (job.processes > 1)
-        processes += f" and {pluralize(job.servers, 'server')}" if job.servers else ""
+            processes += f" with {count_with_plural_noun(int(threads), 'thread')}" + " each" * (job.processes > 1)
+        processes += f" and {count_with_plural_noun(job.servers, 'server')}" if job.servers else ""
         command = shlex.join(["python", str(program.path), *program.args])
         verb = "would have Ray start" if job.engine == "ray" else "would start"
         processes += " over SSH" * (job.engine == "ssh")
@@ -49,7 +52,7 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
         if not threads.isdecimal():
             screen.print(f"threads of each worker: {threads}", soft_wrap=True)
         if job.batches_per_step:
-            batches = pluralize(job.batches_per_step, "batch", "es")
+            batches = count_with_plural_noun(job.batches_per_step, "batch", "es")
             screen.print(f"a step would have {batches}, each with a gradient in shared memory", soft_wrap=True)
         screen.print(f"would write {job.run_dir}/<time>-{job.name}-{job.pace}\nnothing was started", soft_wrap=True)
     exit_code = 0
@@ -72,17 +75,17 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
 
 def show_settings(arguments: Sequence[str], flags: Flags) -> int:
     settings, show = resolve_options(flags, os.environ), OutputFlags(json="json" in flags, all="all" in flags)
-    job, screen = settings.to_job("-"), _create_screen_and_warn(show)
+    job, screen = settings.to_job("-"), _create_screen_warn_unknown_env(show)
     if show.json:
         values = _option_values(job)
         sources = settings.sources.items()
-        print_json(_add_legacy_names({key: {"value": values[key], "source": source} for key, source in sources}))
+        print_json(_add_legacy_option_names({key: {"value": values[key], "source": source} for key, source in sources}))
     else:
         _print_settings(job, settings, screen, show_all=show.all)
     return 0
 
 
-def _create_screen_and_warn(show: OutputFlags) -> Screen:
+def _create_screen_warn_unknown_env(show: OutputFlags) -> Screen:
     """Prints a warning for each unknown PACELINE_ variable. Returns the ``rich`` console for further messages."""
     screen = create_screen(is_stderr=show.json)
     for warning in unknown_env_var_warnings(os.environ):
@@ -95,12 +98,12 @@ def _option_values(job: Job) -> dict[str, Any]:
     return {field: job.setting(field) for field in ("name", *OPTION_FIELDS)} | texts
 
 
-def _add_legacy_names(values: Mapping[str, Any]) -> dict[str, Any]:
+def _add_legacy_option_names(values: Mapping[str, Any]) -> dict[str, Any]:
     """Lists each renamed option under both names, for programs that read ``--json``."""
     return dict(values) | {alias: values[field] for alias, field in FIELD_ALIASES.items()}
 
 
-def format_effective_value(job: Job, option: str) -> str:
+def format_effective_option_value(job: Job, option: str) -> str:
     """Returns an option's value as text. Computes default values that depend on the machine, such as ``threads``."""
     match option:
         case "threads" if job.engine == "ssh" and not job.threads:
@@ -130,7 +133,7 @@ def _format_threads_by_host(hosts: Sequence[str]) -> str:
 
     For remote hosts it gives a fraction, because it does not connect to them to count their cores.
     """
-    local_names, texts = local_host_names(), []
+    local_names, texts = local_names_and_addresses(), []
     for host in dict.fromkeys(hosts):
         count = hosts.count(host)
         remote_threads = "as many as it has cores" if count == 1 else f"1/{count} of its cores"
@@ -150,7 +153,7 @@ def _print_settings(job: Job, settings: RunOptions, screen: Screen, *, show_all:
     print_table(
         screen,
         ("option", "value", "from"),
-        [(option_name(name), format_effective_value(job, name), sources[name]) for name in shown_options],
+        [(option_name(name), format_effective_option_value(job, name), sources[name]) for name in shown_options],
     )
     if num_hidden := len(sources) - len(shown_options):
         screen.print(f"{num_hidden} more options have their default value; --all shows them", soft_wrap=True)

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from rich.console import Console as Screen
 
-from paceline.cli.terminal.formatting import format_bytes, format_percent, pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun, format_bytes, format_percent
 from paceline.cli.terminal.output import print_table
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
@@ -18,7 +18,7 @@ from paceline.core.process.process_config import ProcessConfig, encode_job
 from paceline.core.process.sandboxed_run import sandboxed
 from paceline.extensions.layouts.layout_memory import MemoryDryRunResult, host_total_bytes
 from paceline.system.host_limits import available_memory_bytes
-from paceline.system.spawn import python_command
+from paceline.system.spawn import python_call_command
 
 TIMEOUT_S = 120.0
 _MEMORY_COMPONENTS = ("parameters", "gradients", "optimizer", "activations", "program")
@@ -30,7 +30,7 @@ def estimate_memory(job: Job, program: Script, timeout_s: float = TIMEOUT_S) -> 
         config = ProcessConfig(encode_job(job), str(directory), 1, str(program.path), program.args)
         try:
             process = subprocess.run(
-                python_command("paceline.run.memory_dry_run", "main", os.getpid()),
+                python_call_command("paceline.run.memory_dry_run", "main", os.getpid()),
                 input=msgspec.json.encode(config),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -71,7 +71,10 @@ def print_memory_estimate(estimate: MemoryDryRunResult, job: Job, screen: Screen
                 f"each process on a machine of its own: at most {format_bytes(max(need.total_bytes for need in needs))}"
             )
         else:
-            total = f"{pluralize(job.workers, 'worker')} together: {format_bytes(host_total_bytes(needs, job.workers))}"
+            total = (
+                f"{count_with_plural_noun(job.workers, 'worker')} together: "
+                f"{format_bytes(host_total_bytes(needs, job.workers))}"
+            )
         screen.print(f"{total}; this machine has {format_bytes(available_memory_bytes())} free", soft_wrap=True)
     if estimate.incomplete_reason:
         screen.print(f"{'incomplete' if needs else 'unknown'}: {estimate.incomplete_reason}", soft_wrap=True)

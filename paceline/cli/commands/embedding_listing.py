@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.cli.commands.runs import run_argument
+from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.cli.parsing.command_line import closest_match
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
 from paceline.errors import ConfigError, UsageError
-from paceline.report.run_directories import RunFiles, find_run
+from paceline.report.run_directories import RunDirectoryContents, find_run
 
 _COLUMN_HEADERS = ("table", "rows", "width", "size", "occurrences", "last use, steps ago")
 
@@ -20,13 +20,14 @@ _COLUMN_HEADERS = ("table", "rows", "width", "size", "occurrences", "last use, s
 def show_embedding_tables(arguments: Sequence[str], flags: Flags) -> int:
     run = find_run(runs_root_directory(flags), next(iter(arguments), None))
     checkpoint = _load_latest_checkpoint(run)
-    from paceline.extensions.embeddings.saved_tables import SavedTables  # imports torch, which takes time
+    from paceline.extensions.embeddings.saved_tables import CheckpointEmbeddingTables  # imports torch, which takes time
 
-    tables = SavedTables(checkpoint)
+    tables = CheckpointEmbeddingTables(checkpoint)
     if not tables.names:
         raise ConfigError(
             f"the checkpoint of run {run.name!r} has no paceline.Embedding",
-            why=f"all its parameters are in {formatting.format_path(checkpoint.path / 'model.safetensors')}",
+            why=f"all its parameters are in "
+            f"{formatting.format_path_relative_to_cwd(checkpoint.path / 'model.safetensors')}",
             fix="see other runs: paceline runs list",
         )
     name = _resolve_table_name(arguments[1], tables.names, run) if len(arguments) > 1 else None
@@ -37,7 +38,9 @@ def show_embedding_tables(arguments: Sequence[str], flags: Flags) -> int:
         if "json" in flags:
             print_json({**json_result, "output": str(path), "rows": rows})
         else:
-            what = formatting.pluralize(sum(rows.values()), "row") + (" and the dense weights" if name is None else "")
+            what = formatting.count_with_plural_noun(sum(rows.values()), "row") + (
+                " and the dense weights" if name is None else ""
+            )
             create_screen().print(
                 f"{path} has {what} of step {checkpoint.step:,}: {formatting.format_bytes(path.stat().st_size)}",
                 soft_wrap=True,
@@ -63,9 +66,9 @@ def show_embedding_tables(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def _load_latest_checkpoint(run: RunFiles) -> LoadedCheckpoint:
+def _load_latest_checkpoint(run: RunDirectoryContents) -> LoadedCheckpoint:
     checkpoints = CheckpointStore(run.directory)
-    if not checkpoints.list_paths():
+    if not checkpoints.list_checkpoint_paths():
         is_done = run.status == "done"
         raise ConfigError(
             f"run {run.name!r} has no checkpoint",
@@ -82,10 +85,10 @@ def _load_latest_checkpoint(run: RunFiles) -> LoadedCheckpoint:
     return checkpoint
 
 
-def _resolve_table_name(requested: str, names: Sequence[str], run: RunFiles) -> str:
+def _resolve_table_name(requested: str, names: Sequence[str], run: RunDirectoryContents) -> str:
     if (name := requested if requested in names else requested.removesuffix(".weight")) in names:
         return name
     what, why = f"run {run.name!r} has no table {requested!r}", f"its tables are {', '.join(names)}"
     if suggestion := closest_match(requested, names):
         raise UsageError(what, why=why, meant=(requested, suggestion))
-    raise UsageError(what, why=why, fix=f"paceline embeddings {run_argument(run.directory)}")
+    raise UsageError(what, why=why, fix=f"paceline embeddings {run_name_for_command_line(run.directory)}")

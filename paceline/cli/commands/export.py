@@ -24,8 +24,8 @@ from paceline.cli.parsing.options import (
     Flags,
     RunOptions,
     env_var_name,
-    flag_name,
     int_option,
+    option_to_flag,
     resolve_options,
 )
 from paceline.cli.parsing.script import resolve_script
@@ -52,7 +52,7 @@ _GPU_RESOURCE_NAME = "nvidia.com/gpu"
 _CONTROL_CHARS = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
 
 
-def _export_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
+def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
     """Writes a job for ``render_slurm_script`` or ``k8s``, and returns the exit code. Raises UsageError."""
     image, kind, output = flags.get("image"), flags.get("kind", K8S_JOB_KINDS[0]), flags.get("output")
     nodes = int_option(flags, "nodes", 1)
@@ -77,7 +77,7 @@ def _export_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
         raise UsageError(f"a RayJob does not work with layout {job.layout}", why=why, options={"kind": "trainjob"})
     _reject_ignored_flags(settings, engine)
     if engine == "torchrun" and job.port:
-        _check_port_collision(
+        _check_torchrun_port_collision(
             job, _SLURM_PORTS if target == "slurm" else range(_K8S_TORCHRUN_PORT, _K8S_TORCHRUN_PORT + 1)
         )
     user_options = [option for option, source in settings.sources.items() if source != "default"]
@@ -90,9 +90,9 @@ def _export_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
         why = "the cluster needs an image with paceline, the script and its data"
         raise UsageError("no image is given", why=why, options={"image": "registry/train:1"})
     elif engine == "ray":
-        text = render_ray_job(job, arguments, user_options, nodes, image)
+        text = render_kuberay_job_yaml(job, arguments, user_options, nodes, image)
     else:
-        text = render_train_job(job, arguments, user_options, nodes, image)
+        text = render_kubeflow_trainjob_yaml(job, arguments, user_options, nodes, image)
     if output is None:
         sys.stdout.write(text)
     else:
@@ -103,19 +103,21 @@ def _export_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-export_slurm, export_k8s = partial(_export_job, "slurm"), partial(_export_job, "k8s")
+export_slurm, export_k8s = partial(_export_slurm_or_k8s_job, "slurm"), partial(_export_slurm_or_k8s_job, "k8s")
 
 
 def _reject_ignored_flags(settings: RunOptions, engine: str) -> None:
     """Raises UsageError for flags that the exported job would ignore."""
     ignored = ["ray_address"] if settings.values.get("engine") == engine else ["engine", "ray_address"]
     for option in ["hosts", *ignored] if engine == "ray" else ["hosts", *ignored, "max_workers"]:
-        if settings.sources[option] == flag_name(option):
+        if settings.sources[option] == option_to_flag(option):
             launcher = "Ray in the cluster of the job" if engine == "ray" else "torchrun"
-            raise UsageError(f"{flag_name(option)} is given, and {launcher} starts the workers", options={option: None})
+            raise UsageError(
+                f"{option_to_flag(option)} is given, and {launcher} starts the workers", options={option: None}
+            )
 
 
-def _check_port_collision(job: Job, torchrun_ports: range) -> None:
+def _check_torchrun_port_collision(job: Job, torchrun_ports: range) -> None:
     """Raises UsageError if the workers' ports may collide with torchrun's own."""
     if job.port < torchrun_ports.stop and torchrun_ports.start < job.port + job.worker_limit:
         ports_text = (
@@ -222,7 +224,9 @@ _VOLUMES_YAML = f"""
 """
 
 
-def render_train_job(job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str) -> str:
+def render_kubeflow_trainjob_yaml(
+    job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str
+) -> str:
     """Returns the manifest of a TrainJob for Kubeflow's Trainer, which runs torchrun on every node. Raises UsageError.
 
     With ``--server-hosts own:N``, N additional nodes run parameter servers. Kubeflow starts the same number of
@@ -243,7 +247,7 @@ def render_train_job(job: Job, command: Sequence[str], user_options: Sequence[st
     comment = _RESTART_TEXT
     if "run_dir" in user_options and not job.run_dir.is_relative_to(_RUNS):
         comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
-    return f"""{_manifest_header(job, comment)}
+    return f"""{_header_comment(job, comment)}
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
@@ -256,11 +260,13 @@ spec:
     command: {to_json([*map(_escape_dollars, words)])}
     numNodes: {nodes + _num_server_only_nodes(job)}
     numProcPerNode: {ranks_per_node}
-    env: {to_json([*variables, *_job_key_env(job)])}
+    env: {to_json([*variables, *_job_key_env_from_k8s_secret(job)])}
     resourcesPerNode: {to_json(_resources(_cpus_per_node(job, nodes), job.gpus_of(ranks_per_node)))}{_VOLUMES_YAML}"""
 
 
-def render_ray_job(job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str) -> str:
+def render_kuberay_job_yaml(
+    job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str
+) -> str:
     """Returns the manifest of a RayJob for KubeRay. The coordinator runs on Ray's head node, the workers in other pods.
 
     Parameter servers run on the head node, or also in the workers' pods if ``job.server_hosts`` is above 1.
@@ -284,12 +290,12 @@ def render_ray_job(job: Job, command: Sequence[str], user_options: Sequence[str]
           containers:
           - name: {role}
             image: {to_json(image)}
-            env: {to_json(_job_key_env(job))}
+            env: {to_json(_job_key_env_from_k8s_secret(job))}
             resources: {to_json(_resources(cpus, gpus))}"""
 
     head = template("ray-head", 2 + num_head_servers)
     worker = template("ray-worker", cpus, job.gpus_of(job.workers // nodes))
-    return f"""{_manifest_header(job, "KubeRay kills the pods of a deleted job at once, so they save no checkpoint.")}
+    return f"""{_header_comment(job, "KubeRay kills the pods of a deleted job at once, so they save no checkpoint.")}
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
@@ -364,7 +370,9 @@ def _options_to_env(job: Job, user_options: Sequence[str]) -> dict[str, str]:
 
 def options_to_flags(job: Job, options: Sequence[str]) -> list[str]:
     return [
-        flag_name(option) if option in BOOLEAN_OPTIONS else f"{flag_name(option)}={_format_option_value(job, option)}"
+        option_to_flag(option)
+        if option in BOOLEAN_OPTIONS
+        else f"{option_to_flag(option)}={_format_option_value(job, option)}"
         for option in options
     ]
 
@@ -380,7 +388,7 @@ def safe_job_name(text: str) -> str:
     return name if name[:1].isalpha() else f"job-{name}".strip("-")
 
 
-def _job_key_env(job: Job) -> list[dict[str, Any]]:
+def _job_key_env_from_k8s_secret(job: Job) -> list[dict[str, Any]]:
     if job.insecure:
         return []
     return [
@@ -391,7 +399,7 @@ def _job_key_env(job: Job) -> list[dict[str, Any]]:
     ]
 
 
-def _manifest_header(job: Job, checkpoint_note: str) -> str:
+def _header_comment(job: Job, checkpoint_note: str) -> str:
     """Returns the first lines of a Kubernetes manifest. ``checkpoint_note``: a sentence on when the job saves a
     checkpoint."""
     secret_note = f"""# Before you apply it the first time, create a Secret with the job key in the same namespace:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from rich.text import Text
 
-from paceline.cli.parsing.command_table import COMMAND_GROUPS, COMMANDS, subcommands
+from paceline.cli.parsing.command_table import COMMAND_GROUPS, COMMANDS, subcommand_names
 from paceline.cli.parsing.options import parse_option_label
 from paceline.cli.terminal.output import create_screen
 from paceline.cli.terminal.terminal_text import wrap_text
@@ -33,7 +33,7 @@ _RARE_OPTION_GROUPS = (
 def print_help(name: str, *, show_all: bool) -> None:
     command, screen = COMMANDS[name], create_screen()
     width = min(screen.width, MAX_LINE_WIDTH)
-    label_width = max(map(len, subcommands(name)), default=_LABEL_WIDTH)
+    label_width = max(map(len, subcommand_names(name)), default=_LABEL_WIDTH)
 
     def print_section(title: str, rows: Mapping[str, str]) -> None:
         if rows:
@@ -45,17 +45,17 @@ def print_help(name: str, *, show_all: bool) -> None:
 
     usage = "\n       ".join(" ".join(filter(None, ["paceline", name, line])) for line in command.usage.splitlines())
     screen.print(f"Usage: {usage}\n\n{textwrap.fill(command.summary, width)}", soft_wrap=True)
-    for title, commands in (COMMAND_GROUPS if not name else {"Commands": subcommands(name)}).items():
+    for title, commands in (COMMAND_GROUPS if not name else {"Commands": subcommand_names(name)}).items():
         print_section(title, {subcommand: COMMANDS[f"{name} {subcommand}".strip()].summary for subcommand in commands})
     print_section("Arguments", command.arguments)
     rare_groups = {}
     for title, options in command.options.items():
         flags = {label: parse_option_label(label)[0] for label in options}
-        if show_all or not (command.short_help_flags or title in _RARE_OPTION_GROUPS):
+        if show_all or not (command.flags_in_short_help or title in _RARE_OPTION_GROUPS):
             print_section(title, options)
-        elif command.short_help_flags:
+        elif command.flags_in_short_help:
             print_section(
-                title, {label: options[label] for label, flag in flags.items() if flag in command.short_help_flags}
+                title, {label: options[label] for label, flag in flags.items() if flag in command.flags_in_short_help}
             )
         else:
             rare_groups[title] = ", ".join(filter(None, flags.values()))

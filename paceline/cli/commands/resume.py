@@ -13,7 +13,7 @@ import msgspec
 
 from paceline import config_file
 from paceline.cli.commands.dry_run import dry_run
-from paceline.cli.commands.run import torchrun_command, train_and_report, train_on_hosts
+from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh
 from paceline.cli.parsing.options import Flags, resolve_options, resolve_output_flags, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
@@ -24,7 +24,7 @@ from paceline.core.process.entrypoint import MODULE_FLAG
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
 from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning
 from paceline.events import Summary
-from paceline.report.run_directories import RunFiles, find_run, is_running, list_runs
+from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs
 from paceline.run.local_launch import launch_locally
 from paceline.run_lock import is_locked, still_running_error
 from paceline.starters.copies.saved_runs import run_matches_script
@@ -36,7 +36,7 @@ RESUME_LAST = "last"
 def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = launch_locally) -> int:
     """Runs ``paceline resume``. ``engine`` is the function that trains; it is called with ``resume=checkpoint``."""
     show, directory = resolve_output_flags(flags, os.environ), runs_root_directory(flags)
-    run_files = find_run(directory, arguments[0]) if arguments else _latest_readable_run(directory)
+    run_files = find_run(directory, arguments[0]) if arguments else _latest_run_with_valid_config(directory)
     settings = resolve_options(flags, os.environ, str(run_files.directory / "config.toml"))
     if settings.script is None:
         why = "paceline resume starts scripts; this run has trained a function, with paceline.launch or paceline.fit"
@@ -57,11 +57,11 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
         announce_resume, checkpoint, take_file_snapshot(program), done=job if run_files.status == "done" else None
     )
     if job.engine != "local":
-        return train_on_hosts(job, program, show, checkpoint, before_training=before_training)
+        return train_via_ray_or_ssh(job, program, show, checkpoint, before_training=before_training)
     return train_and_report(job, program, show, partial(engine, resume=checkpoint), before_training=before_training)
 
 
-def checkpoint_from_env(
+def resume_checkpoint_from_env(
     environment: Mapping[str, str], script: Path, directory: Path, args: tuple[str, ...] | None = None
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run.
@@ -77,7 +77,7 @@ def checkpoint_from_env(
         return _load_checkpoint(find_run(directory, requested))
     other_run = None  # the newest unfinished run with other arguments
     for run_files in reversed(list_runs(directory)):
-        is_candidate = run_files.status == "done" or CheckpointStore(run_files.directory).list_paths()
+        is_candidate = run_files.status == "done" or CheckpointStore(run_files.directory).list_checkpoint_paths()
         if is_candidate and _is_config_readable(run_files) and run_matches_script(run_files.directory, script):
             if not run_matches_script(run_files.directory, script, args):
                 other_run = other_run or (run_files if run_files.status != "done" else None)
@@ -142,7 +142,7 @@ def file_change_warnings(checkpoint: LoadedCheckpoint, current: FileSnapshot) ->
     return [format_warning(f"changed since the checkpoint: {'; '.join(parts)}", why=why, fix=fix)]
 
 
-def _load_checkpoint(run_files: RunFiles) -> LoadedCheckpoint:
+def _load_checkpoint(run_files: RunDirectoryContents) -> LoadedCheckpoint:
     if is_locked(run_files.directory):
         raise still_running_error(run_files.directory)
     if is_running(run_files.directory):
@@ -153,17 +153,18 @@ def _load_checkpoint(run_files: RunFiles) -> LoadedCheckpoint:
             fix=f"paceline stop {shlex.quote(str(run_files.directory))}",
         )
     checkpoints = CheckpointStore(run_files.directory)
-    if not checkpoints.list_paths():
-        raise _no_checkpoint_error(run_files)
+    if not checkpoints.list_checkpoint_paths():
+        raise _no_checkpoint_to_resume_error(run_files)
     return checkpoints.load_documents()
 
 
-def _no_checkpoint_error(run_files: RunFiles) -> PacelineError:
+def _no_checkpoint_to_resume_error(run_files: RunDirectoryContents) -> PacelineError:
     """Returns an error that says why a run has no checkpoint, and how to start the run again."""
     path = f"{run_files.directory}/config.toml"
     all_runs = reversed(list_runs(run_files.directory.parent))
     other_run = next(
-        (run for run in all_runs if run.status != "done" and CheckpointStore(run.directory).list_paths()), None
+        (run for run in all_runs if run.status != "done" and CheckpointStore(run.directory).list_checkpoint_paths()),
+        None,
     )
     if run_files.status != "done":
         why = "the run ended before the first checkpoint was saved, after a minute of training"
@@ -185,7 +186,7 @@ def _no_checkpoint_error(run_files: RunFiles) -> PacelineError:
     return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))
 
 
-def _check_working_directory(run_files: RunFiles, script: str | None) -> None:
+def _check_working_directory(run_files: RunDirectoryContents, script: str | None) -> None:
     """Raises UsageError with a ``cd`` command if the script exists only in the directory where the run was started."""
     if script is None or script == MODULE_FLAG or Path(script).exists():
         return
@@ -199,12 +200,12 @@ def _check_working_directory(run_files: RunFiles, script: str | None) -> None:
             )
 
 
-def _latest_readable_run(directory: Path) -> RunFiles:
+def _latest_run_with_valid_config(directory: Path) -> RunDirectoryContents:
     """Returns the newest run whose config.toml can be read, else the newest run."""
     return next(filter(_is_config_readable, reversed(list_runs(directory))), None) or find_run(directory, None)
 
 
-def _is_config_readable(run_files: RunFiles) -> bool:
+def _is_config_readable(run_files: RunDirectoryContents) -> bool:
     """Returns whether the run's config.toml can be read. If not, prints a warning."""
     path = run_files.directory / "config.toml"
     try:

@@ -15,20 +15,20 @@ from typing import Protocol
 
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
-from paceline.cli.commands.runs import resume_command, run_argument
+from paceline.cli.commands.runs import resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import (
     Flags,
     OutputFlags,
     RunOptions,
-    flag_name,
+    option_to_flag,
     resolve_options,
     resolve_output_flags,
     unknown_env_var_warnings,
 )
 from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_script
-from paceline.cli.parsing.script_inspection import source_words_by_file
+from paceline.cli.parsing.script_inspection import literals_and_names_by_file
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.console import Console, format_energy_line, format_result_line, format_run_header
+from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
 from paceline.cli.terminal.progress import RunProgress
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
@@ -40,7 +40,7 @@ from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.errors import Interrupted, PacelineError, UsageError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.report.plots import plot_gradient_norms, plot_loss
-from paceline.report.trackers import add_trackers
+from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
 from paceline.system.host_limits import usable_cores
 from paceline.system.signals import handle_signals
@@ -59,10 +59,10 @@ class TrainingEngine(Protocol):
 
 
 class _TimeLimitError(Exception):
-    """Stops the training in ``measure_speed`` when its time is over."""
+    """Stops the training in ``run_timed_speed_trial`` when its time is over."""
 
 
-def measure_speed(
+def run_timed_speed_trial(
     job: Job, program: Script, engine: TrainingEngine, limit_s: Callable[[RunProgress], float]
 ) -> RunProgress:
     """Measures a script's speed: trains for ``limit_s(progress)`` seconds after the first step, and returns the
@@ -93,7 +93,7 @@ def measure_speed(
 
 
 @dataclass(frozen=True)
-class ResultExtras:
+class ExtraResultOutput:
     """Extra output for the end of a run.
 
     ``line_items``: items to add to the printed result line. ``json_fields``: entries to add to the output of
@@ -112,11 +112,11 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     show, settings = resolve_output_flags(flags, os.environ), resolve_options(flags, os.environ)
     program = resolve_script(arguments, settings)
     job = settings.to_job(program.name)
-    _check_flags_for_engine(job, program, settings)
+    _reject_flags_unused_by_engine(job, program, settings)
     if show.dry_run:
         return dry_run(job, program, settings, show)
     if job.engine != "local":
-        return train_on_hosts(job, program, show)
+        return train_via_ray_or_ssh(job, program, show)
     return train_and_report(job, program, show, engine)
 
 
@@ -132,7 +132,7 @@ def torchrun_command(job: Job, program: Script) -> str:
     return shlex.join(["torchrun", "--nproc-per-node", str(job.processes), *words])
 
 
-def train_on_hosts(
+def train_via_ray_or_ssh(
     job: Job,
     program: Script,
     show: OutputFlags,
@@ -142,17 +142,17 @@ def train_on_hosts(
 ) -> int:
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
     from."""
-    from paceline.starters.ray.ray import RayCluster
-    from paceline.starters.ssh.ssh import SshCluster
-    from paceline.starters.ssh.ssh_coordinator import SteppedDownError
+    from paceline.starters.ray.ray import RayClusterRunner
+    from paceline.starters.ssh.ssh import SshClusterRunner
+    from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
-    cluster: RayCluster | SshCluster = RayCluster(job, resume)
+    cluster: RayClusterRunner | SshClusterRunner = RayClusterRunner(job, resume)
     if job.engine == "ssh":
-        words = source_words_by_file(program)
+        words = literals_and_names_by_file(program)
         named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
         named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
         data = [*map(os.path.abspath, sorted(named_paths))]
-        cluster = SshCluster(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
+        cluster = SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
 
     def open_cluster(console: Console) -> None:
         before_training(console)
@@ -161,7 +161,7 @@ def train_on_hosts(
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         try:
             return cluster.run(job, program, watch=watch, argv=argv)
-        except SteppedDownError as stepped_down:
+        except CoordinatorSteppedDownError as stepped_down:
             watch(Notice(0.0, "machine", stepped_down.what))
             return follow_run_with_interrupts(stepped_down.run_directory, watch)
 
@@ -171,7 +171,7 @@ def train_on_hosts(
         cluster.close()
 
 
-def _check_flags_for_engine(job: Job, program: Script, settings: RunOptions) -> None:
+def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:
     """Raises UsageError for command-line flags that have no effect in this run. The same options are tolerated in
     environment variables, which may be set for other runs."""
     if job.engine == "torchrun":
@@ -181,21 +181,21 @@ def _check_flags_for_engine(job: Job, program: Script, settings: RunOptions) -> 
             fix=torchrun_command(job, program),
         )
     for option in ("workers", "max_workers", "ray_address", "gpus") if job.engine == "ssh" else ():
-        if settings.sources[option] == flag_name(option):
+        if settings.sources[option] == option_to_flag(option):
             why = "HOST:N in --hosts starts N workers on a machine" if "workers" in option else ""
-            raise UsageError(f"{flag_name(option)} has no effect with --hosts", why=why, options={option: None})
-    if job.engine == "ray" and settings.sources["hosts"] == flag_name("hosts"):
+            raise UsageError(f"{option_to_flag(option)} has no effect with --hosts", why=why, options={option: None})
+    if job.engine == "ray" and settings.sources["hosts"] == option_to_flag("hosts"):
         raise UsageError("--hosts starts workers over SSH, and engine is 'ray'", options={"engine": None})
     party_options = ("interface", "port", "return_timeout") if job.parties else ()
     for option in MULTI_HOST_OPTIONS if job.engine == "local" else ():
-        if settings.sources[option] != flag_name(option) or option in party_options:
+        if settings.sources[option] != option_to_flag(option) or option in party_options:
             continue
         if option == "gpus":
             why = "without Ray, start one worker for each GPU, and move the model there in the script: model.cuda()"
-            is_count = job.gpus >= 1 and settings.sources["workers"] != flag_name("workers")
+            is_count = job.gpus >= 1 and settings.sources["workers"] != option_to_flag("workers")
             workers = {"workers": int(job.gpus)} if is_count else {}
             raise UsageError("--gpus is for runs that Ray starts", why=why, options={"gpus": None, **workers})
-        what = f"{flag_name(option)} is for runs on several machines; this run uses one machine"
+        what = f"{option_to_flag(option)} is for runs on several machines; this run uses one machine"
         raise UsageError(what, options={"engine": "ray"})
 
 
@@ -212,7 +212,7 @@ def train_and_report(
     engine: TrainingEngine,
     *,
     before_training: Callable[[Console], None] = lambda console: None,
-    after_training: Callable[[Console], ResultExtras] = lambda console: ResultExtras(),
+    after_training: Callable[[Console], ExtraResultOutput] = lambda console: ExtraResultOutput(),
     next_command: str = "",
 ) -> int:
     """Trains, prints the progress and the result, and returns the exit code. Calls ``before_training`` ahead of the
@@ -222,12 +222,12 @@ def train_and_report(
     console.log(format_run_header(job))
     console.log(*misplaced_option_warnings(program), *unknown_env_var_warnings(os.environ))
     failure: PacelineError | None = None
-    extras = ResultExtras()
+    extras = ExtraResultOutput()
     try:
-        watch = add_trackers(job, console, sys.argv)
+        watch = wrap_callback_with_trackers(job, console, sys.argv)
         before_training(console)
         if job.engine != "torchrun":
-            console.log(f"loading PyTorch and starting {formatting.pluralize(job.workers, 'worker')} ...")
+            console.log(f"loading PyTorch and starting {formatting.count_with_plural_noun(job.workers, 'worker')} ...")
         engine(job, program, watch=watch, argv=sys.argv)
         extras = after_training(console)
     except PacelineError as error:
@@ -238,26 +238,26 @@ def train_and_report(
         is_stopped = isinstance(failure, Interrupted)
         tokens = sys.argv[1:] if job.engine != "torchrun" else ()
         if failure is not None and not is_stopped:
-            console.finish_script_line()
+            console.end_partial_script_output_line()
             print_error(failure, sys.stderr, tokens)
         plot = _print_result(console, extras, next_command, job)
         if show.json:
-            console.finish_script_line()
+            console.end_partial_script_output_line()
             print_json(build_json_result(job, console.summary, failure, {"plot": plot, **extras.json_fields}))
         if failure is not None and is_stopped:
-            console.finish_script_line()
-            print_error(_interrupted_error(failure, console, job), sys.stderr)
+            console.end_partial_script_output_line()
+            print_error(_interrupted_error_with_resume(failure, console, job), sys.stderr)
     return failure.exit_code if failure is not None else 0
 
 
-def _print_result(console: Console, extras: ResultExtras, next_command: str, job: Job) -> str | None:
+def _print_result(console: Console, extras: ExtraResultOutput, next_command: str, job: Job) -> str | None:
     """Prints the result, the path of the loss plot and a suggested command. Returns the path of the plot."""
     summary = console.summary
     if summary is None or console.run_directory is None:
         return None
     directory = Path(console.run_directory)
     image = plot_loss(directory)
-    plot = formatting.format_path(image) if image is not None else None
+    plot = formatting.format_path_relative_to_cwd(image) if image is not None else None
     if summary.steps or summary.status == "done":
         console.log(format_result_line(summary, *extras.line_items))
     why = (
@@ -268,27 +268,27 @@ def _print_result(console: Console, extras: ResultExtras, next_command: str, job
     if why and summary.status == "done":
         console.log(f"  why     {why}")
     if summary.energy_j is not None:
-        console.log(f"  energy  {format_energy_line(summary)}")
+        console.log(f"  energy  {format_energy_and_cpu_line(summary)}")
     if plot is not None:
         console.log(f"  plot    {plot}")
     elif summary.steps and summary.loss is None:
         console.log("  tip     run.log(loss=loss) in the training loop gives a loss curve")
     if job.watch_gradients and (gradient_image := plot_gradient_norms(directory)):
-        console.log(f"  plot    {formatting.format_path(gradient_image)}")
+        console.log(f"  plot    {formatting.format_path_relative_to_cwd(gradient_image)}")
     if (trace := directory / TRACE_FILE_NAME).exists():
-        console.log(f"  trace   {formatting.format_path(trace)}: open it at https://ui.perfetto.dev")
+        console.log(f"  trace   {formatting.format_path_relative_to_cwd(trace)}: open it at https://ui.perfetto.dev")
     elif job.profile and summary.status == "done":
         console.log("  trace   none: --profile leaves out the first 3 steps, and the run had no more")
     if summary.status == "failed":
-        console.log(f"  logs    {formatting.format_path(directory / 'logs')}")
+        console.log(f"  logs    {formatting.format_path_relative_to_cwd(directory / 'logs')}")
     if summary.status == "done":
-        console.log(f"  next    {next_command or f'paceline runs show {run_argument(directory)}'}")
+        console.log(f"  next    {next_command or f'paceline runs show {run_name_for_command_line(directory)}'}")
     elif summary.status == "failed" and (command := resume_command(directory, job.engine)):
         console.log(f"  next    {command}")
     return plot
 
 
-def _interrupted_error(failure: PacelineError, console: Console, job: Job) -> Interrupted:
+def _interrupted_error_with_resume(failure: PacelineError, console: Console, job: Job) -> Interrupted:
     """Returns the last message after a Ctrl-C or signal, with the command that continues the run."""
     cause = failure.what.removeprefix("stopped").removesuffix(" by Ctrl-C")
     if console.run_directory is None:

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.cli.commands.runs import run_argument
+from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, Interrupted, PacelineError, UsageError
 from paceline.events import Epoch, Metric, Notice, Output, Record, Summary, Wrapped
 from paceline.protocol import messages
-from paceline.report.run_directories import is_running, read_run
+from paceline.report.run_directories import is_running, read_run_directory
 from paceline.run_lock import agent_directories
 from paceline.system.signals import handle_signals
 
@@ -54,10 +54,12 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
             break
         is_first = False
         time.sleep(_POLL_INTERVAL_S)
-    summary = read_run(directory).summary
+    summary = read_run_directory(directory).summary
     if summary is None:
         why = "its coordinator was killed, or no other machine of the run has answered"
-        raise HostError(f"run {directory.name!r} is lost", why=why, fix=f"paceline resume {run_argument(directory)}")
+        raise HostError(
+            f"run {directory.name!r} is lost", why=why, fix=f"paceline resume {run_name_for_command_line(directory)}"
+        )
     watch(summary)
     return summary
 
@@ -70,7 +72,7 @@ def follow_run_with_interrupts(directory: Path, watch: Callable[[Record], None])
     interrupts = InterruptCounter()
 
     def on_signal(signum: int, frame: object) -> None:
-        if not interrupts.record_signal(signum):
+        if not interrupts.record_stop_signal(signum):
             return
         if interrupts.num_stop_requests > 1:
             raise KeyboardInterrupt  # a second Ctrl-C only ends this process

@@ -12,13 +12,13 @@ from rich.text import Text
 
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.console import format_batches_per_step, format_energy_line
+from paceline.cli.terminal.console import format_batches_per_step_and_audit, format_energy_and_cpu_line
 from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import UsageError
 from paceline.events import Notice, read_records
-from paceline.report.run_directories import RunFiles, find_run, last_notices, list_runs
+from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs, read_last_notices
 
 STATUS_STYLES = {"done": "green", "failed": "red", "interrupted": "yellow", "lost": "red", "unreadable": "red"}
 _EARLY_END_PHRASES = {"failed": "has failed", "interrupted": "was interrupted", "lost": "was lost"}
@@ -48,10 +48,10 @@ def show_run_list(arguments: Sequence[str], flags: Flags) -> int:
     ]
     print_table(screen, ("run", "status", "pace", "workers", "steps", "loss", "samples/s"), rows, num_numeric=4)
     for run in reversed(runs):
-        if run.status == "lost" and run.unfinished_agent_dirs and run.read_setting("standby") != "none":
+        if run.status == "lost" and run.agent_dirs_of_unfinished_run and run.read_setting("standby") != "none":
             line = (
                 f"{run.name} may continue on its other machines. Look for it: paceline attach "
-                f"{run_argument(run.directory)}"
+                f"{run_name_for_command_line(run.directory)}"
             )
             screen.print(line, soft_wrap=True)
             break
@@ -72,32 +72,34 @@ def show_run(arguments: Sequence[str], flags: Flags) -> int:
         why = f"run.json and summary.json in {run.directory} are damaged"
         raise UsageError(f"run {run.name!r} cannot be read", why=why, fix="paceline runs list")
     screen.print(run.name, style="bold", soft_wrap=True)
-    print_table(screen, (), [(Text(name, "dim"), value) for name, value in _detail_rows(run)])
+    print_table(screen, (), [(Text(name, "dim"), value) for name, value in _run_detail_rows(run)])
     return 0
 
 
-def run_argument(directory: Path) -> str:
+def run_name_for_command_line(directory: Path) -> str:
     """Returns what to type for a run in a command: its name if the run is in the default directory, else its path."""
-    return shlex.quote(directory.name if directory.parent == Job.run_dir else formatting.format_path(directory))
+    return shlex.quote(
+        directory.name if directory.parent == Job.run_dir else formatting.format_path_relative_to_cwd(directory)
+    )
 
 
 def resume_command(directory: Path, engine: str) -> str:
     """Returns the command that continues a run, or "" if it has no checkpoint."""
-    if not CheckpointStore(directory).list_paths():
+    if not CheckpointStore(directory).list_checkpoint_paths():
         return ""
     if engine == "torchrun":
-        return f"PACELINE_RESUME={run_argument(directory)} torchrun ... (the rest as before)"
-    return f"paceline resume {run_argument(directory)}"
+        return f"PACELINE_RESUME={run_name_for_command_line(directory)} torchrun ... (the rest as before)"
+    return f"paceline resume {run_name_for_command_line(directory)}"
 
 
-def _resume_command_if_unfinished(run: RunFiles) -> str:
+def _resume_command_if_unfinished(run: RunDirectoryContents) -> str:
     """Returns the command that continues a run that has ended early, or "" if none does."""
     if run.status not in _EARLY_END_PHRASES or run.info is None or run.read_setting("script") is None:
         return ""
     return resume_command(run.directory, run.info.engine)
 
 
-def _run_summary_row(run: RunFiles) -> dict[str, Any]:
+def _run_summary_row(run: RunDirectoryContents) -> dict[str, Any]:
     source = run.summary or run.info
     return {
         "run": run.name,
@@ -109,18 +111,18 @@ def _run_summary_row(run: RunFiles) -> dict[str, Any]:
     }
 
 
-def _detail_rows(run: RunFiles) -> list[tuple[str, str]]:
+def _run_detail_rows(run: RunDirectoryContents) -> list[tuple[str, str]]:
     summary, info = run.summary, run.info
     exit_code = f" (exit code {summary.exit_code})" if summary and summary.exit_code else ""
     rows = [("status", f"{run.status}{exit_code}"), ("reason", summary.reason if summary else "")]
     if run.status in _EARLY_END_PHRASES:
         rows.append(("continue", _resume_command_if_unfinished(run) or "not possible: there is no checkpoint"))
     if info is not None:
-        servers = f", {formatting.pluralize(info.servers, 'server')}" if info.servers else ""
-        workers = formatting.pluralize(info.workers, "worker")
+        servers = f", {formatting.count_with_plural_noun(info.servers, 'server')}" if info.servers else ""
+        workers = formatting.count_with_plural_noun(info.workers, "worker")
         rows += [
             ("command", _format_command(info.argv)),
-            ("script", _format_script(run, info.argv)),
+            ("script", _format_script_if_not_in_argv(run, info.argv)),
             ("started", info.started or "-"),
             ("processes", f"{workers}{servers}, pace {info.pace}, engine {info.engine}"),
             ("coordinator", run.coordinator_host if info.engine == "ssh" else ""),
@@ -137,7 +139,7 @@ def _detail_rows(run: RunFiles) -> list[tuple[str, str]]:
         rows += [
             ("samples", f"{summary.samples:,} in {formatting.format_duration(summary.seconds)} of training"),
             ("speed", f"{formatting.format_rate(summary.samples_per_s)} samples/s"),
-            ("cpu" if summary.energy_j is None else "energy", format_energy_line(summary)),
+            ("cpu" if summary.energy_j is None else "energy", format_energy_and_cpu_line(summary)),
             ("sent", f"{formatting.format_bytes(summary.bytes_sent)} to other machines" if summary.bytes_sent else ""),
         ]
     rows.append(("time", _format_time_breakdown(run.directory)))
@@ -145,19 +147,21 @@ def _detail_rows(run: RunFiles) -> list[tuple[str, str]]:
         notice for notice in read_records(run.directory / "events.jsonl", Notice) if notice.kind == "compared"
     ]
     rows += [("first step", notice.text.removeprefix("first step ")) for notice in comparisons[-1:]]
-    for notice in last_notices(run.directory, MAX_NOTICES_SHOWN):
+    for notice in read_last_notices(run.directory, MAX_NOTICES_SHOWN):
         rows.append(("event", f"{formatting.format_duration(notice.time_s)} after the start: {notice.text}"))
     for name, relative_path in (("plot", "plots/loss.png"), ("logs", "logs"), ("config", "config.toml")):
         path = run.directory / relative_path
-        rows.append((name, formatting.format_path(path) if path.exists() else ""))
+        rows.append((name, formatting.format_path_relative_to_cwd(path) if path.exists() else ""))
     return [(name, value) for name, value in rows if value]
 
 
-def _format_batches_per_step(run: RunFiles) -> str:
+def _format_batches_per_step(run: RunDirectoryContents) -> str:
     """Returns text such as ``4 batches per step`` for a run with ``--batches-per-step``; else ""."""
     batches, audit = run.read_setting("batches_per_step"), run.read_setting("audit")
     return (
-        format_batches_per_step(batches, audit if isinstance(audit, float) else 0.0) if isinstance(batches, int) else ""
+        format_batches_per_step_and_audit(batches, audit if isinstance(audit, float) else 0.0)
+        if isinstance(batches, int)
+        else ""
     )
 
 
@@ -167,7 +171,7 @@ def _format_command(argv: list[str]) -> str:
     return shlex.join(["paceline" if program == "__main__.py" else program, *argv[1:]])
 
 
-def _format_script(run: RunFiles, argv: list[str]) -> str:
+def _format_script_if_not_in_argv(run: RunDirectoryContents, argv: list[str]) -> str:
     """Returns the script and its arguments if the command ``argv`` does not name it, as after a resume; else ""."""
     script, args = run.read_setting("script"), run.read_setting("args")
     if not isinstance(script, str) or Path(script) in map(Path, argv):
@@ -179,7 +183,7 @@ def _format_time_breakdown(directory: Path) -> str:
     """Returns how the workers spent their time: ``computing 80 %, exchanging 15 %, waiting 5 %``."""
     from paceline.report.metric_series import read_metric_series  # imports numpy, which takes time
 
-    fractions = read_metric_series(directory / "metrics.jsonl", max_bins=1).time_fractions()
+    fractions = read_metric_series(directory / "metrics.jsonl", max_bins=1).compute_exchange_wait_fractions()
     return ", ".join(
         f"{name} {formatting.format_percent(fraction)}"
         for name, fraction in fractions.items()

@@ -12,14 +12,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
-from paceline.cli.parsing.command_table import COMMANDS, FLAGS_WITH_VALUE, subcommands
+from paceline.cli.parsing.command_table import COMMANDS, FLAGS_WITH_VALUE, subcommand_names
 from paceline.cli.parsing.options import (
     OPTION_FIELDS,
     Flags,
-    example_value,
-    field_name,
-    flag_name,
+    example_option_value,
+    flag_to_job_field,
     option_descriptions,
+    option_to_flag,
     parse_option_label,
     parse_option_value,
 )
@@ -38,7 +38,7 @@ OPTION_ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's opt
     "--log-dir": "--run-dir",  # logs are in each run's directory
     "--module": MODULE_FLAG,
 }
-FORMER_FLAGS = {"--" + field.replace("_", "-"): flag_name(field) for field in OPTION_NAMES}
+FORMER_FLAGS = {"--" + field.replace("_", "-"): option_to_flag(field) for field in OPTION_NAMES}
 _FORMER_COMMANDS = {"rows": "embeddings"}
 # Commands whose first argument is a script or the name of a demo. All later arguments belong to the script.
 _COMMANDS_WITH_SCRIPT = ("run", "demo", "plan", "lr-find", "compare", "export slurm", "export k8s", "export flower")
@@ -74,19 +74,19 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
     """
     (launcher_args, script), name = split_script_args(tokens), find_command_name(tokens)
     rest = launcher_args[len(name.split()) :]
-    if subcommands(name):
+    if subcommand_names(name):
         if name not in _DEFAULT_SUBCOMMANDS or (rest and not rest[0].startswith("-")):
             raise _unknown_command_error(name, next(iter(rest), "--"), tokens)
         name = _DEFAULT_SUBCOMMANDS[name]
     command, help = COMMANDS[name], f"paceline {name} --help"
     known_flags = {parse_option_label(typed_flag)[0] for typed_flag in option_descriptions(command.options)}
     if "--server-hosts" in known_flags:
-        known_flags.add(flag_name(DEPRECATED_OPTION))
+        known_flags.add(option_to_flag(DEPRECATED_OPTION))
     flags: dict[str, str | bool] = {}
     arguments: list[str] = []
     for group in group_flags_with_values(rest):
         typed_flag, equals, value = group[0].partition("=")
-        option = field_name(typed_flag)
+        option = flag_to_job_field(typed_flag)
         is_script_arg = name == "join" and len(arguments) > 1 and typed_flag not in known_flags
         if not typed_flag.startswith("-") or is_script_arg:
             arguments += group
@@ -97,14 +97,14 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
                 flags[option] = True
         else:
             if not equals and (len(group) == 1 or re.match(r"-(?![\d.])", group[1])):  # the option's value is missing
-                example = example_value(option)
+                example = example_option_value(option)
                 raise UsageError(f"{typed_flag} needs a value", fix="" if example else help, options={option: example})
             value = value if equals else group[1]
             if option in flags and option not in _REPEATABLE_OPTIONS:
                 raise UsageError(f"{typed_flag} is given more than once", options={option: value})
             flags[option] = f"{flags[option]},{value}" if option in flags else value
     arguments += script
-    present = {*list(command.arguments)[: len(arguments)], *map(flag_name, flags)}
+    present = {*list(command.arguments)[: len(arguments)], *map(option_to_flag, flags)}
     if missing := next((word for word in command.required_args if word not in present), ""):
         raise UsageError(f"{missing} is missing", fix=help)
     if "ARGS" not in command.arguments and (extra := arguments[len(command.arguments) :]):
@@ -162,8 +162,8 @@ def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -
     the option."""
     launcher_args, script = split_script_args(tokens)
     num_command_words = len(find_command_name(launcher_args).split())
-    values = {flag_name(option): _option_to_tokens(option, value) for option, value in options.items()}
-    replaced_flags = {*values, flag_name(DEPRECATED_OPTION)} if "server_hosts" in options else {*values}
+    values = {option_to_flag(option): _option_to_argv_words(option, value) for option, value in options.items()}
+    replaced_flags = {*values, option_to_flag(DEPRECATED_OPTION)} if "server_hosts" in options else {*values}
     rest = list[str]()
     for group in group_flags_with_values(launcher_args[num_command_words:]):
         name = group[0].partition("=")[0]
@@ -177,13 +177,13 @@ def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -
     return shlex.join(["paceline", *launcher_args, *([] if is_unambiguous else ["--"]), *script])
 
 
-def _option_to_tokens(option: str, value: object) -> list[str]:
+def _option_to_argv_words(option: str, value: object) -> list[str]:
     if value is None:
         return []
-    return [flag_name(option)] if value is True else [flag_name(option), str(value)]
+    return [option_to_flag(option)] if value is True else [option_to_flag(option), str(value)]
 
 
-def command_with_replacement(tokens: Sequence[str], word: str, replacement: str) -> str:
+def command_with_word_replaced(tokens: Sequence[str], word: str, replacement: str) -> str:
     """Returns the command line with ``word`` (an argument or an option's name) replaced by ``replacement``. If ``word``
     is empty, appends ``replacement``."""
     line = list(tokens) if word else [*tokens, ""]
@@ -259,7 +259,7 @@ def _unknown_option_error(word: str, known_flags: Collection[str], tokens: Seque
         return UsageError(what, why=why, fix=fix)
     if script is not None and (is_script_arg or not suggestion) and script_reads_arguments(script):
         return UsageError(what, why="the script's options come after the script", fix=moved)
-    return UsageError(what, fix=command_with_replacement(tokens, word, suggestion) if suggestion else help)
+    return UsageError(what, fix=command_with_word_replaced(tokens, word, suggestion) if suggestion else help)
 
 
 def _move_flags_after_script(tokens: Sequence[str], known_flags: Collection[str]) -> tuple[Script | None, str]:
@@ -287,7 +287,7 @@ def _move_flags_after_script(tokens: Sequence[str], known_flags: Collection[str]
 
 def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> UsageError:
     """Returns an error with the command that the user probably meant, such as ``paceline run train.py``."""
-    commands = subcommands(group)
+    commands = subcommand_names(group)
     what, why = f"unknown command {word!r}", f"the commands are {', '.join(commands)}"
     if group:
         suggestion = closest_match(word, commands)
@@ -296,7 +296,7 @@ def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> Usag
         return UsageError(
             what,
             why=why,
-            fix=command_with_replacement(tokens, word, suggestion) if suggestion else f"paceline {group} --help",
+            fix=command_with_word_replaced(tokens, word, suggestion) if suggestion else f"paceline {group} --help",
         )
     run = shlex.join(["paceline", "run", *tokens])
     if word.endswith(".py"):
@@ -307,7 +307,7 @@ def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> Usag
             index = tokens.index(command)
             fix = shlex.join(["paceline", command, *tokens[:index], *tokens[index + 1 :]])
             return UsageError(f"option {word!r} must follow the command", fix=fix)
-        if has_script or word.partition("=")[0] in map(flag_name, OPTION_FIELDS):
+        if has_script or word.partition("=")[0] in map(option_to_flag, OPTION_FIELDS):
             return UsageError(f"option {word!r} needs a command", why=why, fix=run)
         correct_flag = closest_match(word, ["--help", "--version"]) or "--help"
         return UsageError(f"unknown option {word!r}", fix=f"paceline {correct_flag}")

@@ -43,7 +43,7 @@ class Command:
     options: OptionTable = field(default_factory=dict)
     epilogue: str = ""
     required_args: tuple[str, ...] = ()  # arguments and flags that the user must give
-    short_help_flags: tuple[str, ...] = ()  # if not empty, ``--help`` describes only these options
+    flags_in_short_help: tuple[str, ...] = ()  # if not empty, ``--help`` describes only these options
 
 
 # All commands. The key "" describes ``paceline`` without a command.
@@ -150,7 +150,7 @@ Examples:
   paceline plan train.py
   paceline plan train.py --batch-size 64
   paceline plan --peer node7 train.py""",
-        short_help_flags=("--peer", "--data", "--assign", "--layout", "--clip", "--json"),
+        flags_in_short_help=("--peer", "--data", "--assign", "--layout", "--clip", "--json"),
     ),
     "demo": Command(
         "paceline.cli.commands.demo:run_demo",
@@ -174,7 +174,7 @@ Examples:
   paceline demo
   paceline demo linear --method sgd
   paceline demo --workers 3 --compare digits""",
-        short_help_flags=("--workers", "--pace", "--steps", "--compare"),
+        flags_in_short_help=("--workers", "--pace", "--steps", "--compare"),
     ),
     "lr-find": Command(
         "paceline.cli.planning.lr_find:run_lr_find",
@@ -192,7 +192,7 @@ Examples:
   paceline lr-find train.py
   paceline lr-find --workers 4 --steps 300 train.py""",
         required_args=("SCRIPT",),
-        short_help_flags=("--workers", "--steps", "--json"),
+        flags_in_short_help=("--workers", "--steps", "--json"),
     ),
     "compare": Command(
         "paceline.cli.planning.compare:run_compare",
@@ -215,7 +215,7 @@ Examples:
   paceline compare --pace sync,bounded:4 --seeds 3 train.py --lr 0.05
   paceline compare --pace sync --workers 1,2,4 train.py""",
         required_args=("SCRIPT",),
-        short_help_flags=("--pace", "--workers", "--seeds", "--epochs", "--steps", "--json"),
+        flags_in_short_help=("--pace", "--workers", "--seeds", "--epochs", "--steps", "--json"),
     ),
     "scale": Command(
         "paceline.cli.commands.scale:scale_run",
@@ -419,7 +419,7 @@ COMMAND_GROUPS = {
 }
 
 
-def subcommands(name: str) -> list[str]:
+def subcommand_names(name: str) -> list[str]:
     """Returns the subcommands of a command, such as ``list`` and ``show`` for ``runs``. For "", returns the top-level
     commands."""
     parts = [command.rpartition(" ") for command in COMMANDS if command]

@@ -139,7 +139,7 @@ JOB_OPTIONS: OptionTable = {
 }
 
 
-def flag_name(option: str) -> str:
+def option_to_flag(option: str) -> str:
     return "--" + option_name(option).replace("_", "-")
 
 
@@ -147,13 +147,13 @@ def env_var_name(option: str) -> str:
     return "PACELINE_" + option_name(option).upper()
 
 
-def field_name(flag: str) -> str:
+def flag_to_job_field(flag: str) -> str:
     """Returns ``run_dir`` for ``--run-dir``, and ``keep`` for ``--keep-checkpoints``."""
     name = flag[2:].replace("-", "_")
     return FIELD_ALIASES.get(name, name)
 
 
-def _variable_names(option: str) -> list[str]:
+def _current_and_legacy_env_names(option: str) -> list[str]:
     """Returns the option's variable, then its former one, which exported jobs may still set."""
     return [env_var_name(option), *(["PACELINE_" + option.upper()] if option in OPTION_NAMES else [])]
 
@@ -170,7 +170,7 @@ def parse_option_label(label: str) -> tuple[str, str]:
 
 
 _DESCRIPTIONS = {
-    field_name(parse_option_label(label)[0]): text for label, text in option_descriptions(JOB_OPTIONS).items()
+    flag_to_job_field(parse_option_label(label)[0]): text for label, text in option_descriptions(JOB_OPTIONS).items()
 }
 OPTION_FIELDS = (*_DESCRIPTIONS, DEPRECATED_OPTION)
 OUTPUT_SWITCHES = ("dry_run", "quiet", "json")
@@ -219,10 +219,10 @@ def resolve_options(
     for option in OPTION_FIELDS:
         if option in flags:
             values[option], sources[option] = (
-                parse_option_value(option, flags[option], flag_name(option)),
-                flag_name(option),
+                parse_option_value(option, flags[option], option_to_flag(option)),
+                option_to_flag(option),
             )
-        elif name := next(filter(environment.get, _variable_names(option)), None):
+        elif name := next(filter(environment.get, _current_and_legacy_env_names(option)), None):
             values[option], sources[option] = parse_option_value(option, environment[name], name), name
         elif option in file:
             values[option], sources[option] = file[option], str(config)
@@ -244,7 +244,9 @@ def resolve_options(
 def unknown_env_var_warnings(environment: Mapping[str, str]) -> list[str]:
     """Returns a warning for each unknown variable that begins with PACELINE_."""
     known_names = [
-        name for option in (*OPTION_FIELDS, *OUTPUT_SWITCHES, *_NON_OPTION_ENV_VARS) for name in _variable_names(option)
+        name
+        for option in (*OPTION_FIELDS, *OUTPUT_SWITCHES, *_NON_OPTION_ENV_VARS)
+        for name in _current_and_legacy_env_names(option)
     ]
     warnings = []
     for name in sorted(environment):
@@ -266,7 +268,7 @@ def runs_root_directory(flags: Flags) -> Path:
 
 def int_option(flags: Flags, option: str, default: int | None = None) -> Any:
     """Returns an option's value as a number, or ``default`` if the option is not given. Raises UsageError."""
-    return parse_option_value(option, flags[option], flag_name(option)) if option in flags else default
+    return parse_option_value(option, flags[option], option_to_flag(option)) if option in flags else default
 
 
 def resolve_output_flags(flags: Flags, environment: Mapping[str, str]) -> OutputFlags:
@@ -288,11 +290,11 @@ def parse_option_value(option: str, text: str | bool, source: str) -> Any:
     try:
         return convert(text)
     except ValueError:
-        fix = f"unset {source}" if source in _variable_names(option) else ""
+        fix = f"unset {source}" if source in _current_and_legacy_env_names(option) else ""
         raise UsageError(f"{source} is {text!r}; it must be {expected}", fix=fix, options={option: example}) from None
 
 
-def example_value(option: str) -> str:
+def example_option_value(option: str) -> str:
     """Returns a valid value of an option, to show in an error message, or "" if the value can be any text."""
     return str(_PARSER_BY_OPTION.get(option, _INT_PARSER)[2])
 

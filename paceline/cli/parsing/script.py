@@ -16,7 +16,7 @@ from paceline.cli.parsing.command_line import (
     group_flags_with_values,
     split_script_args,
 )
-from paceline.cli.parsing.options import OPTION_FIELDS, OUTPUT_SWITCHES, RunOptions, flag_name
+from paceline.cli.parsing.options import OPTION_FIELDS, OUTPUT_SWITCHES, RunOptions, option_to_flag
 from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import find_script_file
@@ -47,7 +47,7 @@ def resolve_script(arguments: Sequence[str], settings: RunOptions) -> Script:
     return program
 
 
-def example_file(name: str) -> Path | None:
+def find_bundled_example(name: str) -> Path | None:
     """Returns the path of the installed example with this file name, or None."""
     roots = (PACKAGE_DIRECTORY, PACKAGE_DIRECTORY.parent)
     return next((path for root in roots if (path := root / "examples" / name).is_file()), None)
@@ -85,7 +85,7 @@ def _script_not_found_error(program: Script) -> UsageError:
         hosts, script = sys.argv.index("--hosts") + 1, sys.argv.index(scripts[0])
         words = [*sys.argv[1:hosts], ",".join(sys.argv[hosts:script]), *sys.argv[script:]]
         return UsageError(what, why="a comma separates hosts", fix=shlex.join(["paceline", *words]))
-    if path.parent == Path("examples") and (example := example_file(path.name)):
+    if path.parent == Path("examples") and (example := find_bundled_example(path.name)):
         return UsageError(what, why=f"paceline's examples are in {example.parent}", meant=(str(path), str(example)))
     placeholder = f"path/to/{path.name}"
     if not directory.is_dir():
@@ -105,7 +105,7 @@ def misplaced_option_warnings(program: Script) -> list[str]:
     if (name := _find_paceline_flag(program)) and not script_reads_arguments(program):
         what = f"{name} is passed to {program.path}, which reads no arguments"
         return [format_warning(what, fix=_move_flag_before_script(program, name))]
-    if (name := _find_foreign_flag(program)) and not script_reads_arguments(program):
+    if (name := _find_other_launchers_flag(program)) and not script_reads_arguments(program):
         why, fix = FOREIGN_FLAG_HINTS[name]
         return [format_warning(f"{name} is passed to {program.path}, which reads no arguments", why=why, fix=fix)]
     return []
@@ -126,24 +126,24 @@ def add_error_hints(error: PacelineError, program: Script) -> PacelineError:
         error.why = f"{program.path} got {name}, an option of paceline, which must come before the script"
         error.fix = _move_flag_before_script(program, name)
     elif error.exit_code == UsageError.exit_code and (
-        name := _find_foreign_flag(program, possible_option_names(program))
+        name := _find_other_launchers_flag(program, possible_option_names(program))
     ):
         error.why, error.fix = FOREIGN_FLAG_HINTS[name]
     elif (
         (missing := _MISSING_MODULE_PATTERN.search(error.what))
         and missing[1] in _EXTRA_BY_PACKAGE
-        and _is_example(program)
+        and _is_bundled_example(program)
     ):
         error.why = f"this example needs {missing[1]}, an optional dependency of paceline"
         error.fix = f"pip install 'paceline[{_EXTRA_BY_PACKAGE[missing[1]]}]'"
     return error
 
 
-def _is_example(program: Script) -> bool:
-    return program.path.absolute().parent.name == "examples" and example_file(program.path.name) is not None
+def _is_bundled_example(program: Script) -> bool:
+    return program.path.absolute().parent.name == "examples" and find_bundled_example(program.path.name) is not None
 
 
-def _find_foreign_flag(program: Script, words: Collection[str] = ()) -> str:
+def _find_other_launchers_flag(program: Script, words: Collection[str] = ()) -> str:
     """Returns the script's first argument that is in FOREIGN_FLAG_HINTS, or "". ``words``: option names to ignore."""
     names = (arg.partition("=")[0].replace("_", "-") for arg in program.args)
     return next((name for name in names if name in FOREIGN_FLAG_HINTS and name[2:] not in words), "")
@@ -152,7 +152,9 @@ def _find_foreign_flag(program: Script, words: Collection[str] = ()) -> str:
 def _find_paceline_flag(program: Script, words: Collection[str] = ()) -> str:
     """Returns the script's first argument that is an option of paceline, or "". ``words``: option names to ignore."""
     known_flags = {
-        flag_name(option) for option in (*OPTION_FIELDS, *OUTPUT_SWITCHES) if flag_name(option)[2:] not in words
+        option_to_flag(option)
+        for option in (*OPTION_FIELDS, *OUTPUT_SWITCHES)
+        if option_to_flag(option)[2:] not in words
     }
     return next((name for arg in program.args if (name := arg.partition("=")[0]) in known_flags), "")
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
-from paceline.core.process.script_source import find_script_file, module_files, parse_source
+from paceline.core.process.script_source import files_run_by_import, find_script_file, parse_source
 
 _ARG_PARSER_PATTERN = re.compile(
     rb"\bargv\b|argparse|Parser\b|parse_args|"
@@ -21,10 +21,12 @@ def possible_option_names(program: Script) -> set[str]:
     These are the strings (``"--lr"``), parameters and annotated names (``lr: float``) in the script, and in the modules
     that it imports from its own directory.
     """
-    return {word.strip("-").replace("_", "-") for words in source_words_by_file(program).values() for word in words}
+    return {
+        word.strip("-").replace("_", "-") for words in literals_and_names_by_file(program).values() for word in words
+    }
 
 
-def source_words_by_file(program: Script) -> dict[Path, set[str]]:
+def literals_and_names_by_file(program: Script) -> dict[Path, set[str]]:
     """Maps the script's file, and each module that it imports from its own directory, to the string constants,
     parameter names and annotated names in that file."""
     main = find_script_file(program)
@@ -42,8 +44,8 @@ def source_words_by_file(program: Script) -> dict[Path, set[str]]:
             source = parse_source(file, file.read_bytes())
             file_words[file] = source.string_literals | source.declared_names
             files += [
-                *source.relative_imports,
-                *(module_file for name in source.imports for module_file in module_files(directory, name)),
+                *source.relative_import_files,
+                *(module_file for name in source.imports for module_file in files_run_by_import(directory, name)),
             ]
     return file_words
 
@@ -51,5 +53,5 @@ def source_words_by_file(program: Script) -> dict[Path, set[str]]:
 def script_reads_arguments(program: Script) -> bool:
     """Returns False if the script ignores its command line: neither it nor the modules that it imports from its own
     directory use ``sys.argv`` or a parser."""
-    files = source_words_by_file(program)
+    files = literals_and_names_by_file(program)
     return not files or any(_ARG_PARSER_PATTERN.search(file.read_bytes()) for file in files)

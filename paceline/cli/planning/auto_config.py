@@ -19,9 +19,9 @@ import msgspec
 from paceline.cli.commands.run import TrainingEngine, require_local_engine
 from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_options, resolve_output_flags
 from paceline.cli.parsing.script import resolve_script
-from paceline.cli.planning.plan import candidate_options, find_best_config
+from paceline.cli.planning.plan import find_best_config, run_options_for_candidate
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.host_info import describe_host
+from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import ConfigError, HostError, UsageError
@@ -69,7 +69,13 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     key_options = [f"{name} {'auto' if name in auto_options else getattr(job, name)}" for name in defaults]
     if job.batches_per_step:  # this option belongs in the cache key: it limits what the benchmark may choose
         key_options += [f"{name} {getattr(job, name)}" for name in ("batches_per_step", "threads", "audit")]
-    cache_key = [str(find_script_file(program)), *program.args, os.uname().nodename, describe_host(), *key_options]
+    cache_key = [
+        str(find_script_file(program)),
+        *program.args,
+        os.uname().nodename,
+        describe_cores_and_gpus(),
+        *key_options,
+    ]
     path = job.run_dir / "plans" / f"{program.name}-{sha256(msgspec.json.encode(cache_key)).hexdigest()[:8]}.json"
     choice = _read_cached_choice(path, cache_key)
     if choice is None and not show.dry_run:
@@ -80,7 +86,9 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
             best, why = None, error.what
         if best is not None:
             best_options = {
-                name: str(value) for name, value in candidate_options(best, settings).items() if value is not None
+                name: str(value)
+                for name, value in run_options_for_candidate(best, settings).items()
+                if value is not None
             }
             options = {
                 name: best_options.get(name, defaults.get(name, ""))
@@ -98,7 +106,8 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
         log(f"auto  {_format_options({name: defaults[name] for name in auto_options})}, not measured: {why}")
         return {**flags, "adapt": "workers"} if should_adapt else flags
     log(
-        f"auto  {_format_options(choice.options)}: {choice.reason} (kept in {formatting.format_path(path)}; delete it "
+        f"auto  {_format_options(choice.options)}: {choice.reason} (kept in "
+        f"{formatting.format_path_relative_to_cwd(path)}; delete it "
         f"to measure again)"
     )
     adapt_option = {"adapt": f"workers:{choice.options['workers']}"} if should_adapt else {}

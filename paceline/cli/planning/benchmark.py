@@ -6,9 +6,9 @@ import time
 from dataclasses import replace
 from typing import NamedTuple
 
-from paceline.cli.commands.run import BENCHMARK_TIMEOUT_S, TrainingEngine, measure_speed
+from paceline.cli.commands.run import BENCHMARK_TIMEOUT_S, TrainingEngine, run_timed_speed_trial
 from paceline.cli.planning.plan_candidates import CandidateConfig
-from paceline.cli.planning.throughput_model import MeasuredStep
+from paceline.cli.planning.throughput_model import MeasuredStepTiming
 from paceline.cli.terminal.progress import RunProgress
 from paceline.core.launcher.energy import EnergyMeter
 from paceline.core.process.entrypoint import Script
@@ -26,7 +26,7 @@ _MIN_USAGE_WINDOW_S = 1.0  # CPU time and energy are reported only if measured f
 
 
 class _ResourceSample(NamedTuple):
-    usage: CpuUsage
+    cpu_usage: CpuUsage
     energy_j: float | None
     memory_bytes: int
 
@@ -41,15 +41,15 @@ def benchmark_candidate(candidate: CandidateConfig, program: Script, engine: Tra
         if progress.steady_samples_per_s is None:
             return MAX_TRIAL_DURATION_S
         is_last = progress.elapsed_s > TRIAL_DURATION_S
-        if not readings or is_last or time.monotonic() > readings[-1].usage.timestamp_s + _SAMPLE_INTERVAL_S:
+        if not readings or is_last or time.monotonic() > readings[-1].cpu_usage.timestamp_s + _SAMPLE_INTERVAL_S:
             # Memory is read only at the first and the last reading, because that costs 30 ms of CPU time per GB.
             memory_bytes = descendants_peak_bytes() if not readings or is_last else readings[-1].memory_bytes
-            readings[1:] = [_ResourceSample(CpuUsage.measure(), meter.total_joules(), memory_bytes)]
+            readings[1:] = [_ResourceSample(CpuUsage.measure(), meter.read_total_joules(), memory_bytes)]
         return TRIAL_DURATION_S
 
     try:
         with sandboxed() as directory:
-            progress = measure_speed(replace(candidate.job, run_dir=directory), program, engine, limit_s)
+            progress = run_timed_speed_trial(replace(candidate.job, run_dir=directory), program, engine, limit_s)
     except Interrupted:
         raise
     except PacelineError as error:
@@ -60,21 +60,25 @@ def benchmark_candidate(candidate: CandidateConfig, program: Script, engine: Tra
         fix = "call run.wrap(model, optimizer, loader) before the training loop"
         return replace(candidate, failure=ConfigError("the script has not begun to train", why=why, fix=fix))
     if speed is None or not readings:
-        return replace(candidate, background_cores=cores_used_by_other_programs(start_usage, CpuUsage.measure()))
+        return replace(
+            candidate, cores_used_by_other_programs=cores_used_by_other_programs(start_usage, CpuUsage.measure())
+        )
     step_s = progress.steady_step_s or 0.0
-    step = MeasuredStep(step_s, (1 - progress.overhead_fraction) * step_s, 4 * progress.num_parameters)
+    step = MeasuredStepTiming(step_s, (1 - progress.wait_and_exchange_fraction) * step_s, 4 * progress.num_parameters)
     candidate = replace(
         candidate, samples_per_s=speed, memory_bytes=readings[-1].memory_bytes or None, step_timing=step
     )
     (first, first_j, _), (last, last_j, _) = readings[0], readings[-1]
     if (seconds := last.timestamp_s - first.timestamp_s) < _MIN_USAGE_WINDOW_S:
-        return replace(candidate, background_cores=cores_used_by_other_programs(start_usage, CpuUsage.measure()))
+        return replace(
+            candidate, cores_used_by_other_programs=cores_used_by_other_programs(start_usage, CpuUsage.measure())
+        )
     kilosamples = speed * seconds / 1000
     energy_j = (last_j - first_j) / kilosamples if last_j is not None and first_j is not None else None
-    cpu_s = (last.process_tree_s - first.process_tree_s) / kilosamples
+    cpu_s = (last.process_tree_cpu_s - first.process_tree_cpu_s) / kilosamples
     return replace(
         candidate,
         cpu_s_per_1000=cpu_s,
         energy_j_per_1000=energy_j,
-        background_cores=cores_used_by_other_programs(first, last),
+        cores_used_by_other_programs=cores_used_by_other_programs(first, last),
     )

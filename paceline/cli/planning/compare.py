@@ -17,8 +17,8 @@ from paceline.cli.commands.run import TrainingEngine, create_console, require_lo
 from paceline.cli.parsing.options import (
     Flags,
     OutputFlags,
-    flag_name,
     int_option,
+    option_to_flag,
     parse_option_value,
     resolve_options,
     resolve_output_flags,
@@ -26,14 +26,14 @@ from paceline.cli.parsing.options import (
 )
 from paceline.cli.parsing.script import add_error_hints, resolve_script
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, UsageError
 from paceline.events import Output, Record, Wrapped
 from paceline.paces import require_int_in_range
-from paceline.report.run_directories import RunFiles, find_run, read_run
+from paceline.report.run_directories import RunDirectoryContents, find_run, read_run_directory
 from paceline.run.local_launch import launch_locally
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import CpuUsage, cores_used_by_other_programs
@@ -47,28 +47,28 @@ def run_compare(arguments: Sequence[str], flags: Flags, engine: TrainingEngine =
     """Runs ``paceline compare``. Checks the options of all runs before the first begins."""
     show = resolve_output_flags(flags, os.environ)
     jobs, program = build_comparison_jobs(arguments, flags)
-    finished_runs, stopped_directory, failure = _train_jobs(jobs, program, show, engine)
+    finished_runs, stopped_directory, failure = _train_jobs_sequentially(jobs, program, show, engine)
     if not finished_runs:
         raise failure or Diverged("training diverged in every run", fix="lower the learning rate in the script")
     with handle_signals([signal.SIGINT], signal.SIG_IGN):  # ignore Ctrl-C while the result is printed
         background_cores = max(finished_runs.values())
         json_fields = {"others_cores": background_cores, "error": failure.what if failure else None}
         show_comparison(
-            [read_run(directory) for directory in finished_runs],
+            [read_run_directory(directory) for directory in finished_runs],
             is_json=show.json,
             json_fields=json_fields,
             background_cores=background_cores,
         )
         if failure is not None:
             print_error(failure, sys.stderr, sys.argv[1:])
-        if stopped_directory is not None and read_run(stopped_directory).num_steps:
-            names = shlex.join(map(formatting.format_path, (*finished_runs, stopped_directory)))
+        if stopped_directory is not None and read_run_directory(stopped_directory).num_steps:
+            names = shlex.join(map(formatting.format_path_relative_to_cwd, (*finished_runs, stopped_directory)))
             hint = f"The last run is left out. To include it:\n  paceline runs compare {names}"
             create_screen(is_stderr=True).print(hint, soft_wrap=True)
     return failure.exit_code if failure is not None else 0
 
 
-def _train_jobs(
+def _train_jobs_sequentially(
     jobs: Sequence[Job], program: Script, show: OutputFlags, engine: TrainingEngine
 ) -> tuple[dict[Path, float], Path | None, PacelineError | None]:
     """Trains the jobs in order, and stops at the first failure. A diverged run is skipped and does not count as one,
@@ -84,7 +84,9 @@ def _train_jobs(
         console = create_console(job, show)
         if index == 1:
             console.log("note: each run writes the script's files again, so those of the last run stay")
-        console.log(f"{index} of {len(jobs)}: {job.pace}, {pluralize(job.workers, 'worker')}, seed {job.seed}")
+        console.log(
+            f"{index} of {len(jobs)}: {job.pace}, {count_with_plural_noun(job.workers, 'worker')}, seed {job.seed}"
+        )
 
         def watch(record: Record, show: Callable[[Record], None] = console) -> None:
             if not isinstance(record, Output | Wrapped):  # the script's output is in the run's logs
@@ -147,8 +149,8 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
         try:
             jobs.append(Job(**{**settings.values, **overrides}))
         except UsageError as error:
-            _fix_one_list_value(error, "pace", pace, paces)
-            _fix_one_list_value(error, "workers", workers, worker_counts)
+            _suggest_fix_for_list_item(error, "pace", pace, paces)
+            _suggest_fix_for_list_item(error, "workers", workers, worker_counts)
             raise
     require_local_engine(jobs[0], "paceline compare")
     if len(jobs) < 2:
@@ -163,14 +165,14 @@ def parse_option_list(option: str, text: str) -> list[Any]:
     values = []
     for part in parts:
         try:
-            values.append(parse_option_value(option, part, flag_name(option)))
+            values.append(parse_option_value(option, part, option_to_flag(option)))
         except UsageError as error:
-            _fix_one_list_value(error, option, part, parts)
+            _suggest_fix_for_list_item(error, option, part, parts)
             raise
     return values
 
 
-def _fix_one_list_value(error: UsageError, option: str, invalid: object, values: Sequence[object]) -> None:
+def _suggest_fix_for_list_item(error: UsageError, option: str, invalid: object, values: Sequence[object]) -> None:
     """Changes the fix that ``error`` suggests for a list such as ``--workers 0,2,4``, so that the fix replaces only the
     ``invalid`` value and keeps the others."""
     if option in error.options:
@@ -179,7 +181,7 @@ def _fix_one_list_value(error: UsageError, option: str, invalid: object, values:
 
 
 def show_comparison(
-    runs: Sequence[RunFiles],
+    runs: Sequence[RunDirectoryContents],
     *,
     is_json: bool,
     json_fields: Mapping[str, object] | None = None,
@@ -201,9 +203,9 @@ def show_comparison(
         list_caveats(comparison),
     )
     if background_cores:
-        used = f"other programs used {background_cores:.1f} of {pluralize(usable_cores(), 'core')}"
+        used = f"other programs used {background_cores:.1f} of {count_with_plural_noun(usable_cores(), 'core')}"
         result = f"no recommendation: {used}, which distorts the times; stop them and measure again"
-    plot_text = formatting.format_path(plot) if plot is not None else None
+    plot_text = formatting.format_path_relative_to_cwd(plot) if plot is not None else None
     if is_json:
         configs = {
             name: {"runs": [curve.run.name for curve in comparison.curves_by_config[name]], **row}
@@ -212,7 +214,7 @@ def show_comparison(
         common = {
             "common": comparison.shortest_run_length,
             "unit": comparison.length_unit,
-            "common_loss": comparison.best_common_loss,
+            "common_loss": comparison.lowest_loss_reached_by_all,
         }
         print_json(
             {"ways": configs, **common, "result": result, "notes": note_lines, "plot": plot_text, **(json_fields or {})}
@@ -222,7 +224,7 @@ def show_comparison(
         "samples/s": formatting.format_rate,
         "final loss": formatting.format_loss,
         f"loss at {comparison.shortest_run_length:,} {comparison.length_unit}": formatting.format_loss,
-        f"s to loss {formatting.format_loss(comparison.best_common_loss)}": "{:,.1f}".format,
+        f"s to loss {formatting.format_loss(comparison.lowest_loss_reached_by_all)}": "{:,.1f}".format,
         "waiting": formatting.format_percent,
     }
     rows = [[name, *map(_format_mean_and_stdev, row.values(), formatters.values())] for name, row in table.items()]

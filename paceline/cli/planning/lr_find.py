@@ -52,7 +52,7 @@ def run_lr_find(arguments: Sequence[str], flags: Flags, engine: TrainingEngine =
         )
     lr = suggest_lr(lrs, losses)
     path = plot_lr_sweep(lrs, smooth_losses(losses), lr, job.run_dir / f"lr-find-{program.name}.png")
-    plot = formatting.format_path(path) if path is not None else None
+    plot = formatting.format_path_relative_to_cwd(path) if path is not None else None
     if lr is None:
         console.log("no recommendation", "why   the loss has not fallen at any learning rate")
     else:

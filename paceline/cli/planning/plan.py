@@ -14,7 +14,7 @@ from paceline.cli.parsing.options import (
     OUTPUT_SWITCHES,
     Flags,
     RunOptions,
-    flag_name,
+    option_to_flag,
     resolve_options,
     resolve_output_flags,
 )
@@ -23,17 +23,17 @@ from paceline.cli.planning.benchmark import STARTUP_ESTIMATE_S, TRIAL_DURATION_S
 from paceline.cli.planning.plan_candidates import (
     TUNABLE_OPTIONS,
     CandidateConfig,
+    batches_per_step_candidates,
     choose_best,
     choose_best_for_audit,
+    find_split_batches_candidate,
     initial_candidates,
     is_measurement_unreliable,
     multi_process_candidates,
-    reproducible_candidates,
-    split_batches_candidate,
 )
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.formatting import pluralize
-from paceline.cli.terminal.host_info import describe_host
+from paceline.cli.terminal.formatting import count_with_plural_noun
+from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen, print_json
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
@@ -82,11 +82,11 @@ def run_plan(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = la
         "ways": [candidate_to_json(candidate) for candidate in candidates],
         "command": command,
         "why": why,
-        "others_cores": candidates[-1].background_cores,
+        "others_cores": candidates[-1].cores_used_by_other_programs,
     }
     if peer is not None:
         reliable = candidates if best is not None else []
-        log("\n".join(peer.report_lines(reliable)))
+        log("\n".join(peer.speedup_prediction_lines(reliable)))
         workers = None if (fastest_local := fastest_sync_candidate(reliable)) is None else fastest_local.job.workers
         speedups = peer.predict_speedups(reliable)
         json_result["peer"] = {
@@ -114,18 +114,22 @@ def find_best_config(
     varied = {"workers", "servers"} if job.batches_per_step else {"workers", "pace", "servers"}
     num_later_trials = len(varied.intersection(options)) if "workers" in options else 0
     estimated_s = (len(pending) + num_later_trials) * (STARTUP_ESTIMATE_S + TRIAL_DURATION_S)
-    log(f"measuring {program.name} on this machine ({describe_host()}), about {estimated_s:.0f} s; saves no run")
+    log(
+        f"measuring {program.name} on this machine ({describe_cores_and_gpus()}), about {estimated_s:.0f} s; saves no "
+        f"run"
+    )
     log(f"note  {describe_sandbox()}")
     log("      memory is the peak of all processes; CPU time and energy are for 1,000 samples")
     if job.batches_per_step:
         fixed_settings = (
-            f"{pluralize(job.batches_per_step, 'batch', 'es')} in a step and {pluralize(job.threads or 1, 'thread')}"
+            f"{count_with_plural_noun(job.batches_per_step, 'batch', 'es')} in a step and "
+            f"{count_with_plural_noun(job.threads or 1, 'thread')}"
         )
         log(f"      every way has {fixed_settings} in a process, so all give the same result")
     while pending:
         candidate = benchmark_candidate(pending.pop(0), program, engine)
         # Other programs were using the CPU: repeat the benchmark, in case they have finished.
-        if candidate.background_cores:
+        if candidate.cores_used_by_other_programs:
             candidate = benchmark_candidate(candidate, program, engine)
         # An impossible speedup: the baseline probably ran with a cold file cache, so measure it again
         elif candidates and is_measurement_unreliable(candidate, candidates[0], cores):
@@ -133,10 +137,11 @@ def find_best_config(
             log(_format_candidate_line(candidates[0], candidates[0], cores))
         candidates.append(candidate)
         log(_format_candidate_line(candidate, candidates[0], cores))
-        if candidates[0].background_cores or is_measurement_unreliable(candidate, candidates[0], cores):
+        if candidates[0].cores_used_by_other_programs or is_measurement_unreliable(candidate, candidates[0], cores):
             used = (
-                f"other programs used {candidate.background_cores:.1f} of {pluralize(cores, 'core')}"
-                if candidate.background_cores
+                f"other programs used {candidate.cores_used_by_other_programs:.1f} of "
+                f"{count_with_plural_noun(cores, 'core')}"
+                if candidate.cores_used_by_other_programs
                 else UNKNOWN_SPEED_TEXT
             )
             candidates[-1] = replace(candidate, samples_per_s=None)
@@ -153,7 +158,7 @@ def find_best_config(
         if not pending and candidate.job.processes == 1 and "workers" in options:
             if job.batches_per_step:
                 max_workers = count_gpus() or cores // (job.threads or 1)
-                pending = reproducible_candidates(candidate, job.audit, max_workers, free_bytes, options)
+                pending = batches_per_step_candidates(candidate, job.audit, max_workers, free_bytes, options)
             else:
                 pending = multi_process_candidates(candidate, job.threads, count_gpus() or cores, free_bytes, options)
     return PlanResult(candidates, *(choose_best_for_audit if job.audit else choose_best)(candidates))
@@ -161,7 +166,7 @@ def find_best_config(
 
 def _batch_size_note(best: CandidateConfig, candidates: Sequence[CandidateConfig]) -> str:
     """Returns a note for the user on how several workers change the effective batch size, and what to do about it."""
-    count, split = best.job.workers, split_batches_candidate(candidates)
+    count, split = best.job.workers, find_split_batches_candidate(candidates)
     if best.job.split_batches:
         return f"each batch of the script is divided among {count} workers, so batch_size and schedules can stay"
     text = f"a step trains on {count} batches; if the model learns worse, divide batch_size by {count}"
@@ -215,12 +220,12 @@ def recommended_command(best: CandidateConfig, arguments: Sequence[str], flags: 
     words = [
         word
         for name, value in user_flags.items()
-        for word in ([flag_name(name)] if value is True else [flag_name(name), value])
+        for word in ([option_to_flag(name)] if value is True else [option_to_flag(name), value])
     ]
-    return command_with_options(["run", *words, "--", *arguments], candidate_options(best, settings))
+    return command_with_options(["run", *words, "--", *arguments], run_options_for_candidate(best, settings))
 
 
-def candidate_options(best: CandidateConfig, settings: RunOptions) -> dict[str, object]:
+def run_options_for_candidate(best: CandidateConfig, settings: RunOptions) -> dict[str, object]:
     """Returns the options of ``paceline run`` for the configuration ``best``. An option that can be left out is
     None."""
     job, cores = best.job, usable_cores()
@@ -228,7 +233,7 @@ def candidate_options(best: CandidateConfig, settings: RunOptions) -> dict[str, 
     options: dict[str, object] = {"workers": job.workers, "threads": threads}
     for name, default in (("servers", "0"), ("pace", "sync"), ("layout", "none")):
         # True if an environment variable or config file sets the option; the command then needs a flag to override it
-        is_set = settings.sources[name] not in ("default", flag_name(name))
+        is_set = settings.sources[name] not in ("default", option_to_flag(name))
         options[name] = value if (value := str(getattr(job, name))) != default or is_set else None
     if job.batches_per_step:  # always pass this option: with --audit, its default depends on the number of workers
         options["batches_per_step"] = job.batches_per_step

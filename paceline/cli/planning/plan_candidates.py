@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from paceline.cli.planning.throughput_model import MeasuredStep
-from paceline.cli.terminal.formatting import format_bytes, pluralize
+from paceline.cli.planning.throughput_model import MeasuredStepTiming
+from paceline.cli.terminal.formatting import count_with_plural_noun, format_bytes
 from paceline.config import Job
 from paceline.errors import ConfigError, PacelineError
 from paceline.paces import MAX_WORKERS, Async, Sync
@@ -32,8 +32,9 @@ class CandidateConfig:
     memory_bytes: int | None = None  # peak memory of all processes, without mapped files such as libraries
     cpu_s_per_1000: float | None = None  # CPU seconds per 1,000 samples
     energy_j_per_1000: float | None = None  # joules per 1,000 samples; None if the machine does not report energy
-    step_timing: MeasuredStep | None = None
-    background_cores: float = 0.0  # cores that other programs used during the benchmark; 0 if they did not slow it down
+    step_timing: MeasuredStepTiming | None = None
+    # Cores that other programs used during the benchmark; 0 if they did not slow it down.
+    cores_used_by_other_programs: float = 0.0
     failure: PacelineError | None = None
 
     @property
@@ -63,7 +64,7 @@ def initial_candidates(job: Job, cores: int, options: Collection[str] = TUNABLE_
         return _sync_and_async_candidates(replace(base_job, workers=job.workers))
     counts = sorted({1, cores}) if job.threads is None else [job.threads]
     return [
-        CandidateConfig(f"one process, {pluralize(count, 'thread')}", replace(base_job, threads=count))
+        CandidateConfig(f"one process, {count_with_plural_noun(count, 'thread')}", replace(base_job, threads=count))
         for count in counts
     ]
 
@@ -107,7 +108,7 @@ def multi_process_candidates(
     return candidates
 
 
-def reproducible_candidates(
+def batches_per_step_candidates(
     baseline: CandidateConfig,
     audit: float,
     max_workers: int,
@@ -140,7 +141,7 @@ def _sync_and_async_candidates(job: Job) -> list[CandidateConfig]:
 def is_measurement_unreliable(candidate: CandidateConfig, baseline: CandidateConfig, cores: int) -> bool:
     """True if a benchmark is unreliable: other programs slowed it down, or its speedup over the single-thread benchmark
     ``baseline`` is impossibly high."""
-    return candidate.background_cores > 0 or (
+    return candidate.cores_used_by_other_programs > 0 or (
         baseline.speed > 0 and candidate.speed > MAX_SPEEDUP_PER_CORE * cores * baseline.speed
     )
 
@@ -157,7 +158,7 @@ def choose_best(candidates: Sequence[CandidateConfig]) -> tuple[CandidateConfig,
     baseline = [candidates[0], *single_process][-1]
     if single_process and single_process[0].speed > MIN_SPEEDUP * baseline.speed:
         baseline = single_process[0]
-    best, split = baseline, split_batches_candidate(candidates)
+    best, split = baseline, find_split_batches_candidate(candidates)
     for candidate in candidates:
         is_eligible = (
             candidate is not split and candidate not in single_process and candidate.job.pace.averages_gradients
@@ -175,7 +176,7 @@ def choose_best(candidates: Sequence[CandidateConfig]) -> tuple[CandidateConfig,
     if split is not None and 0 < MIN_SPEEDUP * baseline.speed < split.speed and best.speed < MIN_SPEEDUP * split.speed:
         return split, f"{_format_speedup(split, baseline)} one process, with its steps and its result"
     if best is baseline:
-        return best, _single_process_reason(candidates, single_process, baseline)
+        return best, _why_single_process_is_best(candidates, single_process, baseline)
     if not baseline.speed:
         return (
             best,
@@ -202,7 +203,7 @@ def choose_best_for_audit(candidates: Sequence[CandidateConfig]) -> tuple[Candid
     return audited[0], "--audit needs 2 workers or more; they gain less than 10 % over one process"
 
 
-def split_batches_candidate(candidates: Sequence[CandidateConfig]) -> CandidateConfig | None:
+def find_split_batches_candidate(candidates: Sequence[CandidateConfig]) -> CandidateConfig | None:
     """Returns the configuration that tries ``--split-batches``. None if there is none, or if the user has set that
     option for all configurations."""
     return next(
@@ -214,7 +215,7 @@ def _format_speedup(candidate: CandidateConfig, slower: CandidateConfig) -> str:
     return f"{candidate.speed / slower.speed:.1f} times as fast as" if slower.speed else "faster than"
 
 
-def _single_process_reason(
+def _why_single_process_is_best(
     candidates: Sequence[CandidateConfig], single_process: Sequence[CandidateConfig], baseline: CandidateConfig
 ) -> str:
     if not single_process:

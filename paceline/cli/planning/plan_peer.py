@@ -9,7 +9,7 @@ from paceline.cli.commands.doctor import parse_peer_address
 from paceline.cli.commands.doctor_checks import NetworkProbe, NetworkSpeeds
 from paceline.cli.planning.plan_candidates import CandidateConfig
 from paceline.cli.planning.throughput_model import predict_speedup_range
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 
 # Gradient compression -> compressed size as a fraction of the full size.
 _SIZE_RATIO_BY_CODEC = {"none": 1.0, "int4": 1 / 7}
@@ -40,7 +40,7 @@ class PeerHost:
             for codec, size_ratio in _SIZE_RATIO_BY_CODEC.items()
         }
 
-    def report_lines(self, candidates: Sequence[CandidateConfig]) -> list[str]:
+    def speedup_prediction_lines(self, candidates: Sequence[CandidateConfig]) -> list[str]:
         round_trip_ms = 1e3 * self.network_speeds.round_trip_s
         lines = [
             f"link  {self.host}: {self.network_speeds.both_mb_s:,.0f} MB/s each way at once, {round_trip_ms:.2f} ms"
@@ -51,7 +51,8 @@ class PeerHost:
         if len(lines) > 1 and (fastest_local := fastest_sync_candidate(candidates)) is not None:
             count = fastest_local.job.workers
             lines.append(
-                f"      if the other machine is as fast as this one, with {pluralize(count, 'worker')} on each:"
+                f"      if the other machine is as fast as this one, with {count_with_plural_noun(count, 'worker')} on "
+                f"each:"
             )
             lines.append(f"      --hosts localhost:{count},{self.host}:{count}")
         return lines

@@ -36,14 +36,15 @@ class SimulatedCluster(NamedTuple):
 
     ``gradient_transfer_s``: the seconds that a machine needs to send one full gradient, while it receives another.
     ``straggler_fraction``: the fraction (0 to 1) of workers that are stragglers, and ``straggler_slowdown``: their
-    slowdown factor. ``shared_cores``: the number of cores that the workers share; None if each has its own.
+    slowdown factor. ``num_cores_shared_by_workers``: the number of cores that the workers share; None if each has its
+    own.
     """
 
     workers: int
     gradient_transfer_s: float = 0.0
     straggler_fraction: float = 0.0
     straggler_slowdown: float = 1.0
-    shared_cores: int | None = None
+    num_cores_shared_by_workers: int | None = None
 
 
 class SimulationResult(NamedTuple):
@@ -86,7 +87,7 @@ def _mean_sync_intervals_s(
     # For each starting step, the compute time of the next ``local_steps`` steps
     spent_s = full_cycles * sums[count] + sums[rest : rest + count] - sums[:count]
     spent_s += local_steps * steps.exchanging_s
-    workers, cores = cluster.workers, min(cluster.shared_cores or cluster.workers, cluster.workers)
+    workers, cores = cluster.workers, min(cluster.num_cores_shared_by_workers or cluster.workers, cluster.workers)
     workers_per_core = math.ceil(workers / cores)
     slowdown: FloatColumn = np.zeros(workers_per_core * cores)
     slowdown[:workers] = 1.0

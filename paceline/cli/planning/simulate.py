@@ -13,14 +13,14 @@ from paceline.cli.planning.scaling_simulation import SimulatedCluster, Simulatio
 from paceline.cli.planning.step_timings import (
     MeasuredRun,
     latest_comparable_runs,
-    measurement_command,
     read_measured_runs,
+    suggested_measurement_command,
 )
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.errors import UsageError
 from paceline.paces import MAX_WORKERS, Quorum
-from paceline.report.run_directories import count_parameters, find_run, list_runs
+from paceline.report.run_directories import find_run, list_runs, read_run_parameter_count
 
 DEFAULT_WORKER_COUNTS = "10,100,1000,10000"
 MOST_WORKERS = 100_000
@@ -41,7 +41,7 @@ def run_simulate(arguments: Sequence[str], flags: Flags) -> int:
     if any(isinstance(pace, Quorum) for pace in paces):
         raise UsageError("quorum cannot be simulated", options={"pace": DEFAULT_PACES})
     stragglers, bytes_per_s = (
-        _parse_stragglers(flags.get("slow", "0%:1x")),
+        _parse_straggler_option(flags.get("slow", "0%:1x")),
         _parse_bandwidth(flags.get("rate", "10gbit")),
     )
     directory = runs_root_directory(flags)
@@ -61,13 +61,13 @@ def run_simulate(arguments: Sequence[str], flags: Flags) -> int:
     ]
     relative_errors = [simulated / measured - 1 for _, _, measured, simulated in checks]
     is_trusted = max(map(abs, relative_errors)) <= MAX_RELATIVE_ERROR
-    transfer_s = 4 * count_parameters(base.files.directory) / bytes_per_s
+    transfer_s = 4 * read_run_parameter_count(base.files.directory) / bytes_per_s
     results = [
         (str(pace), count, *simulate_training(base.step_trace, pace, SimulatedCluster(count, transfer_s, *stragglers)))
         for pace, count in product(paces, counts)
         if is_trusted
     ]
-    source = f"simulated from {formatting.pluralize(base.cluster.workers, 'measured worker')}"
+    source = f"simulated from {formatting.count_with_plural_noun(base.cluster.workers, 'measured worker')}"
     notes = _simulation_caveats(runs, max(counts)) if is_trusted else [INACCURACY_NOTE]
     if "json" in flags:
         keys = ("run", "workers", "measured_samples_per_s", "simulated_samples_per_s")
@@ -98,12 +98,12 @@ def _simulation_caveats(runs: Sequence[MeasuredRun], max_workers: int) -> list[s
     if max_workers > MAX_WORKERS:
         notes.append(f"this version runs at most {MAX_WORKERS} workers")
     if len({run.cluster.workers for run in runs}) == 1:
-        command = measurement_command(config_file.load_config(runs[0].files.directory / "config.toml"))
+        command = suggested_measurement_command(config_file.load_config(runs[0].files.directory / "config.toml"))
         notes.append(f"checked with one number of workers only; to measure others: {command}")
     return notes
 
 
-def _parse_stragglers(text: str) -> tuple[float, float]:
+def _parse_straggler_option(text: str) -> tuple[float, float]:
     """Parses a straggler setting into (fraction of workers, slowdown): ``2%:3x`` -> (0.02, 3.0). Raises UsageError."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)%:(\d+(?:\.\d+)?)x?", text.strip())
     percent, slowdown = map(float, match.groups()) if match else (-1.0, 0.0)

@@ -16,7 +16,7 @@ from paceline.cli.planning.scaling_simulation import SimulatedCluster, StepTimeT
 from paceline.errors import PacelineError, UsageError
 from paceline.paces import Pace, Quorum, parse_pace
 from paceline.report.metric_series import read_metric_series
-from paceline.report.run_directories import RunFiles
+from paceline.report.run_directories import RunDirectoryContents
 
 MAX_STEPS = 2000
 MIN_STEPS = 20
@@ -41,7 +41,7 @@ class MeasuredRun(NamedTuple):
     ``sync`` with 1 or 2 workers, because metrics.jsonl has only means over all workers.
     """
 
-    files: RunFiles
+    files: RunDirectoryContents
     pace: Pace
     threads: int
     cluster: SimulatedCluster
@@ -50,10 +50,10 @@ class MeasuredRun(NamedTuple):
     step_trace: StepTimeTrace | None
 
 
-def latest_comparable_runs(runs: Sequence[RunFiles]) -> list[RunFiles]:
+def latest_comparable_runs(runs: Sequence[RunDirectoryContents]) -> list[RunDirectoryContents]:
     """Returns the newest run, plus the same script's newest ``sync`` run for every different worker count. ``runs``
     must be sorted oldest first."""
-    run_by_workers, reference = dict[int, RunFiles](), None
+    run_by_workers, reference = dict[int, RunDirectoryContents](), None
     for run in reversed(runs[-_MAX_RUNS_SEARCHED:]):
         with suppress(PacelineError):
             settings = config_file.load_config(run.directory / "config.toml")
@@ -64,11 +64,11 @@ def latest_comparable_runs(runs: Sequence[RunFiles]) -> list[RunFiles]:
     return list(run_by_workers.values())
 
 
-def read_measured_runs(runs: Sequence[RunFiles]) -> list[MeasuredRun]:
+def read_measured_runs(runs: Sequence[RunDirectoryContents]) -> list[MeasuredRun]:
     """Reads the timings of the runs. Raises UsageError if the runs are not comparable, or if none is a ``sync`` run
     with 1 or 2 workers, the only kind whose step times can be replayed."""
     settings = [config_file.load_config(run.directory / "config.toml") for run in runs]
-    fix = measurement_command(settings[0])
+    fix = suggested_measurement_command(settings[0])
     for key in ("script", "args"):
         if any(run_settings.get(key) != settings[0].get(key) for run_settings in settings):
             raise UsageError(f"the runs have different {key}", why="only the number of workers may differ", fix=fix)
@@ -90,14 +90,14 @@ def read_measured_runs(runs: Sequence[RunFiles]) -> list[MeasuredRun]:
     return measured_runs
 
 
-def measurement_command(settings: Mapping[str, object]) -> str:
+def suggested_measurement_command(settings: Mapping[str, object]) -> str:
     """Returns the command that trains the script with 1, 2 and 4 workers."""
     script, args = settings.get("script") or "train.py", settings.get("args")
     words = [str(script), *(map(str, args) if isinstance(args, tuple) else ())]
     return shlex.join(["paceline", "compare", "--pace", "sync", "--workers", "1,2,4", "--threads", "1", *words])
 
 
-def _read_measured_run(run: RunFiles, settings: Mapping[str, object], fix: str) -> MeasuredRun:
+def _read_measured_run(run: RunDirectoryContents, settings: Mapping[str, object], fix: str) -> MeasuredRun:
     if run.info is None:
         raise UsageError(f"run {run.name!r} cannot be read", why="run.json is damaged", fix="paceline runs list")
     pace, workers = parse_pace(run.info.pace), run.info.workers
@@ -139,4 +139,6 @@ def _read_measured_run(run: RunFiles, settings: Mapping[str, object], fix: str) 
             np.maximum(compute_times, 0.0) / workers_per_core, float(exchanging.mean()) / workers_per_core, batch
         )
     speed = float(samples.sum() / (computing + waiting + exchanging).sum())
-    return MeasuredRun(run, pace, threads, SimulatedCluster(workers, shared_cores=cores), speed, batch, steps)
+    return MeasuredRun(
+        run, pace, threads, SimulatedCluster(workers, num_cores_shared_by_workers=cores), speed, batch, steps
+    )

@@ -13,7 +13,7 @@ _STRAGGLER_FACTOR = 1.15
 
 
 @dataclass(frozen=True)
-class MeasuredStep:
+class MeasuredStepTiming:
     """The mean duration of a training step on one machine. ``computing_s``: the part of ``total_s`` that a worker
     spends computing, as opposed to waiting or exchanging gradients."""
 
@@ -23,7 +23,7 @@ class MeasuredStep:
 
 
 def predict_step_time_range(
-    step: MeasuredStep, num_hosts: int, bytes_per_s: float, round_trip_s: float = 0.0
+    step: MeasuredStepTiming, num_hosts: int, bytes_per_s: float, round_trip_s: float = 0.0
 ) -> tuple[float, float]:
     """Returns the best-case and worst-case duration, in seconds, of a step on several machines.
 
@@ -48,7 +48,7 @@ def all_reduce_time_s(num_hosts: int, transfer_s: float) -> float:
 
 
 def predict_speedup_range(
-    step: MeasuredStep, num_hosts: int, bytes_per_s: float, round_trip_s: float = 0.0
+    step: MeasuredStepTiming, num_hosts: int, bytes_per_s: float, round_trip_s: float = 0.0
 ) -> tuple[float, float]:
     """Returns the lowest and the highest speed of several machines, as a multiple of one machine's."""
     shortest_s, longest_s = predict_step_time_range(step, num_hosts, bytes_per_s, round_trip_s)

@@ -19,9 +19,9 @@ from rich.text import Text
 
 import paceline
 from paceline.cli.terminal import formatting
-from paceline.cli.terminal.host_info import describe_host
+from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen as new_screen
-from paceline.cli.terminal.progress import ProgressLine, RunProgress
+from paceline.cli.terminal.progress import ProgressLineData, RunProgress
 from paceline.config import Job
 from paceline.errors import format_names
 from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Started, Summary, Wrapped
@@ -53,18 +53,24 @@ class Console:
         quiet: bool = False,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._job, self._screen, self._script_output, self._is_quiet, self._clock = job, screen, output, quiet, now
-        self._is_live = live and not quiet
+        self._job, self._screen, self._script_output_stream, self._is_quiet, self._clock = (
+            job,
+            screen,
+            output,
+            quiet,
+            now,
+        )
+        self._is_live_redraw_enabled = live and not quiet
         self._shares_output_stream = screen.file is output or (screen.file.isatty() and output.isatty())
         self.progress = RunProgress(job)
-        self._next_redraw_s = now() + (REDRAW_INTERVAL_S if live else PLAIN_LINE_INTERVAL_S)
+        self._next_redraw_time_s = now() + (REDRAW_INTERVAL_S if live else PLAIN_LINE_INTERVAL_S)
         self._drawn_progress_line = ""  # the progress line on the screen
-        self._unfinished_line = ""  # the last line of the script's output, while it has no newline
-        self._last_output_s = 0.0  # time of the script's last output
+        self._unfinished_script_output_line = ""  # the last line of the script's output, while it has no newline
+        self._last_script_output_time_s = 0.0  # time of the script's last output
         self._needs_redraw = False  # True if steps have finished since the progress line was last drawn
-        self._long_wait: LongWait | None = None  # shown instead of speed and ETA while workers wait long
+        self._current_long_wait: LongWait | None = None  # shown instead of speed and ETA while workers wait long
         # Messages of workers' exceptions, held back until it is known whether the run continues
-        self._pending_exceptions = list[str]()
+        self._pending_exception_messages = list[str]()
         self.summary: Summary | None = None
         self.run_directory: str | None = None
         self.has_lost_process = False  # True if a process died during the run
@@ -77,24 +83,25 @@ class Console:
                 self._draw_progress_if_due()
             case Output():
                 self._print_script_output(record.text)
-                if self._is_live and self._needs_redraw:
+                if self._is_live_redraw_enabled and self._needs_redraw:
                     # Catches up on steps that were not drawn because redraws are rate-limited.
                     self._draw_progress_if_due()
-            case LongWait() if self._is_live:
-                self._long_wait = record if record.whom else None
+            case LongWait() if self._is_live_redraw_enabled:
+                self._current_long_wait = record if record.whom else None
                 # No further record may come to redraw the line.
-                self._next_redraw_s = self._next_redraw_s if record.whom else 0.0
+                self._next_redraw_time_s = self._next_redraw_time_s if record.whom else 0.0
                 self._draw_progress_if_due()
             case Epoch():
-                self.progress.on_epoch_start(record)
+                self.progress.reset_epoch_progress(record)
             case Started():
-                self.progress, self._long_wait = RunProgress(self._job), None  # the run may have restarted
+                self.progress, self._current_long_wait = RunProgress(self._job), None  # the run may have restarted
                 if record.directory != self.run_directory:
-                    self.log(f"run {formatting.format_path(Path(record.directory))}")
+                    self.log(f"run {formatting.format_path_relative_to_cwd(Path(record.directory))}")
                 self.run_directory = record.directory
             case Wrapped():
                 line = (
-                    f"{self._job.name} · {formatting.format_count(record.parameters)} parameters · {record.optimizer}"
+                    f"{self._job.name} · {formatting.format_abbreviated_count(record.parameters)} parameters · "
+                    f"{record.optimizer}"
                 )
                 if record.groups or record.reason:
                     line += f" · gradients by {record.groups or 'shared memory'}"
@@ -103,15 +110,15 @@ class Console:
                 self.has_lost_process |= record.kind == "died"
                 # A worker's exception: printed later if the worker is replaced, else reported as the run's final error
                 if record.kind == "raised":
-                    self._pending_exceptions.append(with_timestamp(record.text))
+                    self._pending_exception_messages.append(with_timestamp(record.text))
                 elif self._is_quiet and record.kind == "warning":
                     new_screen(is_stderr=True).print(record.text, soft_wrap=True)
                 elif record.text.startswith("warning: ") or record.kind == "compared":
                     self.log(record.text)
                 # Print a process's death only if training continues. Otherwise the run's final error reports it.
                 elif record.kind not in SILENT_NOTICE_KINDS or (record.kind == "died" and not record.ends_run):
-                    self.log(*self._pending_exceptions)
-                    self._pending_exceptions.clear()
+                    self.log(*self._pending_exception_messages)
+                    self._pending_exception_messages.clear()
                     self.log(with_timestamp(record.text))
             case Summary():
                 self.summary = record
@@ -126,7 +133,7 @@ class Console:
             return
         self._write_if_progress_drawn(ERASE_LINE)
         if self._shares_output_stream:
-            self.finish_script_line()
+            self.end_partial_script_output_line()
         for line in lines:
             self._screen.print(line, soft_wrap=True)
         self._write_if_progress_drawn(self._drawn_progress_line)
@@ -134,27 +141,27 @@ class Console:
     def clear_progress_line(self) -> None:
         """Erases the progress line, and stops drawing it."""
         self._write_if_progress_drawn(ERASE_LINE)
-        self._drawn_progress_line, self._is_live = "", False
+        self._drawn_progress_line, self._is_live_redraw_enabled = "", False
 
-    def finish_script_line(self) -> None:
-        if self._unfinished_line:
+    def end_partial_script_output_line(self) -> None:
+        if self._unfinished_script_output_line:
             self._print_script_output("\n")
 
     def _draw_progress_if_due(self) -> None:
         now = self._clock()
-        if now < self._next_redraw_s or self._is_quiet:
+        if now < self._next_redraw_time_s or self._is_quiet:
             return
-        if self._unfinished_line and self._shares_output_stream:
-            if not self._is_live or now < self._last_output_s + PLAIN_LINE_INTERVAL_S:
+        if self._unfinished_script_output_line and self._shares_output_stream:
+            if not self._is_live_redraw_enabled or now < self._last_script_output_time_s + PLAIN_LINE_INTERVAL_S:
                 return
-            self.finish_script_line()  # ends the script's unfinished line, to print the progress below
+            self.end_partial_script_output_line()  # ends the script's unfinished line, to print the progress below
         self._needs_redraw = False
-        if self._is_live:
-            self._next_redraw_s = now + REDRAW_INTERVAL_S
-            progress, width = self.progress.progress_line(), self._screen.width - 1
+        if self._is_live_redraw_enabled:
+            self._next_redraw_time_s = now + REDRAW_INTERVAL_S
+            progress, width = self.progress.compute_progress_line_data(), self._screen.width - 1
             line = (
-                format_waiting_progress(progress, self._long_wait, width)
-                if self._long_wait
+                format_waiting_progress(progress, self._current_long_wait, width)
+                if self._current_long_wait
                 else format_live_progress(progress, width)
             )
             with self._screen.capture() as capture:
@@ -162,19 +169,22 @@ class Console:
             self._drawn_progress_line = capture.get()
             self._write_if_progress_drawn(ERASE_LINE + self._drawn_progress_line)
         else:
-            self._next_redraw_s = now + PLAIN_LINE_INTERVAL_S
-            self._screen.print(format_plain_progress(self.progress.progress_line()), soft_wrap=True)
+            self._next_redraw_time_s = now + PLAIN_LINE_INTERVAL_S
+            self._screen.print(format_plain_progress(self.progress.compute_progress_line_data()), soft_wrap=True)
 
     def _print_script_output(self, text: str) -> None:
         self._write_if_progress_drawn(ERASE_LINE)
-        self._script_output.write(text)
-        self._script_output.flush()
-        was_open, self._unfinished_line = self._unfinished_line, re.split("[\r\n]", self._unfinished_line + text)[-1]
-        self._last_output_s = self._clock()
-        if self._shares_output_stream and (was_open or self._unfinished_line):
-            self._drawn_progress_line, self._next_redraw_s = (
+        self._script_output_stream.write(text)
+        self._script_output_stream.flush()
+        was_open, self._unfinished_script_output_line = (
+            self._unfinished_script_output_line,
+            re.split("[\r\n]", self._unfinished_script_output_line + text)[-1],
+        )
+        self._last_script_output_time_s = self._clock()
+        if self._shares_output_stream and (was_open or self._unfinished_script_output_line):
+            self._drawn_progress_line, self._next_redraw_time_s = (
                 "",
-                max(self._next_redraw_s, self._last_output_s + HIDE_AFTER_TQDM_S),
+                max(self._next_redraw_time_s, self._last_script_output_time_s + HIDE_AFTER_TQDM_S),
             )
         self._write_if_progress_drawn(self._drawn_progress_line)
 
@@ -194,8 +204,8 @@ _LABEL_BY_ENGINE = {"ray": "Ray", "ssh": "SSH"}
 
 def format_run_header(job: Job) -> str:
     version = paceline.__version__.removesuffix(".0")
-    workers = formatting.pluralize(job.workers, "worker")
-    servers = formatting.pluralize(job.servers, "server") if job.servers else ""
+    workers = formatting.count_with_plural_noun(job.workers, "worker")
+    servers = formatting.count_with_plural_noun(job.servers, "server") if job.servers else ""
     if job.engine == "local":
         processes = f"{workers} and {servers} on" if servers else f"{workers} on"
     else:
@@ -208,22 +218,22 @@ def format_run_header(job: Job) -> str:
     codec = "" if job.codec == "none" or job.engine == "local" else f" · codec {job.codec}"
     layout = "" if job.layout == "none" else f" · layout {job.layout}"
     parties = f" · parties {', '.join(job.parties)}" if job.parties else ""
-    steps = f" · {format_batches_per_step(job.batches_per_step, job.audit)}" if job.batches_per_step else ""
+    steps = f" · {format_batches_per_step_and_audit(job.batches_per_step, job.audit)}" if job.batches_per_step else ""
     settings = f"pace {job.pace}{steps}{layout}{codec}{parties}"
-    return f"paceline {version} · {processes} this machine ({describe_host()}) · {settings}"
+    return f"paceline {version} · {processes} this machine ({describe_cores_and_gpus()}) · {settings}"
 
 
-def format_batches_per_step(batches: int, audit: float) -> str:
+def format_batches_per_step_and_audit(batches: int, audit: float) -> str:
     """Describes ``--batches-per-step`` and ``--audit`` (the fraction of steps in which a second worker recomputes a
     batch): ``4 batches per step, 1 % of the steps audited``."""
     audited = f", {100 * audit:g} % of the steps audited" if audit else ""
-    return f"{formatting.pluralize(batches, 'batch', 'es')} per step{audited}"
+    return f"{formatting.count_with_plural_noun(batches, 'batch', 'es')} per step{audited}"
 
 
-def format_live_progress(progress: ProgressLine, width: int) -> Text:
+def format_live_progress(progress: ProgressLineData, width: int) -> Text:
     """Returns the progress line, at most ``width`` characters wide. A narrow line has fewer values and no bar."""
     fullest, shorter, shortest = (
-        "  ".join(_progress_items(progress, *switches)) for switches in ((True, True), (False, True), ())
+        "  ".join(_progress_line_fields(progress, *switches)) for switches in ((True, True), (False, True), ())
     )
     line = Text(progress.label, style="bold", no_wrap=True)
     free_width = width - len(progress.label) - 2
@@ -243,21 +253,23 @@ def format_live_progress(progress: ProgressLine, width: int) -> Text:
     return line
 
 
-def format_waiting_progress(progress: ProgressLine, waiting: LongWait, width: int) -> Text:
+def format_waiting_progress(progress: ProgressLineData, waiting: LongWait, width: int) -> Text:
     """Returns the progress line during a long wait: ``epoch 2   45 %  waiting for worker 1 (0:07)``."""
-    wait = f"waiting for {format_names(waiting.whom)} ({formatting.format_clock_time(waiting.seconds)})"
+    wait = f"waiting for {format_names(waiting.whom)} ({formatting.format_duration_as_h_mm_ss(waiting.seconds)})"
     line = Text.assemble(
-        (progress.label, "bold"), f"  {_progress_items(progress)[0]}  ", (wait, "yellow"), no_wrap=True
+        (progress.label, "bold"), f"  {_progress_line_fields(progress)[0]}  ", (wait, "yellow"), no_wrap=True
     )
     line.truncate(max(width, 1), overflow="ellipsis")
     return line
 
 
-def format_plain_progress(progress: ProgressLine) -> str:
-    return "  ".join([progress.label, *_progress_items(progress, with_logged=True, with_bytes_sent=True)])
+def format_plain_progress(progress: ProgressLineData) -> str:
+    return "  ".join([progress.label, *_progress_line_fields(progress, with_logged=True, with_bytes_sent=True)])
 
 
-def _progress_items(progress: ProgressLine, with_logged: bool = False, with_bytes_sent: bool = False) -> list[str]:
+def _progress_line_fields(
+    progress: ProgressLineData, with_logged: bool = False, with_bytes_sent: bool = False
+) -> list[str]:
     """Returns the items of the progress line, such as loss, speed and ETA. ``with_logged``: include the values from
     ``run.log``. ``with_bytes_sent``: include the bytes sent."""
     fraction = progress.fraction_done
@@ -271,7 +283,7 @@ def _progress_items(progress: ProgressLine, with_logged: bool = False, with_byte
     if with_bytes_sent and progress.bytes_sent:
         items.append(f"sent {formatting.format_bytes(progress.bytes_sent)}")
     if progress.eta_s is not None:
-        items.append(f"{'epoch ' * progress.is_epoch_eta}ETA {formatting.format_clock_time(progress.eta_s)}")
+        items.append(f"{'epoch ' * progress.is_epoch_eta}ETA {formatting.format_duration_as_h_mm_ss(progress.eta_s)}")
     return items
 
 
@@ -303,7 +315,7 @@ def format_result_line(summary: Summary, *extra_items: str) -> str:
     return " · ".join(parts)
 
 
-def format_energy_line(summary: Summary) -> str:
+def format_energy_and_cpu_line(summary: Summary) -> str:
     """Returns a line with the energy, if known, and the CPU time that a run used, in total and per 1,000 samples.
     Returns "" if the CPU time was not measured."""
     if summary.cpu_s is None:

@@ -13,10 +13,10 @@ def format_duration(seconds: float) -> str:
         return "-"
     if seconds < 10:
         return f"{max(seconds, 0.0):.1f} s"
-    return format_clock_time(seconds)
+    return format_duration_as_h_mm_ss(seconds)
 
 
-def format_clock_time(seconds: float) -> str:
+def format_duration_as_h_mm_ss(seconds: float) -> str:
     minutes, rest = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
@@ -50,20 +50,20 @@ def format_rate(per_s: float) -> str:
 
 def format_bytes(num_bytes: int) -> str:
     """Formats a number of bytes: ``13.2 MB``."""
-    return _format_with_unit(num_bytes, ["B", "kB", "MB", "GB", "TB"])
+    return _format_with_scaled_unit(num_bytes, ["B", "kB", "MB", "GB", "TB"])
 
 
 def format_energy(joules: float) -> str:
     """Formats an energy: ``41.2 kJ``."""
-    return _format_with_unit(joules, ["J", "kJ", "MJ", "GJ"])
+    return _format_with_scaled_unit(joules, ["J", "kJ", "MJ", "GJ"])
 
 
-def format_count(value: int) -> str:
+def format_abbreviated_count(value: int) -> str:
     """Formats a large number: ``1.6 M``."""
-    return _format_with_unit(value, ["", "k", "M", "B"]).rstrip()
+    return _format_with_scaled_unit(value, ["", "k", "M", "B"]).rstrip()
 
 
-def _format_with_unit(value: float, units: list[str]) -> str:
+def _format_with_scaled_unit(value: float, units: list[str]) -> str:
     while value >= 999.5 and len(units) > 1:
         value, units = value / 1000, units[1:]
     return f"{value:.3g} {units[0]}"
@@ -76,11 +76,11 @@ def format_percent(fraction: float) -> str:
     return f"{100 * fraction:.0f} %"
 
 
-def pluralize(count: int, noun: str, suffix: str = "s") -> str:
+def count_with_plural_noun(count: int, noun: str, suffix: str = "s") -> str:
     return f"{count:,} {noun}" + ("" if count == 1 else suffix)
 
 
-def format_path(path: Path) -> str:
+def format_path_relative_to_cwd(path: Path) -> str:
     """Returns a path for messages: relative if it is inside the current directory, else absolute."""
     absolute = Path(os.path.abspath(path))
     return str(absolute.relative_to(Path.cwd()) if absolute.is_relative_to(Path.cwd()) else absolute)

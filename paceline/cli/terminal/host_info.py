@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import count_gpus
 
 
-def describe_host() -> str:
+def describe_cores_and_gpus() -> str:
     """Returns ``2 cores, no GPU``: the cores that this process may use, and the GPUs whose driver is loaded."""
     gpus = count_gpus()
-    return f"{pluralize(usable_cores(), 'core')}, {pluralize(gpus, 'GPU') if gpus else 'no GPU'}"
+    return (
+        f"{count_with_plural_noun(usable_cores(), 'core')}, {count_with_plural_noun(gpus, 'GPU') if gpus else 'no GPU'}"
+    )

@@ -11,7 +11,7 @@ import msgspec
 from rich.console import Console
 from rich.text import Text
 
-from paceline.cli.parsing.command_line import command_with_options, command_with_replacement
+from paceline.cli.parsing.command_line import command_with_options, command_with_word_replaced
 from paceline.cli.parsing.options import env_var_name
 from paceline.cli.terminal.terminal_text import escape_control_chars, wrap_text
 from paceline.config import Job
@@ -19,7 +19,7 @@ from paceline.errors import Interrupted, PacelineError, ScriptError
 from paceline.events import Summary
 
 
-class Screen(Console):
+class SanitizingRichConsole(Console):
     """A ``rich`` console that replaces control characters by visible symbols, since the text may come from users. Wraps
     lines between words on a terminal, but not in a file or pipe."""
 
@@ -42,8 +42,8 @@ def output_width(screen: Console) -> int:
     return screen.width if screen.file.isatty() else sys.maxsize
 
 
-def create_screen(*, is_stderr: bool = False) -> Screen:
-    return Screen(sys.stderr if is_stderr else sys.stdout)
+def create_screen(*, is_stderr: bool = False) -> SanitizingRichConsole:
+    return SanitizingRichConsole(sys.stderr if is_stderr else sys.stdout)
 
 
 def print_table(
@@ -61,7 +61,7 @@ def print_table(
     cells = [[Text(_to_single_line(cell), getattr(cell, "style", "")) for cell in row] for row in rows]
     one_line_headers, two_line_headers = (
         [headers],
-        [row for row in zip(*map(_split_header, headers), strict=True) if any(row)],
+        [row for row in zip(*map(_split_header_in_two_lines, headers), strict=True) if any(row)],
     )
     for gap, titles in ((3, one_line_headers), (2, one_line_headers), (2, two_line_headers)):
         table = [*([Text(title, "dim") for title in row] for row in titles), *cells]
@@ -80,7 +80,7 @@ def print_table(
         screen.print(line, soft_wrap=True)
 
 
-def _split_header(title: str) -> tuple[str, str]:
+def _split_header_in_two_lines(title: str) -> tuple[str, str]:
     """Breaks a column's title at a space, so that the column can be as narrow as possible."""
     splits = [(title[:index], title[index + 1 :]) for index, char in enumerate(title) if char == " "]
     return min(splits, key=lambda rows: max(map(len, rows)), default=("", title))
@@ -129,11 +129,13 @@ def print_error(error: PacelineError, stderr: TextIO, tokens: Sequence[str] = ()
     if isinstance(error, ScriptError) and error.traceback:
         stderr.write(escape_control_chars(error.traceback.rstrip("\n")) + "\n\n")
     if error.meant is not None and tokens:
-        error.fix = command_with_replacement(tokens, *error.meant)
+        error.fix = command_with_word_replaced(tokens, *error.meant)
     elif error.options and tokens:
         error.fix = command_with_options(tokens, error.options)
     elif error.options:
         values = {name: int(value) if value is True else value for name, value in error.options.items()}
         error.fix = " ".join(f"{env_var_name(name)}={shlex.quote(str(value))}" for name, value in values.items())
-    Screen(stderr).print(str(error) if isinstance(error, Interrupted) else f"error: {error}", soft_wrap=True)
+    SanitizingRichConsole(stderr).print(
+        str(error) if isinstance(error, Interrupted) else f"error: {error}", soft_wrap=True
+    )
     stderr.flush()

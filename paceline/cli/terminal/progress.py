@@ -1,7 +1,7 @@
 """Computes a run's progress: finished steps, loss, speed and remaining time. Prints nothing.
 
 ``RunProgress.add_metric`` only adds to sums, since thousands of steps can end in a second.
-``RunProgress.progress_line`` computes the speeds, only when the progress line is drawn.
+``RunProgress.compute_progress_line_data`` computes the speeds, only when the progress line is drawn.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LOSS_EMA_DECAY = 0.95  # decay of the loss's exponential moving average, which t
 
 
 @dataclass(frozen=True)
-class ProgressLine:
+class ProgressLineData:
     """The content of the progress line.
 
     ``label`` names what the bar measures, such as "epoch 2/5"; ``num_steps_in_epoch`` and ``total_steps`` are its
@@ -42,8 +42,8 @@ class ProgressLine:
 
 
 class RunProgress:
-    """Tracks a run's progress. ``add_metric`` takes each step's metrics; ``progress_line`` returns the data to
-    display."""
+    """Tracks a run's progress. ``add_metric`` takes each step's metrics; ``compute_progress_line_data`` returns the
+    data to display."""
 
     def __init__(self, job: Job) -> None:
         self._max_epochs, self._max_steps = job.epochs, job.steps
@@ -53,55 +53,62 @@ class RunProgress:
         self._steps_per_epoch: int | None = None
         # Number of this epoch's samples that were trained on before the run resumed. Reset to 0 once they are counted
         # as finished steps.
-        self._resumed_samples = 0
-        self._last_step_time_s, self._step, self._total_samples, self._bytes_sent = 0.0, 0, 0, 0
-        self._loss_ema, self._ema_weight = 0.0, 0.0
+        self._epoch_samples_before_resume = 0
+        self._last_step_end_time_s, self._step, self._total_samples, self._bytes_sent = 0.0, 0, 0, 0
+        self._loss_ema, self._loss_ema_bias_correction = 0.0, 0.0
         self.first_loss: float | None = None
         # Times when the first step and the last warm-up step ended.
-        self._first_step_time_s, self._warmup_end_s = 0.0, 0.0
-        self._num_records, self._samples_after_warmup, self._total_step_time_s, self._overhead_s = 0, 0, 0.0, 0.0
-        self._logged_values: dict[str, float | None] = {}
+        self._first_step_end_time_s, self._warmup_end_s = 0.0, 0.0
+        self._num_step_records, self._samples_after_warmup, self._total_step_time_s, self._total_wait_and_exchange_s = (
+            0,
+            0,
+            0.0,
+            0.0,
+        )
+        self._latest_logged_values: dict[str, float | None] = {}
         # Recent (time, samples, steps) snapshots, for the mean speed
-        self._speed_snapshots: deque[tuple[float, int, int]] = deque()
+        self._recent_time_samples_steps: deque[tuple[float, int, int]] = deque()
 
-    def on_epoch_start(self, record: Epoch) -> None:
+    def reset_epoch_progress(self, record: Epoch) -> None:
         self._epoch, self._steps_per_epoch, self._epoch_steps_done = record.epoch, record.steps, 0
-        self._resumed_samples = record.samples_done
+        self._epoch_samples_before_resume = record.samples_done
 
     def add_metric(self, metric: Metric) -> None:
-        self._logged_values |= metric.values
+        self._latest_logged_values |= metric.values
         if metric.loss is not None:
             self.first_loss = metric.loss if self.first_loss is None else self.first_loss
             self._loss_ema = LOSS_EMA_DECAY * self._loss_ema + (1 - LOSS_EMA_DECAY) * metric.loss
-            self._ema_weight = LOSS_EMA_DECAY * self._ema_weight + (1 - LOSS_EMA_DECAY)
+            self._loss_ema_bias_correction = LOSS_EMA_DECAY * self._loss_ema_bias_correction + (1 - LOSS_EMA_DECAY)
         if is_after_epoch(metric):
             return
-        if not self._num_records:
-            self._first_step_time_s = metric.time_s
+        if not self._num_step_records:
+            self._first_step_end_time_s = metric.time_s
             self._step = max(metric.step - self._steps_per_record, 0)  # above 0 if the run continues from a checkpoint
         self._epoch_steps_done += metric.step - self._step
         # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
         # the number of workers may have changed.
-        if self._resumed_samples and metric.samples:
-            self._epoch_steps_done += round(self._resumed_samples / metric.samples * (metric.step - self._step))
-            self._resumed_samples = 0
-        self._last_step_time_s, self._step = metric.time_s, metric.step
+        if self._epoch_samples_before_resume and metric.samples:
+            self._epoch_steps_done += round(
+                self._epoch_samples_before_resume / metric.samples * (metric.step - self._step)
+            )
+            self._epoch_samples_before_resume = 0
+        self._last_step_end_time_s, self._step = metric.time_s, metric.step
         self._total_samples += metric.samples
         self._bytes_sent += metric.bytes_sent
-        self._num_records += 1
-        if self._num_records <= WARM_UP_STEPS:
+        self._num_step_records += 1
+        if self._num_step_records <= WARM_UP_STEPS:
             self._warmup_end_s = metric.time_s
         else:
             self._samples_after_warmup += metric.samples
-        self._overhead_s += metric.waiting_s + metric.exchanging_s
+        self._total_wait_and_exchange_s += metric.waiting_s + metric.exchanging_s
         self._total_step_time_s += metric.computing_s + metric.waiting_s + metric.exchanging_s
-        if not self._speed_snapshots:
-            self._speed_snapshots.append((self._last_step_time_s, self._total_samples, self._step))
+        if not self._recent_time_samples_steps:
+            self._recent_time_samples_steps.append((self._last_step_end_time_s, self._total_samples, self._step))
 
-    def progress_line(self) -> ProgressLine:
+    def compute_progress_line_data(self) -> ProgressLineData:
         """Returns the content of the progress line, with mean speeds over the last seconds."""
-        since_s, samples, steps = self._speed_snapshots[0] if self._speed_snapshots else (0.0, 0, 0)
-        seconds = self._last_step_time_s - since_s
+        since_s, samples, steps = self._recent_time_samples_steps[0] if self._recent_time_samples_steps else (0.0, 0, 0)
+        seconds = self._last_step_end_time_s - since_s
         samples_per_s = (self._total_samples - samples) / seconds if seconds > 0 else 0.0
         steps_per_s = (self._step - steps) / seconds if seconds > 0 else 0.0
         label, done, total = self._bar_label_and_counts()
@@ -110,36 +117,39 @@ class RunProgress:
             epoch_remaining = max(total - done, 0)
             remaining = self._remaining_steps_per_limit(epoch_remaining)
             eta_s, is_epoch_eta = min(remaining, default=epoch_remaining) / steps_per_s, not remaining
-        self._speed_snapshots.append((self._last_step_time_s, self._total_samples, self._step))
-        while len(self._speed_snapshots) > 2 and self._last_step_time_s - self._speed_snapshots[1][0] > SPEED_WINDOW_S:
-            self._speed_snapshots.popleft()
-        loss = self._loss_ema / self._ema_weight if self._ema_weight else None
-        return ProgressLine(
-            label, done, total, loss, samples_per_s, self._bytes_sent, eta_s, self._logged_values, is_epoch_eta
+        self._recent_time_samples_steps.append((self._last_step_end_time_s, self._total_samples, self._step))
+        while (
+            len(self._recent_time_samples_steps) > 2
+            and self._last_step_end_time_s - self._recent_time_samples_steps[1][0] > SPEED_WINDOW_S
+        ):
+            self._recent_time_samples_steps.popleft()
+        loss = self._loss_ema / self._loss_ema_bias_correction if self._loss_ema_bias_correction else None
+        return ProgressLineData(
+            label, done, total, loss, samples_per_s, self._bytes_sent, eta_s, self._latest_logged_values, is_epoch_eta
         )
 
     @property
     def elapsed_s(self) -> float:
         """The time from the end of the first step to the end of the last."""
-        return self._last_step_time_s - self._first_step_time_s if self._num_records else 0.0
+        return self._last_step_end_time_s - self._first_step_end_time_s if self._num_step_records else 0.0
 
     @property
     def steady_samples_per_s(self) -> float | None:
         """The mean speed after the first, slow steps. None if no later step has ended."""
-        seconds = self._last_step_time_s - self._warmup_end_s
+        seconds = self._last_step_end_time_s - self._warmup_end_s
         return self._samples_after_warmup / seconds if self._samples_after_warmup and seconds > 0 else None
 
     @property
     def steady_step_s(self) -> float | None:
         """The mean seconds between two lines of metrics (one step, with ``sync``) after the warm-up steps. None if no
         later step has ended."""
-        seconds, records = self._last_step_time_s - self._warmup_end_s, self._num_records - WARM_UP_STEPS
+        seconds, records = self._last_step_end_time_s - self._warmup_end_s, self._num_step_records - WARM_UP_STEPS
         return seconds / records if records > 0 and seconds > 0 else None
 
     @property
-    def overhead_fraction(self) -> float:
+    def wait_and_exchange_fraction(self) -> float:
         """The fraction of time, 0 to 1, in which workers wait for each other or exchange gradients or parameters."""
-        return self._overhead_s / self._total_step_time_s if self._total_step_time_s > 0 else 0.0
+        return self._total_wait_and_exchange_s / self._total_step_time_s if self._total_step_time_s > 0 else 0.0
 
     def _remaining_steps_per_limit(self, epoch_remaining: int) -> list[int]:
         """Returns the number of steps left until each limit that is set: --epochs and --steps. ``epoch_remaining``: the

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paceline.cli.terminal.formatting import pluralize
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.events import Summary
 
@@ -24,14 +24,20 @@ def explain_waiting(job: Job, summary: Summary, cores: int, *, has_lost_worker: 
             advice = "other machines send the gradient of each batch: a larger batch_size does so less often"
         return summary.slow_worker or (advice if exchanges_gradients else "")
     if job.workers > cores:
-        return f"{pluralize(job.workers, 'worker')} share {pluralize(cores, 'core')}: use --workers {cores}"
+        return (
+            f"{count_with_plural_noun(job.workers, 'worker')} share {count_with_plural_noun(cores, 'core')}: use "
+            f"--workers {cores}"
+        )
     if (batches := job.batches_per_step) and batches % job.workers:
-        return f"a step of {pluralize(batches, 'batch', 'es')} cannot be divided equally among {job.workers} workers"
+        return (
+            f"a step of {count_with_plural_noun(batches, 'batch', 'es')} cannot be divided equally among {job.workers} "
+            f"workers"
+        )
     if summary.slow_worker:
         return summary.slow_worker
     step_s = summary.seconds / summary.steps
     if step_s < SHORT_STEP_S:
-        workers = pluralize(job.workers, "worker")
+        workers = count_with_plural_noun(job.workers, "worker")
         return f"steps of {1000 * step_s:.1f} ms are too short for {workers}: use a larger batch_size"
     return "step times vary; is the machine busy?"
 
@@ -40,7 +46,7 @@ def explain_missing_speedup(job: Job, overhead: float, cores: int) -> str:
     """Returns the likely reason why several workers were not faster than one process. ``overhead``: the fraction of
     their time in which they waited or exchanged gradients."""
     if job.workers > cores:
-        return f"{pluralize(job.workers, 'worker')} share {pluralize(cores, 'core')}"
+        return f"{count_with_plural_noun(job.workers, 'worker')} share {count_with_plural_noun(cores, 'core')}"
     if overhead > HIGH_WAIT_FRACTION:
-        return f"this model is too small to gain from {pluralize(job.workers, 'worker')}"
-    return f"one process already keeps {pluralize(cores, 'core')} busy; more workers need more cores"
+        return f"this model is too small to gain from {count_with_plural_noun(job.workers, 'worker')}"
+    return f"one process already keeps {count_with_plural_noun(cores, 'core')} busy; more workers need more cores"

@@ -20,35 +20,35 @@ class CrossWorkerChecks:
 
     def __init__(self) -> None:
         # Subject of a comparison, such as ("data", loader, ...) or ("weights", line, ...) -> {rank: reported hash}.
-        self._fingerprints: dict[tuple[object, ...], dict[int, int]] = {}
+        self._rank_hashes_by_subject: dict[tuple[object, ...], dict[int, int]] = {}
         self._epoch_by_rank: dict[int, int] = {}  # worker -> its current epoch
         self._final_epoch_by_rank: dict[int, int] = {}  # worker whose script has ended -> its last epoch
         self._rank_by_gradient_hash: dict[int, int] = {}  # hash of gradients -> the first worker that computed them
         # (epoch count, hash of the samples) -> rank -> its report of the gradient computed from these samples.
-        self._gradient_reports: dict[tuple[int, int], dict[int, messages.SharedSampleGradient]] = {}
+        self._same_sample_gradient_reports: dict[tuple[int, int], dict[int, messages.SharedSampleGradient]] = {}
         # (hash of the script's line, scheduler step) -> rank -> learning rate set by ReduceLROnPlateau.
-        self._plateau_lrs: dict[tuple[int, int], dict[int, float]] = {}
+        self._plateau_lrs_by_step_and_rank: dict[tuple[int, int], dict[int, float]] = {}
         self._first_writer_by_path: dict[str, int] = {}  # path -> the first worker that wrote this file
         self._creator_by_path: dict[str, int] = {}  # path -> the worker that created this file or directory
         self._warned_message_types: set[type] = set()
 
-    def check_message(self, rank: int, message: messages.AnyMessage) -> str:
+    def warning_for_message(self, rank: int, message: messages.AnyMessage) -> str:
         """Returns a warning if the message shows a difference between workers, else "". Warns once for each type."""
         match message:
             case messages.DataFingerprint():
-                text = self._compare_data(rank, message)
+                text = self._data_mismatch_warning(rank, message)
             case messages.WeightsLoaded():
-                text = self._compare_weights(rank, message)
+                text = self._weight_mismatch_warning(rank, message)
             case messages.FileWriteStarted():
-                text = self._compare_files(rank, message)
+                text = self._same_file_write_warning(rank, message)
             case messages.GradientFingerprint():
-                text = self._compare_gradients(rank, message)
+                text = self._duplicate_gradient_warning(rank, message)
             case messages.SharedSampleGradient():
-                text = self._compare_same_samples(rank, message)
-            case messages.PlateauRateSet():
-                text = self._compare_lrs(rank, message)
+                text = self._same_sample_gradient_warning(rank, message)
+            case messages.PlateauLearningRateSet():
+                text = self._lr_mismatch_warning(rank, message)
             case messages.StepMetrics():
-                text = self._compare_epochs(rank, message)
+                text = self._epoch_mismatch_warning(rank, message)
             case messages.ScriptFinished():
                 self._final_epoch_by_rank[rank] = self._epoch_by_rank.get(rank, 0)
                 return ""
@@ -61,12 +61,12 @@ class CrossWorkerChecks:
 
     def _find_mismatched_workers(self, rank: int, fingerprint: int, *key: object) -> str:
         """Records a worker's hash for ``key``. Returns a text like "workers 0 and 1" if two hashes differ, else ""."""
-        by_rank = self._fingerprints.setdefault(key, {})
+        by_rank = self._rank_hashes_by_subject.setdefault(key, {})
         by_rank[rank] = fingerprint
         other_rank = next((other_rank for other_rank in sorted(by_rank) if by_rank[other_rank] != fingerprint), None)
         return "" if other_rank is None else _format_rank_pair(rank, other_rank)
 
-    def _compare_data(self, rank: int, report: messages.DataFingerprint) -> str:
+    def _data_mismatch_warning(self, rank: int, report: messages.DataFingerprint) -> str:
         if report.column:
             pair = self._find_mismatched_workers(rank, report.fingerprint, "order", report.column, report.row_set_hash)
             return pair and format_warning(
@@ -95,8 +95,10 @@ class CrossWorkerChecks:
             "before numbering them; or, if each worker has data of its own, run with --data own",
         )
 
-    def _compare_weights(self, rank: int, report: messages.WeightsLoaded) -> str:
-        pair = self._find_mismatched_workers(rank, report.fingerprint, "weights", report.call_site_id, report.num_loads)
+    def _weight_mismatch_warning(self, rank: int, report: messages.WeightsLoaded) -> str:
+        pair = self._find_mismatched_workers(
+            rank, report.fingerprint, "weights", report.call_site_id, report.num_loads_at_call_site
+        )
         return pair and format_warning(
             f"{pair} load different weights into the model at {report.call_site}",
             why="all workers train one model, so all continue with the weights that one worker has loaded",
@@ -104,7 +106,7 @@ class CrossWorkerChecks:
             "run.barrier() between saving and loading a file",
         )
 
-    def _compare_gradients(self, rank: int, report: messages.GradientFingerprint) -> str:
+    def _duplicate_gradient_warning(self, rank: int, report: messages.GradientFingerprint) -> str:
         other_rank = self._rank_by_gradient_hash.setdefault(report.fingerprint, rank)
         if other_rank == rank:
             return ""
@@ -123,8 +125,10 @@ class CrossWorkerChecks:
             "np.random.default_rng(1337 + run.rank); or wrap the loader",
         )
 
-    def _compare_same_samples(self, rank: int, report: messages.SharedSampleGradient) -> str:
-        by_rank = self._gradient_reports.setdefault((report.num_epochs, report.sample_fingerprint), {})
+    def _same_sample_gradient_warning(self, rank: int, report: messages.SharedSampleGradient) -> str:
+        by_rank = self._same_sample_gradient_reports.setdefault(
+            (report.num_finished_epochs, report.sample_fingerprint), {}
+        )
         by_rank[rank] = report
         if 0 not in by_rank:  # worker 0's report is the reference; it sends none once the user has been warned
             return ""
@@ -139,8 +143,8 @@ class CrossWorkerChecks:
             fix="loss = run.mean(loss) before the script decides by it; random choices may differ",
         )
 
-    def _compare_lrs(self, rank: int, plateau: messages.PlateauRateSet) -> str:
-        by_rank = self._plateau_lrs.setdefault((plateau.call_site_id, plateau.num_scheduler_steps), {})
+    def _lr_mismatch_warning(self, rank: int, plateau: messages.PlateauLearningRateSet) -> str:
+        by_rank = self._plateau_lrs_by_step_and_rank.setdefault((plateau.call_site_id, plateau.num_scheduler_steps), {})
         by_rank[rank] = plateau.learning_rate
         other_rank = next((other_rank for other_rank, rate in by_rank.items() if rate != plateau.learning_rate), None)
         if other_rank is None:
@@ -152,7 +156,7 @@ class CrossWorkerChecks:
             fix="scheduler.step(run.mean(loss))",
         )
 
-    def _compare_epochs(self, rank: int, steps: messages.StepMetrics) -> str:
+    def _epoch_mismatch_warning(self, rank: int, steps: messages.StepMetrics) -> str:
         epoch = self._epoch_by_rank[rank] = int(
             ROW_STRUCT.unpack_from(steps.packed_metrics, len(steps.packed_metrics) - ROW_STRUCT.size)[2]
         )
@@ -168,7 +172,7 @@ class CrossWorkerChecks:
             fix="loss = run.mean(loss)   # the same on all workers",
         )
 
-    def _compare_files(self, rank: int, report: messages.FileWriteStarted) -> str:
+    def _same_file_write_warning(self, rank: int, report: messages.FileWriteStarted) -> str:
         if report.is_new:
             self._creator_by_path.setdefault(report.path, rank)
         if report.is_directory or (first := self._first_writer_by_path.setdefault(report.path, rank)) == rank:
@@ -180,13 +184,13 @@ class CrossWorkerChecks:
             "other workers read the file",
         )
 
-    def on_worker_exit(self, rank: int) -> None:
+    def remember_dead_worker_files(self, rank: int) -> None:
         """Remembers which files a dead worker created: its replacement runs the script again, and may fail on them."""
         self._creator_by_path = {
             path: _DEAD_WORKER_RANK if creator == rank else creator for path, creator in self._creator_by_path.items()
         }
 
-    def explain_failure(self, rank: int, failure: messages.ProcessFailed) -> messages.ProcessFailed:
+    def explain_file_conflict_failure(self, rank: int, failure: messages.ProcessFailed) -> messages.ProcessFailed:
         """Returns ``failure``. Adds an explanation if the error message names a file that another worker created."""
         for path, creator in self._creator_by_path.items():
             if creator != rank and not failure.why and _mentions_path(failure.what, path):

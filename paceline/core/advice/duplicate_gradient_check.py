@@ -17,7 +17,11 @@ _NUM_HASHED_STEPS = 4
 
 class DuplicateGradientCheck:
     def __init__(self, report_fingerprint: Callable[[int], None], *, enabled: bool) -> None:
-        self._report_fingerprint, self._fingerprints, self._is_done = report_fingerprint, list[int](), not enabled
+        self._report_fingerprint, self._gradient_fingerprints, self._is_done = (
+            report_fingerprint,
+            list[int](),
+            not enabled,
+        )
 
     def before_step(self, parameters: Sequence[nn.Parameter]) -> None:
         """Hashes the first few nonzero gradients, then reports one hash of them all. Call it before each step."""
@@ -26,7 +30,7 @@ class DuplicateGradientCheck:
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
         # Skip all-zero gradients, as from a batch without a reward: they would be equal on all workers.
         if any(map(bool, (gradient.any() for gradient in gradients))):
-            self._fingerprints.append(fingerprint_of_batch(gradients))
-        if len(self._fingerprints) == _NUM_HASHED_STEPS:
-            self._report_fingerprint(hash(tuple(self._fingerprints)) & 2**62 - 1)
+            self._gradient_fingerprints.append(fingerprint_of_batch(gradients))
+        if len(self._gradient_fingerprints) == _NUM_HASHED_STEPS:
+            self._report_fingerprint(hash(tuple(self._gradient_fingerprints)) & 2**62 - 1)
             self._is_done = True

@@ -32,24 +32,24 @@ class GradAfterStepCheck:
     def __init__(self, warn: Callable[[str], None], *, enabled: bool) -> None:
         self._warn, self._is_enabled, self._thread_id = warn, enabled, 0
         # Id(parameter) -> (gradient that the script has read after a step, its ``_version`` then).
-        self._read_gradients: dict[int, tuple[Tensor, int]] = {}
+        self._gradients_read_by_script: dict[int, tuple[Tensor, int]] = {}
         # The parameter lists of the optimizers that have stepped since the last check.
         self._stepped_parameters: list[Sequence[nn.Parameter]] = []
         # True while reads of ``.grad`` are recorded: from a step until the next batch or zero_grad.
-        self.is_recording = False
+        self.is_recording_grad_reads = False
 
     def watch_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
         """Starts to record reads of these parameters' ``.grad``. Called after each optimizer step."""
         global _active_check
         if self._is_enabled:
             # Forget reads that came before the step: they are harmless.
-            for parameter in parameters if self._read_gradients else ():
-                self._read_gradients.pop(id(parameter), None)
+            for parameter in parameters if self._gradients_read_by_script else ():
+                self._gradients_read_by_script.pop(id(parameter), None)
             self._stepped_parameters.append(parameters)
             if _active_check is not self:
                 _active_check, self._thread_id = self, threading.get_ident()
                 nn.Parameter.grad = property(_get_grad, _set_grad, _original_grad_property.__delete__)  # type: ignore[assignment]
-            self.is_recording = True
+            self.is_recording_grad_reads = True
 
     def is_called_from_script(self) -> bool:
         """True if the current ``.grad`` access comes from the script or its libraries, and is no mere None check."""
@@ -59,22 +59,22 @@ class GradAfterStepCheck:
         return is_same_thread and is_user_code and not _is_only_none_check(frame.f_code.co_filename, frame.f_lineno)
 
     def record_read(self, parameter: nn.Parameter, gradient: Tensor) -> None:
-        self._read_gradients[id(parameter)] = gradient, gradient._version
+        self._gradients_read_by_script[id(parameter)] = gradient, gradient._version
 
-    def on_grad_assigned(self, parameter: nn.Parameter) -> None:
-        self._read_gradients.pop(id(parameter), None)
+    def forget_read_on_assignment(self, parameter: nn.Parameter) -> None:
+        self._gradients_read_by_script.pop(id(parameter), None)
 
     def clear_reads(self) -> None:
         """Forgets the recorded reads. Called on ``run.sum`` and ``run.mean``, which may average these gradients."""
-        self._read_gradients.clear()
+        self._gradients_read_by_script.clear()
 
     def warn_if_grads_were_read(self) -> None:
         """Warns if the script has read gradients since the step. Called before each batch, on zero_grad, at exit."""
         global _active_check
-        self.is_recording = False
-        if self._read_gradients:
+        self.is_recording_grad_reads = False
+        if self._gradients_read_by_script:
             stepped = {id(parameter) for parameters in self._stepped_parameters for parameter in parameters}
-            read = [entry for key, entry in self._read_gradients.items() if key in stepped]
+            read = [entry for key, entry in self._gradients_read_by_script.items() if key in stepped]
             # Do not warn about gradients that are zero or were modified: the script may have read them to clear them.
             if any(gradient._version == version and gradient.any() for gradient, version in read):
                 self._warn(_GRAD_READ_WARNING)
@@ -82,7 +82,7 @@ class GradAfterStepCheck:
                 if _active_check is self:
                     _active_check = None
                     del nn.Parameter.grad
-            self._read_gradients.clear()
+            self._gradients_read_by_script.clear()
         self._stepped_parameters.clear()
 
 
@@ -97,7 +97,7 @@ def _get_grad(parameter: nn.Parameter) -> Tensor | None:
     gradient: Tensor | None = _original_grad_property.__get__(parameter)
     if (
         _active_check is not None
-        and _active_check.is_recording
+        and _active_check.is_recording_grad_reads
         and gradient is not None
         and _active_check.is_called_from_script()
     ):
@@ -107,5 +107,5 @@ def _get_grad(parameter: nn.Parameter) -> Tensor | None:
 
 def _set_grad(parameter: nn.Parameter, gradient: Tensor | None) -> None:
     _original_grad_property.__set__(parameter, gradient)
-    if _active_check is not None and _active_check.is_recording and _active_check.is_called_from_script():
-        _active_check.on_grad_assigned(parameter)
+    if _active_check is not None and _active_check.is_recording_grad_reads and _active_check.is_called_from_script():
+        _active_check.forget_read_on_assignment(parameter)

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 
 from torch import nn
 
-from paceline.core.exchange.norms import per_tensor_norms, stored_values
+from paceline.core.exchange.norms import dense_or_sparse_values, per_tensor_norms
 from paceline.core.params.flat_layout import is_remote
-from paceline.core.steps.metrics import GRAD_NORM_PREFIX
+from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
 
 
 class HasParameters(Protocol):
@@ -25,7 +25,7 @@ class GradientNormMeter:
     """Measures each layer's gradient norm once in ``interval_steps`` steps; never if ``interval_steps`` is None."""
 
     def __init__(self, interval_steps: int | None) -> None:
-        self._interval_steps, self._last_measured_interval = interval_steps, -1
+        self._interval_steps, self._last_measured_interval_index = interval_steps, -1
 
     def measure_if_due(self, step: int, dist_optimizer: HasParameters) -> dict[str, float]:
         """Returns this worker's gradient norm for each layer, by metric name; {} if no measurement is due.
@@ -33,9 +33,9 @@ class GradientNormMeter:
         All parameters of a module count as one layer, since a bias alone may have no gradient, as before a
         normalisation.
         """
-        if self._interval_steps is None or step // self._interval_steps == self._last_measured_interval:
+        if self._interval_steps is None or step // self._interval_steps == self._last_measured_interval_index:
             return {}
-        self._last_measured_interval = step // self._interval_steps
+        self._last_measured_interval_index = step // self._interval_steps
         names = [entry.name for entry in dist_optimizer.spec.param_layout.entries]
         local_gradients = [
             (name, p.grad) for name, p in zip(names, dist_optimizer.parameters, strict=True) if not is_remote(p)
@@ -44,8 +44,10 @@ class GradientNormMeter:
         squared_norms: dict[str, float] = {}
         if gradients:
             for name, norm in zip(
-                gradients, per_tensor_norms([stored_values(g) for g in gradients.values()], 2.0).tolist(), strict=True
+                gradients,
+                per_tensor_norms([dense_or_sparse_values(g) for g in gradients.values()], 2.0).tolist(),
+                strict=True,
             ):
-                layer = GRAD_NORM_PREFIX + (name.rpartition(".")[0] or name)
+                layer = GRAD_NORM_METRIC_PREFIX + (name.rpartition(".")[0] or name)
                 squared_norms[layer] = squared_norms.get(layer, 0.0) + norm**2
         return {layer: math.sqrt(square) for layer, square in squared_norms.items()}

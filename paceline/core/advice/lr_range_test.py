@@ -18,7 +18,7 @@ def lr_at_step(step: int, num_steps: int) -> float:
 
 class LrRangeTest:
     def __init__(self) -> None:
-        self._num_steps = int(os.environ.get(NUM_STEPS_ENV_VAR, "0"))
+        self._num_sweep_steps = int(os.environ.get(NUM_STEPS_ENV_VAR, "0"))
         self._initial_lrs: list[float] = []  # each parameter group's original learning rate
 
     def set_lr(self, optimizer: optim.Optimizer, step: int) -> None:
@@ -26,11 +26,11 @@ class LrRangeTest:
 
         The parameter groups keep the ratios between their learning rates.
         """
-        if not self._num_steps:
+        if not self._num_sweep_steps:
             return
         groups = optimizer.param_groups
         self._initial_lrs = self._initial_lrs or [float(group.get("initial_lr", group["lr"])) for group in groups]
         for group, initial_lr in zip(groups, self._initial_lrs, strict=False):
-            group["lr"] = lr_at_step(step, self._num_steps) * (
+            group["lr"] = lr_at_step(step, self._num_sweep_steps) * (
                 initial_lr / self._initial_lrs[0] if self._initial_lrs[0] else 1.0
             )

@@ -24,20 +24,20 @@ class LrScheduleLengthCheck:
 
     def __init__(self) -> None:
         self._sharders = WeakSet[BatchSharder]()
-        self._epoch_lengths = set[float]()  # the ways to count the batches of each loader's undivided epoch
+        self._unsharded_epoch_lengths = set[float]()  # the ways to count the batches of each loader's undivided epoch
         self._recent_lrs = deque[float](maxlen=4)  # of the last steps
         self._last_batch_index = self._last_step = 0
         self._num_consecutive_lr_drops = 0  # number of steps in a row whose rate was below the one before
         # True if the script may have counted steps by the length of a wrapped loader.
-        self._script_read_loader_len = False
+        self._has_script_read_loader_len = False
 
     def add_loader(self, loader: Any, sharder: BatchSharder) -> None:
         """``loader``: the script's own. ``sharder``: the object that divides its batches."""
         self._sharders.add(sharder)
         with suppress(TypeError, NotImplementedError, AttributeError):  # it has no length
-            self._epoch_lengths.add(len(loader))
+            self._unsharded_epoch_lengths.add(len(loader))
             if size := loader_batch_size(loader):
-                self._epoch_lengths |= {len(loader.dataset) / size, len(loader.dataset) // size}
+                self._unsharded_epoch_lengths |= {len(loader.dataset) / size, len(loader.dataset) // size}
 
     def record_lr(self, lr: Any, *, batch: int, step: int) -> None:
         """Records the rate of the run's step ``step``. Ignores further calls for the same ``batch``."""
@@ -49,7 +49,7 @@ class LrScheduleLengthCheck:
         )
         self._recent_lrs.append(lr)
         if self._num_consecutive_lr_drops <= 1:
-            self._script_read_loader_len |= any(sharder.was_len_called for sharder in self._sharders)
+            self._has_script_read_loader_len |= any(sharder.was_len_called for sharder in self._sharders)
 
     def describe_overlong_schedule(self, *, epochs: int, has_ended: bool) -> str:
         """Describes a schedule that is too long; returns "" if there is none. ``epochs``: how many are finished.
@@ -58,10 +58,10 @@ class LrScheduleLengthCheck:
         ``has_ended``.
         """
         if (
-            self._script_read_loader_len
+            self._has_script_read_loader_len
             or self._num_consecutive_lr_drops < 3
             or self._last_step <= epochs + 1
-            or not self._epoch_lengths
+            or not self._unsharded_epoch_lengths
         ):
             return ""
         *earlier, last = self._recent_lrs
@@ -81,7 +81,7 @@ class LrScheduleLengthCheck:
         return ""
 
     def _is_multiple_of_epoch_length(self, steps: float) -> bool:
-        lengths = self._epoch_lengths - {0}
+        lengths = self._unsharded_epoch_lengths - {0}
         return any(abs(steps - max(round(steps / length), 1) * length) < _LENGTH_TOLERANCE_STEPS for length in lengths)
 
 

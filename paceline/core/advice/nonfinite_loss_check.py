@@ -19,9 +19,9 @@ _FIX_TEXT = "look for a logarithm, root or division that can get 0 or less, or f
 class NonfiniteLossCheck:
     def __init__(self, context: ProcessContext, warn_threshold: int) -> None:
         """``warn_threshold``: the number of NaN or infinite losses in a row after which worker 0 warns."""
-        self._channel, self._rank, self._warn_threshold = context.channel, context.rank, warn_threshold
+        self._channel, self._rank, self._warn_after_num_nonfinite = context.channel, context.rank, warn_threshold
         self._num_consecutive_nonfinite = 0  # number of NaN or infinite losses since the last finite one
-        self._first_nonfinite_step = 0  # step at which the current streak of NaN or infinite losses began
+        self._nonfinite_streak_start_step = 0  # step at which the current streak of NaN or infinite losses began
         # Last epoch with a finite loss. The first logged loss initializes it to the previous epoch.
         self._last_finite_epoch: int | None = None
         self._epoch = 0  # epoch of the latest loss
@@ -36,21 +36,22 @@ class NonfiniteLossCheck:
             return
         self._num_consecutive_nonfinite += 1
         if self._num_consecutive_nonfinite == 1:
-            self._first_nonfinite_step = step
+            self._nonfinite_streak_start_step = step
         # Only worker 0 warns: the other workers' losses are usually NaN, too.
-        if self._num_consecutive_nonfinite == self._warn_threshold and self._rank == 0:
-            what = f"the loss is NaN or infinite since step {self._first_nonfinite_step}"
+        if self._num_consecutive_nonfinite == self._warn_after_num_nonfinite and self._rank == 0:
+            what = f"the loss is NaN or infinite since step {self._nonfinite_streak_start_step}"
             self._channel.send(messages.UserNotice(format_warning(what, why=_WHY_TEXT, fix=_FIX_TEXT)))
 
     def raise_if_diverged(self) -> None:
         """Raises Diverged if the script has logged no finite loss in a whole epoch."""
         if (
-            self._num_consecutive_nonfinite > self._warn_threshold
+            self._num_consecutive_nonfinite > self._warn_after_num_nonfinite
             and self._last_finite_epoch is not None
             and self._epoch > self._last_finite_epoch + 1
         ):
             raise Diverged(
-                f"training diverged at step {self._first_nonfinite_step}: since then the loss is NaN or infinite",
+                f"training diverged at step {self._nonfinite_streak_start_step}: since then the loss is NaN or "
+                f"infinite",
                 why=f"worker {self._rank} has logged no finite loss in a whole epoch, though the gradients are finite",
                 fix=_FIX_TEXT,
             )

@@ -17,7 +17,7 @@ T = TypeVar("T")
 _NUM_RNN_BATCHES_CHECKED = 3  # number of initial batches that are checked for an RNN state carried between batches
 
 
-class RandomOrderCheck:
+class RngUseBeforeLoopCheck:
     """Warns if the script draws random numbers before it first iterates over a wrapped ``range``.
 
     The script may be shuffling its data, in a different order on each worker. Create this object where the workers' RNG

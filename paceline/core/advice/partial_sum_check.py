@@ -17,7 +17,7 @@ from typing import Any
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.data.loader_wrapper import WrappedLoader
-from paceline.core.process.source_loops import RunningLoop, code_statements, contains_line, running_loops
+from paceline.core.process.source_loops import RunningLoop, code_statements, contains_line, enclosing_user_loops
 from paceline.core.variables.stack_frames import frame_locals, is_user_code
 from paceline.errors import format_warning
 
@@ -44,16 +44,16 @@ class PartialSumCheck:
 
     def __init__(self, run: object, warn: Callable[[str], None]) -> None:
         self._run, self._warn = run, warn
-        self._checked_loaders: set[int] = set()
+        self._checked_loader_ids: set[int] = set()
         self._has_warned = False
 
     def before_epoch(self, loader: BatchSharder) -> None:
-        if self._has_warned or id(loader) in self._checked_loaders:
+        if self._has_warned or id(loader) in self._checked_loader_ids:
             return
-        loops = running_loops()
+        loops = enclosing_user_loops()
         if loops and loops[0].is_fetching_item():
-            self._checked_loaders.add(id(loader))
-            if text := find_partial_sum(loops[0], _unsharded_sizes(loader), self._run):
+            self._checked_loader_ids.add(id(loader))
+            if text := partial_sum_warning(loops[0], _unsharded_sizes(loader), self._run):
                 self._has_warned = True
                 self._warn(text)
 
@@ -63,21 +63,21 @@ def _unsharded_sizes(loader: BatchSharder) -> set[int]:
     full_loader = loader.original_loader
     sizes = {length_or_none(getattr(full_loader, name, None)) for name in ("dataset", "sampler")}
     if (num_batches := length_or_none(full_loader)) is not None:
-        sizes = (sizes | {num_batches}) - {loader.nominal_length()}
+        sizes = (sizes | {num_batches}) - {loader.nominal_num_batches()}
     return {size for size in sizes if size}
 
 
-def find_partial_sum(loop: RunningLoop, unsharded_sizes: Collection[int], run: object) -> str:
+def partial_sum_warning(loop: RunningLoop, unsharded_sizes: Collection[int], run: object) -> str:
     """Returns a warning, or "". ``unsharded_sizes``: the numbers of samples or batches of all workers together."""
     tracker = _SumTracker(loop, unsharded_sizes, run)
     frame: FrameType | None = loop.frame
     line = loop.statement.end_lineno or 0
-    while frame is not None and tracker.partial_sums:
+    while frame is not None and tracker.accumulator_by_variable:
         returned = tracker.trace_statements(
             frame, [statement for statement in code_statements(frame.f_code) if statement.lineno > line]
         )
         if (frame := frame.f_back) is not None and is_user_code(frame.f_code):
-            line = tracker.return_to_caller(frame, returned)
+            line = tracker.continue_trace_in_caller(frame, returned)
         else:
             break
     for origin, (name, divisor, call_site) in tracker.suspect_divisions.items():
@@ -97,17 +97,18 @@ class _SumTracker:
 
     def __init__(self, loop: RunningLoop, unsharded_sizes: Collection[int], run: object) -> None:
         self._unsharded_sizes, self._run = unsharded_sizes, run
-        self._variables = _frame_variables(loop.frame)
+        self._variable_values = _frame_variables(loop.frame)
         body = [node for statement in loop.statement.body for node in ast.walk(statement)]
         is_reduced = any(self._is_collective(node) or self._called_run_method(node) == "mean" for node in body)
         names = [] if is_reduced else filter(None, map(_accumulator_name, body))
-        self.partial_sums = {name: name for name in names}  # variable -> the accumulator that its value comes from
+        # Variable -> the accumulator that its value comes from.
+        self.accumulator_by_variable = {name: name for name in names}
         self.reduced_accumulators: set[str] = set()  # accumulators that reach ``run.sum``
         self.suspect_divisions: dict[str, tuple[str, str, str]] = {}  # accumulator -> dividend, divisor, file and line
 
     def trace_statements(self, frame: FrameType, statements: Sequence[ast.stmt]) -> list[str | None]:
         """Returns the accumulator of each value that the function returns."""
-        self._variables = _frame_variables(frame)
+        self._variable_values = _frame_variables(frame)
         returned: list[str | None] = []
         for statement in statements:
             nodes = [statement, *(node for child in _child_expressions(statement) for node in ast.walk(child))]
@@ -122,54 +123,54 @@ class _SumTracker:
                         self._assign_variable(
                             ast.unparse(element),
                             self._source_accumulator(child),
-                            _evaluate_expression(child, self._variables),
+                            _evaluate_expression(child, self._variable_values),
                         )
                 case ast.Return(value=ast.expr() as value):
                     returned = list(map(self._source_accumulator, _tuple_elements(value)))
         return returned
 
-    def return_to_caller(self, caller: FrameType, returned: Sequence[str | None]) -> int:
+    def continue_trace_in_caller(self, caller: FrameType, returned: Sequence[str | None]) -> int:
         """Continues in the calling function. Returns the last line of the call."""
-        self.partial_sums = {}
-        self._variables = _frame_variables(caller)
+        self.accumulator_by_variable = {}
+        self._variable_values = _frame_variables(caller)
         *_, call = None, *(node for node in code_statements(caller.f_code) if contains_line(node, caller.f_lineno))
         nodes = [node for child in _child_expressions(call) for node in ast.walk(child)] if call else []
         outer_calls = (node for node in nodes if isinstance(node, ast.Call) and any(map(_contains_call, node.args)))
         if any(map(self._is_collective, outer_calls)):
             self.reduced_accumulators.update(filter(None, returned))
         elif isinstance(call, ast.Assign) and len(targets := _tuple_elements(call.targets[0])) == len(returned):
-            self.partial_sums = {
+            self.accumulator_by_variable = {
                 ast.unparse(name): origin for name, origin in zip(targets, returned, strict=True) if origin
             }
         return (call.end_lineno or 0) if call else 0
 
     def _assign_variable(self, name: str, origin: str | None, value: Any) -> None:
-        self._variables[name] = value
-        self.partial_sums.pop(name, None)
+        self._variable_values[name] = value
+        self.accumulator_by_variable.pop(name, None)
         if origin is not None:
-            self.partial_sums[name] = origin
+            self.accumulator_by_variable[name] = origin
 
     def _visit_node(self, node: ast.AST, file: str) -> None:
         match node:
             case ast.Call() if self._is_collective(node):
                 variables = (ast.unparse(child) for child in ast.walk(node) if isinstance(child, ast.expr))
                 self.reduced_accumulators.update(
-                    self.partial_sums[name] for name in variables if name in self.partial_sums
+                    self.accumulator_by_variable[name] for name in variables if name in self.accumulator_by_variable
                 )
             case ast.BinOp(dividend, ast.Div(), divisor) | ast.AugAssign(dividend, ast.Div(), divisor):
-                name, size = self._partial_sum_variable(dividend), _evaluate_expression(divisor, self._variables)
+                name, size = self._partial_sum_variable(dividend), _evaluate_expression(divisor, self._variable_values)
                 is_unsharded_size = type(size) in (int, float) and size in self._unsharded_sizes
                 if name and is_unsharded_size and "num_workers" not in ast.unparse(node):
                     self.suspect_divisions.setdefault(
-                        self.partial_sums[name], (name, ast.unparse(divisor), f"{file}:{node.lineno}")
+                        self.accumulator_by_variable[name], (name, ast.unparse(divisor), f"{file}:{node.lineno}")
                     )
 
     def _source_accumulator(self, node: ast.expr) -> str | None:
-        return self.partial_sums.get(self._partial_sum_variable(node) or "")
+        return self.accumulator_by_variable.get(self._partial_sum_variable(node) or "")
 
     def _partial_sum_variable(self, node: ast.expr) -> str | None:
         """Returns the variable with a partial sum of which ``node`` is a multiple."""
-        if (text := ast.unparse(node)) in self.partial_sums:
+        if (text := ast.unparse(node)) in self.accumulator_by_variable:
             return text
         operands: list[ast.expr] = []
         match node:
@@ -189,7 +190,9 @@ class _SumTracker:
 
     def _called_run_method(self, node: ast.AST) -> str:
         match node:
-            case ast.Call(ast.Attribute(owner, method)) if _evaluate_expression(owner, self._variables) is self._run:
+            case ast.Call(ast.Attribute(owner, method)) if (
+                _evaluate_expression(owner, self._variable_values) is self._run
+            ):
                 return method
         return ""
 
@@ -198,7 +201,7 @@ class _SumTracker:
         if method := self._called_run_method(node):
             return method in _COLLECTIVE_METHODS
         if isinstance(node, ast.Call) and isinstance(
-            function := _evaluate_expression(node.func, self._variables), FunctionType
+            function := _evaluate_expression(node.func, self._variable_values), FunctionType
         ):
             code = function.__code__
             uses_run = "run" in (*code.co_names, *code.co_varnames, *code.co_freevars)

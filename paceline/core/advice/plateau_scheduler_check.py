@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.call_site import script_call_site
-from paceline.protocol.messages import PlateauRateSet
+from paceline.protocol.messages import PlateauLearningRateSet
 
 _original_step = ReduceLROnPlateau.step
 
@@ -26,7 +26,7 @@ class TrainingStatus(Protocol):
     def finished(self) -> bool: ...
 
 
-def report_plateau_lrs(context: ProcessContext, worker: TrainingStatus) -> None:
+def patch_plateau_to_report_lrs(context: ProcessContext, worker: TrainingStatus) -> None:
     """Patches ``ReduceLROnPlateau.step``, also of unwrapped schedulers, to report the new rate to the launcher."""
     scheduler_ids = WeakKeyDictionary[ReduceLROnPlateau, int]()  # tells schedulers apart that one line steps
     counter = count()
@@ -39,6 +39,6 @@ def report_plateau_lrs(context: ProcessContext, worker: TrainingStatus) -> None:
         if not worker.is_replaying and not worker.finished:
             call_site, line = script_call_site()
             lr = float(self.optimizer.param_groups[0]["lr"])
-            context.channel.send(PlateauRateSet(call_site ^ scheduler_ids[self], self.last_epoch, lr, line))
+            context.channel.send(PlateauLearningRateSet(call_site ^ scheduler_ids[self], self.last_epoch, lr, line))
 
     ReduceLROnPlateau.step = step  # type: ignore[method-assign]

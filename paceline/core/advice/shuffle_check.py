@@ -17,9 +17,9 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_columns
+from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_dataset_columns
 from paceline.core.data.loader_wrapper import is_data_loader
-from paceline.core.variables.stack_frames import running_scopes
+from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.protocol.data_changes import RowChecksums
 
 _TIME_BUDGET_S = 3.0  # the check ends once it has computed this long in all
@@ -36,54 +36,56 @@ class ManualShuffleCheck:
     """
 
     def __init__(self, report: Callable[[str, int, int], None]) -> None:
-        self._report_order, self._elapsed_s = report, 0.0
+        self._report_order_hash, self._check_time_spent_s = report, 0.0
         # Loader -> checksums of some rows when it was last looked at.
-        self._previous_checksums: dict[int, dict[str, RowChecksums]] = {}
-        self._epoch_counts = Counter[int]()
+        self._last_checksums_by_loader: dict[int, dict[str, RowChecksums]] = {}
+        self._epoch_count_by_loader = Counter[int]()
 
     def add_loader(self, loader_id: int, loader: Any) -> None:
-        if self._elapsed_s < _TIME_BUDGET_S:
-            start_s, self._previous_checksums[loader_id] = (
+        if self._check_time_spent_s < _TIME_BUDGET_S:
+            start_s, self._last_checksums_by_loader[loader_id] = (
                 time.thread_time(),
                 column_checksums(_dataset_columns(loader)),
             )
-            self._elapsed_s += time.thread_time() - start_s
+            self._check_time_spent_s += time.thread_time() - start_s
 
     def before_epoch(self, loader_id: int, loader: Any) -> None:
         """Reports the columns that have changed; before the loader's first epoch, also all small ones."""
-        num_epochs = self._epoch_counts[loader_id] = self._epoch_counts[loader_id] + 1
-        if self._elapsed_s >= _TIME_BUDGET_S or (
+        num_epochs = self._epoch_count_by_loader[loader_id] = self._epoch_count_by_loader[loader_id] + 1
+        if self._check_time_spent_s >= _TIME_BUDGET_S or (
             num_epochs > _NUM_EPOCHS_ALWAYS_CHECKED and num_epochs.bit_count() > 1
         ):
             return
         start_s, columns = time.thread_time(), dict(_dataset_columns(loader))
-        previous, self._previous_checksums[loader_id] = (
-            self._previous_checksums[loader_id],
+        previous, self._last_checksums_by_loader[loader_id] = (
+            self._last_checksums_by_loader[loader_id],
             column_checksums(columns.items()),
         )
-        for name, row_checksums in self._previous_checksums[loader_id].items():
+        for name, row_checksums in self._last_checksums_by_loader[loader_id].items():
             has_changed = row_checksums != previous.get(name, row_checksums)
-            if has_changed or ((num_epochs == 1 or name not in previous) and _is_small(columns[name])):
-                row_hashes = _hash_rows(columns[name], deadline_s=start_s + _TIME_BUDGET_S - self._elapsed_s)
+            if has_changed or ((num_epochs == 1 or name not in previous) and _is_small_enough_to_hash(columns[name])):
+                row_hashes = _hash_rows(columns[name], deadline_s=start_s + _TIME_BUDGET_S - self._check_time_spent_s)
                 sorted_hashes = np.sort(row_hashes)
                 if np.count_nonzero(np.diff(sorted_hashes)) + 1 >= _MIN_DISTINCT_ROWS:
                     epoch_hash = crc32(f"{loader_id} {num_epochs}".encode())
-                    self._report_order(name, crc32(sorted_hashes.tobytes(), epoch_hash), crc32(row_hashes.tobytes()))
-        self._elapsed_s += time.thread_time() - start_s
+                    self._report_order_hash(
+                        name, crc32(sorted_hashes.tobytes(), epoch_hash), crc32(row_hashes.tobytes())
+                    )
+        self._check_time_spent_s += time.thread_time() - start_s
 
 
 def _dataset_columns(loader: Any) -> Iterator[tuple[str, Any]]:
     """Yields the sequences that decide which sample an index stands for, with their names."""
     if not is_data_loader(loader):
-        yield from [("loader", loader)] if isinstance(loader, list) else find_columns(loader, "loader")
+        yield from [("loader", loader)] if isinstance(loader, list) else find_dataset_columns(loader, "loader")
         return
     dataset = loader.dataset
-    columns = list(find_columns(dataset, "dataset"))
+    columns = list(find_dataset_columns(dataset, "dataset"))
     yield from columns
     variables: dict[str, Any] = {}
     if any(_is_arange(column) for _, column in columns):  # the script may look them up in a permutation
-        for scope in running_scopes().values():
-            unread = scope.liveness.dead_in_loop_body
+        for scope in user_scopes_on_stack().values():
+            unread = scope.variable_liveness.dead_in_loop_body
             variables |= {
                 name: value for name, value in scope.read_variables().items() if scope.frame and name not in unread
             }
@@ -101,7 +103,7 @@ def _is_arange(column: Any) -> bool:
     return False
 
 
-def _is_small(column: Any) -> bool:
+def _is_small_enough_to_hash(column: Any) -> bool:
     if isinstance(column, torch.Tensor | np.ndarray) and column.dtype != object:
         return int(np.prod(column.shape)) <= _MAX_ARRAY_NUMEL
     return len(column) <= _MAX_LIST_LENGTH

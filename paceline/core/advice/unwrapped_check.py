@@ -18,7 +18,7 @@ from paceline.core.checkpoint import schedulers
 from paceline.core.epochs.epoch_hashes import params_fingerprint
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.steps.worker_progress import ShardEvaluation, WorkerProgress
+from paceline.core.steps.worker_progress import ShardEvaluationRecord, WorkerProgress
 from paceline.errors import format_warning
 
 _FIRST_CHECK_STEP = 10  # the script is checked after this many steps, or batches if it has no optimizer
@@ -41,7 +41,7 @@ def _unwrapped_optimizer_warning(trained: str) -> str:
     )
 
 
-def _partial_epoch_warning(line: str) -> str:
+def _shard_only_loop_warning(line: str) -> str:
     return format_warning(
         f"the loop at {line} does not train, and gives each worker only its own part of the "
         "data: a mean, count or vocabulary from it differs from that of one process",
@@ -51,7 +51,7 @@ def _partial_epoch_warning(line: str) -> str:
     )
 
 
-def _is_epoch_summed(epoch: ShardEvaluation, epochs: Sequence[ShardEvaluation], summed_at: int) -> bool:
+def _is_epoch_summed(epoch: ShardEvaluationRecord, epochs: Sequence[ShardEvaluationRecord], summed_at: int) -> bool:
     """True if a ``run.sum`` may have added up the results of an epoch. A sum after an evaluation of other data, such as
     a baseline accuracy, is not for an earlier epoch in training mode."""
     later = (
@@ -81,9 +81,9 @@ def _local_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
 class UnwrappedCheck:
     """Warns about models, optimizers and loaders that a script has not passed to ``run.wrap``.
 
-    ``context`` is None if this process cannot see which loaders were used for evaluation. ``script_read_rank``: the
-    script has read its rank. ``has_store``: it has called ``run.store``, which can also sum results over workers.
-    ``remote_warnings``: warnings that were found on another host.
+    ``context`` is None if this process cannot see which loaders were used for evaluation. ``has_script_read_rank``: the
+    script has read its rank. ``has_called_run_store``: it has called ``run.store``, which can also sum results over
+    workers. ``remote_warnings``: warnings that were found on another host.
     """
 
     def __init__(
@@ -94,38 +94,41 @@ class UnwrappedCheck:
         has_store: bool = False,
         remote_warnings: Sequence[str] = (),
     ) -> None:
-        self._context, self.script_read_rank, self._remote_warnings = context, script_read_rank, remote_warnings
-        self.script_read_num_workers = script_read_rank  # True if the script has read the number of workers
-        self._has_local_data = context is not None and context.job.data == "own"
-        self.has_store = has_store
-        self._models: list[tuple[nn.Module, list[int]]] = []  # (model, hashes of its parameters when wrapped)
+        self._context, self.has_script_read_rank, self._remote_warnings = context, script_read_rank, remote_warnings
+        self.has_script_read_num_workers = script_read_rank  # True if the script has read the number of workers
+        self._has_per_worker_data = context is not None and context.job.data == "own"
+        self.has_called_run_store = has_store
+        # (model, hashes of its parameters when wrapped).
+        self._models_with_param_hashes: list[tuple[nn.Module, list[int]]] = []
         sees_steps = context is not None and context.rank == 0 and context.job.workers > 1
-        self._unwrapped_optimizers = UnwrappedOptimizerFinder() if sees_steps else None
-        self._has_loader = False  # True once the script has wrapped a loader
+        self._unwrapped_optimizer_finder = UnwrappedOptimizerFinder() if sees_steps else None
+        self._has_wrapped_loader = False  # True once the script has wrapped a loader
         # ``id`` of each scheduler that was created before the first loader was wrapped.
-        self._early_scheduler_ids: set[int] = set()
+        self._pre_wrap_scheduler_ids: set[int] = set()
         self.lr_schedule_check = LrScheduleLengthCheck()
         self._steps_at_last_lr_check = 0  # ``progress.num_worker_steps`` at the last check
-        self._has_long_schedule = False  # True once the rates have shown a schedule that is too long
+        self._has_overlong_lr_schedule = False  # True once the rates have shown a schedule that is too long
         # True once an optimizer was found that the script steps but has not wrapped.
         self._has_unwrapped_optimizer = False
         self._has_unsummed_eval = False  # True once an evaluation was found whose results were not added up
         # True once the user was warned of a loop that reads a part of the training data.
-        self.has_warned_of_partial_epoch = False
+        self.has_warned_of_shard_only_loop = False
         # Parameters that a wrapped optimizer trained before the script changed its parameter list.
         self.formerly_wrapped_params: list[nn.Parameter] = []
-        self._steps_at_last_epoch_check = 0  # the worker's number of steps when such loops were last looked for
-        self._partial_epoch_start_batch = -1  # batch count at the start of the last such loop
+        self._steps_at_last_shard_loop_check = 0  # the worker's number of steps when such loops were last looked for
+        self._shard_only_loop_start_batch = -1  # batch count at the start of the last such loop
         self._issued_warnings: set[str] = set()  # beginnings of the warnings that were already given
 
-    def on_model_wrapped(self, model: nn.Module) -> None:
-        self._models.append((model, [params_fingerprint([parameter]) for _, parameter in _local_parameters(model)]))
+    def record_initial_param_hashes(self, model: nn.Module) -> None:
+        self._models_with_param_hashes.append(
+            (model, [params_fingerprint([parameter]) for _, parameter in _local_parameters(model)])
+        )
 
-    def on_loader_wrapped(self, dist_optimizers: Sequence[Any]) -> None:
+    def record_pre_wrap_schedulers(self, dist_optimizers: Sequence[Any]) -> None:
         """Notes which schedulers exist before the first loader is wrapped."""
-        if not self._has_loader:
-            self._early_scheduler_ids = set(map(id, schedulers.find_schedulers(dist_optimizers)))
-        self._has_loader = True
+        if not self._has_wrapped_loader:
+            self._pre_wrap_scheduler_ids = set(map(id, schedulers.find_schedulers(dist_optimizers)))
+        self._has_wrapped_loader = True
 
     def find_new_warnings(
         self,
@@ -147,23 +150,23 @@ class UnwrappedCheck:
         if (
             at_end
             or self.is_check_due
-            or (progress.num_worker_steps if dist_optimizers else progress.num_batches) == _FIRST_CHECK_STEP
+            or (progress.num_worker_steps if dist_optimizers else progress.num_batches_read) == _FIRST_CHECK_STEP
         ):
             warnings = [
                 *self._remote_warnings,
-                *self.model_warnings(dist_optimizers),
-                *self._loader_warnings(num_loaders, progress),
+                *self.unwrapped_optimizer_warnings(dist_optimizers),
+                *self._unwrapped_loader_warnings(num_loaders, progress),
             ]
-            warnings += self._scheduler_warnings(dist_optimizers, progress)
+            warnings += self._pre_wrap_scheduler_warnings(dist_optimizers, progress)
         if not is_stopped:
-            warnings += self._lr_warnings(dist_optimizers, progress, at_end=at_end)
-        if progress.num_worker_steps > self._steps_at_last_epoch_check and not (has_reader_thread or at_end):
-            warnings += self._partial_epoch_warnings(progress, active_loaders)
+            warnings += self._overlong_lr_schedule_warnings(dist_optimizers, progress, at_end=at_end)
+        if progress.num_worker_steps > self._steps_at_last_shard_loop_check and not (has_reader_thread or at_end):
+            warnings += self._shard_only_loop_warnings(progress, active_loaders)
         is_not_summed = self._is_evaluation_unsummed(num_loaders, progress, at_end=at_end)
         if is_not_summed and not (
             has_reader_thread
             or self._remote_warnings
-            or self.model_warnings(dist_optimizers)
+            or self.unwrapped_optimizer_warnings(dist_optimizers)
             or self._has_unwrapped_optimizer
         ):
             warnings.append(_UNSUMMED_EVAL_WARNING)
@@ -174,33 +177,36 @@ class UnwrappedCheck:
     @property
     def is_check_due(self) -> bool:
         """True if another optimizer, perhaps unwrapped, has taken enough steps that the check should run again."""
-        return self._unwrapped_optimizers is not None and self._unwrapped_optimizers.has_new_candidate
+        return self._unwrapped_optimizer_finder is not None and self._unwrapped_optimizer_finder.has_new_candidate
 
-    def _partial_epoch_warnings(self, progress: WorkerProgress, active_loaders: Collection[int]) -> list[str]:
+    def _shard_only_loop_warnings(self, progress: WorkerProgress, active_loaders: Collection[int]) -> list[str]:
         """Returns a warning if the script has read training data without training before this step, and has not added
         up the workers' results."""
         epochs, progress.shard_evaluations = progress.shard_evaluations, []
-        is_first_step, self._steps_at_last_epoch_check = not self._steps_at_last_epoch_check, progress.num_worker_steps
-        epochs = [epoch for epoch in epochs if not _is_epoch_summed(epoch, epochs, progress.last_reduce_batch)]
+        is_first_step, self._steps_at_last_shard_loop_check = (
+            not self._steps_at_last_shard_loop_check,
+            progress.num_worker_steps,
+        )
+        epochs = [epoch for epoch in epochs if not _is_epoch_summed(epoch, epochs, progress.batch_count_at_last_sum)]
         epochs = [
             epoch for epoch in epochs if epoch.loader in active_loaders or (is_first_step and epoch.in_training_mode)
         ]
-        if not epochs or self.has_store or self._has_local_data:
+        if not epochs or self.has_called_run_store or self._has_per_worker_data:
             return []
-        has_warned, self.has_warned_of_partial_epoch, self._partial_epoch_start_batch = (
-            self.has_warned_of_partial_epoch,
+        has_warned, self.has_warned_of_shard_only_loop, self._shard_only_loop_start_batch = (
+            self.has_warned_of_shard_only_loop,
             True,
             epochs[-1].start_batch,
         )
-        return [] if has_warned else [_partial_epoch_warning(epochs[0].call_site)]
+        return [] if has_warned else [_shard_only_loop_warning(epochs[0].call_site)]
 
     def _is_evaluation_unsummed(self, num_loaders: int, progress: WorkerProgress, *, at_end: bool) -> bool:
-        if self.has_store or self.script_read_rank or self._context is None or self._has_local_data:
+        if self.has_called_run_store or self.has_script_read_rank or self._context is None or self._has_per_worker_data:
             return False
         # No evaluation since the last run.sum or run.mean.
-        if progress.last_eval_start_batch < max(progress.last_reduce_batch, 0):
+        if progress.last_eval_start_batch < max(progress.batch_count_at_last_sum, 0):
             return False
-        if progress.last_eval_start_batch == self._partial_epoch_start_batch:
+        if progress.last_eval_start_batch == self._shard_only_loop_start_batch:
             return False
         evaluated, trained = self._context.run_state.loader_evaluated, self._context.run_state.loader_trained
         if at_end:
@@ -217,29 +223,36 @@ class UnwrappedCheck:
         job = None if self._context is None else self._context.job
         batches = None if job is None else job.batches_per_step
         if (
-            self.script_read_rank
-            or self.script_read_num_workers
+            self.has_script_read_rank
+            or self.has_script_read_num_workers
             or batches == 1
             or (job is not None and job.split_batches)
         ):
             return ""
         return f"a step has {batches} batches" if batches else "each worker gets a part of the batches"
 
-    def _lr_warnings(self, dist_optimizers: Sequence[Any], progress: WorkerProgress, *, at_end: bool) -> list[str]:
+    def _overlong_lr_schedule_warnings(
+        self, dist_optimizers: Sequence[Any], progress: WorkerProgress, *, at_end: bool
+    ) -> list[str]:
         """Returns a warning if the learning rates show a schedule that was counted from the undivided data."""
         cause = self._fewer_steps_reason()
-        if not (cause and dist_optimizers) or self._has_local_data or self._context is None or self._context.job.steps:
+        if (
+            not (cause and dist_optimizers)
+            or self._has_per_worker_data
+            or self._context is None
+            or self._context.job.steps
+        ):
             return []
         if progress.num_worker_steps != self._steps_at_last_lr_check:
             self._steps_at_last_lr_check, lr = (
                 progress.num_worker_steps,
                 dist_optimizers[0].optimizer.param_groups[0].get("lr"),
             )
-            self.lr_schedule_check.record_lr(lr, batch=progress.num_batches, step=progress.step_number)
+            self.lr_schedule_check.record_lr(lr, batch=progress.num_batches_read, step=progress.step_number)
         what = self.lr_schedule_check.describe_overlong_schedule(epochs=progress.num_finished_epochs, has_ended=at_end)
-        if not what or self._has_long_schedule or self._scheduler_warnings(dist_optimizers, progress):
+        if not what or self._has_overlong_lr_schedule or self._pre_wrap_scheduler_warnings(dist_optimizers, progress):
             return []
-        self._has_long_schedule = True
+        self._has_overlong_lr_schedule = True
         return [
             format_warning(
                 what,
@@ -250,7 +263,7 @@ class UnwrappedCheck:
             )
         ]
 
-    def _scheduler_warnings(self, dist_optimizers: Sequence[Any], progress: WorkerProgress) -> list[str]:
+    def _pre_wrap_scheduler_warnings(self, dist_optimizers: Sequence[Any], progress: WorkerProgress) -> list[str]:
         """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
         if not (cause := self._fewer_steps_reason()):
             return []
@@ -259,7 +272,7 @@ class UnwrappedCheck:
         early = [
             scheduler
             for scheduler in schedulers.find_schedulers(dist_optimizers)
-            if id(scheduler) in self._early_scheduler_ids
+            if id(scheduler) in self._pre_wrap_scheduler_ids
         ]
         names = [
             type(scheduler).__name__
@@ -278,13 +291,13 @@ class UnwrappedCheck:
             for name in names[-1:]
         ]
 
-    def model_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
+    def unwrapped_optimizer_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
         """Returns warnings about models whose parameters were trained without a wrapped optimizer."""
         warnings = []
         wrapped_ids = {id(p) for dist_optimizer in dist_optimizers for p in dist_optimizer.parameters} | set(
             map(id, self.formerly_wrapped_params)
         )
-        for model, fingerprints in self._models:
+        for model, fingerprints in self._models_with_param_hashes:
             changed_names = [
                 name
                 for (name, p), fingerprint in zip(_local_parameters(model), fingerprints, strict=False)
@@ -300,23 +313,27 @@ class UnwrappedCheck:
                     else ""
                 )
                 warnings.append(_unwrapped_optimizer_warning(f"{changed_names[0]}{more}"))
-        if self._unwrapped_optimizers is not None and not warnings:
-            names = self._unwrapped_optimizers.find_class_names(
+        if self._unwrapped_optimizer_finder is not None and not warnings:
+            names = self._unwrapped_optimizer_finder.find_unwrapped_class_names(
                 [dist_optimizer.optimizer for dist_optimizer in dist_optimizers]
             )
             warnings += [_unwrapped_optimizer_warning(f"what {name} steps") for name in names]
         self._has_unwrapped_optimizer |= bool(warnings)
         return warnings
 
-    def _loader_warnings(self, num_loaders: int, progress: WorkerProgress) -> list[str]:
-        if progress.num_worker_steps and num_loaders and not progress.num_batches:
+    def _unwrapped_loader_warnings(self, num_loaders: int, progress: WorkerProgress) -> list[str]:
+        if progress.num_worker_steps and num_loaders and not progress.num_batches_read:
             return [
                 format_warning(
                     "the script did not read the wrapped data loader, so each worker reads all of the data",
                     fix="iterate over what run.wrap returns: loader = run.wrap(loader)",
                 )
             ]
-        if progress.num_worker_steps and not num_loaders and not (self.script_read_rank or self._has_local_data):
+        if (
+            progress.num_worker_steps
+            and not num_loaders
+            and not (self.has_script_read_rank or self._has_per_worker_data)
+        ):
             return [
                 format_warning(
                     "no data loader is wrapped, so the data is not divided: each worker trains on all that it reads",

@@ -27,8 +27,9 @@ class UnwrappedOptimizerFinder:
 
     def __init__(self, on_threshold_reached: Callable[[], None] = lambda: None) -> None:
         self._on_threshold_reached = on_threshold_reached
-        self._step_counts: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
-        # True if an optimizer has reached ``_STEPS_BEFORE_WARNING`` steps since the last ``find_class_names``.
+        self._step_count_by_optimizer: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
+        # True if an optimizer has reached ``_STEPS_BEFORE_WARNING`` steps since the last
+        # ``find_unwrapped_class_names``.
         self.has_new_candidate = False
         global _active_finders
         _active_finders = (*(finder_ref for finder_ref in _active_finders if finder_ref() is not None), ref(self))
@@ -37,15 +38,17 @@ class UnwrappedOptimizerFinder:
         groups = optimizer.param_groups
         # Skip paceline's internal optimizers, which update plain tensors (shards), not ``nn.Parameter`` objects.
         if any(isinstance(parameter, nn.Parameter) for parameter in groups[0]["params"]):
-            self._step_counts[optimizer] = steps = self._step_counts.get(optimizer, 0) + 1
+            self._step_count_by_optimizer[optimizer] = steps = self._step_count_by_optimizer.get(optimizer, 0) + 1
             if steps == _STEPS_BEFORE_WARNING:
                 self.has_new_candidate = True
                 self._on_threshold_reached()
 
-    def find_class_names(self, wrapped: Collection[optim.Optimizer]) -> list[str]:
+    def find_unwrapped_class_names(self, wrapped: Collection[optim.Optimizer]) -> list[str]:
         """Returns the class names of optimizers that have taken many steps, and are not among ``wrapped``."""
         self.has_new_candidate = False
-        candidates = [optimizer for optimizer, steps in self._step_counts.items() if steps >= _STEPS_BEFORE_WARNING]
+        candidates = [
+            optimizer for optimizer, steps in self._step_count_by_optimizer.items() if steps >= _STEPS_BEFORE_WARNING
+        ]
         return [
             type(optimizer).__name__
             for optimizer in candidates
@@ -69,7 +72,7 @@ _active_finders: tuple[ref[UnwrappedOptimizerFinder], ...] = ()
 _startup_finder: UnwrappedOptimizerFinder | None = None  # keeps the counter of ``warn_if_script_never_wraps`` alive
 
 
-def _after_optimizer_step(optimizer: optim.Optimizer, *_: Any) -> None:
+def _record_step_in_all_finders(optimizer: optim.Optimizer, *_: Any) -> None:
     for finder_ref in _active_finders:
         if (finder := finder_ref()) is not None:
             finder.record_step(optimizer)
@@ -77,5 +80,5 @@ def _after_optimizer_step(optimizer: optim.Optimizer, *_: Any) -> None:
 
 # Register the hook once, at import: adding it later could change torch's hook list while another thread iterates over
 # it in a step.
-sparse_kernels.internal_hooks.add(_after_optimizer_step)
-register_optimizer_step_post_hook(_after_optimizer_step)
+sparse_kernels.internal_optimizer_hooks.add(_record_step_in_all_finders)
+register_optimizer_step_post_hook(_record_step_in_all_finders)

@@ -23,9 +23,9 @@ class WeightLoadCheck:
         # A replacement process has missed what the scripts loaded before, so it reports nothing.
         self._is_enabled = context.job.workers > 1 and not context.run_state.num_deaths[context.rank]
 
-    def on_weights_loaded(self, dist_optimizer: DistOptimizer) -> None:
+    def report_loaded_weights_hash(self, dist_optimizer: DistOptimizer) -> None:
         """Reports a hash of the model's weights after the script has loaded weights."""
-        if not (self._is_enabled and dist_optimizer.load_broadcaster.sends_with_gradient):
+        if not (self._is_enabled and dist_optimizer.load_broadcaster.sends_params_with_gradient):
             return
         call_site, line = script_call_site()
         self._loads_per_call_site[call_site] += 1

@@ -17,7 +17,7 @@ import msgspec
 
 from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointCleanupError, CheckpointStore
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
-from paceline.core.checkpoint.safetensors import DTYPES, RawTensor, StreamedFile
+from paceline.core.checkpoint.safetensors import DTYPES, RawTensor, StreamedFileContent
 from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
 
@@ -28,15 +28,15 @@ NotifyUser = Callable[[str, str], None]  # sends a message to the user; argument
 class _PendingCheckpoint:
     checkpoint_id: int
     missing_ranks: set[int]
-    has_shared_state: bool = False
+    has_model_and_optimizer: bool = False
     step: int = 0
     tensors: dict[str, dict[str, RawTensor]] = field(default_factory=dict)
-    documents: dict[str, Any] = field(default_factory=dict)
+    json_documents: dict[str, Any] = field(default_factory=dict)
 
     @property
     def has_script_state(self) -> bool:
         """True if some worker has contributed up-to-date schedulers and buffers to this checkpoint."""
-        worker_documents = [text for name, text in self.documents.items() if name.startswith("worker-")]
+        worker_documents = [text for name, text in self.json_documents.items() if name.startswith("worker-")]
         return any(not msgspec.json.decode(text).get("is_behind") for text in worker_documents)
 
 
@@ -51,10 +51,10 @@ class AsyncCheckpointWriter:
     def __init__(
         self, checkpoints: CheckpointStore, workers: int, notify_user: NotifyUser, first_save_notice: str = ""
     ) -> None:
-        self._checkpoints, self._notify_user = checkpoints, notify_user
-        self._first_save_notice, self.is_automatic = first_save_notice, bool(first_save_notice)
-        self._has_failed = False  # True if the last automatic checkpoint could not be saved
-        self._has_undeleted_checkpoints = False  # True if old checkpoints could not be deleted after the last one
+        self._checkpoint_store, self._notify_user = checkpoints, notify_user
+        self._first_save_notice, self.are_checkpoints_automatic = first_save_notice, bool(first_save_notice)
+        self._has_last_save_failed = False  # True if the last automatic checkpoint could not be saved
+        self._has_cleanup_failed = False  # True if old checkpoints could not be deleted after the last one
         self._active_ranks = set(range(workers))
         self._incomplete_checkpoints: dict[int, _PendingCheckpoint] = {}
         self._last_complete_id = 0
@@ -62,10 +62,10 @@ class AsyncCheckpointWriter:
         self._thread: threading.Thread | None = None
         # Connection to the embedding servers, if the run has any.
         self.embedding_servers: EmbeddingServerHandle | None = None
-        self.launcher_documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
+        self.launcher_json_documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
         self._pending_notices: list[tuple[str, str]] = []
 
-    def add_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
+    def add_worker_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
         """Adds a worker's part to its checkpoint. ``fd``: the shared memory with the part's tensors; closed here."""
         try:
             if part.checkpoint_id <= self._last_complete_id:
@@ -79,18 +79,18 @@ class AsyncCheckpointWriter:
         layout, documents = msgspec.msgpack.decode(part.layout)
         for stem, group in layout.items():
             pending.tensors[stem] = {name: _tensor_view(memory, *location) for name, location in group.items()}
-        pending.documents |= documents
+        pending.json_documents |= documents
         if "state" in documents:
-            pending.has_shared_state, pending.step = True, part.step
+            pending.has_model_and_optimizer, pending.step = True, part.step
         if f"worker-{rank}" in documents:
             pending.missing_ranks.discard(rank)
         self._queue_complete_checkpoint()
 
-    def on_worker_joined(self, rank: int) -> None:
+    def expect_parts_from_worker(self, rank: int) -> None:
         """Called when a worker was added. Only checkpoints that begin later wait for its part."""
         self._active_ranks.add(rank)
 
-    def on_worker_exited(self, rank: int, *, finished: bool = False) -> None:
+    def stop_waiting_for_worker(self, rank: int, *, finished: bool = False) -> None:
         """Called when a worker has died or finished. Checkpoints no longer wait for its part."""
         if finished:
             self._active_ranks.discard(rank)
@@ -101,7 +101,7 @@ class AsyncCheckpointWriter:
     def poll(self, *, is_diverging: bool = False) -> None:
         """Tells the user which checkpoints were saved. Begins to write the next one if none is being written.
         ``is_diverging``: the loss is not finite, so an automatic checkpoint must not replace an earlier one."""
-        if is_diverging and self.is_automatic:
+        if is_diverging and self.are_checkpoints_automatic:
             self._queued_checkpoint = None
         if self._thread is not None and not self._thread.is_alive():
             self._thread.join()
@@ -122,13 +122,13 @@ class AsyncCheckpointWriter:
             self.poll()
         self.poll()
         if keep_only_last:
-            self._checkpoints.delete_all_but_last()
+            self._checkpoint_store.delete_all_but_last()
 
     def _queue_complete_checkpoint(self) -> None:
         complete_ids = [
             checkpoint_id
             for checkpoint_id, pending in self._incomplete_checkpoints.items()
-            if pending.has_shared_state and not pending.missing_ranks
+            if pending.has_model_and_optimizer and not pending.missing_ranks
         ]
         if complete_ids:
             self._last_complete_id = max(complete_ids)
@@ -142,33 +142,36 @@ class AsyncCheckpointWriter:
             }
 
     def _write(self, pending: _PendingCheckpoint) -> None:
-        is_optional = self.is_automatic
+        is_optional = self.are_checkpoints_automatic
         try:
             with self._embedding_files(pending) as embedding_files:
-                contents = pending.step, pending.tensors, pending.documents | self.launcher_documents
-                path = self._checkpoints.write(*contents, is_optional=is_optional, streamed=embedding_files)
+                contents = pending.step, pending.tensors, pending.json_documents | self.launcher_json_documents
+                path = self._checkpoint_store.write(*contents, is_optional=is_optional, streamed=embedding_files)
         except CheckpointCleanupError as error:
-            if not (is_optional and self._has_undeleted_checkpoints):
+            if not (is_optional and self._has_cleanup_failed):
                 self._pending_notices.append(("alarm", format_warning(error.what, fix=error.fix)))
-            self._has_failed, self._has_undeleted_checkpoints = False, True
+            self._has_last_save_failed, self._has_cleanup_failed = False, True
             return
         except PacelineError as error:
-            if not (is_optional and self._has_failed):
+            if not (is_optional and self._has_last_save_failed):
                 self._pending_notices.append(("alarm", format_warning(error.what, why=error.why, fix=error.fix)))
-            self._has_failed = is_optional
+            self._has_last_save_failed = is_optional
             return
-        self._has_failed = self._has_undeleted_checkpoints = False
+        self._has_last_save_failed = self._has_cleanup_failed = False
         if not is_optional:
             self._pending_notices.append(("checkpoint", f"checkpoint of step {pending.step} saved in {path}"))
         elif self._first_save_notice:
             self._pending_notices.append(("checkpoint", self._first_save_notice))
             self._first_save_notice = ""
 
-    def _embedding_files(self, pending: _PendingCheckpoint) -> AbstractContextManager[Mapping[str, StreamedFile]]:
-        if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in pending.documents:
+    def _embedding_files(
+        self, pending: _PendingCheckpoint
+    ) -> AbstractContextManager[Mapping[str, StreamedFileContent]]:
+        if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in pending.json_documents:
             return nullcontext({})
-        return self.embedding_servers.checkpoint_files(
-            pending.checkpoint_id, msgspec.json.decode(pending.documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest)
+        return self.embedding_servers.stream_checkpoint_files(
+            pending.checkpoint_id,
+            msgspec.json.decode(pending.json_documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest),
         )
 
 

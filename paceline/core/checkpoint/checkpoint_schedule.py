@@ -10,7 +10,7 @@ FIRST_SAVE_DELAY_S = 60.0  # seconds from the first step to the first automatic 
 MIN_INTERVAL_S, MAX_INTERVAL_S = 60.0, 1800.0
 # Fraction of the training time that a worker may spend copying tensors for automatic checkpoints. Writing them in the
 # background may cost about the same again.
-MAX_TIME_FRACTION = 0.005
+MAX_SAVE_TIME_FRACTION = 0.005
 
 
 def is_worth_saving_on_error(job: Job, trained_s: float) -> bool:
@@ -25,10 +25,10 @@ class CheckpointTimer:
     """
 
     def __init__(self, job: Job) -> None:
-        self._job, self.is_automatic = job, job.saves_by_itself
-        self._interval_s = FIRST_SAVE_DELAY_S if self.is_automatic else job.checkpoint_seconds
-        self._first_step_s: float | None = None  # time of the first step
-        self._last_request_s = 0.0  # time of the last request for a checkpoint, or of the first step
+        self._job, self.is_interval_automatic = job, job.saves_by_itself
+        self._interval_s = FIRST_SAVE_DELAY_S if self.is_interval_automatic else job.checkpoint_seconds
+        self._first_step_time_s: float | None = None  # time of the first step
+        self._last_save_request_time_s = 0.0  # time of the last request for a checkpoint, or of the first step
 
     @property
     def is_time_based(self) -> bool:
@@ -40,23 +40,23 @@ class CheckpointTimer:
         if self._interval_s is None:
             return False
         now_s = time.monotonic()
-        if self._first_step_s is None:
-            self._first_step_s = self._last_request_s = now_s
-        return now_s >= self._last_request_s + self._interval_s
+        if self._first_step_time_s is None:
+            self._first_step_time_s = self._last_save_request_time_s = now_s
+        return now_s >= self._last_save_request_time_s + self._interval_s
 
     @property
     def should_save_on_error(self) -> bool:
         """True if a checkpoint is worth saving, should the script raise an exception now."""
         return is_worth_saving_on_error(
-            self._job, time.monotonic() - self._first_step_s if self._first_step_s is not None else 0.0
+            self._job, time.monotonic() - self._first_step_time_s if self._first_step_time_s is not None else 0.0
         )
 
     def restart(self) -> None:
         """Begins to count the time until the next checkpoint."""
-        self._last_request_s = time.monotonic()
+        self._last_save_request_time_s = time.monotonic()
 
-    def on_saved(self, copy_time_s: float) -> None:
+    def restart_and_adapt_interval(self, copy_time_s: float) -> None:
         """Called when this worker has copied its part of a checkpoint, which took ``copy_time_s``."""
         self.restart()
-        if self.is_automatic:
-            self._interval_s = min(max(copy_time_s / MAX_TIME_FRACTION, MIN_INTERVAL_S), MAX_INTERVAL_S)
+        if self.is_interval_automatic:
+            self._interval_s = min(max(copy_time_s / MAX_SAVE_TIME_FRACTION, MIN_INTERVAL_S), MAX_INTERVAL_S)

@@ -36,7 +36,7 @@ from paceline.system.host_limits import available_memory_bytes
 
 # A worker's saved state: (JSON document, tensors, True if it was saved by a worker of the same rank).
 SavedWorkerState: TypeAlias = "tuple[dict[str, Any], TensorsByKey, bool]"
-TensorGroups = Mapping[str, Mapping[str, torch.Tensor]]
+TensorsByFile = Mapping[str, Mapping[str, torch.Tensor]]
 
 
 class CheckpointableOptimizer(Protocol):
@@ -53,7 +53,7 @@ class CheckpointableOptimizer(Protocol):
 
 
 def send_checkpoint_part(
-    channel: Channel, checkpoint_id: int, step: int, groups: TensorGroups, documents: Mapping[str, Any]
+    channel: Channel, checkpoint_id: int, step: int, groups: TensorsByFile, documents: Mapping[str, Any]
 ) -> None:
     """Sends documents and copies of the tensors to the launcher, in new shared memory. Raises HostError."""
     layout, fd = pack_to_shared_memory(groups, documents)
@@ -63,7 +63,7 @@ def send_checkpoint_part(
         os.close(fd)
 
 
-def check_free_memory(groups: TensorGroups) -> None:
+def check_free_memory(groups: TensorsByFile) -> None:
     """Raises HostError if copies of the tensors would take more than half of the host's free memory."""
     size_bytes = sum(tensor.numel() * tensor.element_size() for group in groups.values() for tensor in group.values())
     free_bytes = available_memory_bytes()
@@ -75,7 +75,7 @@ def check_free_memory(groups: TensorGroups) -> None:
         )
 
 
-def pack_to_shared_memory(groups: TensorGroups, documents: Mapping[str, Any]) -> tuple[bytes, int]:
+def pack_to_shared_memory(groups: TensorsByFile, documents: Mapping[str, Any]) -> tuple[bytes, int]:
     """Copies tensors to new shared memory. Returns (layout and documents, file descriptor). Raises HostError."""
     layout: dict[str, dict[str, tuple[str, tuple[int, ...], int]]] = {stem: {} for stem in groups}
     offset = 0
@@ -193,7 +193,7 @@ class ResumeCheckpoint:
         if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
             # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
             local_states = [
-                self._index_states_by_param(self._optimizer_states_by_name(), index, item)
+                self._states_by_param_index(self._optimizer_states_by_name(), index, item)
                 for index, item in enumerate(dist_optimizers)
             ]
             packed = [pack_state(states, tensors, f"own.{index}") for index, states in enumerate(local_states)]
@@ -208,7 +208,7 @@ class ResumeCheckpoint:
             states.setdefault(parameter, {})[key] = tensor
         return states
 
-    def _index_states_by_param(
+    def _states_by_param_index(
         self, states: dict[str, TensorsByKey], index: int, dist_optimizer: DistOptimizer
     ) -> dict[int, TensorsByKey]:
         names = [_optimizer_key_prefix(index) + entry.name for entry in dist_optimizer.spec.param_layout.entries]
@@ -218,7 +218,7 @@ class ResumeCheckpoint:
         """Returns the state with which an optimizer continues to update the shared parameters. At ``local:H`` this is
         an outer SGD, at other paces the script's optimizer."""
         if self._saved_pace.averages_parameters == self._current_pace.averages_parameters:
-            return self._index_states_by_param(self._optimizer_states_by_name(), index, dist_optimizer)
+            return self._states_by_param_index(self._optimizer_states_by_name(), index, dist_optimizer)
         worker_state = self.worker_state(0, ()) if self._saved_pace.averages_parameters else None
         states: dict[int, TensorsByKey] = (
             {} if worker_state is None else unpack_state(worker_state[0]["own"][index], worker_state[1])

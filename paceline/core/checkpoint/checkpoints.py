@@ -35,7 +35,7 @@ import msgspec
 from paceline.core.checkpoint.safetensors import (
     InvalidFileError,
     RawTensor,
-    StreamedFile,
+    StreamedFileContent,
     decode_json,
     encode_to_buffers,
     parse_tensors,
@@ -87,7 +87,7 @@ class CheckpointStore:
         # Temporary directory for a checkpoint that another host sends; cleaned up like a half-written checkpoint.
         self.incoming_directory = self.directory / f"{_WRITING_PREFIX}copy"
         self._max_checkpoints = keep
-        self._last_written: Path | None = None  # the last checkpoint that this object has written
+        self._last_written_path: Path | None = None  # the last checkpoint that this object has written
 
     def write(
         self,
@@ -96,7 +96,7 @@ class CheckpointStore:
         documents: Mapping[str, Any],
         *,
         is_optional: bool = False,
-        streamed: Mapping[str, StreamedFile] | None = None,
+        streamed: Mapping[str, StreamedFileContent] | None = None,
     ) -> Path:
         """Writes a checkpoint and returns its directory. Blocks until it is on disk; the tensors must not change
         meanwhile.
@@ -111,7 +111,7 @@ class CheckpointStore:
         """
         files = {**_encode_files(tensors, documents), **(streamed or {})}
         try:
-            new = self._last_written = self._write_atomically(step, files, is_optional=is_optional)
+            new = self._last_written_path = self._write_atomically(step, files, is_optional=is_optional)
         except OSError as error:
             raise self._make_write_error(step, _total_size_bytes(files), error, is_optional=is_optional) from None
         try:
@@ -138,32 +138,32 @@ class CheckpointStore:
             else:
                 (self.directory.parent / name).unlink(missing_ok=True)
         self.directory.mkdir(exist_ok=True)
-        existing = self.list_paths()
+        existing = self.list_checkpoint_paths()
         os.rename(directory, self.directory / _new_directory_name(step, existing))
         self._delete(existing)
 
     def delete_all_but_last(self) -> None:
         """Deletes all checkpoints but the last one, if this object has written one. Ignores errors."""
-        if self._last_written is not None:
+        if self._last_written_path is not None:
             with contextlib.suppress(OSError, HostError):
-                self._delete([path for path in self.list_paths() if path != self._last_written])
+                self._delete([path for path in self.list_checkpoint_paths() if path != self._last_written_path])
 
     def protect_from_cleanup(self) -> None:
-        """Makes ``clear_unless_protected`` keep the checkpoints, in any process. Ignores errors."""
+        """Makes ``delete_all_unless_protected`` keep the checkpoints, in any process. Ignores errors."""
         with contextlib.suppress(OSError):
             (self.directory / _KEEP_MARKER_FILE).touch()
 
-    def clear_unless_protected(self) -> None:
+    def delete_all_unless_protected(self) -> None:
         if not (self.directory / _KEEP_MARKER_FILE).exists():
             self.clear()
 
     def clear(self) -> None:
         """Deletes all checkpoints. Ignores errors."""
         with contextlib.suppress(OSError, HostError):
-            self._delete(self.list_paths())
+            self._delete(self.list_checkpoint_paths())
             self.directory.rmdir()
 
-    def add_received(self, directory: Path) -> None:
+    def add_received_checkpoint(self, directory: Path) -> None:
         """Adds a checkpoint received from another host to this run's checkpoints, and deletes old ones.
 
         The caller must have verified it with ``load`` and synced its files to disk. Raises OSError.
@@ -177,7 +177,7 @@ class CheckpointStore:
         _fsync_path(self.directory.parent)
         self._delete_superseded(new)
 
-    def list_paths(self) -> list[Path]:
+    def list_checkpoint_paths(self) -> list[Path]:
         """Returns the directories of all checkpoints, oldest first, damaged ones included. Raises HostError."""
         try:
             paths = [self.directory / name for name in os.listdir(self.directory) if _DIRECTORY_PATTERN.fullmatch(name)]
@@ -185,7 +185,7 @@ class CheckpointStore:
             return []
         except OSError as error:
             raise HostError(f"cannot read the checkpoints in {self.directory}: {_error_text(error)}") from None
-        return sorted(paths, key=_step_and_attempt)
+        return sorted(paths, key=_parse_step_and_attempt)
 
     def load(self, path: Path | None = None, *, with_embeddings: bool = True) -> LoadedCheckpoint:
         """Loads the checkpoint at ``path``, or the latest checkpoint that is not damaged, and verifies its hashes.
@@ -203,7 +203,7 @@ class CheckpointStore:
                     fix="name the run instead of the checkpoint: its newest intact checkpoint is used",
                 ) from None
         warnings: list[str] = []
-        for latest in reversed(self.list_paths()):
+        for latest in reversed(self.list_checkpoint_paths()):
             try:
                 return _read_checkpoint(latest, warnings, with_embeddings)
             except InvalidFileError as reason:
@@ -223,15 +223,15 @@ class CheckpointStore:
         """Like ``load``, but returns no tensors. So it keeps no file mapped, whose disk space would stay in use."""
         return replace(self.load(), tensors={})
 
-    def _write_atomically(self, step: int, files: Mapping[str, StreamedFile], *, is_optional: bool) -> Path:
+    def _write_atomically(self, step: int, files: Mapping[str, StreamedFileContent], *, is_optional: bool) -> Path:
         """Writes a checkpoint and returns its directory. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
             self.directory.mkdir()
             _fsync_path(self.directory.parent)
         with contextlib.suppress(OSError):  # the cleanup after writing tries again, and reports the error
-            self._remove_leftovers()
+            self._remove_partial_directories()
         # Check the free space first: the run's log files are on the same disk, which must not become full.
-        existing, size_bytes, free_bytes = self.list_paths(), _total_size_bytes(files), self._free_bytes()
+        existing, size_bytes, free_bytes = self.list_checkpoint_paths(), _total_size_bytes(files), self._free_bytes()
         # Estimated size of the old checkpoints that are deleted once this one is written.
         retired_bytes = size_bytes * max(len(existing) + 1 - self._max_checkpoints, 0)
         if size_bytes > free_bytes or (is_optional and 2 * size_bytes > free_bytes + retired_bytes):
@@ -252,8 +252,8 @@ class CheckpointStore:
 
     def _delete_superseded(self, new: Path) -> None:
         """Deletes old checkpoints, and those that ``new`` replaces because the run was resumed. Raises OSError."""
-        existing = self.list_paths()
-        earlier = [path for path in existing if _step_and_attempt(path)[0] < _step_and_attempt(new)[0]]
+        existing = self.list_checkpoint_paths()
+        earlier = [path for path in existing if _parse_step_and_attempt(path)[0] < _parse_step_and_attempt(new)[0]]
         retained = {new, *earlier[max(len(earlier) - (self._max_checkpoints - 1), 0) :]}
         self._delete([path for path in existing if path not in retained])
 
@@ -263,9 +263,9 @@ class CheckpointStore:
             _try_each_path(paths, lambda path: os.rename(path, self.directory / (_DELETING_PREFIX + path.name)))
         finally:
             _fsync_path(self.directory)  # the new names must be on disk before any file is deleted
-            self._remove_leftovers()
+            self._remove_partial_directories()
 
-    def _remove_leftovers(self) -> None:
+    def _remove_partial_directories(self) -> None:
         """Deletes directories that are half written or half deleted, as far as that is possible. Raises OSError."""
         leftovers = [
             self.directory / name
@@ -309,7 +309,7 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 def _encode_files(
     tensors: Mapping[str, Mapping[str, RawTensor]], documents: Mapping[str, Any]
-) -> dict[str, StreamedFile]:
+) -> dict[str, StreamedFileContent]:
     """Returns each file's name and content. Raises ConfigError for a name or value that cannot be stored."""
     files = {f"{stem}.safetensors": encode_to_buffers(f"{stem}.safetensors", group) for stem, group in tensors.items()}
     files |= {f"{stem}.json": [_encode_json_document(f"{stem}.json", value)] for stem, value in documents.items()}
@@ -319,7 +319,7 @@ def _encode_files(
                 f"a checkpoint cannot have a file named {name!r}",
                 fix="use 1 to 128 letters, digits, hyphens, underscores and single dots; not manifest.json",
             )
-    return {name: StreamedFile(sum(map(len, buffers)), buffers) for name, buffers in files.items()}
+    return {name: StreamedFileContent(sum(map(len, buffers)), buffers) for name, buffers in files.items()}
 
 
 def _try_each_path(paths: Iterable[Path], call: Callable[[Path], None]) -> None:
@@ -359,10 +359,10 @@ def _encode_json_document(file: str, value: Any) -> memoryview:
 def _encode_manifest(manifest: _Manifest) -> memoryview:
     """Returns the text of manifest.json, with its own SHA-256 as the last field."""
     body = msgspec.json.format(msgspec.json.encode(manifest), indent=2).removesuffix(b"\n}")
-    return memoryview(body + _checksum_field(body))
+    return memoryview(body + _encode_checksum_field(body))
 
 
-def _checksum_field(body: bytes) -> bytes:
+def _encode_checksum_field(body: bytes) -> bytes:
     return b',\n  "sha256": "%s"\n}\n' % hashlib.sha256(body).hexdigest().encode()
 
 
@@ -424,7 +424,7 @@ def _read_checkpoint(path: Path, warnings: list[str], with_embeddings: bool) -> 
 
 def _decode_manifest(text: bytes) -> _Manifest:
     body, _, _ = text.rpartition(b",")
-    if text != body + _checksum_field(body):
+    if text != body + _encode_checksum_field(body):
         raise InvalidFileError(f"{_MANIFEST_FILE} is damaged or was changed")
     version = decode_json(_MANIFEST_FILE, msgspec.json.Decoder(dict[str, Any]), text).get("format")
     if version != _FORMAT_VERSION:
@@ -479,23 +479,23 @@ def _is_valid_file_name(name: str) -> bool:
     return fits and ".." not in name and name != _MANIFEST_FILE
 
 
-def checkpoint_step(path: Path) -> int:
-    return _step_and_attempt(path)[0]
+def step_from_checkpoint_path(path: Path) -> int:
+    return _parse_step_and_attempt(path)[0]
 
 
 def _new_directory_name(step: int, existing: Iterable[Path]) -> str:
-    attempts = [attempt for existing_step, attempt in map(_step_and_attempt, existing) if existing_step == step]
+    attempts = [attempt for existing_step, attempt in map(_parse_step_and_attempt, existing) if existing_step == step]
     return f"step-{step:08d}" + (f"-{max(attempts) + 1}" if attempts else "")
 
 
-def _step_and_attempt(path: Path) -> tuple[int, int]:
+def _parse_step_and_attempt(path: Path) -> tuple[int, int]:
     """Returns (step, how often the run has reached this step), for sorting directories of checkpoints."""
     match = _DIRECTORY_PATTERN.fullmatch(path.name)
     assert match is not None
     return int(match[1]), int(match[2] or 1)
 
 
-def _total_size_bytes(files: Mapping[str, StreamedFile]) -> int:
+def _total_size_bytes(files: Mapping[str, StreamedFileContent]) -> int:
     return sum(file.size_bytes for file in files.values())
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
-from paceline.core.checkpoint.safetensors import StreamedFile
+from paceline.core.checkpoint.safetensors import StreamedFileContent
 from paceline.errors import ConfigError
 from paceline.protocol.messages import NonNegativeInt
 
@@ -39,9 +39,9 @@ class EmbeddingServerHandle(Protocol):
         """Handles a worker's message about the embedding servers (``messages.EmbeddingServersStarted``). Does not
         block."""
 
-    def checkpoint_files(
+    def stream_checkpoint_files(
         self, checkpoint_id: int, manifest: EmbeddingManifest
-    ) -> AbstractContextManager[Mapping[str, StreamedFile]]:
+    ) -> AbstractContextManager[Mapping[str, StreamedFileContent]]:
         """Provides the checkpoint's files of embedding rows, by name. Reading a file streams the rows from the servers,
         with the values that they had when the checkpoint was taken. Raises HostError.
         """

@@ -22,8 +22,9 @@ from paceline.core.params import optimizers
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.errors import ConfigError
 
-PackedValues = dict[str, Any]  # name -> value, as ``pack`` returns it
-_KERNEL_OPTIONS = ("fused", "foreach", "capturable", "differentiable")  # choose how a step is computed, not its result
+PackedHyperparameters = dict[str, Any]  # name -> value, as ``pack`` returns it
+# Choose how a step is computed, not its result.
+_KERNEL_OPTION_KEYS = ("fused", "foreach", "capturable", "differentiable")
 _COMMON_HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 _SCHEDULER_INTERNAL_KEYS = ("_last_lr", "_schedulers", "_step_count", "optimizer")
 # A scheduler's learning rates; the last is timm's.
@@ -35,19 +36,19 @@ class InitialHyperparameters(msgspec.Struct):
 
     optimizer_class: str = msgspec.field(name="kind")  # the optimizer's class
     # Each parameter group's values from the constructors of optimizer and schedulers.
-    constructor_groups: list[PackedValues] = msgspec.field(name="constructed")
+    constructor_groups: list[PackedHyperparameters] = msgspec.field(name="constructed")
     # The same with what the script has assigned since; None if that may depend on the step at which it continues.
-    assigned_groups: list[PackedValues] | None = msgspec.field(name="assigned")
+    assigned_groups: list[PackedHyperparameters] | None = msgspec.field(name="assigned")
     # The class and the state of each.
-    scheduler_states: list[tuple[str, PackedValues]] = msgspec.field(name="schedulers")
+    scheduler_states: list[tuple[str, PackedHyperparameters]] = msgspec.field(name="schedulers")
     # True if the script has loaded the values from a state dict.
     is_from_state_dict: bool = msgspec.field(name="is_loaded")
     # True if the optimizer has not stepped since the script wrapped a later one.
     has_finished_training: bool = msgspec.field(default=False, name="is_finished")
 
 
-def capture_initial_values(
-    optimizer: optim.Optimizer, schedulers: Sequence[Any], at_wrap: Sequence[PackedValues], *, is_loaded: bool
+def capture_initial_hyperparams(
+    optimizer: optim.Optimizer, schedulers: Sequence[Any], at_wrap: Sequence[PackedHyperparameters], *, is_loaded: bool
 ) -> InitialHyperparameters:
     """Returns the values of an optimizer that has not trained yet. ``at_wrap``: its groups' values at ``run.wrap``.
 
@@ -69,11 +70,11 @@ def capture_initial_values(
     return InitialHyperparameters(type(optimizer).__name__, constructed, assigned, states, is_loaded)
 
 
-def param_group_values(optimizer: optim.Optimizer) -> list[PackedValues]:
-    return [_pack_json_values(group, _KERNEL_OPTIONS) for group in optimizers.get_hyperparameters(optimizer)]
+def param_group_values(optimizer: optim.Optimizer) -> list[PackedHyperparameters]:
+    return [_pack_json_values(group, _KERNEL_OPTION_KEYS) for group in optimizers.get_hyperparameters(optimizer)]
 
 
-def _pack_json_values(values: PackedValues, excluded: Collection[str]) -> PackedValues:
+def _pack_json_values(values: PackedHyperparameters, excluded: Collection[str]) -> PackedHyperparameters:
     """Returns the values that JSON can hold. Tensors with one value, such as a learning rate, become numbers."""
     result = {}
     for name in values.keys() - set(excluded):
@@ -95,9 +96,9 @@ def has_loaded_state_dict(optimizer: optim.Optimizer) -> bool:
     return len(keys) > 1 and keys[-1] == "params" and not is_fresh
 
 
-def would_change_on_load(optimizer: optim.Optimizer, state_dict: PackedValues) -> bool:
+def would_change_on_load(optimizer: optim.Optimizer, state_dict: PackedHyperparameters) -> bool:
     """True if loading ``state_dict`` changes the optimizer's hyper-parameters."""
-    loaded_groups = [_pack_json_values(group, _KERNEL_OPTIONS) for group in state_dict["param_groups"]]
+    loaded_groups = [_pack_json_values(group, _KERNEL_OPTION_KEYS) for group in state_dict["param_groups"]]
     return bool(describe_group_edits(param_group_values(optimizer), loaded_groups))
 
 
@@ -114,32 +115,34 @@ def describe_edits(old: InitialHyperparameters, new: InitialHyperparameters) -> 
     """Returns each edit as a text, such as "lr 0.1 -> 0.01"."""
     edits = [f"{old.optimizer_class} -> {new.optimizer_class}"] * (
         old.optimizer_class != new.optimizer_class
-    ) + describe_group_edits(*groups_to_compare(old, new))
+    ) + describe_group_edits(*param_groups_to_compare(old, new))
     if _scheduler_class_names(old) != _scheduler_class_names(new):
         edits.append(
             f"scheduler {' + '.join(_scheduler_class_names(old)) or 'none'} -> "
             f"{' + '.join(_scheduler_class_names(new)) or 'none'}"
         )
     for kind, (was, now) in zip(_scheduler_class_names(new), _scheduler_state_pairs(old, new), strict=False):
-        names = [name for name in _changed_values(was, now) if name not in ("base_lrs", "base_values") or not edits]
+        names = [
+            name for name in _changed_hyperparameters(was, now) if name not in ("base_lrs", "base_values") or not edits
+        ]
         public = [name for name in names if not name.startswith("_")]
         edits += [f"{kind}.{_format_edit(name, was, now)}" for name in public or names]
     return edits
 
 
-def groups_to_compare(
+def param_groups_to_compare(
     old: InitialHyperparameters, new: InitialHyperparameters
-) -> tuple[list[PackedValues], list[PackedValues]]:
+) -> tuple[list[PackedHyperparameters], list[PackedHyperparameters]]:
     if old.assigned_groups is None or new.assigned_groups is None:
         return old.constructor_groups, new.constructor_groups
     return old.assigned_groups, new.assigned_groups
 
 
-def describe_group_edits(old: Sequence[PackedValues], new: Sequence[PackedValues]) -> list[str]:
+def describe_group_edits(old: Sequence[PackedHyperparameters], new: Sequence[PackedHyperparameters]) -> list[str]:
     """Returns each differing value as a text. Names its parameter groups, unless all have the same difference."""
     groups_by_edit: dict[str, list[str]] = {}
     for index, (was, now) in enumerate(zip(old, new, strict=False)):
-        for name in _changed_values(was, now):
+        for name in _changed_hyperparameters(was, now):
             if name != "initial_lr" or (was[name], now[name]) != (was.get("lr"), now.get("lr")):
                 groups_by_edit.setdefault(_format_edit(name, was, now), []).append(str(index))
     return [
@@ -148,7 +151,7 @@ def describe_group_edits(old: Sequence[PackedValues], new: Sequence[PackedValues
     ]
 
 
-def describe_ignored_values(optimizer: optim.Optimizer, script_groups: Sequence[PackedValues]) -> list[str]:
+def describe_ignored_values(optimizer: optim.Optimizer, script_groups: Sequence[PackedHyperparameters]) -> list[str]:
     """Returns as texts which of the script's ``script_groups`` rates, momenta and weight decays the optimizer does not
     have."""
     common = [{name: group[name] for name in _COMMON_HYPERPARAMETERS if name in group} for group in script_groups]
@@ -156,7 +159,7 @@ def describe_ignored_values(optimizer: optim.Optimizer, script_groups: Sequence[
 
 
 def format_learning_rates(optimizer: optim.Optimizer) -> str:
-    return " and ".join(dict.fromkeys(map(_format_value, _learning_rates(optimizer))))
+    return " and ".join(dict.fromkeys(map(_format_for_message, _learning_rates(optimizer))))
 
 
 def _scheduler_class_names(values: InitialHyperparameters) -> list[str]:
@@ -165,22 +168,25 @@ def _scheduler_class_names(values: InitialHyperparameters) -> list[str]:
 
 def _scheduler_state_pairs(
     old: InitialHyperparameters, new: InitialHyperparameters
-) -> Iterator[tuple[PackedValues, PackedValues]]:
+) -> Iterator[tuple[PackedHyperparameters, PackedHyperparameters]]:
     if _scheduler_class_names(old) == _scheduler_class_names(new):
         yield from ((was, now) for (_, was), (_, now) in zip(old.scheduler_states, new.scheduler_states, strict=True))
 
 
-def _changed_values(old: PackedValues, new: PackedValues) -> PackedValues:
+def _changed_hyperparameters(old: PackedHyperparameters, new: PackedHyperparameters) -> PackedHyperparameters:
     return {name: unpack(value, {}) for name, value in new.items() if name in old and old[name] != value}
 
 
-def _format_edit(name: str, old: PackedValues, new: PackedValues) -> str:
-    return f"{name.lstrip('_')} {_format_value(unpack(old[name], {}))} -> {_format_value(unpack(new[name], {}))}"
+def _format_edit(name: str, old: PackedHyperparameters, new: PackedHyperparameters) -> str:
+    return (
+        f"{name.lstrip('_')} {_format_for_message(unpack(old[name], {}))} -> "
+        f"{_format_for_message(unpack(new[name], {}))}"
+    )
 
 
-def _format_value(value: Any) -> str:
+def _format_for_message(value: Any) -> str:
     if isinstance(value, list | tuple) or hasattr(value, "elements"):  # MultiStepLR has a Counter of milestones
-        return f"[{', '.join(map(_format_value, value))}]"
+        return f"[{', '.join(map(_format_for_message, value))}]"
     return f"{value:.8g}" if isinstance(value, float) else str(value)
 
 
@@ -191,7 +197,7 @@ def revert_scheduler_arguments(old: InitialHyperparameters, new: InitialHyperpar
     """Sets the schedulers' arguments in ``new`` to those in ``old``, except for rates. Returns the undone edits."""
     before = describe_edits(old, new)
     for was, now in _scheduler_state_pairs(old, new):
-        now.update({name: was[name] for name in _changed_values(was, now) if name not in _SCHEDULER_LR_KEYS})
+        now.update({name: was[name] for name in _changed_hyperparameters(was, now) if name not in _SCHEDULER_LR_KEYS})
     return [text for text in before if text not in describe_edits(old, new)]
 
 
@@ -202,7 +208,7 @@ def apply_edits(
     *,
     initial_schedulers: Sequence[Any],
     schedulers: Sequence[Any],
-    script_groups: Sequence[PackedValues],
+    script_groups: Sequence[PackedHyperparameters],
 ) -> None:
     """Applies the edits from ``old`` to ``new`` to an optimizer and its schedulers, which have a checkpoint's state.
 
@@ -214,12 +220,14 @@ def apply_edits(
     other schedulers now.
     """
     controlling = [
-        scheduler for scheduler in schedulers if _are_close(_closed_form_rates(scheduler), _learning_rates(optimizer))
+        scheduler
+        for scheduler in schedulers
+        if _are_close(_closed_form_learning_rates(scheduler), _learning_rates(optimizer))
     ]
     edits, lr_ratios = [], []
-    for group, was, now in zip(optimizer.param_groups, *groups_to_compare(old, new), strict=False):
-        edits.append(edit := _changed_values(was, now))
-        lr_ratios.append(lr_ratio := _lr_ratio(was.get("lr"), now.get("lr")))
+    for group, was, now in zip(optimizer.param_groups, *param_groups_to_compare(old, new), strict=False):
+        edits.append(edit := _changed_hyperparameters(was, now))
+        lr_ratios.append(lr_ratio := _new_to_old_lr_ratio(was.get("lr"), now.get("lr")))
         if lr_ratio is not None and float(group["lr"]) != was["lr"]:
             edit["lr"] = float(group["lr"]) * lr_ratio
         if lr_ratio is not None and "initial_lr" in group and "initial_lr" not in now:
@@ -228,9 +236,9 @@ def apply_edits(
             controlling = []
     if _scheduler_class_names(old) != _scheduler_class_names(new):
         edits, controlling = [{name: unpack(value, {}) for name, value in group.items()} for group in script_groups], []
-    _set_group_values(optimizer, edits)
+    _set_param_group_values(optimizer, edits)
     for scheduler, (was, now) in zip(initial_schedulers, _scheduler_state_pairs(old, new), strict=False):
-        if scheduler is not None and (edited := _changed_values(was, now)):
+        if scheduler is not None and (edited := _changed_hyperparameters(was, now)):
             scheduler.load_state_dict(scheduler.state_dict() | edited)
     # Created during training.
     for scheduler in (scheduler for scheduler in schedulers if scheduler not in initial_schedulers):
@@ -238,16 +246,16 @@ def apply_edits(
             scheduler.base_lrs[index] = scheduler.base_lrs[index] * (1.0 if lr_ratio is None else lr_ratio)
     if controlling:
         controlling += [
-            _sync_active_scheduler(scheduler) for scheduler in schedulers if isinstance(scheduler, SequentialLR)
+            _seek_active_sub_scheduler(scheduler) for scheduler in schedulers if isinstance(scheduler, SequentialLR)
         ]
-    if controlling and (scheduled := _closed_form_rates(controlling[-1])):
-        _set_group_values(optimizer, [{"lr": rate} for rate in scheduled])
+    if controlling and (scheduled := _closed_form_learning_rates(controlling[-1])):
+        _set_param_group_values(optimizer, [{"lr": rate} for rate in scheduled])
     for scheduler in schedulers:
         if hasattr(scheduler, "_last_lr"):
             scheduler._last_lr = _learning_rates(optimizer)
 
 
-def _sync_active_scheduler(sequence: SequentialLR) -> LRScheduler:
+def _seek_active_sub_scheduler(sequence: SequentialLR) -> LRScheduler:
     """Returns the scheduler whose turn it is, and sets its step count by the milestones, which may have been edited."""
     starts = [0, *sequence._milestones]
     index = bisect_right(starts, sequence.last_epoch) - 1
@@ -256,8 +264,8 @@ def _sync_active_scheduler(sequence: SequentialLR) -> LRScheduler:
     return active
 
 
-def _set_group_values(optimizer: optim.Optimizer, edits: Sequence[PackedValues]) -> None:
-    unedited: list[PackedValues] = [{}] * (len(optimizer.param_groups) - len(edits))
+def _set_param_group_values(optimizer: optim.Optimizer, edits: Sequence[PackedHyperparameters]) -> None:
+    unedited: list[PackedHyperparameters] = [{}] * (len(optimizer.param_groups) - len(edits))
     optimizers.load_hyperparameters(
         optimizer, [*map(optimizers.lists_to_tuples, edits[: len(optimizer.param_groups)]), *unedited]
     )
@@ -267,12 +275,12 @@ def _learning_rates(optimizer: optim.Optimizer) -> list[float]:
     return [float(group.get("lr") or 0.0) for group in optimizer.param_groups]
 
 
-def _lr_ratio(was: Any, now: Any) -> float | None:
+def _new_to_old_lr_ratio(was: Any, now: Any) -> float | None:
     """Returns the ratio of a new learning rate to the old one; None if there is no such number."""
     return now / was if isinstance(was, int | float) and isinstance(now, int | float) and was else None
 
 
-def _closed_form_rates(scheduler: Any) -> list[float]:
+def _closed_form_learning_rates(scheduler: Any) -> list[float]:
     """Returns the rates that a scheduler's formula gives for its current step; empty if it has none, or waits for its
     turn in a ``SequentialLR``."""
     # ``get_lr`` warns outside of ``step``. It raises in schedulers without a formula, and beyond the last step.

@@ -35,7 +35,7 @@ class KeptValues:
             if hasattr(namespace, name)
         }
 
-    def is_unchanged(self, name: str) -> bool:
+    def has_initial_value(self, name: str) -> bool:
         """True if the kept number or string ``name`` still has the initial value that the script gave to
         ``run.keep``.
         """

@@ -52,7 +52,7 @@ class RawTensor(NamedTuple):
     data: Buffer
 
 
-class StreamedFile(NamedTuple):
+class StreamedFileContent(NamedTuple):
     """The content of a file that may be larger than memory. ``chunks`` yields its bytes in chunks, only once."""
 
     size_bytes: int

@@ -19,7 +19,7 @@ def scalings_to_metadata(scalings: ScalingsByTable) -> dict[str, str]:
     return {_METADATA_KEY: msgspec.json.encode(scalings).decode()} if any(scalings.values()) else {}
 
 
-def read_scalings(path: Path) -> ScalingsByTable:
+def read_feature_scalings(path: Path) -> ScalingsByTable:
     """Returns the feature scaling saved in a safetensors file; empty if the file has none. Raises OSError,
     InvalidFileError."""
     text = safetensors.read_metadata(path).get(_METADATA_KEY, "{}")
@@ -27,7 +27,7 @@ def read_scalings(path: Path) -> ScalingsByTable:
     return scalings
 
 
-def initial_scalings(weights_path: str | None, resumed: Mapping[str, Any] | None) -> ScalingsByTable:
+def load_initial_feature_scalings(weights_path: str | None, resumed: Mapping[str, Any] | None) -> ScalingsByTable:
     """Returns the feature scaling saved with a run's initial weights: in the ``resumed`` checkpoint, or else in the
     file ``weights_path``.
     """
@@ -36,5 +36,5 @@ def initial_scalings(weights_path: str | None, resumed: Mapping[str, Any] | None
         return worker_documents[0].get("scalings", {}) if worker_documents else {}
     if weights_path is not None:
         with suppress(OSError, safetensors.InvalidFileError):  # worker 0 also reads this file, and reports errors
-            return read_scalings(Path(weights_path))
+            return read_feature_scalings(Path(weights_path))
     return {}

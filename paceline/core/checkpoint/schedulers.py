@@ -35,13 +35,13 @@ _creation_counter = count()
 _live_schedulers: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
 
 
-def _new_and_register(scheduler_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
+def _create_and_register_scheduler(scheduler_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
     scheduler: LRScheduler = object.__new__(scheduler_class)
     _live_schedulers[next(_creation_counter)] = scheduler
     return scheduler
 
 
-LRScheduler.__new__ = _new_and_register  # type: ignore[method-assign, assignment]
+LRScheduler.__new__ = _create_and_register_scheduler  # type: ignore[method-assign, assignment]
 
 
 def register_existing_schedulers() -> None:
@@ -102,7 +102,7 @@ def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
     """Makes ``step()`` of these schedulers do nothing during the block."""
     original_steps = [vars(scheduler).get("step") for scheduler in schedulers]
     for scheduler in schedulers:
-        # ``steps_without_metric`` reads the signature.
+        # ``can_step_without_metric`` reads the signature.
         vars(scheduler)["step"] = wraps(scheduler.step)(lambda *_, **__: None)
     try:
         yield
@@ -111,7 +111,7 @@ def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
             vars(scheduler).update(step=step) if step is not None else vars(scheduler).pop("step")
 
 
-_SCHEDULED_KEYS = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change
+_SCHEDULED_HYPERPARAMETERS = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change
 
 
 def replayable_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
@@ -123,11 +123,11 @@ def replayable_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler
     return [
         scheduler
         for scheduler in top_level
-        if isinstance(getattr(scheduler, "last_epoch", None), int) and steps_without_metric(scheduler)
+        if isinstance(getattr(scheduler, "last_epoch", None), int) and can_step_without_metric(scheduler)
     ]
 
 
-def steps_without_metric(scheduler: LRScheduler) -> bool:
+def can_step_without_metric(scheduler: LRScheduler) -> bool:
     """True if the scheduler's ``step`` takes no argument, so that its rate depends only on the number of steps."""
     try:
         inspect.signature(scheduler.step).bind()
@@ -146,8 +146,8 @@ class SchedulerReplayer:
             scheduler.last_epoch,
         )
         groups = get_hyperparameters(scheduler.optimizer)
-        self._initial_group_values = [
-            lists_to_tuples({key: group[key] for key in _SCHEDULED_KEYS if key in group}) for group in groups
+        self._initial_param_group_values = [
+            lists_to_tuples({key: group[key] for key in _SCHEDULED_HYPERPARAMETERS if key in group}) for group in groups
         ]
 
     def seek_to_step(self, steps: int) -> None:
@@ -158,7 +158,7 @@ class SchedulerReplayer:
         if self._scheduler.last_epoch == steps:
             return
         self._scheduler.load_state_dict(self._initial_state)
-        load_hyperparameters(self._scheduler.optimizer, self._initial_group_values)
+        load_hyperparameters(self._scheduler.optimizer, self._initial_param_group_values)
         # Avoids torch's warning that the scheduler steps before the optimizer.
         self._scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
         for _ in range(steps - self._initial_step):

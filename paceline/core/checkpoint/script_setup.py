@@ -27,11 +27,13 @@ from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.params.optimizers import parameter_set
 from paceline.errors import ConfigError, format_warning
-from paceline.protocol.data_changes import DataSummary, compare_data
+from paceline.protocol.data_changes import DataSummary, compare_data_summaries
 
-_OTHER_TRIALS_REASON = "a restarted script runs from its top, so a search for hyper-parameters may draw other trials"
-_SAME_TRIALS_FIX = "make the script repeat the same trials, with a seeded sampler and no storage"
-_DATA_LEAK_REASON = "if the data was split again, the test set has samples that the model was trained on"
+_HPARAM_SEARCH_REASON_TEXT = (
+    "a restarted script runs from its top, so a search for hyper-parameters may draw other trials"
+)
+_HPARAM_SEARCH_FIX_TEXT = "make the script repeat the same trials, with a seeded sampler and no storage"
+_DATA_LEAK_REASON_TEXT = "if the data was split again, the test set has samples that the model was trained on"
 
 
 class SetupRecord(msgspec.Struct):
@@ -51,20 +53,22 @@ class SetupRecord(msgspec.Struct):
 @dataclass
 class _TrackedOptimizer:
     optimizer: optim.Optimizer
-    groups_at_wrap: list[hyper.PackedValues]
-    is_from_state_dict: bool  # True if the script has loaded its hyper-parameters from a state dict
-    has_pretrained_params: bool  # True if an earlier optimizer has trained some of its parameters
-    events_at_wrap: int
-    initial_values: hyper.InitialHyperparameters | None = None
-    scheduler_refs: list[ref[Any]] = field(default_factory=list)  # those that ``initial_values`` describes
+    param_groups_at_wrap: list[hyper.PackedHyperparameters]
+    has_loaded_hyperparameters: bool  # True if the script has loaded its hyper-parameters from a state dict
+    shares_already_trained_params: bool  # True if an earlier optimizer has trained some of its parameters
+    num_training_events_at_wrap: int
+    initial_hyperparameters: hyper.InitialHyperparameters | None = None
+    scheduler_refs: list[ref[Any]] = field(default_factory=list)  # those that ``initial_hyperparameters`` describes
     has_trained: bool = False
     # Before a checkpoint was first loaded: the groups' values, and the step count of each scheduler.
-    state_before_restore: tuple[list[hyper.PackedValues], list[int]] | None = None
+    settings_before_restore: tuple[list[hyper.PackedHyperparameters], list[int]] | None = None
     # The groups' restored values, and a warning to show if the script sets no others before its next step.
-    deferred_warning: tuple[list[hyper.PackedValues], str] | None = None
+    deferred_warning: tuple[list[hyper.PackedHyperparameters], str] | None = None
 
-    def on_load_state_dict(self, optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
-        self.is_from_state_dict = self.is_from_state_dict or hyper.would_change_on_load(optimizer, state_dict)
+    def detect_hyperparameter_load(self, optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
+        self.has_loaded_hyperparameters = self.has_loaded_hyperparameters or hyper.would_change_on_load(
+            optimizer, state_dict
+        )
 
 
 class ResumeSetupChecker:
@@ -86,39 +90,43 @@ class ResumeSetupChecker:
         kept_objects: Sequence[Any],
         has_evaluated: Callable[[int], bool],
     ) -> None:
-        self._job, self._rank, self._notify_user, self._kept_objects, self._has_evaluated = (
+        self._job, self._rank, self._notify_user, self._kept_objects, self._was_loader_evaluated = (
             job,
             rank,
             notify_user,
             kept_objects,
             has_evaluated,
         )
-        self._saved_record = _decode_record(saved)
+        self._saved_setup_record = _decode_setup_record(saved)
         is_torchrun = job.engine == "torchrun"
         self._allow_changes_hint = (
             "PACELINE_ALLOW_CHANGES=1" if is_torchrun else f"paceline resume --allow-changes {run_name}"
         )
-        self._optimizers: list[_TrackedOptimizer] = []
+        self._tracked_optimizers: list[_TrackedOptimizer] = []
         self._loader_summaries: list[Any] = []  # each loader's DataSummary, in plain types, or None
-        self._num_initial_loaders = 0  # how many loaders were wrapped before training began
+        self._num_loaders_before_training = 0  # how many loaders were wrapped before training began
         self._num_training_events = 0  # grows with each sign of training
-        self._events_at_last_loader = 0  # its value when the script last wrapped a loader
-        self._source_hash = _source_hash()
+        self._num_events_at_last_loader = 0  # its value when the script last wrapped a loader
+        self._script_source_hash = _hash_script_and_args()
         self._epoch_length_factors = [job.batches_per_step or (1 if job.split_batches else job.workers)]
         # The earlier shape, if the schedulers' arguments are still those for it.
         self._old_epoch_length_factors: list[int] = []
-        self._has_edits = False  # True once an optimizer's values have differed from the checkpoint's
-        self._refusal_error: ConfigError | None = None
+        self._has_hyperparameter_edits = False  # True once an optimizer's values have differed from the checkpoint's
+        self._resume_refusal_error: ConfigError | None = None
         self._shown_messages: set[str] = set()
         self.has_read_run_step = False  # True once the script has read ``run.step``, from which it may compute a rate
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a ``SetupRecord`` in plain types."""
         loaders = range(len(self._loader_summaries))
-        lenient = [loader for loader in loaders if loader >= self._num_initial_loaders or self._has_evaluated(loader)]
-        initial = [tracked.initial_values for tracked in self._optimizers]
+        lenient = [
+            loader
+            for loader in loaders
+            if loader >= self._num_loaders_before_training or self._was_loader_evaluated(loader)
+        ]
+        initial = [tracked.initial_hyperparameters for tracked in self._tracked_optimizers]
         shape = self._old_epoch_length_factors or self._epoch_length_factors
-        record = SetupRecord(self._rank, self._job.workers, self._source_hash, initial, [], lenient, shape)
+        record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     # --- what the script does ---
@@ -127,48 +135,55 @@ class ResumeSetupChecker:
         """Registers an optimizer. Call it before the optimizer's state is moved to shared memory."""
         self._detect_training_start()
         trained = [
-            tracked for tracked in self._optimizers if tracked.has_trained and tracked.initial_values is not None
+            tracked
+            for tracked in self._tracked_optimizers
+            if tracked.has_trained and tracked.initial_hyperparameters is not None
         ]
         for tracked in trained:
-            assert tracked.initial_values is not None
-            tracked.initial_values.has_finished_training = True
+            assert tracked.initial_hyperparameters is not None
+            tracked.initial_hyperparameters.has_finished_training = True
         parameters = parameter_set(optimizer)
         continues = any(not parameters.isdisjoint(parameter_set(tracked.optimizer)) for tracked in trained)
         groups, is_loaded = hyper.param_group_values(optimizer), hyper.has_loaded_state_dict(optimizer)
-        self._optimizers.append(
+        self._tracked_optimizers.append(
             added := _TrackedOptimizer(optimizer, groups, is_loaded, continues, self._num_training_events)
         )
-        optimizer.register_load_state_dict_pre_hook(added.on_load_state_dict)
+        optimizer.register_load_state_dict_pre_hook(added.detect_hyperparameter_load)
 
     def add_loader(self, loader: Any) -> None:
         """Registers a loader, and compares its data with the checkpoint's."""
         self._detect_training_start()
         index, summary = len(self._loader_summaries), summarize_loader(loader)
-        if not any(tracked.has_trained for tracked in self._optimizers):
-            self._num_initial_loaders = index + 1
+        if not any(tracked.has_trained for tracked in self._tracked_optimizers):
+            self._num_loaders_before_training = index + 1
             size = loader_batch_size(loader) if isinstance(loader, DataLoader) else length_or_none(loader)
             self._epoch_length_factors += [size or 0, summary.samples or 0]
         # The loaders of earlier folds or epochs no longer matter.
-        elif self._num_training_events > self._events_at_last_loader:
-            self._loader_summaries[self._num_initial_loaders :] = [None] * (index - self._num_initial_loaders)
-        self._events_at_last_loader = self._num_training_events
+        elif self._num_training_events > self._num_events_at_last_loader:
+            self._loader_summaries[self._num_loaders_before_training :] = [None] * (
+                index - self._num_loaders_before_training
+            )
+        self._num_events_at_last_loader = self._num_training_events
         self._loader_summaries.append(msgspec.to_builtins(summary, str_keys=True))
-        self._compare_loader(index, summary)
+        self._compare_loader_to_checkpoint(index, summary)
 
-    def before_loop(self) -> None:
+    def record_hyperparams_before_loop(self) -> None:
         """Notes the values of optimizers that were wrapped since the last step. Called before each loop."""
         self._detect_training_start()
-        for tracked in self._optimizers:
-            if tracked.initial_values is None or tracked.events_at_wrap == self._num_training_events:
-                self._record_initial_values(tracked, trusts_groups=not self.has_read_run_step)
+        for tracked in self._tracked_optimizers:
+            if (
+                tracked.initial_hyperparameters is None
+                or tracked.num_training_events_at_wrap == self._num_training_events
+            ):
+                self._record_initial_hyperparams(tracked, trusts_groups=not self.has_read_run_step)
 
     def before_step(self, index: int) -> None:
         """Called for each ``step()`` of optimizer ``index``, also in epochs that the script only repeats."""
-        tracked, self._num_training_events = self._optimizers[index], self._num_training_events + 1
+        tracked, self._num_training_events = self._tracked_optimizers[index], self._num_training_events + 1
         if not tracked.has_trained:
-            self._on_training_start(index)
-        assert tracked.initial_values is not None
-        tracked.initial_values.has_finished_training = False
+            self._mark_trained_and_check_edits(index)
+        assert tracked.initial_hyperparameters is not None
+        tracked.initial_hyperparameters.has_finished_training = False
         if tracked.deferred_warning is not None:
             (restored, text), tracked.deferred_warning = tracked.deferred_warning, None
             if restored == hyper.param_group_values(tracked.optimizer):
@@ -176,43 +191,51 @@ class ResumeSetupChecker:
 
     def _detect_training_start(self) -> None:
         """Finds optimizers that train without a step yet: with gradient accumulation, a repeated epoch has none."""
-        if self._refusal_error is not None:  # the script has caught it, as a study does with a trial's error
-            raise self._refusal_error
-        for index, tracked in enumerate(self._optimizers):
-            is_open = tracked.initial_values is not None and not tracked.has_trained
+        if self._resume_refusal_error is not None:  # the script has caught it, as a study does with a trial's error
+            raise self._resume_refusal_error
+        for index, tracked in enumerate(self._tracked_optimizers):
+            is_open = tracked.initial_hyperparameters is not None and not tracked.has_trained
             if is_open and any(parameter.grad is not None for parameter in parameter_set(tracked.optimizer)):
-                self._on_training_start(index)
+                self._mark_trained_and_check_edits(index)
 
-    def _on_training_start(self, index: int) -> None:
-        tracked = self._optimizers[index]
-        if tracked.initial_values is None:
-            self._record_initial_values(tracked, trusts_groups=False)
+    def _mark_trained_and_check_edits(self, index: int) -> None:
+        tracked = self._tracked_optimizers[index]
+        if tracked.initial_hyperparameters is None:
+            self._record_initial_hyperparams(tracked, trusts_groups=False)
         tracked.has_trained, self._num_training_events = True, self._num_training_events + 1
-        old = self._saved_record.optimizers[index] if index < len(self._saved_record.optimizers) else None
+        old = self._saved_setup_record.optimizers[index] if index < len(self._saved_setup_record.optimizers) else None
         if old is None:
             return
-        if old.has_finished_training and (edits := self._effective_edits(index, old, self._saved_record)):
+        if old.has_finished_training and (
+            edits := self._effective_hyperparam_edits(index, old, self._saved_setup_record)
+        ):
             what = (
                 f"{self._optimizer_label(index)} has finished training, and now has other settings: {', '.join(edits)}"
             )
             why = (
-                f"its epochs are not trained again, so their results belong to the old settings; {_OTHER_TRIALS_REASON}"
+                f"its epochs are not trained again, so their results belong to the old settings; "
+                f"{_HPARAM_SEARCH_REASON_TEXT}"
             )
-            self._refuse_resume(what, why=why, fix=f"restore the old settings, or {_SAME_TRIALS_FIX}")
-        elif not self._loader_summaries and (edits := self._effective_edits(index, old, self._saved_record)):
+            self._refuse_resume(what, why=why, fix=f"restore the old settings, or {_HPARAM_SEARCH_FIX_TEXT}")
+        elif not self._loader_summaries and (
+            edits := self._effective_hyperparam_edits(index, old, self._saved_setup_record)
+        ):
             # Without a loader, nothing is restored over the script's values.
             self._notify_once(
                 f"note: {self._optimizer_label(index)} has changed since the checkpoint: {', '.join(edits)}"
             )
 
-    def _record_initial_values(self, tracked: _TrackedOptimizer, *, trusts_groups: bool) -> None:
+    def _record_initial_hyperparams(self, tracked: _TrackedOptimizer, *, trusts_groups: bool) -> None:
         """``trusts_groups``: False if the script may have set values for the step at which it continues."""
         all_schedulers = self._find_schedulers(tracked)
-        tracked.initial_values = hyper.capture_initial_values(
-            tracked.optimizer, all_schedulers, tracked.groups_at_wrap, is_loaded=tracked.is_from_state_dict
+        tracked.initial_hyperparameters = hyper.capture_initial_hyperparams(
+            tracked.optimizer,
+            all_schedulers,
+            tracked.param_groups_at_wrap,
+            is_loaded=tracked.has_loaded_hyperparameters,
         )
         if not trusts_groups:
-            tracked.initial_values.assigned_groups = None
+            tracked.initial_hyperparameters.assigned_groups = None
         tracked.scheduler_refs = [*map(ref, all_schedulers)]
 
     def _find_schedulers(self, tracked: _TrackedOptimizer) -> list[Any]:
@@ -226,41 +249,43 @@ class ResumeSetupChecker:
 
     # --- comparing ---
 
-    def _compare_loader(self, index: int, summary: DataSummary) -> None:
-        saved, job = self._saved_record, self._job
+    def _compare_loader_to_checkpoint(self, index: int, summary: DataSummary) -> None:
+        saved, job = self._saved_setup_record, self._job
         old = saved.loaders[index] if index < len(saved.loaders) else None
         is_shared = job.data == "shared"
         # An added worker has no record of its own, and leaves shared data to worker 0.
         is_same_shard = saved.rank == self._rank and (is_shared or saved.num_workers == job.workers)
         if old is None or not (is_same_shard or (is_shared and self._rank == 0)):
             return
-        if (change := compare_data(old, summary)) is None:
+        if (change := compare_data_summaries(old, summary)) is None:
             return
         worker_suffix = "" if is_shared else f" of worker {self._rank}"
         what = f"the data is not that of the checkpoint: loader {index}{worker_suffix} {change.description}"
         if change.split_changed and index not in saved.lenient_loaders:
             self._refuse_resume(
                 what,
-                why=_DATA_LEAK_REASON,
+                why=_DATA_LEAK_REASON_TEXT,
                 fix="restore the data and its split, or start a new run",
                 from_any_rank=not is_shared,
             )
         else:
-            why = f"the interrupted epoch may repeat or leave out samples; {_DATA_LEAK_REASON}"
+            why = f"the interrupted epoch may repeat or leave out samples; {_DATA_LEAK_REASON_TEXT}"
             fix = "if this is not intended, press Ctrl-C and start a new run"
             self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=not is_shared)
 
-    def _effective_edits(self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord) -> list[str]:
+    def _effective_hyperparam_edits(
+        self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord
+    ) -> list[str]:
         """Returns the edits that count for an optimizer. Warns of differences that may be no edits."""
-        tracked, is_edited = self._optimizers[index], saved.source_hash != self._source_hash
-        new = tracked.initial_values
+        tracked, is_edited = self._tracked_optimizers[index], saved.source_hash != self._script_source_hash
+        new = tracked.initial_hyperparameters
         assert new is not None
         if not hyper.are_comparable(old, new) or not (
             is_edited or len(old.scheduler_states) == len(new.scheduler_states)
         ):
             return []
         # A schedule's length that comes from ``len(loader)`` does not fit the checkpoint's count of its steps.
-        steps_by_epoch = tracked.state_before_restore is not None and tracked.state_before_restore[
+        steps_by_epoch = tracked.settings_before_restore is not None and tracked.settings_before_restore[
             1
         ] == self._scheduler_step_counts(tracked)
         if saved.epoch_length_factors != self._epoch_length_factors and not steps_by_epoch:
@@ -275,81 +300,89 @@ class ResumeSetupChecker:
                     format_warning(what, why=why, fix="resume with the workers and the batch size of the checkpoint")
                 )
         edits = hyper.describe_edits(old, new)
-        if edits and tracked.has_pretrained_params and not (is_edited or self._has_edits or self._job.allow_changes):
+        if (
+            edits
+            and tracked.shares_already_trained_params
+            and not (is_edited or self._has_hyperparameter_edits or self._job.allow_changes)
+        ):
             what = f"{self._optimizer_label(index)} keeps the checkpoint's settings, and ignores: {', '.join(edits)}"
             why = "the script is unchanged, and may have computed them from the epochs that it has only repeated"
             self._notify_once(format_warning(what, why=why, fix=f"to use them: {self._allow_changes_hint}"))
-            tracked.initial_values = msgspec.structs.replace(old, has_finished_training=new.has_finished_training)
+            tracked.initial_hyperparameters = msgspec.structs.replace(
+                old, has_finished_training=new.has_finished_training
+            )
             return []
-        self._has_edits |= bool(edits)
+        self._has_hyperparameter_edits |= bool(edits)
         return edits
 
     # --- when the script's state is restored ---
 
-    def before_restoring(self) -> None:
+    def record_state_before_restore(self) -> None:
         """Called before optimizers and schedulers get the state of a checkpoint or of another worker."""
-        for index, tracked in enumerate(self._optimizers):
+        for index, tracked in enumerate(self._tracked_optimizers):
             if not tracked.has_trained:
-                self._on_training_start(index)
-            tracked.state_before_restore = tracked.state_before_restore or (
+                self._mark_trained_and_check_edits(index)
+            tracked.settings_before_restore = tracked.settings_before_restore or (
                 hyper.param_group_values(tracked.optimizer),
                 self._scheduler_step_counts(tracked),
             )
 
-    def after_restoring(self, saved: Any, *, is_checkpoint: bool) -> None:
+    def apply_edits_after_restore(self, saved: Any, *, is_checkpoint: bool) -> None:
         """Applies edited hyper-parameters to the restored state. ``saved``: the result of ``state_dict()`` that came
         with it; None in checkpoints of earlier versions."""
-        record = _decode_record(saved)
+        record = _decode_setup_record(saved)
         pairs = [
-            (index, old) for index, old in enumerate(record.optimizers[: len(self._optimizers)]) if old is not None
+            (index, old)
+            for index, old in enumerate(record.optimizers[: len(self._tracked_optimizers)])
+            if old is not None
         ]
         for index, old in pairs:
             if not is_checkpoint:
-                self._adopt_peer_values(index, old)
+                self._adopt_peer_hyperparameters(index, old)
             elif not old.has_finished_training:
-                self._apply_edits(index, old, record)
-            initial = self._optimizers[index].initial_values
+                self._apply_hyperparameter_edits(index, old, record)
+            initial = self._tracked_optimizers[index].initial_hyperparameters
             assert initial is not None
             initial.has_finished_training = old.has_finished_training
         if pairs and not is_checkpoint:
             self._old_epoch_length_factors = record.epoch_length_factors
 
-    def _adopt_peer_values(self, index: int, other: hyper.InitialHyperparameters) -> None:
+    def _adopt_peer_hyperparameters(self, index: int, other: hyper.InitialHyperparameters) -> None:
         """Takes over another worker's initial values, whose current ones this worker's optimizer now has."""
-        tracked = self._optimizers[index]
-        assert tracked.initial_values is not None
-        edits = hyper.describe_group_edits(*hyper.groups_to_compare(other, tracked.initial_values))
-        if edits and hyper.are_comparable(other, tracked.initial_values):
+        tracked = self._tracked_optimizers[index]
+        assert tracked.initial_hyperparameters is not None
+        edits = hyper.describe_group_edits(*hyper.param_groups_to_compare(other, tracked.initial_hyperparameters))
+        if edits and hyper.are_comparable(other, tracked.initial_hyperparameters):
             name = self._optimizer_label(index)
             what = f"worker {self._rank} has other settings in {name} than the run: {', '.join(edits)}"
-            why = f"it trains with those of the run; {_OTHER_TRIALS_REASON}"
-            self._notify_once(format_warning(what, why=why, fix=_SAME_TRIALS_FIX), from_any_rank=True)
+            why = f"it trains with those of the run; {_HPARAM_SEARCH_REASON_TEXT}"
+            self._notify_once(format_warning(what, why=why, fix=_HPARAM_SEARCH_FIX_TEXT), from_any_rank=True)
         if len(other.scheduler_states) == len(tracked.scheduler_refs):
-            tracked.initial_values = other
+            tracked.initial_hyperparameters = other
 
-    def _apply_edits(self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord) -> None:
-        tracked, name = self._optimizers[index], self._optimizer_label(index)
-        edits, all_schedulers = self._effective_edits(index, old, saved), self._find_schedulers(tracked)
-        assert tracked.initial_values is not None
-        assert tracked.state_before_restore is not None
+    def _apply_hyperparameter_edits(self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord) -> None:
+        tracked, name = self._tracked_optimizers[index], self._optimizer_label(index)
+        edits, all_schedulers = self._effective_hyperparam_edits(index, old, saved), self._find_schedulers(tracked)
+        assert tracked.initial_hyperparameters is not None
+        assert tracked.settings_before_restore is not None
         if edits:
             initial_schedulers = [scheduler() for scheduler in tracked.scheduler_refs]
             hyper.apply_edits(
                 tracked.optimizer,
                 old,
-                tracked.initial_values,
+                tracked.initial_hyperparameters,
                 initial_schedulers=initial_schedulers,
                 schedulers=all_schedulers,
-                script_groups=tracked.state_before_restore[0],
+                script_groups=tracked.settings_before_restore[0],
             )
             what = f"{name} has changed since the checkpoint: {', '.join(edits)}"
             self._notify_once(f"note: {what}; it continues with lr {hyper.format_learning_rates(tracked.optimizer)}")
             return
-        may_be_edited = saved.source_hash != self._source_hash and (
-            tracked.initial_values.is_from_state_dict or not all_schedulers
+        may_be_edited = saved.source_hash != self._script_source_hash and (
+            tracked.initial_hyperparameters.is_from_state_dict or not all_schedulers
         )
         if may_be_edited and (
-            unused := hyper.describe_ignored_values(tracked.optimizer, tracked.state_before_restore[0])
+            unused := hyper.describe_ignored_values(tracked.optimizer, tracked.settings_before_restore[0])
         ):
             what = f"{name} keeps the checkpoint's settings, and ignores: {', '.join(unused)}"
             why = "the script has loaded these, or has set them in epochs that it only repeats"
@@ -365,10 +398,10 @@ class ResumeSetupChecker:
     # --- messages ---
 
     def _optimizer_label(self, index: int) -> str:
-        kind = type(self._optimizers[index].optimizer).__name__
+        kind = type(self._tracked_optimizers[index].optimizer).__name__
         return (
             f"optimizer {index} ({kind})"
-            if max(len(self._optimizers), len(self._saved_record.optimizers)) > 1
+            if max(len(self._tracked_optimizers), len(self._saved_setup_record.optimizers)) > 1
             else kind
         )
 
@@ -376,8 +409,10 @@ class ResumeSetupChecker:
         if self._job.allow_changes:
             self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=from_any_rank)
             return
-        self._refusal_error = ConfigError(what, why=why, fix=f"{fix}; to continue anyway: {self._allow_changes_hint}")
-        raise self._refusal_error
+        self._resume_refusal_error = ConfigError(
+            what, why=why, fix=f"{fix}; to continue anyway: {self._allow_changes_hint}"
+        )
+        raise self._resume_refusal_error
 
     def _notify_once(self, text: str, *, from_any_rank: bool = False) -> None:
         """Shows a message once. ``from_any_rank``: False if worker 0 has the same message, and only it shows it."""
@@ -386,7 +421,7 @@ class ResumeSetupChecker:
             self._notify_user(text)
 
 
-def _decode_record(saved: Any) -> SetupRecord:
+def _decode_setup_record(saved: Any) -> SetupRecord:
     try:
         return msgspec.convert(saved or {}, SetupRecord, str_keys=True)
     except msgspec.ValidationError as error:
@@ -394,7 +429,7 @@ def _decode_record(saved: Any) -> SetupRecord:
         raise ConfigError(what, fix="resume with the version of paceline that saved it") from None
 
 
-def _source_hash() -> int:
+def _hash_script_and_args() -> int:
     text = b""
     with suppress(AttributeError, OSError, TypeError):  # a function that ``paceline.launch`` runs may have no file
         text = Path(sys.modules["__main__"].__file__).read_bytes()  # type: ignore[arg-type]

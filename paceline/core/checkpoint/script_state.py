@@ -50,7 +50,7 @@ class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
 class ScriptState:
     """Saves and restores a worker's own state, including all objects that the script has passed to ``run.keep``."""
 
-    is_script_local = True  # False if the script runs on another host
+    is_script_on_this_host = True  # False if the script runs on another host
 
     def __init__(self) -> None:
         self._kept_objects: list[Any] = []
@@ -59,14 +59,14 @@ class ScriptState:
         self.models: list[nn.Module] = []  # the wrapped models
         # A callback that restores hyper-parameters and model buffers. Set if a state was loaded before the script
         # wrapped its optimizers; call it once they are wrapped.
-        self.deferred_load: Callable[[], None] | None = None
+        self.deferred_load_callback: Callable[[], None] | None = None
         # Takes a snapshot on the embedding servers, if the script uses any.
         self.snapshot_embeddings: SnapshotEmbeddingsFn | None = None
         # Applies edited hyper-parameters; None in a remote worker's proxy.
         self.setup_checker: ResumeSetupChecker | None = None
-        self.before_checkpoint: Callable[[], None] = lambda: None
+        self.before_checkpoint_callback: Callable[[], None] = lambda: None
         # True if a replacement gets its state from its snapshot (``single_worker_state.py``).
-        self.is_in_variable_snapshot = False
+        self.is_saved_in_variable_snapshot = False
         self.take_variable_snapshot: Callable[[], tuple[int, bytes] | None] = lambda: None
 
     @property
@@ -95,7 +95,7 @@ class ScriptState:
     def is_kept(self, item: Any) -> bool:
         return any(item is kept_item for kept_item in (*self._kept_objects, *self.kept_values))
 
-    def add_buffers(self, buffers: ModelBuffers) -> None:
+    def register_model_buffers(self, buffers: ModelBuffers) -> None:
         self.model_buffers.append(buffers)
 
     def pack_state(
@@ -105,7 +105,7 @@ class ScriptState:
         the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
         Raises ConfigError."""
         if with_rng:
-            self.before_checkpoint()
+            self.before_checkpoint_callback()
         states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
         if with_rng and (variables := self.take_variable_snapshot()) is not None:
             states[VARIABLES_KEY], tensors[VARIABLES_KEY] = variables[0], bytes_to_tensor(variables[1])
@@ -153,12 +153,12 @@ class ScriptState:
                 fix="resume with the unchanged script, or start a new run: paceline run",
             )
         if self.setup_checker is not None:
-            self.setup_checker.before_restoring()
+            self.setup_checker.record_state_before_restore()
         for item, state in zip(objects, document["objects"], strict=True):
             item.load_state_dict(unpack(state, tensors))
         self.kept_values.load_state_dict(unpack(document.get("values", {}), tensors))
         if document["settings"] and not dist_optimizers:
-            self.deferred_load = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
+            self.deferred_load_callback = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
         else:
             self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
         if with_rng:
@@ -167,9 +167,10 @@ class ScriptState:
     def _load_optimizers_and_buffers(
         self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
     ) -> None:
-        self.deferred_load = None
+        self.deferred_load_callback = None
         if self.setup_checker is not None:
-            self.setup_checker.before_restoring()  # again, for optimizers that were wrapped after ``load_state``
+            # Again, for optimizers that were wrapped after ``load_state``.
+            self.setup_checker.record_state_before_restore()
         schedulers.load_scheduler_states(self.find_schedulers(dist_optimizers), document.get("schedulers", ()), tensors)
         for dist_optimizer, settings, local_state in zip(
             dist_optimizers, document["settings"], document["own"], strict=True
@@ -177,13 +178,13 @@ class ScriptState:
             dist_optimizer.load_hyperparameters(unpack(settings, tensors))
             dist_optimizer.load_local_state(unpack(local_state, tensors))
         if self.setup_checker is not None:
-            self.setup_checker.after_restoring(document.get("setup"), is_checkpoint="random" in document)
+            self.setup_checker.apply_edits_after_restore(document.get("setup"), is_checkpoint="random" in document)
         positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
         for (model, index), value in zip(positions, document["buffers"], strict=True):
             model.assign(index, unpack(value, tensors))
 
     @contextmanager
-    def preserve_state(
+    def restore_state_on_exit(
         self, dist_optimizers: Sequence[LocalOptimizerState], *, with_rng: bool
     ) -> Iterator[Callable[[], None]]:
         """Freezes the schedulers during the block, and restores the worker's state after it. ``with_rng``: also the
@@ -211,7 +212,7 @@ class ScriptState:
 
     def stateful_objects(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[Any]:
         stateful_schedulers = [
-            item for item in self.find_schedulers(dist_optimizers) if not schedulers.steps_without_metric(item)
+            item for item in self.find_schedulers(dist_optimizers) if not schedulers.can_step_without_metric(item)
         ]
         return [*self._non_scheduler_objects(), *stateful_schedulers]
 

@@ -34,7 +34,7 @@ class SingleWorkerState:
     ) -> None:
         self._script_state, self._dist_optimizers, self._max_bytes = script_state, dist_optimizers, max_bytes
 
-    def capture(self) -> dict[str, bytes]:
+    def encode_components(self) -> dict[str, bytes]:
         state, remaining_bytes = {}, self._max_bytes
         for key, (_, value, _) in self._components().items():
             tensors: TensorsByKey = {}
@@ -61,7 +61,7 @@ class SingleWorkerState:
     def component_names(self) -> list[str]:
         return [name for name, _, _ in self._components().values()]
 
-    def changed_components(self, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
+    def changed_component_names(self, old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
         components = self._components().items()
         return [name for key, (name, _, _) in components if name != _SETTINGS_LABEL and old.get(key) != new.get(key)]
 
@@ -77,7 +77,8 @@ class SingleWorkerState:
                 components.append((name, {name: value}, script_state.kept_values.load_state_dict))
         with_history = script_state.stateful_objects(self._dist_optimizers)
         components += [
-            (f"the {type(owner).__name__}", _clean_state_dict(owner), owner.load_state_dict) for owner in with_history
+            (f"the {type(owner).__name__}", _state_dict_without_step_patch(owner), owner.load_state_dict)
+            for owner in with_history
         ]
         if all_schedulers and not schedulers.replayable_schedulers(all_schedulers):
             components += [
@@ -90,7 +91,7 @@ class SingleWorkerState:
         }
 
 
-def _clean_state_dict(item: Any) -> Any:
+def _state_dict_without_step_patch(item: Any) -> Any:
     state = item.state_dict()
     if isinstance(item, LRScheduler):  # ``schedulers.freeze_schedulers`` replaces its ``step`` by an attribute
         return {name: value for name, value in state.items() if name != "step"}

@@ -28,7 +28,7 @@ from paceline.protocol.update_log import LogEntry
 
 # Bytes of embedding rows whose saving is assumed to cost one second of training time. With this value, automatic
 # checkpoints are 100 s apart per GB of rows.
-_EMBEDDING_BYTES_PER_S = 2e9
+_EMBEDDING_SAVE_BYTES_PER_S = 2e9
 
 
 class WorkerCheckpointer:
@@ -46,14 +46,15 @@ class WorkerCheckpointer:
     ) -> None:
         self._context, self._run_state, self._dist_optimizers = context, context.run_state, dist_optimizers
         self._interval_steps, self._timer = context.job.checkpoint_steps, CheckpointTimer(context.job)
-        self._has_warned = False  # True once the user was warned that automatic checkpoints cannot be saved
-        self._due_checkpoint_id = self._checkpoint_step = self._saved_checkpoint_id = 0
-        self._saves_shared_state = False
+        # True once the user was warned that automatic checkpoints cannot be saved.
+        self._has_warned_of_failed_save = False
+        self._due_checkpoint_id = self._due_checkpoint_step = self._last_saved_checkpoint_id = 0
+        self._should_save_shared_state = False
         self.script_state = script_state
         # Gets a new snapshot of the script's variables, if there is one, and returns the file with the latest.
-        self.get_variables_file: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
+        self.get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
         # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
-        self.embedding_reported_steps: Mapping[int, int] = {}
+        self.embedding_step_by_optimizer: Mapping[int, int] = {}
         # Estimated training time lost to writing the last checkpoint's embedding rows.
         self._embedding_save_time_s = 0.0
         self._get_data_position, self._get_extra_state = get_data_position, get_extra_state
@@ -73,13 +74,13 @@ class WorkerCheckpointer:
         if not self._timer.is_due:
             return False
         run_state = self._run_state
-        if self._timer.is_automatic and any(flags & 1 for flags in run_state.nonfinite_history):
+        if self._timer.is_interval_automatic and any(flags & 1 for flags in run_state.nonfinite_history):
             return False  # training may be diverging: keeps the last good checkpoint
         return all(
             run_state.worker_state[worker] or run_state.wait_state[worker] for worker in range(self._context.rank)
         )
 
-    def on_save_requested(self) -> None:
+    def restart_save_timer(self) -> None:
         """Restarts the timer for the next checkpoint. Called when this worker has requested a checkpoint."""
         self._timer.restart()
 
@@ -97,8 +98,8 @@ class WorkerCheckpointer:
         """Makes this worker save its part of checkpoint ``checkpoint_id`` before its next step. ``with_shared_state``:
         the part includes the shared parameters and optimizer state."""
         self._timer.restart()
-        if checkpoint_id > self._run_state.checkpoint_step:
-            self._due_checkpoint_id, self._checkpoint_step, self._saves_shared_state = (
+        if checkpoint_id > self._run_state.requested_checkpoint_step:
+            self._due_checkpoint_id, self._due_checkpoint_step, self._should_save_shared_state = (
                 checkpoint_id,
                 step,
                 with_shared_state,
@@ -108,8 +109,8 @@ class WorkerCheckpointer:
     def is_due(self) -> bool:
         """True if this worker must save its part of a checkpoint before its next step."""
         return (
-            self._due_checkpoint_id > self._saved_checkpoint_id
-            or self._run_state.checkpoint_step > self._saved_checkpoint_id
+            self._due_checkpoint_id > self._last_saved_checkpoint_id
+            or self._run_state.requested_checkpoint_step > self._last_saved_checkpoint_id
         )
 
     def save_if_due(self) -> None:
@@ -120,9 +121,9 @@ class WorkerCheckpointer:
     def _save(self) -> None:
         start_s = time.monotonic()
         try:
-            if self._due_checkpoint_id > self._run_state.checkpoint_step and self._saves_shared_state:
-                self._send_shared_state()
-            self._saved_checkpoint_id = max(self._due_checkpoint_id, self._run_state.checkpoint_step)
+            if self._due_checkpoint_id > self._run_state.requested_checkpoint_step and self._should_save_shared_state:
+                self._send_model_and_optimizer()
+            self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
             tensors: TensorsByKey = {}
             name = f"worker-{self._context.rank}"
             worker_state = (
@@ -130,48 +131,48 @@ class WorkerCheckpointer:
             )
             groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
             checkpoint_tensors.send_checkpoint_part(
-                self._context.channel, self._saved_checkpoint_id, 0, groups, {name: worker_state}
+                self._context.channel, self._last_saved_checkpoint_id, 0, groups, {name: worker_state}
             )
         except PacelineError as error:
-            self._saved_checkpoint_id = max(self._due_checkpoint_id, self._saved_checkpoint_id)
-            if not (self._is_optional and self._has_warned):
-                what = f"the checkpoint of step {self._checkpoint_step} was not saved: {error.what}"
+            self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._last_saved_checkpoint_id)
+            if not (self._is_checkpoint_automatic and self._has_warned_of_failed_save):
+                what = f"the checkpoint of step {self._due_checkpoint_step} was not saved: {error.what}"
                 self._context.channel.send(messages.UserNotice(format_warning(what, why=error.why, fix=error.fix)))
-            self._has_warned = self._is_optional
-        self._timer.on_saved(time.monotonic() - start_s + self._embedding_save_time_s)
-        self._due_checkpoint_id, self._saves_shared_state = 0, False
+            self._has_warned_of_failed_save = self._is_checkpoint_automatic
+        self._timer.restart_and_adapt_interval(time.monotonic() - start_s + self._embedding_save_time_s)
+        self._due_checkpoint_id, self._should_save_shared_state = 0, False
 
     def _extract_variables_file(self, worker_state: dict[str, Any], tensors: TensorsByKey) -> dict[str, TensorsByKey]:
         """Takes the script's variables out of the worker's state, and returns them as a file of their own."""
         loader, new = worker_state.pop(VARIABLES_KEY, None), tensors.pop(VARIABLES_KEY, None)
-        data = self.get_variables_file(None if new is None else (loader, new.numpy().data))
+        data = self.get_variables_file_bytes(None if new is None else (loader, new.numpy().data))
         return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: bytes_to_tensor(data)}} if data else {}
 
     @property
-    def _is_optional(self) -> bool:
+    def _is_checkpoint_automatic(self) -> bool:
         """True for a checkpoint that the user has not asked for, neither by an option nor by Ctrl-C."""
-        return self._timer.is_automatic and not self._run_state.is_interrupted
+        return self._timer.is_interval_automatic and not self._run_state.is_interrupted
 
-    def _send_shared_state(self) -> None:
+    def _send_model_and_optimizer(self) -> None:
         run_state, checkpoint_id = self._run_state, self._due_checkpoint_id
         with self._context.lock:
-            if checkpoint_id <= run_state.checkpoint_step:
+            if checkpoint_id <= run_state.requested_checkpoint_step:
                 return
-            entries = [dist_optimizer.append_save_entry() for dist_optimizer in self._dist_optimizers]
+            entries = [dist_optimizer.append_checkpoint_entry() for dist_optimizer in self._dist_optimizers]
             state = self._get_data_position() | {
-                "step": self._checkpoint_step,
+                "step": self._due_checkpoint_step,
                 "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
                 "pace": str(self._context.job.pace),
             }
             run_state.request_checkpoint(checkpoint_id)
         groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self.script_state.models)
-        if self._is_optional:
+        if self._is_checkpoint_automatic:
             checkpoint_tensors.check_free_memory(groups)
 
         def send() -> None:
             documents = {"state": state} | self._snapshot_embeddings(checkpoint_id, entries)
             checkpoint_tensors.send_checkpoint_part(
-                self._context.channel, checkpoint_id, self._checkpoint_step, groups, documents
+                self._context.channel, checkpoint_id, self._due_checkpoint_step, groups, documents
             )
 
         self._copy_while_updates_paused(list(zip(self._dist_optimizers, entries, strict=True)), send)
@@ -180,14 +181,14 @@ class WorkerCheckpointer:
         """Makes the embedding servers snapshot their rows, which the launcher fetches later. Returns the checkpoint's
         JSON document that describes the snapshot.
         """
-        if not self.embedding_reported_steps or self.script_state.snapshot_embeddings is None:
+        if not self.embedding_step_by_optimizer or self.script_state.snapshot_embeddings is None:
             return {}
         recent = {
             i: read_recent_steps(self._dist_optimizers[i], since, entries[i])
-            for i, since in self.embedding_reported_steps.items()
+            for i, since in self.embedding_step_by_optimizer.items()
         }
         saved = self.script_state.snapshot_embeddings(checkpoint_id, recent)
-        self._embedding_save_time_s = saved.size_bytes / _EMBEDDING_BYTES_PER_S
+        self._embedding_save_time_s = saved.size_bytes / _EMBEDDING_SAVE_BYTES_PER_S
         return {EMBEDDING_FILE_PREFIX: saved}
 
     def _copy_while_updates_paused(self, pending: list[tuple[DistOptimizer, Any]], copy: Callable[[], None]) -> None:
@@ -196,4 +197,4 @@ class WorkerCheckpointer:
             copy()
             return
         (dist_optimizer, entry), *remaining = pending
-        dist_optimizer.run_checkpoint_copy(entry, lambda: self._copy_while_updates_paused(remaining, copy))
+        dist_optimizer.copy_while_updates_paused(entry, lambda: self._copy_while_updates_paused(remaining, copy))

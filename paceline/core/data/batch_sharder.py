@@ -18,7 +18,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import fingerprint_of_batch
-from paceline.core.data.indexed_batches import StepReader, StreamStepReader, iter_claimed_batches
+from paceline.core.data.indexed_batches import StepBatchReader, StreamStepReader, iter_claimed_batches
 from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, WorkerLoader, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
@@ -42,51 +42,56 @@ class BatchSharder(WorkerLoader):
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.original_loader: Any = None
         self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader
-        self._last_stepwise_loop = -1  # index of the latest loop over this loader that used ``--batches-per-step``
+        # Index of the latest loop over this loader that used ``--batches-per-step``.
+        self._last_batches_per_step_loop = -1
 
     def _current_epoch_and_shard(self) -> tuple[int, DataShard]:
-        return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.for_sharding(
+        return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.with_assignment(
             self._epoch_tracker.shard_assignment(self._loader_id)
         )
 
     @abstractmethod
-    def shard_length(self, data_shard: DataShard) -> int:
+    def num_batches_in_shard(self, data_shard: DataShard) -> int:
         """Returns how many batches the shard ``data_shard`` of an epoch has; with ``round_robin``, the maximum over
         workers.
         """
 
-    def nominal_length(self) -> int:
+    def nominal_num_batches(self) -> int:
         """Returns this worker's number of batches per epoch. With ``--batches-per-step``, returns the number of steps
         instead, unless the loader was last used for evaluation.
         """
-        is_stepwise = self._data_shard.batches_per_step and not self._epoch_tracker.has_evaluated(self._loader_id)
-        return self.shard_length(self._data_shard.stepwise_shard if is_stepwise else self._current_epoch_and_shard()[1])
+        is_stepwise = self._data_shard.batches_per_step and not self._epoch_tracker.was_last_loop_evaluation(
+            self._loader_id
+        )
+        return self.num_batches_in_shard(
+            self._data_shard.batches_per_step_shard if is_stepwise else self._current_epoch_and_shard()[1]
+        )
 
     def __len__(self) -> int:
         """Returns the number of batches. With ``--batches-per-step``, returns the number of steps before and during an
         epoch, for LR schedules; afterwards, the batches that the script received, for ``total / len(loader)``.
         """
-        if self._last_stepwise_loop != self._num_loops or self._is_dummy_loop:
+        if self._last_batches_per_step_loop != self._num_loops_started or self._is_dummy_loop:
             return super().__len__()
         return (
-            self.nominal_length()
-            if self._is_iterating or not self._epoch_tracker.has_stepped(self._loader_id)
-            else self._total_yielded
+            self.nominal_num_batches()
+            if self._is_iterating or not self._epoch_tracker.stepped_in_last_loop(self._loader_id)
+            else self._num_yielded_across_restarts
         )
 
     @abstractmethod
-    def make_step_reader(self) -> StepReader:
+    def make_step_reader(self) -> StepBatchReader:
         """Returns a reader that fetches the current epoch's batches by step and index. Raises ConfigError."""
 
     def _training_batches(self) -> Iterator[CountedBatch]:
         loader_id, epoch_tracker = self._loader_id, self._epoch_tracker
-        claimer = epoch_tracker.step_claims(loader_id) if self._data_shard.batches_per_step else None
+        claimer = epoch_tracker.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
         if claimer is None:
             yield from super()._training_batches()
             return
-        epoch_tracker.prefetch_tracker.end_reading(loader_id)
-        epoch_tracker.before_fetch()
-        self._last_stepwise_loop = self._num_loops
+        epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
+        epoch_tracker.before_first_fetch()
+        self._last_batches_per_step_loop = self._num_loops_started
         yield from iter_claimed_batches(
             self.make_step_reader(),
             claimer,
@@ -107,24 +112,24 @@ class StreamSharder(BatchSharder):
     ) -> None:
         super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
         self._source = source
-        self._may_prefetch, self._may_reuse_buffers = yields_independent_batches(source), may_reuse_buffers(source)
+        self._may_prefetch, self._source_may_reuse_buffers = never_overwrites_batches(source), may_reuse_buffers(source)
         self._has_reported_fingerprint = False  # True once the first batch's hash was reported
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
         epoch, data_shard = self._current_epoch_and_shard()
-        self._epoch_tracker.before_fetch()
-        all_batches, total, batch_size, sample_counter = self._read_all_batches(epoch, data_shard)
+        self._epoch_tracker.before_first_fetch()
+        all_batches, total, batch_size, sample_counter = self._open_unsharded_batches(epoch, data_shard)
         remaining = data_shard.remaining_batches(self._loader_id, epoch, all_batches, total, batch_size)
-        sharding_id = data_shard.sharding_id(self._loader_id, epoch)
+        sharding_id = data_shard.num_reshards(self._loader_id, epoch)
         return islice(
-            shard_stream_with_counts(remaining, data_shard, epoch, total, sample_counter, leases, sharding_id),
+            shard_stream_with_sample_counts(remaining, data_shard, epoch, total, sample_counter, leases, sharding_id),
             skip,
             None,
         )
 
-    def make_step_reader(self) -> StepReader:
-        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.stepwise_shard
-        all_batches, _, _, sample_counter = self._read_all_batches(epoch, data_shard)
+    def make_step_reader(self) -> StepBatchReader:
+        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.batches_per_step_shard
+        all_batches, _, _, sample_counter = self._open_unsharded_batches(epoch, data_shard)
         return StreamStepReader(
             iter(all_batches),
             sample_counter,
@@ -132,7 +137,7 @@ class StreamSharder(BatchSharder):
             data_shard.shuffle_seed(self._loader_id, epoch),
         )
 
-    def _read_all_batches(
+    def _open_unsharded_batches(
         self, epoch: int, data_shard: DataShard
     ) -> tuple[Iterable[Any], int | None, int, CountSamplesFn]:
         """Returns the batches of all workers, their number and size if known, and a function that counts samples."""
@@ -143,7 +148,7 @@ class StreamSharder(BatchSharder):
                 lambda: iter(self._source), data_shard.shuffle_seed(self._loader_id, epoch)
             )
             if epoch == 0 and not self._has_reported_fingerprint:
-                all_batches = self._report_first_batch(all_batches)
+                all_batches = self._iter_and_report_first_hash(all_batches)
         batch_size, dummy_slices = loader_batch_size(self._source), list[Any]()
         if (num_slices := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
             all_batches, total, batch_size = (
@@ -157,26 +162,26 @@ class StreamSharder(BatchSharder):
 
         return all_batches, total, batch_size, sample_counter
 
-    def _report_first_batch(self, batches: Iterable[T]) -> Iterator[T]:
+    def _iter_and_report_first_hash(self, batches: Iterable[T]) -> Iterator[T]:
         for batch in batches:
             if not self._has_reported_fingerprint:
                 self._has_reported_fingerprint = True
                 self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint_of_batch(batch))
             yield batch
 
-    def shard_length(self, data_shard: DataShard) -> int:
+    def num_batches_in_shard(self, data_shard: DataShard) -> int:
         epoch = self._epoch_tracker.current_epoch(self._loader_id)
         batches = len(self._source) * data_shard.slices_per_batch(self._loader_id, epoch)  # type: ignore[arg-type]
         return _round_robin_if_unsized(data_shard, self._num_batches_or_none()).nominal_length(batches, epoch)
 
-    def exact_length(self) -> int:
+    def exact_num_batches(self) -> int:
         epoch, data_shard = self._current_epoch_and_shard()
         num_slices = data_shard.slices_per_batch(self._loader_id, epoch)
         batches, total = len(self._source) * num_slices, self._num_batches_or_none()  # type: ignore[arg-type]
         total = total and total * num_slices
-        if not data_shard.trained_records(self._loader_id, epoch):
+        if not data_shard.trained_batch_records(self._loader_id, epoch):
             return _round_robin_if_unsized(data_shard, total).exact_length(batches, epoch)
-        sharding_id, batch_size = data_shard.sharding_id(self._loader_id, epoch), loader_batch_size(self._source)
+        sharding_id, batch_size = data_shard.num_reshards(self._loader_id, epoch), loader_batch_size(self._source)
         remaining = data_shard.remaining_batches(self._loader_id, epoch, range(batches), total, batch_size)
         return sum(
             data_shard.owns_batch(batch_index, total, epoch, sharding_id) for batch_index, _ in enumerate(remaining)
@@ -192,7 +197,7 @@ def loader_batch_size(loader: Any) -> int:
     return int(sampler.batch_size) if type(sampler) is BatchSampler else 0
 
 
-def yields_independent_batches(loader: Any) -> bool:
+def never_overwrites_batches(loader: Any) -> bool:
     """True if reading a batch cannot overwrite the previous one. A custom ``__iter__`` may reuse its buffers."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return type(loader) in (list, tuple)
@@ -209,7 +214,7 @@ def _round_robin_if_unsized(data_shard: DataShard, total: int | None) -> DataSha
     )
 
 
-def shard_stream_with_counts(
+def shard_stream_with_sample_counts(
     batches: Iterable[Any],
     data_shard: DataShard,
     epoch: int,

@@ -12,7 +12,7 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
-from paceline.core.data.load_balancing import SplitSizeChanges, apply_all_split_sizes
+from paceline.core.data.load_balancing import BatchSizeChanges, apply_batch_size_changes
 from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
 
 T = TypeVar("T")
@@ -41,12 +41,12 @@ class TrainedBatches(msgspec.Struct, frozen=True):
     sharding_id: int = msgspec.field(default=0, name="deal")
     batch_size: int = msgspec.field(default=0, name="size")
     has_same_sharding: bool = msgspec.field(default=False, name="is_shared_alike")
-    split_sizes: SplitSizeChanges = msgspec.field(default=(), name="cuts")
+    split_sizes: BatchSizeChanges = msgspec.field(default=(), name="cuts")
     is_last_step_unsplit: bool = msgspec.field(default=False, name="is_uncut")
     has_legacy_shuffle: bool = msgspec.field(default=False, name="has_old_order")
 
     @property
-    def num_last_step_workers(self) -> int:
+    def num_workers_sharing_last_step(self) -> int:
         """The number of workers that shared the epoch's last samples, if these were too few for a full step."""
         return 1 if self.is_last_step_unsplit else self.num_workers
 
@@ -61,7 +61,7 @@ class TrainedBatches(msgspec.Struct, frozen=True):
         """
         is_trained = self._make_trained_predicate(total)
         if self.batch_size_differs(batch_size):
-            is_trained = _adapt_to_batch_size(is_trained, self.batch_size, batch_size)
+            is_trained = _rebatch_trained_predicate(is_trained, self.batch_size, batch_size)
         for batch_index, batch in enumerate(batches):
             if not is_trained(batch_index):
                 yield batch
@@ -75,8 +75,8 @@ class TrainedBatches(msgspec.Struct, frozen=True):
         batch_size = self.batch_size or batch_size
         trained = np.zeros(len(order), dtype=bool)
         if self.assign_mode in ("round_robin", "lease"):
-            bounds = batch_bounds(len(order), batch_size, self.num_last_step_workers, drop_last)
-            apply_all_split_sizes(bounds, self.split_sizes)
+            bounds = batch_bounds(len(order), batch_size, self.num_workers_sharing_last_step, drop_last)
+            apply_batch_size_changes(bounds, self.split_sizes)
             trained[bounds[-1] :] = True  # ``drop_last`` drops these samples
             for batch_index in filter(self._make_trained_predicate(len(bounds) - 1), range(len(bounds) - 1)):
                 trained[bounds[batch_index] : bounds[batch_index + 1]] = True
@@ -110,7 +110,9 @@ class TrainedBatches(msgspec.Struct, frozen=True):
         return is_trained
 
 
-def _adapt_to_batch_size(is_trained: Callable[[int], bool], old_size: int, new_size: int) -> Callable[[int], bool]:
+def _rebatch_trained_predicate(
+    is_trained: Callable[[int], bool], old_size: int, new_size: int
+) -> Callable[[int], bool]:
     """Converts ``is_trained`` from batches of ``old_size`` samples to batches of ``new_size`` samples."""
     old_index = -1
     was_trained = False

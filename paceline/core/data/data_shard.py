@@ -10,7 +10,7 @@ import numpy as np
 
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
-from paceline.core.data.load_balancing import BatchSizesFn, SplitSizeChanges
+from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn
 from paceline.core.data.sample_assignment import epoch_seed, owner_ranks
 from paceline.protocol.sharding import ShardAssignment
 
@@ -18,12 +18,12 @@ from paceline.protocol.sharding import ShardAssignment
 class BalancedBatchSizes(Protocol):
     """Provides the per-worker batch sizes that ``--balance`` chooses."""
 
-    def global_batch_splitter(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+    def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
         """Returns a function from a global batch's index to each worker's batch size, for an epoch that begins now;
         None if the sizes stay equal. ``sharding_id``: how many times the epoch has been resharded.
         """
 
-    def split_sizes(self, loader_id: int, epoch: int, sharding_id: int) -> SplitSizeChanges:
+    def batch_size_changes(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizeChanges:
         """Returns an epoch's changes of batch sizes, as (index of the first global batch, each worker's size)."""
 
 
@@ -41,7 +41,7 @@ class DataShard:
     # Batches that each worker had trained on, one tuple for each time that this epoch was resharded.
     trained_before_reshard: tuple[tuple[int, ...], ...] = ()
     # per-worker batch sizes; only with ``--balance``.
-    balanced_sizes: BalancedBatchSizes | None = field(default=None, compare=False)
+    balanced_batch_sizes: BalancedBatchSizes | None = field(default=None, compare=False)
     split_batches: bool = False  # True with ``--split-batches``
     # False if a step need not average over all workers (``--pace`` quorum, bounded, async).
     averages_all_workers: bool = True
@@ -73,7 +73,7 @@ class DataShard:
         )
         return replace(data_shard, batches_per_step=job.batches_per_step or 0)
 
-    def for_sharding(self, assignment: ShardAssignment | None) -> DataShard:
+    def with_assignment(self, assignment: ShardAssignment | None) -> DataShard:
         return (
             self
             if assignment is None
@@ -81,12 +81,12 @@ class DataShard:
                 self,
                 rank=assignment.shard_index,
                 num_workers=assignment.num_shards,
-                trained_before_reshard=assignment.earlier_progress,
+                trained_before_reshard=assignment.batches_done_in_past_shardings,
             )
         )
 
     @property
-    def num_last_step_workers(self) -> int:
+    def num_workers_sharing_last_step(self) -> int:
         """The number of workers that share an epoch's last samples, if these are too few for a full step."""
         return self.num_workers if self.averages_all_workers else 1
 
@@ -96,11 +96,11 @@ class DataShard:
         return replace(self, rank=0, num_workers=1, assign_mode="round_robin", trained_before_reshard=())
 
     @property
-    def stepwise_shard(self) -> DataShard:
+    def batches_per_step_shard(self) -> DataShard:
         """The shard that rank 0 would get with V workers, where V is ``--batches-per-step``."""
         return replace(self.unsharded, num_workers=self.batches_per_step)
 
-    def with_batch_size(self, loader_id: int, batch_size: int) -> DataShard:
+    def adjust_resume_to_batch_size(self, loader_id: int, batch_size: int) -> DataShard:
         """Returns this shard, adjusted to the loader's batch size ``batch_size`` (0 if unknown). In a resumed run, each
         worker skips the batches that it has trained on; if the batch size has changed, the rest of the epoch is
         resharded.
@@ -126,7 +126,7 @@ class DataShard:
         records = self.trained_before_resume[loader_id] if loader_id < len(self.trained_before_resume) else ()
         return records[-1] if records and records[-1].has_same_sharding else None
 
-    def trained_records(self, loader_id: int, epoch: int) -> tuple[TrainedBatches, ...]:
+    def trained_batch_records(self, loader_id: int, epoch: int) -> tuple[TrainedBatches, ...]:
         """Returns which batches of this epoch were already trained on: one record for each time it was resharded."""
         records = (
             [record for record in self.trained_before_resume[loader_id] if record.epoch == epoch]
@@ -137,11 +137,11 @@ class DataShard:
             counts = (
                 trained_counts
                 if reshard_index
-                else counts_since_resume(self.trained_at_old_batch_size(loader_id), epoch, trained_counts)
+                else trained_counts_since_resume(self.trained_at_old_batch_size(loader_id), epoch, trained_counts)
             )
             split_sizes = (
-                self.balanced_sizes.split_sizes(loader_id, epoch, reshard_index)
-                if self.balanced_sizes is not None
+                self.balanced_batch_sizes.batch_size_changes(loader_id, epoch, reshard_index)
+                if self.balanced_batch_sizes is not None
                 else ()
             )
             records.append(
@@ -168,9 +168,9 @@ class DataShard:
         stream = 0 if (loader_id, epoch) in self.legacy_shuffle_epochs else loader_id - first_loader_id
         return epoch_seed(epoch_seed(self.seed, stream) if stream else self.seed, epoch)
 
-    def sharding_id(self, loader_id: int, epoch: int) -> int:
+    def num_reshards(self, loader_id: int, epoch: int) -> int:
         """Returns how many times this epoch has been resharded among the workers."""
-        return len(self.trained_records(loader_id, epoch))
+        return len(self.trained_batch_records(loader_id, epoch))
 
     def ownership_mask(self, indices: np.ndarray, total: int | None, epoch: int, sharding_id: int = 0) -> np.ndarray:
         """Returns a mask of the sample or batch indices in ``indices`` that belong to this worker
@@ -189,7 +189,7 @@ class DataShard:
         """Returns the number of slices per batch: 1 without ``--split-batches``, else one for each worker, including
         workers that have left during the epoch.
         """
-        trained = self.trained_records(loader_id, epoch) if self.split_batches else ()
+        trained = self.trained_batch_records(loader_id, epoch) if self.split_batches else ()
         return (trained[0].num_workers if trained else self.num_workers) if self.split_batches else 1
 
     def nominal_length(self, num_batches: int, epoch: int) -> int:
@@ -210,12 +210,12 @@ class DataShard:
         self, loader_id: int, epoch: int, batches: Iterable[Any], total: int | None, batch_size: int = 0
     ) -> Iterable[Any]:
         """Returns the epoch's batches that were not trained on. ``total``: the length of ``batches``, if known."""
-        for trained in self.trained_records(loader_id, epoch):
+        for trained in self.trained_batch_records(loader_id, epoch):
             batches = trained.remaining_batches(batches, total, batch_size)
         return batches
 
 
-def counts_since_resume(
+def trained_counts_since_resume(
     at_resume: TrainedBatches | None, epoch: int, trained_counts: tuple[int, ...]
 ) -> tuple[int, ...]:
     """Converts ``trained_counts``, each worker's trained batches in this epoch, to the counts since the run was

@@ -44,12 +44,16 @@ def summarize_loader(loader: Any) -> DataSummary:
     ]
     if not data_loaders:
         return DataSummary(
-            columns=column_checksums(_add_shape_to_names(_walk_attributes(loader, "loader", None, _MAX_DEPTH)))
+            columns=column_checksums(
+                _add_shape_to_names(_find_columns_in_attributes(loader, "loader", None, _MAX_DEPTH))
+            )
         )
     loader = data_loaders[0]
     if isinstance(loader.dataset, IterableDataset):  # a stream's length is an estimate, often in batches
         return DataSummary(
-            columns=column_checksums(_add_shape_to_names(_walk_attributes(loader.dataset, "dataset", None, _MAX_DEPTH)))
+            columns=column_checksums(
+                _add_shape_to_names(_find_columns_in_attributes(loader.dataset, "dataset", None, _MAX_DEPTH))
+            )
         )
     samples, sampler = _len_or_none(loader.dataset), nested_samplers(loader)[-1]
     sequences = _walk_columns(loader.dataset, "dataset", samples, _MAX_DEPTH)
@@ -59,7 +63,7 @@ def summarize_loader(loader: Any) -> DataSummary:
     return DataSummary(samples, type(sampler).__name__, columns)
 
 
-def find_columns(data: Any, name: str) -> Iterator[tuple[str, Any]]:
+def find_dataset_columns(data: Any, name: str) -> Iterator[tuple[str, Any]]:
     """Yields the sequences in a data set or another iterable that may have a row for each sample, with their names."""
     return _walk_columns(data, name, None, _MAX_DEPTH)
 
@@ -72,24 +76,28 @@ def _walk_columns(data: Any, name: str, min_length: int | None, depth: int) -> I
     if not depth:
         return
     if isinstance(data, Dataset):
-        yield from _walk_attributes(
+        yield from _find_columns_in_attributes(
             data, name, None if isinstance(data, IterableDataset) else _len_or_none(data), depth
         )
     elif isinstance(data, Mapping):
         for key, value in data.items() if len(data) <= _MAX_COLUMNS else ():
             yield from _walk_columns(value, f"{name}.{key}", min_length, depth - 1)
-    elif isinstance(data, list | tuple) and len(data) <= _MAX_COLUMNS and data and all(map(_has_rows, data)):
+    elif isinstance(data, list | tuple) and len(data) <= _MAX_COLUMNS and data and all(map(_is_dataset_or_array, data)):
         for index, value in enumerate(data):
             yield from _walk_columns(value, f"{name}.{index}", min_length, depth - 1)
     elif isinstance(data, _SEQUENCE_TYPES) or hasattr(type(data), "iloc"):
         length = _len_or_none(data) or 0
-        if length >= min_length if min_length else length > _MAX_COLUMNS or _has_rows(data) or _is_list_of_paths(data):
+        if (
+            length >= min_length
+            if min_length
+            else length > _MAX_COLUMNS or _is_dataset_or_array(data) or _is_list_of_paths(data)
+        ):
             yield name, data
     elif depth == _MAX_DEPTH:  # a data set or a batch of the user's own class
-        yield from _walk_attributes(data, name, min_length, depth)
+        yield from _find_columns_in_attributes(data, name, min_length, depth)
 
 
-def _walk_attributes(data: Any, name: str, min_length: int | None, depth: int) -> Iterator[tuple[str, Any]]:
+def _find_columns_in_attributes(data: Any, name: str, min_length: int | None, depth: int) -> Iterator[tuple[str, Any]]:
     for key, value in list(getattr(data, "__dict__", {}).items()):
         yield from _walk_columns(value, f"{name}.{key}", min_length, depth - 1)
 
@@ -104,7 +112,7 @@ def _add_shape_to_names(columns: Iterable[tuple[str, Any]]) -> Iterator[tuple[st
         yield f"{name}{list(shape) or ''}", data
 
 
-def _has_rows(value: Any) -> bool:
+def _is_dataset_or_array(value: Any) -> bool:
     return isinstance(value, Dataset) or (isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0)
 
 
@@ -134,16 +142,16 @@ def column_checksums(columns: Iterable[tuple[str, Any]]) -> dict[str, RowChecksu
 def checksum_of_row(row: Any) -> int | float:
     """Returns a weighted sum of a row's values. It is a float only if the row has floats, and then changes little if
     they do."""
-    return _weighted_sum(
+    return _position_weighted_checksum(
         islice(iter_leaves(row.tolist() if hasattr(type(row), "iloc") else row, depth=2), _MAX_VALUES_PER_ROW)
     )
 
 
-def _weighted_sum(values: Iterable[Any]) -> int | float:
-    return sum(weight * _to_number(value) for weight, value in enumerate(values, 1))
+def _position_weighted_checksum(values: Iterable[Any]) -> int | float:
+    return sum(weight * _to_checksum_term(value) for weight, value in enumerate(values, 1))
 
 
-def _to_number(value: Any) -> int | float:
+def _to_checksum_term(value: Any) -> int | float:
     if isinstance(value, float):
         return float(value) if abs(value) < 1e100 else 0.0  # JSON has no NaN or infinity
     if isinstance(value, int):
@@ -152,5 +160,7 @@ def _to_number(value: Any) -> int | float:
         return zlib.crc32(str(value).rpartition("/")[2].encode(errors="replace"))
     if isinstance(value, torch.Tensor | np.ndarray | np.generic):
         flat = value.reshape(-1)
-        return _weighted_sum(flat[:: max(1, len(flat) // _MAX_VALUES_PER_ROW)][:_MAX_VALUES_PER_ROW].tolist())
+        return _position_weighted_checksum(
+            flat[:: max(1, len(flat) // _MAX_VALUES_PER_ROW)][:_MAX_VALUES_PER_ROW].tolist()
+        )
     return 0

@@ -22,12 +22,12 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sequential
 from paceline.core.data.batch_sharder import shard_stream
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
-from paceline.core.data.fingerprint import sampler_snapshot
-from paceline.core.data.load_balancing import BatchSizesFn, apply_split_sizes, cache_per_interval
+from paceline.core.data.fingerprint import summarize_sampler_attributes
+from paceline.core.data.load_balancing import BatchSizesFn, cache_per_rebalance_interval, resplit_global_batch
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.sample_assignment import batch_bounds
 from paceline.core.data.seeds import iter_with_isolated_rng, temporary_seed
-from paceline.core.data.split_batches import slice_bounds, split_index_batches
+from paceline.core.data.split_batches import split_index_batches, subdivide_batch_bounds
 
 # Items hashed to compare workers' sample orders: this many of a list, or all of an index array.
 _NUM_FINGERPRINT_ITEMS = 64
@@ -59,10 +59,10 @@ class EpochOrder:
             )
         if self.slices_per_batch > 1:
             bounds = batch_bounds(len(self.items), self.batch_size, 1, self.drop_last)
-            return _LazyBatchList(self.items, slice_bounds(bounds, self.slices_per_batch))
+            return _LazyBatchList(self.items, subdivide_batch_bounds(bounds, self.slices_per_batch))
         return _LazyBatchList(self.items, batch_bounds(len(self.items), self.batch_size, workers, self.drop_last))
 
-    def without_trained(self, trained: TrainedBatches, total: int) -> EpochOrder:
+    def without_trained_samples(self, trained: TrainedBatches, total: int) -> EpochOrder:
         """Returns the order without samples that were trained on. ``total``: the number of samples in the data set."""
         if self.slices_per_batch > 1:
             slices = self.to_batches(self.slices_per_batch)
@@ -71,7 +71,7 @@ class EpochOrder:
             remaining = trained.remaining_samples(self.items, self.batch_size, total, drop_last=self.drop_last)
             return replace(self, items=remaining)
         old_order = self if self.batch_size is None else replace(self, batch_size=trained.batch_size or self.batch_size)
-        batches = old_order.to_batches(trained.num_last_step_workers)
+        batches = old_order.to_batches(trained.num_workers_sharing_last_step)
         untrained = list(trained.remaining_batches(batches, len(batches)))
         return replace(
             self, items=untrained if self.batch_size is None else [item for batch in untrained for item in batch]
@@ -80,19 +80,19 @@ class EpochOrder:
 
 class _LazyBatchList(Sequence[list[Any]]):
     def __init__(self, items: Any, bounds: NDArray[np.int64]) -> None:
-        self._items, self._bounds = items, bounds
+        self._sample_indices, self._batch_bounds = items, bounds
         # With ``--balance``: returns the per-worker sizes of a global batch.
         self.batch_sizes_fn: BatchSizesFn | None = None
         self.num_workers = 1
 
     def __len__(self) -> int:
-        return len(self._bounds) - 1
+        return len(self._batch_bounds) - 1
 
     def __getitem__(self, batch_index: Any) -> list[Any]:
         if self.batch_sizes_fn is not None:
             global_batch = batch_index // self.num_workers
-            apply_split_sizes(self._bounds, global_batch, self.batch_sizes_fn(global_batch))
-        batch = self._items[self._bounds[batch_index] : self._bounds[batch_index + 1]]
+            resplit_global_batch(self._batch_bounds, global_batch, self.batch_sizes_fn(global_batch))
+        batch = self._sample_indices[self._batch_bounds[batch_index] : self._batch_bounds[batch_index + 1]]
         return batch.tolist() if isinstance(batch, np.ndarray) else batch  # type: ignore[no-any-return]
 
 
@@ -113,17 +113,19 @@ class ShardedSampler:
     ) -> None:
         self._orders_by_epoch: dict[int, Any] = {} if orders is None else orders
         self._may_resample_order = orders is None
-        self._sampler_snapshot: list[object] = []  # data set size and sampler attributes when the sampler was last read
+        # Data set size and sampler attributes when the sampler was last read.
+        self._last_sampler_summary: list[object] = []
         self._loader, self._data_shard, self._loader_id, self._max_batches = loader, data_shard, loader_id, max_batches
         # As in one process, loaders that share a generator get different orders, and loaders whose generators have the
         # same seed get equal ones.
-        self._first_loader_id = min(
+        self._first_loader_sharing_rng = min(
             (_first_loader_by_generator.setdefault(generator, loader_id) for generator in _user_generators(loader)),
             default=0,
         )
-        self._cache: dict[str, tuple[object, Any]] = {}  # a cache: scripts call ``len(loader)`` at every batch
+        # A cache: scripts call ``len(loader)`` at every batch.
+        self._length_and_order_cache: dict[str, tuple[object, Any]] = {}
         self.start_epoch(0, data_shard)
-        self._is_endless = False  # True if the script's sampler yields too much to list
+        self._is_sampler_too_long_to_list = False  # True if the script's sampler yields too much to list
 
     def start_epoch(
         self,
@@ -139,16 +141,16 @@ class ShardedSampler:
         Returns a queue that receives the size of each yielded batch. ``before_shuffle`` is called before the order is
         drawn, and ``before_batch`` before each batch is read.
         """
-        self._cache.clear()  # clears cached lengths and orders: the data set may have grown
+        self._length_and_order_cache.clear()  # clears cached lengths and orders: the data set may have grown
         if (
             self._may_resample_order
             and not data_shard.trained_before_reshard
             and epoch in self._orders_by_epoch
-            and self._sampler_snapshot != self._snapshot_sampler()
+            and self._last_sampler_summary != self._summarize_sampler_state()
         ):
             del self._orders_by_epoch[epoch]  # the script has changed the sampler since an evaluation cached this order
         counts = deque[int | None]()
-        self._epoch_args = epoch, data_shard, leases, skip, before_shuffle, before_batch, counts
+        self._current_epoch_args = epoch, data_shard, leases, skip, before_shuffle, before_batch, counts
         self._sampler_override: Callable[[], Iterator[Any]] | None = None
         return counts
 
@@ -156,7 +158,7 @@ class ShardedSampler:
         """Returns the sample indices of all workers' batches in the epoch; None if the sampler is too long to list."""
         self.start_epoch(epoch, data_shard)
         order = self._remaining_order(epoch, data_shard)
-        return None if order is None else order.to_batches(data_shard.num_last_step_workers)
+        return None if order is None else order.to_batches(data_shard.num_workers_sharing_last_step)
 
     def override_sampler(self, sampler: Callable[[], Iterator[Any]]) -> None:
         """Makes the next iteration yield what ``sampler()`` yields."""
@@ -166,7 +168,7 @@ class ShardedSampler:
         return (self._sampler_override or self._iter_shard)()
 
     def _iter_shard(self) -> Iterator[Any]:
-        epoch, data_shard, leases, skip, before_shuffle, before_batch, counts = self._epoch_args
+        epoch, data_shard, leases, skip, before_shuffle, before_batch, counts = self._current_epoch_args
         before_shuffle()
         sample: Any = None
         for batch in self._local_batches(epoch, data_shard, leases, skip):
@@ -182,7 +184,7 @@ class ShardedSampler:
                 yield batch if len(batch) else sample
 
     def __len__(self) -> int:
-        return self.nominal_length(*self._epoch_args[:2])
+        return self.nominal_length(*self._current_epoch_args[:2])
 
     @property
     def _original_sampler(self) -> Any:
@@ -214,7 +216,7 @@ class ShardedSampler:
             return (
                 len(
                     batch_bounds(
-                        data_shard.nominal_length(self._num_samples, epoch), sampler.batch_size, 1, sampler.drop_last
+                        data_shard.nominal_length(self._dataset_length, epoch), sampler.batch_size, 1, sampler.drop_last
                     )
                 )
                 - 1
@@ -231,7 +233,9 @@ class ShardedSampler:
             )
         return int(
             self._cached(
-                "dealt", (epoch, data_shard), lambda: len(self._batches_and_local_indices(order, epoch, data_shard)[1])
+                "dealt",
+                (epoch, data_shard),
+                lambda: len(self._batches_and_owned_positions(order, epoch, data_shard)[1]),
             )
         )
 
@@ -239,7 +243,7 @@ class ShardedSampler:
         """Returns a hash of the current epoch's sample order, for checking that all workers agree on it. Returns 0 if
         the sampler is too long to list.
         """
-        epoch, data_shard, *_ = self._epoch_args
+        epoch, data_shard, *_ = self._current_epoch_args
         order = self._remaining_order(epoch, data_shard)
         if order is None:
             return 0
@@ -263,44 +267,46 @@ class ShardedSampler:
                 all_sampled = split_index_batches(all_sampled, slices_per_batch)
             return islice(shard_stream(all_sampled, data_shard, epoch, None, leases), skip, None)
         if leases is None:
-            batches, batch_indices = self._batches_and_local_indices(order, epoch, data_shard)
+            batches, batch_indices = self._batches_and_owned_positions(order, epoch, data_shard)
             if (
-                data_shard.balanced_sizes is not None
+                data_shard.balanced_batch_sizes is not None
                 and isinstance(batches, _LazyBatchList)
                 and isinstance(order.items, np.ndarray)
             ):
-                batch_sizes_fn = data_shard.balanced_sizes.global_batch_splitter(
+                batch_sizes_fn = data_shard.balanced_batch_sizes.make_batch_sizes_fn(
                     self._loader_id, epoch, len(data_shard.trained_before_reshard)
                 )
-                batches.batch_sizes_fn = None if batch_sizes_fn is None else cache_per_interval(batch_sizes_fn)
+                batches.batch_sizes_fn = (
+                    None if batch_sizes_fn is None else cache_per_rebalance_interval(batch_sizes_fn)
+                )
                 batches.num_workers = data_shard.num_workers
             return (batches[batch_index] for batch_index in batch_indices[skip:])
-        all_batches = order.to_batches(data_shard.num_last_step_workers)
+        all_batches = order.to_batches(data_shard.num_workers_sharing_last_step)
         return (all_batches[batch_index] for batch_index in iter(lambda: leases.acquire(len(all_batches)), None))
 
-    def _batches_and_local_indices(
+    def _batches_and_owned_positions(
         self, order: EpochOrder, epoch: int, data_shard: DataShard
     ) -> tuple[Sequence[Any], Sequence[int]]:
         """Returns a list of batches, and the positions of this worker's batches in the list."""
-        sharding_id = data_shard.sharding_id(self._loader_id, epoch)
+        sharding_id = data_shard.num_reshards(self._loader_id, epoch)
         if isinstance(order.items, np.ndarray) and data_shard.assign_mode != "round_robin":
-            is_local = data_shard.ownership_mask(order.items, self._num_samples, epoch, sharding_id)
+            is_local = data_shard.ownership_mask(order.items, self._dataset_length, epoch, sharding_id)
             batches = replace(order, items=order.items[is_local]).to_batches(1)
             return batches, range(len(batches))
-        batches = order.to_batches(data_shard.num_last_step_workers)
+        batches = order.to_batches(data_shard.num_workers_sharing_last_step)
         is_local = data_shard.ownership_mask(np.arange(len(batches)), len(batches), epoch, sharding_id)
         return batches, np.flatnonzero(is_local).tolist()
 
     def _cached(self, name: str, key: object, compute: Callable[[], Any]) -> Any:
-        if name not in self._cache or self._cache[name][0] != key:
-            self._cache[name] = (key, compute())
-        return self._cache[name][1]
+        if name not in self._length_and_order_cache or self._length_and_order_cache[name][0] != key:
+            self._length_and_order_cache[name] = (key, compute())
+        return self._length_and_order_cache[name][1]
 
     # --- the order of an epoch ---
 
     def _remaining_order(self, epoch: int, data_shard: DataShard) -> EpochOrder | None:
         """Returns the epoch's order without the samples already trained on; None if the sampler is too long to list."""
-        trained = data_shard.trained_records(self._loader_id, epoch)
+        trained = data_shard.trained_batch_records(self._loader_id, epoch)
 
         def compute() -> EpochOrder | None:
             order = self._global_order(epoch)
@@ -310,7 +316,9 @@ class ShardedSampler:
                 None
                 if order is None
                 else reduce(
-                    lambda remaining, record: remaining.without_trained(record, self._num_samples), trained, order
+                    lambda remaining, record: remaining.without_trained_samples(record, self._dataset_length),
+                    trained,
+                    order,
                 )
             )
 
@@ -338,37 +346,37 @@ class ShardedSampler:
         return EpochOrder(indices, sampler.batch_size, sampler.drop_last)
 
     def _shuffle_seed(self, epoch: int) -> int:
-        return self._data_shard.shuffle_seed(self._loader_id, epoch, self._first_loader_id)
+        return self._data_shard.shuffle_seed(self._loader_id, epoch, self._first_loader_sharing_rng)
 
     def _read_user_sampler(self, sampler: Any, epoch: int) -> list[Any] | None:
         """Returns all that the script's own sampler yields in this epoch; None if that is too much to list. Reads the
         sampler only once an epoch, since reading can change the sampler's state."""
-        if epoch not in self._orders_by_epoch and not self._is_endless:
+        if epoch not in self._orders_by_epoch and not self._is_sampler_too_long_to_list:
             with temporary_seed(self._shuffle_seed(epoch), *_user_generators(self._loader)):
                 if self._max_batches is not None:
                     drawn: list[Any] | None = list(islice(sampler, self._max_batches))
                 else:
-                    drawn = _to_bounded_list(
-                        sampler, min(_MAX_LISTED_INDICES, 4 * self._num_samples or _MAX_LISTED_INDICES)
+                    drawn = _to_list_unless_too_long(
+                        sampler, min(_MAX_LISTED_INDICES, 4 * self._dataset_length or _MAX_LISTED_INDICES)
                     )
-            self._is_endless = drawn is None
+            self._is_sampler_too_long_to_list = drawn is None
             for old in [cached_epoch for cached_epoch in self._orders_by_epoch if cached_epoch < epoch - 1]:
                 del self._orders_by_epoch[old]
             self._orders_by_epoch[epoch] = drawn
-            self._sampler_snapshot = self._snapshot_sampler()
+            self._last_sampler_summary = self._summarize_sampler_state()
         return self._orders_by_epoch.get(epoch)
 
-    def _snapshot_sampler(self) -> list[object]:
-        return [self._num_samples, *map(sampler_snapshot, nested_samplers(self._loader))]
+    def _summarize_sampler_state(self) -> list[object]:
+        return [self._dataset_length, *map(summarize_sampler_attributes, nested_samplers(self._loader))]
 
     @property
-    def _num_samples(self) -> int:
+    def _dataset_length(self) -> int:
         """The number of samples in the data set; 0 if it has no length."""
         dataset = self._loader.dataset
         return len(dataset) if isinstance(dataset, Sized) else 0
 
 
-def _to_bounded_list(sampler: Iterable[Any], max_indices: int) -> list[Any] | None:
+def _to_list_unless_too_long(sampler: Iterable[Any], max_indices: int) -> list[Any] | None:
     """Returns a sampler's output as a list; None if it exceeds ``max_indices`` indices, since the sampler may never
     end."""
     listed, num_indices = [], 0

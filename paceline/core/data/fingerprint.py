@@ -26,9 +26,9 @@ def fingerprint_of_loader(loader: Any) -> int:
     """
     checksum = 0
     parts = (
-        [_dataset_bytes(loader.dataset), _sampler_index_bytes(loader)]
+        [_dataset_fingerprint_bytes(loader.dataset), _sampler_index_bytes(loader)]
         if isinstance(loader, DataLoader)
-        else [_dataset_bytes(loader)]
+        else [_dataset_fingerprint_bytes(loader)]
     )
     for part in chain(*parts):
         checksum = zlib.crc32(part, checksum)
@@ -41,7 +41,7 @@ def fingerprint_of_batch(batch: Any) -> int:
     return zlib.crc32(repr(hashes).encode()) if any(hashes) else 0
 
 
-def sampler_snapshot(sampler: Any) -> list[object]:
+def summarize_sampler_attributes(sampler: Any) -> list[object]:
     """Returns a summary of a sampler's attributes, such as its epoch, weights or indices. Comparing two summaries shows
     whether the script has changed the sampler.
     """
@@ -58,7 +58,7 @@ def sampler_snapshot(sampler: Any) -> list[object]:
 def _hash_value(value: Any) -> int:
     match value:
         case torch.Tensor():
-            return zlib.crc32(_sample_tensor_bytes(value if value.dim() else value[None]))
+            return zlib.crc32(_subsampled_tensor_bytes(value if value.dim() else value[None]))
         case np.ndarray() if value.dtype != object:
             return zlib.crc32(np.ascontiguousarray(value).tobytes()[: 1 << 16])
         case str() | int() | float() | bytes():
@@ -66,7 +66,7 @@ def _hash_value(value: Any) -> int:
     return 0
 
 
-def _dataset_bytes(data: Any) -> Iterator[bytes]:
+def _dataset_fingerprint_bytes(data: Any) -> Iterator[bytes]:
     if isinstance(data, Sized):
         with contextlib.suppress(Exception):  # a data set's own ``__len__`` may raise anything
             yield b"%d" % len(data)
@@ -76,14 +76,14 @@ def _dataset_bytes(data: Any) -> Iterator[bytes]:
             yield repr(
                 [int(indices[position]) for position in range(0, len(indices), _sampling_stride(len(indices)))]
             ).encode()
-            yield from _dataset_bytes(data.dataset)
+            yield from _dataset_fingerprint_bytes(data.dataset)
         case ConcatDataset():
             for part in data.datasets:
-                yield from _dataset_bytes(part)
+                yield from _dataset_fingerprint_bytes(part)
         case TensorDataset():
             for tensor in data.tensors:
                 yield repr((tensor.dtype, tuple(tensor.shape))).encode()
-                yield _sample_tensor_bytes(tensor)
+                yield _subsampled_tensor_bytes(tensor)
         case _:
             for value in getattr(data, "__dict__", {}).values():
                 if type(value) is dict and all(type(k) is str and type(v) is int for k, v in value.items()):
@@ -98,7 +98,7 @@ def _sampler_index_bytes(loader: DataLoader[Any]) -> Iterator[bytes]:
         yield repr([indices[position] for position in range(0, len(indices), _sampling_stride(len(indices)))]).encode()
 
 
-def _sample_tensor_bytes(tensor: torch.Tensor) -> bytes:
+def _subsampled_tensor_bytes(tensor: torch.Tensor) -> bytes:
     if tensor.layout is not torch.strided or not tensor.numel():
         return b""
     rows = (

@@ -19,12 +19,12 @@ from paceline.protocol.batch_claims import BatchClaim
 CountedBatch: TypeAlias = "tuple[Any, int]"  # a batch and its number of samples
 
 
-class StepReader(Protocol):
+class StepBatchReader(Protocol):
     """Reads the batches of one epoch. Steps are numbered from 0, and are read in rising order."""
 
-    prefetches: bool  # True if batches are prefetched, so that reading an unexpected one is slow
+    is_prefetching: bool  # True if batches are prefetched, so that reading an unexpected one is slow
 
-    def num_batches(self, step: int) -> int:
+    def num_batches_in_step(self, step: int) -> int:
         """Returns the number of batches in this step; 0 after the last step."""
 
     def read_batch(self, step: int, claim: BatchClaim) -> CountedBatch: ...
@@ -44,16 +44,16 @@ class NotTrainingError(Exception):
 
 
 def iter_claimed_batches(
-    reader: StepReader, claimer: BatchClaimSource, first_step: int, before_step: Callable[[], None]
+    reader: StepBatchReader, claimer: BatchClaimSource, first_step: int, before_step: Callable[[], None]
 ) -> Iterator[CountedBatch]:
     """Yields this worker's batches, from step ``first_step`` on. Calls ``before_step`` before each step."""
     for step in count_up(first_step):
-        num_batches = reader.num_batches(step)
+        num_batches = reader.num_batches_in_step(step)
         if not num_batches:
             return
         before_step()
         try:
-            for claim in claimer.iter_step_claims(num_batches, reader.prefetches):
+            for claim in claimer.iter_step_claims(num_batches, reader.is_prefetching):
                 batch, samples = reader.read_batch(step, claim)
                 yield batch, 0 if claim.is_spare else samples
         except NotTrainingError:
@@ -61,12 +61,12 @@ def iter_claimed_batches(
             return
 
 
-def _iter_rest_round_robin(reader: StepReader, first_step: int, claim: BatchClaim) -> Iterator[CountedBatch]:
+def _iter_rest_round_robin(reader: StepBatchReader, first_step: int, claim: BatchClaim) -> Iterator[CountedBatch]:
     """Yields this worker's remaining batches of the epoch, assigned round-robin. Starts in step ``first_step``, and
     skips the batch of ``claim``, which was already read.
     """
     for step in count_up(first_step):
-        num_batches = reader.num_batches(step)
+        num_batches = reader.num_batches_in_step(step)
         if not num_batches:
             return
         for batch in range(claim.worker_index, num_batches, claim.num_workers):
@@ -79,7 +79,7 @@ class StreamStepReader:
     ``count_samples`` counts the samples of a batch. ``seed``: the epoch's seed.
     """
 
-    prefetches = False
+    is_prefetching = False
 
     def __init__(
         self, batches: Iterator[Any], count_samples: Callable[[Any], int], batches_per_step: int, seed: int
@@ -90,11 +90,14 @@ class StreamStepReader:
             batches_per_step,
             seed,
         )
-        self._step, self._step_batches = -1, list[Any]()
+        self._buffered_step, self._step_batches = -1, list[Any]()
 
-    def num_batches(self, step: int) -> int:
-        while self._step < step:
-            self._step, self._step_batches = self._step + 1, list(islice(self._batches, self._batches_per_step))
+    def num_batches_in_step(self, step: int) -> int:
+        while self._buffered_step < step:
+            self._buffered_step, self._step_batches = (
+                self._buffered_step + 1,
+                list(islice(self._batches, self._batches_per_step)),
+            )
         return len(self._step_batches)
 
     def read_batch(self, step: int, claim: BatchClaim) -> CountedBatch:
@@ -106,11 +109,11 @@ class StreamStepReader:
 class RandomAccessLoader:
     """A DataLoader whose batches can be read in any order.
 
-    ``batch_indices``: the sample indices of each batch of the epoch. ``iter_with_sampler(make_sampler)`` iterates over
-    the loader with that sampler. ``count_samples(batch, indices)`` counts the samples of a batch.
+    ``sample_indices_per_batch``: the sample indices of each batch of the epoch. ``iter_with_sampler(make_sampler)``
+    iterates over the loader with that sampler. ``count_samples(batch, indices)`` counts the samples of a batch.
     """
 
-    batch_indices: Sequence[Any]
+    sample_indices_per_batch: Sequence[Any]
     iter_with_sampler: Callable[[Callable[[], Iterator[Any]]], Iterator[Any]]
     count_samples: Callable[[Any, Any], int]
     has_worker_processes: bool
@@ -123,51 +126,56 @@ class LoaderStepReader:
 
     def __init__(self, loader: RandomAccessLoader, batches_per_step: int, seed: int) -> None:
         self._loader, self._batches_per_step, self._seed = loader, batches_per_step, seed
-        self.prefetches = loader.has_worker_processes
-        self._batches: Iterator[Any] = iter(())
-        self._in_flight = deque[int]()  # batches that the DataLoader has taken from its sampler, and not yet returned
-        self._requested_batch: int | None = None  # the batch that the sampler must yield next
+        self.is_prefetching = loader.has_worker_processes
+        self._batch_iterator: Iterator[Any] = iter(())
+        # Batches that the DataLoader has taken from its sampler, and not yet returned.
+        self._in_flight_batch_indices = deque[int]()
+        self._requested_batch_index: int | None = None  # the batch that the sampler must yield next
         self._is_sampler_active = False  # True while the sampler can yield
         self._last_claim = BatchClaim(0, 0, 1)
 
-    def num_batches(self, step: int) -> int:
-        return min(max(len(self._loader.batch_indices) - step * self._batches_per_step, 0), self._batches_per_step)
+    def num_batches_in_step(self, step: int) -> int:
+        return min(
+            max(len(self._loader.sample_indices_per_batch) - step * self._batches_per_step, 0), self._batches_per_step
+        )
 
     def read_batch(self, step: int, claim: BatchClaim) -> CountedBatch:
         batch_index, self._last_claim = step * self._batches_per_step + claim.batch_index, claim
-        if batch_index not in self._in_flight:
-            self._requested_batch = batch_index
-            if self._in_flight or not self._is_sampler_active:
-                self._in_flight.clear()
+        if batch_index not in self._in_flight_batch_indices:
+            self._requested_batch_index = batch_index
+            if self._in_flight_batch_indices or not self._is_sampler_active:
+                self._in_flight_batch_indices.clear()
                 # Set first: processes that prefetch may exhaust the sampler within ``read``.
                 self._is_sampler_active = True
-                self._batches = self._loader.iter_with_sampler(self._iter_sample_indices)
+                self._batch_iterator = self._loader.iter_with_sampler(self._iter_sample_indices)
         while True:
-            batch = next(self._batches, None)
-            if not self._in_flight:
+            batch = next(self._batch_iterator, None)
+            if not self._in_flight_batch_indices:
                 raise ConfigError(
                     "--batches-per-step cannot choose the batches of this DataLoader",
                     why="its class does not return one batch for each item of its sampler",
                     fix="wrap a plain iterable: loader = run.wrap(list(loader)), or a class with __iter__",
                 )
-            if self._in_flight.popleft() == batch_index:
+            if self._in_flight_batch_indices.popleft() == batch_index:
                 break
         seed_stream(self._seed, 2 * batch_index + 1)
-        return batch, self._loader.count_samples(batch, self._loader.batch_indices[batch_index])
+        return batch, self._loader.count_samples(batch, self._loader.sample_indices_per_batch[batch_index])
 
     def _iter_sample_indices(self) -> Iterator[Any]:
         batch_index = 0
         while True:
             batch_index = (
-                self._predict_next_batch(batch_index) if self._requested_batch is None else self._requested_batch
+                self._predict_next_batch(batch_index)
+                if self._requested_batch_index is None
+                else self._requested_batch_index
             )
-            self._requested_batch = None
-            if batch_index >= len(self._loader.batch_indices):
+            self._requested_batch_index = None
+            if batch_index >= len(self._loader.sample_indices_per_batch):
                 self._is_sampler_active = False
                 return
-            self._in_flight.append(batch_index)
+            self._in_flight_batch_indices.append(batch_index)
             seeded = _SeedOnUnpickle(self._seed, 2 * batch_index, self._indices_or_dummy(batch_index))
-            yield seeded if self.prefetches else _seed_and_return(*seeded.arguments)
+            yield seeded if self.is_prefetching else _seed_and_return_indices(*seeded.arguments)
 
     def _predict_next_batch(self, batch_index: int) -> int:
         """Predicts the index of the batch that this worker reads after batch ``batch_index``."""
@@ -176,17 +184,19 @@ class LoaderStepReader:
             self._last_claim.worker_index,
             self._last_claim.num_workers,
         )
-        later = [candidate for candidate in range(member_index, self.num_batches(step), members) if candidate > batch]
+        later = [
+            candidate for candidate in range(member_index, self.num_batches_in_step(step), members) if candidate > batch
+        ]
         if later:
             return step * self._batches_per_step + later[0]
-        return (step + 1) * self._batches_per_step + member_index % max(self.num_batches(step + 1), 1)
+        return (step + 1) * self._batches_per_step + member_index % max(self.num_batches_in_step(step + 1), 1)
 
     def _indices_or_dummy(self, batch_index: int) -> Any:
         """Returns a batch's sample indices. An empty batch (``--split-batches``) gets one dummy sample that does not
         count in the gradient.
         """
-        indices = self._loader.batch_indices[batch_index]
-        return self._loader.batch_indices[0][:1] if isinstance(indices, list) and not indices else indices
+        indices = self._loader.sample_indices_per_batch[batch_index]
+        return self._loader.sample_indices_per_batch[0][:1] if isinstance(indices, list) and not indices else indices
 
 
 class _SeedOnUnpickle:
@@ -198,9 +208,9 @@ class _SeedOnUnpickle:
         self.arguments = seed, stream, indices
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _seed_and_return, self.arguments
+        return _seed_and_return_indices, self.arguments
 
 
-def _seed_and_return(seed: int, stream: int, indices: Any) -> Any:
+def _seed_and_return_indices(seed: int, stream: int, indices: Any) -> Any:
     seed_stream(seed, stream)
     return indices

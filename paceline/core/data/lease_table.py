@@ -38,11 +38,11 @@ class LeaseTable:
         self._words, self._max_workers = words, max_workers
 
     @property
-    def num_committed(self) -> int:
+    def num_committed_batches(self) -> int:
         return self._words[_NUM_COMMITTED]
 
     @property
-    def num_released(self) -> int:
+    def num_released_batches(self) -> int:
         """The number of batches that workers have reserved and then released, so that others can reserve them."""
         return self._words[_NUM_RELEASED]
 
@@ -112,7 +112,7 @@ class LeaseTable:
         self._append_lease(worker, lease)
         return lease >> 2
 
-    def guarantee_next_batch(self, worker: int, total: int | None) -> tuple[bool, int | None]:
+    def reserve_unstealable_batch(self, worker: int, total: int | None) -> tuple[bool, int | None]:
         """Makes sure that the worker has one unread batch that no other worker can steal. Reserves a new batch if
         needed, but only if ``total`` is known. Returns (success, index of the new batch or None).
         """
@@ -157,12 +157,12 @@ class LeaseTable:
     def cancel_last_lease(self, worker: int) -> None:
         self._words[self._worker_offset(worker) + _RING_END] -= 1
 
-    def num_started(self, worker: int) -> int:
+    def num_batches_started(self, worker: int) -> int:
         """Returns how many batches the script of ``worker`` has read, in all epochs."""
         return self._words[self._worker_offset(worker) + _FIRST_UNSTARTED]
 
-    def num_trained(self, worker: int) -> int:
-        """Returns how many of the batches that ``num_started`` counts were trained on."""
+    def num_batches_trained(self, worker: int) -> int:
+        """Returns how many of the batches that ``num_batches_started`` counts were trained on."""
         return self._words[self._worker_offset(worker) + _FIRST_UNCOMMITTED]
 
     def commit(self, worker: int, num_batches: int | None = None) -> None:

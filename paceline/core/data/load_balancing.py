@@ -19,7 +19,7 @@ WorkerBatchSizes: TypeAlias = tuple[int, ...]  # each worker's batch size within
 BatchSizesFn: TypeAlias = Callable[[int], WorkerBatchSizes]  # index of a global batch -> each worker's batch size
 # The changes of batch sizes in an epoch: (index of the first global batch, each worker's size). Before the first
 # change, all sizes are equal.
-SplitSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
+BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
 
 # A worker's speed is measured as the median of at least MIN_STEPS step times (MIN_STEPS_AT_START in the first
 # measurement) that span at least MIN_MEASUREMENT_S seconds. So one slow step, or a brief load from another program,
@@ -56,7 +56,7 @@ class BatchCostEstimator:
         self._step_times_by_size: dict[int, list[float]] = {}
         self._measurement_start_s = 0.0  # when the first step of the current measurement ended
         self._mean_time_by_size: dict[int, float] = {}  # batch size -> seconds; at most two sizes, the latest is last
-        self._cost = BatchCostModel(0.0, 0.0)
+        self._cost_model = BatchCostModel(0.0, 0.0)
 
     def add_step_time(self, busy_s: float, size: int, now_s: float) -> BatchCostModel | None:
         """Records the compute time of a step with this batch size. Returns a new estimate of the worker's speed once
@@ -79,15 +79,15 @@ class BatchCostEstimator:
             if abs(other - size) > MIN_SIZE_DIFFERENCE * max(other, size)
         ]
         can_expect = len(other_sizes) < len(self._mean_time_by_size) or len(other_sizes) == 2
-        expected_s = self._cost.time_s(size) if can_expect else time_s
+        expected_s = self._cost_model.time_s(size) if can_expect else time_s
         if 1 / RESET_RATIO < time_s / expected_s < RESET_RATIO:
             time_s = SMOOTHING * time_s + (1 - SMOOTHING) * expected_s
         # If the worker's speed has changed, scale the time stored for the other batch size by the same factor.
         self._mean_time_by_size = {other: other_s * time_s / expected_s for other, other_s in other_sizes[-1:]} | {
             size: time_s
         }
-        self._cost = self._fit_line(size, time_s)
-        return self._cost
+        self._cost_model = self._fit_line(size, time_s)
+        return self._cost_model
 
     def _fit_line(self, size: int, time_s: float) -> BatchCostModel:
         """Fits a line through the times of the two measured batch sizes. The slope is clamped, since times are
@@ -119,7 +119,7 @@ def balance_batch_sizes(total: int, costs: Sequence[BatchCostModel]) -> WorkerBa
     return tuple(sizes)
 
 
-def cache_per_interval(choose_sizes: BatchSizesFn) -> BatchSizesFn:
+def cache_per_rebalance_interval(choose_sizes: BatchSizesFn) -> BatchSizesFn:
     """Wraps ``choose_sizes`` so that it is called once per REBALANCE_INTERVAL global batches, which all get the same
     batch sizes. All workers must use this wrapper, so that they ask about the same global batches.
     """
@@ -135,11 +135,11 @@ def cache_per_interval(choose_sizes: BatchSizesFn) -> BatchSizesFn:
     return cached_sizes
 
 
-def step_time_s(sizes: Sequence[int], costs: Sequence[BatchCostModel]) -> float:
+def predicted_step_time_s(sizes: Sequence[int], costs: Sequence[BatchCostModel]) -> float:
     return max(cost.time_s(size) for size, cost in zip(sizes, costs, strict=True))
 
 
-def apply_split_sizes(bounds: NDArray[np.int64], global_batch: int, sizes: WorkerBatchSizes) -> None:
+def resplit_global_batch(bounds: NDArray[np.int64], global_batch: int, sizes: WorkerBatchSizes) -> None:
     """Changes ``bounds``, the epoch's batch boundaries, so that global batch ``global_batch`` is split into ``sizes``.
     Leaves an incomplete last global batch unchanged.
     """
@@ -148,12 +148,12 @@ def apply_split_sizes(bounds: NDArray[np.int64], global_batch: int, sizes: Worke
         bounds[first + 1 : stop] = [bounds[first] + before for before in accumulate(sizes[:-1])]
 
 
-def apply_all_split_sizes(bounds: NDArray[np.int64], changes: SplitSizeChanges) -> None:
+def apply_batch_size_changes(bounds: NDArray[np.int64], changes: BatchSizeChanges) -> None:
     """Changes an epoch's batch boundaries by ``changes``, its recorded changes of per-worker batch sizes."""
     ends = [*(first for first, _ in changes), len(bounds)][1:]
     for (first, sizes), end in zip(changes, ends, strict=True):
         for global_batch in range(first, min(end, len(bounds) // len(sizes))):
-            apply_split_sizes(bounds, global_batch, sizes)
+            resplit_global_batch(bounds, global_batch, sizes)
 
 
 _EPOCH_ID, _GLOBAL_BATCH, _NUM_ENTRIES, _NUM_CHANGES, _MEASUREMENTS_USED, _HEADER_WORDS = 0, 1, 2, 3, 4, 8
@@ -171,7 +171,7 @@ class BatchSizeTable:
         self._words, self._max_workers = words, max_workers
         # Capacity of the log of batch size changes, for two epochs. Beyond MAX_CHANGES_PER_EPOCH, an epoch may need one
         # entry per lost worker, and one for going back to equal sizes.
-        self._log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
+        self._change_log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
 
     @staticmethod
     def words_needed(max_workers: int) -> int:
@@ -181,7 +181,7 @@ class BatchSizeTable:
             + 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers) * (3 + max_workers)
         )
 
-    def record_cost(self, worker: int, cost: BatchCostModel, batches: int) -> None:
+    def record_cost_model(self, worker: int, cost: BatchCostModel, batches: int) -> None:
         """Stores a worker's measured compute time. ``batches``: how many batches it reads per step."""
         start = _HEADER_WORDS + worker * _WORDS_PER_WORKER
         self._words[start + _FIXED_PS] = int(cost.fixed_s * 1e12)
@@ -189,11 +189,11 @@ class BatchSizeTable:
         self._words[start + _NUM_MEASUREMENTS] += 1
         self._words[start + _BATCHES_PER_STEP] = batches
 
-    def mark_irregular_steps(self, worker: int) -> None:
+    def mark_variable_batches_per_step(self, worker: int) -> None:
         """Records that the worker's number of batches per step varies, which stops the rebalancing of batch sizes."""
         self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] = 0
 
-    def worker_costs(self, workers: Sequence[int]) -> list[BatchCostModel] | None:
+    def worker_cost_models(self, workers: Sequence[int]) -> list[BatchCostModel] | None:
         """Returns each worker's model of compute time per batch; None if any worker has not been measured yet."""
         starts = [_HEADER_WORDS + worker * _WORDS_PER_WORKER for worker in workers]
         if not all(self._words[start + _NUM_MEASUREMENTS] for start in starts):
@@ -209,29 +209,29 @@ class BatchSizeTable:
         """Returns each worker's batch size in global batch ``global_batch``. ``size``: the script's batch size. If
         ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them.
         """
-        words, equal, changes = self._words, (size,) * len(workers), self.split_sizes(epoch_id)
+        words, equal, changes = self._words, (size,) * len(workers), self.batch_size_changes(epoch_id)
         sizes = next((sizes for first, sizes in reversed(changes) if first <= global_batch), equal)
         if not changes:
-            latest = self._read_entry(words[_NUM_ENTRIES] - 1)[1] if words[_NUM_ENTRIES] else ()
+            latest = self._read_size_change(words[_NUM_ENTRIES] - 1)[1] if words[_NUM_ENTRIES] else ()
             sizes = latest if may_differ and len(latest) == len(equal) and sum(latest) == sum(equal) else equal
-            self._append_entry(epoch_id, global_batch, sizes)
+            self._append_size_change(epoch_id, global_batch, sizes)
         elif epoch_id != words[_EPOCH_ID] or global_batch <= words[_GLOBAL_BATCH]:
             return sizes
         words[_EPOCH_ID], words[_GLOBAL_BATCH] = epoch_id, global_batch
         if not may_differ and sizes != equal:
-            self._append_entry(epoch_id, global_batch, equal)
+            self._append_size_change(epoch_id, global_batch, equal)
             words[_NUM_CHANGES] += 1
             return equal
         if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and self._is_step_start(global_batch, workers):
             costs, num_measurements = (
-                self.worker_costs(workers),
+                self.worker_cost_models(workers),
                 sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers),
             )
             if costs is not None and num_measurements != words[_MEASUREMENTS_USED]:
                 words[_MEASUREMENTS_USED] = num_measurements
                 better = balance_batch_sizes(sum(equal), costs)
-                if step_time_s(sizes, costs) > MIN_SPEEDUP * step_time_s(better, costs):
-                    self._append_entry(epoch_id, global_batch, better)
+                if predicted_step_time_s(sizes, costs) > MIN_SPEEDUP * predicted_step_time_s(better, costs):
+                    self._append_size_change(epoch_id, global_batch, better)
                     words[_NUM_CHANGES] += 1
                     return better
         return sizes
@@ -244,37 +244,37 @@ class BatchSizeTable:
         return len(batches) == 1 and 0 not in batches and global_batch % batches.pop() == 0
 
     @property
-    def num_changes(self) -> int:
+    def num_size_changes(self) -> int:
         """How often the sizes have changed since the run began."""
         return self._words[_NUM_CHANGES]
 
-    def split_sizes(self, epoch_id: int) -> SplitSizeChanges:
+    def batch_size_changes(self, epoch_id: int) -> BatchSizeChanges:
         """Returns an epoch's changes of batch sizes so far, as (index of the first global batch, each worker's
         size).
         """
         count = self._words[_NUM_ENTRIES]
-        stored = range(max(0, count - self._log_capacity), count)
+        stored = range(max(0, count - self._change_log_capacity), count)
         return tuple(
-            self._read_entry(entry_index)
+            self._read_size_change(entry_index)
             for entry_index in stored
-            if self._words[self._entry_offset(entry_index)] == epoch_id
+            if self._words[self._change_log_offset(entry_index)] == epoch_id
         )
 
-    def _entry_offset(self, entry_index: int) -> int:
+    def _change_log_offset(self, entry_index: int) -> int:
         return (
             _HEADER_WORDS
             + self._max_workers * _WORDS_PER_WORKER
-            + entry_index % self._log_capacity * (3 + self._max_workers)
+            + entry_index % self._change_log_capacity * (3 + self._max_workers)
         )
 
-    def _read_entry(self, entry_index: int) -> tuple[int, WorkerBatchSizes]:
+    def _read_size_change(self, entry_index: int) -> tuple[int, WorkerBatchSizes]:
         _, global_batch, workers, *sizes = (
-            self._words[self._entry_offset(entry_index) + word] for word in range(3 + self._max_workers)
+            self._words[self._change_log_offset(entry_index) + word] for word in range(3 + self._max_workers)
         )
         return global_batch, tuple(sizes[:workers])
 
-    def _append_entry(self, epoch_id: int, global_batch: int, sizes: WorkerBatchSizes) -> None:
-        start = self._entry_offset(self._words[_NUM_ENTRIES])
+    def _append_size_change(self, epoch_id: int, global_batch: int, sizes: WorkerBatchSizes) -> None:
+        start = self._change_log_offset(self._words[_NUM_ENTRIES])
         for word, value in enumerate((epoch_id, global_batch, len(sizes), *sizes)):
             self._words[start + word] = value
         self._words[_NUM_ENTRIES] += 1

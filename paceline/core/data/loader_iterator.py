@@ -44,7 +44,7 @@ class LoaderHooks(Protocol):
     def variable_restorer(self, loader: int) -> LoopRestorer | None:
         """Returns what restores a restarted script's variables, if they were saved in this loop."""
 
-    def before_fetch(self) -> None:
+    def before_first_fetch(self) -> None:
         """Called before the first batch is read. Restores the RNG states if a restarted script is fast-forwarding."""
 
     def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
@@ -64,20 +64,20 @@ class LoaderHooks(Protocol):
     def needs_dummy_batch(self, loader: int) -> bool:
         """Called when this worker has no batch left. True if the script's loop must still get one dummy batch."""
 
-    def needs_all_batches(self, loader: int, num_yielded: int) -> bool:
+    def needs_full_dummy_epoch(self, loader: int, num_yielded: int) -> bool:
         """True if the script takes its batches with ``next``, and would fail if a loop ended after one dummy batch.
         ``num_yielded``: how many it has got in this loop."""
 
     def lease_client(self, loader: int) -> LeaseSource | None:
         """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
 
-    def step_claims(self, loader: int) -> BatchClaimSource | None:
+    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
         """Returns the object that picks this worker's batches in each step (``--batches-per-step``), otherwise None."""
 
-    def has_stepped(self, loader: int) -> bool:
+    def stepped_in_last_loop(self, loader: int) -> bool:
         """True if the script has called ``optimizer.step()`` during its last iteration over this loader."""
 
-    def has_evaluated(self, loader: int) -> bool:
+    def was_last_loop_evaluation(self, loader: int) -> bool:
         """True if the script began its last iteration over this loader in evaluation mode, or without gradients."""
 
     def wait_for_more_batches(self, loader: int) -> bool:
@@ -85,12 +85,12 @@ class LoaderHooks(Protocol):
         True), or until the epoch is over (returns False).
         """
 
-    def pop_gradient_applied(self, loader: int) -> bool | None:
+    def pop_was_gradient_applied(self, loader: int) -> bool | None:
         """Returns True if this worker's latest gradient was applied, False if it was dropped, and None if the worker
         has sent no gradient since the last call.
         """
 
-    def pending_batches(self, loader: int) -> PendingBatches | None:
+    def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
         """Returns the batches to train on again if the next gradient is dropped; None if none is ever dropped."""
 
     def end_loop(self, loader: int) -> None:
@@ -103,9 +103,9 @@ class LoaderHooks(Protocol):
 class LoopRestorer(Protocol):
     """Restores a restarted script's variables before its first batch of a loop."""
 
-    batches_before_restart: int  # how many batches the script got before the restart, as far as its variables show
+    num_batches_before_restart: int  # how many batches the script got before the restart, as far as its variables show
 
-    def restore_values(self) -> None:
+    def restore_variables(self) -> None:
         """May be called once the epoch's order is drawn, so that the data set reads with its restored state."""
 
     def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
@@ -125,7 +125,7 @@ class LeaseSource(Protocol):
     def start_lease(self) -> bool:
         """Marks the oldest reserved batch as passed to the script. Returns False if another worker has stolen it."""
 
-    def has_next_batch(self) -> bool | None:
+    def try_reserve_next_batch(self) -> bool | None:
         """Returns whether this worker gets another batch, and reserves that batch; None if this process cannot know."""
 
     def enable_prefetch(self) -> None:
@@ -151,37 +151,37 @@ class _DeferredStartLeases:
     def start_lease(self) -> bool:
         return True
 
-    def has_next_batch(self) -> bool | None:
-        return self._leases.has_next_batch()
+    def try_reserve_next_batch(self) -> bool | None:
+        return self._leases.try_reserve_next_batch()
 
     def enable_prefetch(self) -> None: ...
 
 
-class PendingBatches:
+class BatchRetryBuffer:
     """Batches that the script has read since this worker last sent a gradient. If the next gradient comes too late to
     be applied, the script gets these batches again, maybe in the next epoch."""
 
     def __init__(self) -> None:
-        self._items: list[CountedBatch] = []
+        self._batches_since_last_gradient: list[CountedBatch] = []
         # How many of the stored batches are left from earlier epochs; None once a gradient was sent in this epoch.
         self._num_carried_over: int | None = 0
 
     def start_epoch(self) -> None:
-        self._num_carried_over = len(self._items)
+        self._num_carried_over = len(self._batches_since_last_gradient)
 
     def add(self, item: CountedBatch) -> None:
-        self._items.append(item)
+        self._batches_since_last_gradient.append(item)
 
     def pop_batches_to_retry(self, *, applied: bool) -> list[CountedBatch]:
         """Called after a gradient was sent. ``applied``: True if it was applied. Returns the batches to repeat."""
-        to_retry = [] if applied else self._items
-        self._items, self._num_carried_over = [], None
+        to_retry = [] if applied else self._batches_since_last_gradient
+        self._batches_since_last_gradient, self._num_carried_over = [], None
         return to_retry
 
     def drop_if_untrained(self) -> None:
         """Drops the current iteration's batches if no gradient was sent, as the script did not train on them."""
         if self._num_carried_over is not None:
-            del self._items[self._num_carried_over :]
+            del self._batches_since_last_gradient[self._num_carried_over :]
 
 
 class WorkerLoader(ABC):
@@ -195,7 +195,8 @@ class WorkerLoader(ABC):
     # True if the loader may be read one batch ahead, to call the prefetch hook early. This never applies to dummy or
     # repeated batches, to batches that worker 0 reads for other workers, or with ``--batches-per-step``.
     _may_prefetch = False
-    _may_reuse_buffers = False  # True if reading a batch may overwrite the previous one, which must then be copied
+    # True if reading a batch may overwrite the previous one, which must then be copied.
+    _source_may_reuse_buffers = False
     # Hook called before each loop over the loader. It returns None, except in a forked copy of the script, where it
     # returns batches that replace the loader's.
     loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
@@ -203,14 +204,14 @@ class WorkerLoader(ABC):
 
     def __init__(self, loader_id: int, epoch_tracker: LoaderHooks) -> None:
         self._loader_id, self._epoch_tracker = loader_id, epoch_tracker
-        self._num_loops = 0  # number of loops that the script has begun over this loader
+        self._num_loops_started = 0  # number of loops that the script has begun over this loader
         self._is_iterating = False  # True while the script iterates over this loader
         self._is_dummy_loop = False  # True if the script gets only one dummy batch
         self._num_dummy_batches = 1  # how often the script may get that batch
         self._num_yielded = 0  # number of batches that this process has given the script in this iteration
-        self._restorer: LoopRestorer | None = None
+        self._variable_restorer: LoopRestorer | None = None
         self._num_fetched = 0  # number of batches read or skipped in this worker's current shard of the epoch
-        self._leases: LeaseSource | None = None
+        self._lease_source: LeaseSource | None = None
         self._batches_to_retry: Sized = ()  # batches to repeat, since their gradient was not applied
         self._was_prefetch_hook_called = False  # True if ``prefetch_hook`` was already called with the next batch
 
@@ -219,46 +220,52 @@ class WorkerLoader(ABC):
         """Yields this worker's batches, without the first ``skip``. With ``leases``, reserves each batch first."""
 
     @abstractmethod
-    def nominal_length(self) -> int:
+    def nominal_num_batches(self) -> int:
         """Returns how many batches this worker has in an epoch; with ``round_robin``, the maximum over workers."""
 
     @abstractmethod
-    def exact_length(self) -> int:
+    def exact_num_batches(self) -> int:
         """Returns how many batches this worker's current shard of the epoch has."""
 
     @property
-    def _total_yielded(self) -> int:
+    def _num_yielded_across_restarts(self) -> int:
         """How many batches the script got in this iteration, also before a restart."""
-        return self._num_yielded + (0 if self._restorer is None else self._restorer.batches_before_restart)
+        return self._num_yielded + (
+            0 if self._variable_restorer is None else self._variable_restorer.num_batches_before_restart
+        )
 
     def __len__(self) -> int:
-        """Returns how many batches the script gets in an epoch. Before an epoch, this is ``nominal_length()``.
+        """Returns how many batches the script gets in an epoch. Before an epoch, this is ``nominal_num_batches()``.
 
         During an epoch the number is exact, so that ``i + 1 == len(loader)`` at the last batch. With ``--assign
         lease``, a batch is the last one if no other can be reserved now. Raises TypeError if the loader has no length.
         """
         if not self._is_iterating:
-            return self.nominal_length()
+            return self.nominal_num_batches()
         if self._is_dummy_loop:
             return self._num_dummy_batches
-        if self._leases is None:
-            return self._total_yielded + len(self._batches_to_retry) + max(self.exact_length() - self._num_fetched, 0)
-        has_more = self._leases.has_next_batch()
+        if self._lease_source is None:
+            return (
+                self._num_yielded_across_restarts
+                + len(self._batches_to_retry)
+                + max(self.exact_num_batches() - self._num_fetched, 0)
+            )
+        has_more = self._lease_source.try_reserve_next_batch()
         if has_more is None:
-            return max(self.nominal_length(), self._total_yielded)
+            return max(self.nominal_num_batches(), self._num_yielded_across_restarts)
         return (
-            max(self.nominal_length(), self._total_yielded + 1)
+            max(self.nominal_num_batches(), self._num_yielded_across_restarts + 1)
             if has_more or len(self._batches_to_retry)
-            else self._total_yielded
+            else self._num_yielded_across_restarts
         )
 
     def __iter__(self) -> Iterator[Any]:
         batches = (
-            self.iter_epoch() if self.prefetch_hook is None else map(self._ensure_prefetch_hook, self.iter_epoch())
+            self.iter_epoch() if self.prefetch_hook is None else map(self._call_prefetch_hook_once, self.iter_epoch())
         )
         return batches if self.batch_hook is None else map(self.batch_hook, batches)
 
-    def _ensure_prefetch_hook(self, batch: Any) -> Any:
+    def _call_prefetch_hook_once(self, batch: Any) -> Any:
         """Calls ``prefetch_hook`` with the batch that the script gets now, unless that was done earlier."""
         was_called, self._was_prefetch_hook_called = self._was_prefetch_hook_called, False
         if self.prefetch_hook is not None and not was_called:
@@ -278,7 +285,7 @@ class WorkerLoader(ABC):
             self._epoch_tracker.prefetch_tracker,
         )
         self._is_iterating = False
-        self._num_loops = loop_id = self._num_loops + 1
+        self._num_loops_started = loop_id = self._num_loops_started + 1
         prefetch_tracker.end_deferred_epochs()
         training = epoch_tracker.start_loop(loader_id, length_or_none(self))
         if self.before_epoch is not None and training and torch.is_grad_enabled():
@@ -288,12 +295,12 @@ class WorkerLoader(ABC):
         has_ended = False
         leases = epoch_tracker.lease_client(loader_id) if training else None
         self._reset_loop_state(leases, is_dummy_loop=not training)
-        restorer = self._restorer = epoch_tracker.variable_restorer(loader_id)
+        restorer = self._variable_restorer = epoch_tracker.variable_restorer(loader_id)
         items = self._training_batches() if training else self.iter_shard(None)
-        if training and (pending := epoch_tracker.pending_batches(loader_id)) is not None:
+        if training and (pending := epoch_tracker.batch_retry_buffer(loader_id)) is not None:
             items = self._iter_with_retries(items, pending)
         elif training:  # detect prefetching, unless batches are kept for retries, which would look the same
-            prefetch_tracker.start_reading(loader_id)
+            prefetch_tracker.start_prefetch_detection(loader_id)
         try:
             for batch, samples in items:
                 if restorer is not None and (yield from restorer.replay_batches(batch, is_dummy=not training)):
@@ -310,7 +317,7 @@ class WorkerLoader(ABC):
                 epoch_tracker.on_step_boundary(loader_id)
                 if epoch_tracker.finished and not was_finished:
                     break
-                if leases is not None and self._num_loops != loop_id:
+                if leases is not None and self._num_loops_started != loop_id:
                     raise _nested_loop_error(loader_id)
             if training and epoch_tracker.needs_dummy_batch(loader_id):
                 self._reset_loop_state(None, is_dummy_loop=True)
@@ -320,7 +327,7 @@ class WorkerLoader(ABC):
                     break
             has_ended = True
         finally:
-            is_latest = self._num_loops == loop_id  # False if the script has begun a newer iteration since
+            is_latest = self._num_loops_started == loop_id  # False if the script has begun a newer iteration since
             if has_ended or is_latest:
                 self._is_iterating = False
             if is_latest and not has_ended:
@@ -336,7 +343,7 @@ class WorkerLoader(ABC):
 
     def _iter_dummy_batches(self, batch: Any) -> Iterator[Any]:
         """Yields a dummy batch: once, or for an epoch's usual length if the script counts on that."""
-        while self._num_yielded < self._num_dummy_batches - 1 and self._epoch_tracker.needs_all_batches(
+        while self._num_yielded < self._num_dummy_batches - 1 and self._epoch_tracker.needs_full_dummy_epoch(
             self._loader_id, self._num_yielded
         ):
             self._num_yielded += 1
@@ -348,16 +355,16 @@ class WorkerLoader(ABC):
         self._is_iterating = False
         self._num_dummy_batches = (
             (length_or_none(self) or 1)
-            if is_dummy_loop and self._epoch_tracker.needs_all_batches(self._loader_id, 0)
+            if is_dummy_loop and self._epoch_tracker.needs_full_dummy_epoch(self._loader_id, 0)
             else 1
         )
-        self._is_iterating, self._is_dummy_loop, self._leases = True, is_dummy_loop, leases
+        self._is_iterating, self._is_dummy_loop, self._lease_source = True, is_dummy_loop, leases
         self._num_yielded = self._num_fetched = 0
         self._batches_to_retry = ()
 
     def _training_batches(self) -> Iterator[CountedBatch]:
         """Yields this worker's batches, and then any that are reassigned to it from other workers during the epoch."""
-        loader_id, epoch_tracker, leases = self._loader_id, self._epoch_tracker, self._leases
+        loader_id, epoch_tracker, leases = self._loader_id, self._epoch_tracker, self._lease_source
         has_more = True
         while has_more:
             skipped = self._num_fetched = 0 if leases is not None else epoch_tracker.num_batches_to_skip(loader_id)
@@ -370,7 +377,7 @@ class WorkerLoader(ABC):
                 epoch_tracker.on_batch_fetched(loader_id)
                 self._num_fetched += 1
                 yield item
-            script_keeps_batches = epoch_tracker.prefetch_tracker.end_reading(loader_id)
+            script_keeps_batches = epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
             # Do not wait for more batches while the script still has one to train on: other workers may be waiting for
             # that step.
             may_wait = not script_keeps_batches and (
@@ -403,19 +410,19 @@ class WorkerLoader(ABC):
                 if prefetched:
                     yield from yield_oldest()
                 raise
-            is_safe = not self._may_reuse_buffers or _copy_last_batch(prefetched)
+            is_safe = not self._source_may_reuse_buffers or _try_copy_last_batch(prefetched)
             prefetch_hook(prefetched[-1][0])
             while len(prefetched) > is_safe:
                 yield from yield_oldest()
         if prefetched:
             yield from yield_oldest()
 
-    def _iter_with_retries(self, batches: Iterator[CountedBatch], pending: PendingBatches) -> Iterator[CountedBatch]:
+    def _iter_with_retries(self, batches: Iterator[CountedBatch], pending: BatchRetryBuffer) -> Iterator[CountedBatch]:
         """Yields the batches, and repeats those whose gradient was not applied."""
         pending.start_epoch()
         self._batches_to_retry = to_retry = deque[CountedBatch]()
         while True:
-            applied = self._epoch_tracker.pop_gradient_applied(self._loader_id)
+            applied = self._epoch_tracker.pop_was_gradient_applied(self._loader_id)
             if applied is not None:
                 to_retry.extend(pending.pop_batches_to_retry(applied=applied))
             item = to_retry.popleft() if to_retry else next(batches, None)
@@ -433,7 +440,7 @@ def _nested_loop_error(loader: int) -> ConfigError:
     )
 
 
-def _copy_last_batch(items: deque[CountedBatch]) -> bool:
+def _try_copy_last_batch(items: deque[CountedBatch]) -> bool:
     """Replaces the last batch by a copy. Returns False if it cannot be copied."""
     if (copy := try_copy_batch(items[-1][0])) is not None:
         items[-1] = copy, items[-1][1]

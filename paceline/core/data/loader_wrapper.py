@@ -21,13 +21,13 @@ from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.batch_sharder import (
     BatchSharder,
     StreamSharder,
-    shard_stream_with_counts,
-    yields_independent_batches,
+    never_overwrites_batches,
+    shard_stream_with_sample_counts,
 )
 from paceline.core.data.batch_sharder import CountSamplesFn as CountSamplesFn
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.epoch_plan import ShardedSampler, nested_samplers
-from paceline.core.data.indexed_batches import LoaderStepReader, RandomAccessLoader, StepReader
+from paceline.core.data.indexed_batches import LoaderStepReader, RandomAccessLoader, StepBatchReader
 from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks
 from paceline.core.data.sample_count import count_collated_samples, count_samples
 from paceline.errors import ConfigError
@@ -47,7 +47,7 @@ def wrap_loader(
     if not is_data_loader(loader):
         return (_WrappedIterator if hasattr(loader, "__next__") else _WrappedIterable)(sharder, loader)
     attributes = vars(sharder.shard_loader if isinstance(sharder, SampleSharder) else copy_loader(loader))
-    return _make_wrapper(type(loader), attributes, sharder)
+    return _make_loader_wrapper(type(loader), attributes, sharder)
 
 
 def make_sharder(
@@ -109,8 +109,8 @@ class SampleSharder(BatchSharder):
     ) -> None:
         super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
         source, self._loader_class = copy_loader(loader), type(loader)
-        self._may_prefetch, self._may_reuse_buffers = yields_independent_batches(loader), may_reuse_buffers(loader)
-        self.shard_loader = _make_wrapper(self._loader_class, vars(copy_loader(loader)), proxy(self))
+        self._may_prefetch, self._source_may_reuse_buffers = never_overwrites_batches(loader), may_reuse_buffers(loader)
+        self.shard_loader = _make_loader_wrapper(self._loader_class, vars(copy_loader(loader)), proxy(self))
         self._loader_attributes = vars(self.shard_loader)
         iterators = {name for name, value in vars(loader).items() if isinstance(value, _BaseDataLoaderIter)}
         persistent_names = iterators - {"_iterator"}  # ``_iterator`` is torch's own, for ``persistent_workers``
@@ -118,34 +118,36 @@ class SampleSharder(BatchSharder):
         self._persistent_iterator = (
             _PersistentIterator(lambda: DataLoader.__iter__(reader())) if persistent_names else None  # type: ignore[arg-type]
         )
-        self._sampler = ShardedSampler(
+        self._sharded_sampler = ShardedSampler(
             source, data_shard, orders, loader_id, max_batches=len(source) if persistent_names else None
         )
         self._loader_attributes.update(dict.fromkeys(persistent_names, self._persistent_iterator))
-        self._loader_attributes["sampler" if loader.batch_sampler is None else "batch_sampler"] = self._sampler
+        self._loader_attributes["sampler" if loader.batch_sampler is None else "batch_sampler"] = self._sharded_sampler
         self._loader_attributes["persistent_workers"] |= bool(persistent_names and loader.num_workers)
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
         epoch, data_shard = self._current_epoch_and_shard()
         before_batch = (
-            (lambda: None) if self._restorer is None or self._is_dummy_loop else self._restorer.restore_values
+            (lambda: None)
+            if self._variable_restorer is None or self._is_dummy_loop
+            else self._variable_restorer.restore_variables
         )
-        counts = self._sampler.start_epoch(
-            epoch, data_shard, leases, skip, self._epoch_tracker.before_fetch, before_batch
+        counts = self._sharded_sampler.start_epoch(
+            epoch, data_shard, leases, skip, self._epoch_tracker.before_first_fetch, before_batch
         )
         loader_batches = self._iter_via_loader_class()
-        first = self._read_first_batch(loader_batches)
+        first = self._read_first_batch_seeded(loader_batches)
         uses_sampler = not first or bool(counts)
         # Take the first batch out of the list: ``prefetch_tracker.py`` must see when the script drops its last
         # reference.
         batches = chain((first.pop() for _ in range(len(first))), loader_batches)
         if not uses_sampler:
-            yield from shard_stream_with_counts(
+            yield from shard_stream_with_sample_counts(
                 batches, data_shard, epoch, None, self.sample_counter or count_samples, leases
             )
             return
         if torch.is_grad_enabled() and not data_shard.trained_before_reshard:
-            self._epoch_tracker.report_data_fingerprint(self._loader_id, self._sampler.order_fingerprint())
+            self._epoch_tracker.report_data_fingerprint(self._loader_id, self._sharded_sampler.order_fingerprint())
         for batch in batches:
             samples = counts.popleft() if counts else None
             if leases is None or leases.start_lease():
@@ -155,15 +157,15 @@ class SampleSharder(BatchSharder):
                     samples = count_collated_samples(batch, samples)
                 yield batch, samples
 
-    def make_step_reader(self) -> StepReader:
-        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.stepwise_shard
-        indices = self._sampler.all_batch_indices(epoch, data_shard)
+    def make_step_reader(self) -> StepBatchReader:
+        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.batches_per_step_shard
+        indices = self._sharded_sampler.all_batch_indices(epoch, data_shard)
         if indices is None:
             raise ConfigError(
                 "--batches-per-step cannot list the batches of an epoch: the DataLoader's sampler does not end",
                 fix="use a sampler of finite length, and loop over epochs",
             )
-        self._epoch_tracker.report_data_fingerprint(self._loader_id, self._sampler.order_fingerprint())
+        self._epoch_tracker.report_data_fingerprint(self._loader_id, self._sharded_sampler.order_fingerprint())
         loader = RandomAccessLoader(
             indices, self._iter_with_sampler, self._count_batch_samples, self._loader_attributes["num_workers"] > 0
         )
@@ -172,10 +174,10 @@ class SampleSharder(BatchSharder):
     def _iter_with_sampler(self, sampler: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         # The sampler is held by a weak reference, so that the DataLoader's processes end as soon as the script leaves
         # its loop.
-        self._sampler.override_sampler(partial(_call_weakly, WeakMethod(sampler)))
+        self._sharded_sampler.override_sampler(partial(_call_weakly, WeakMethod(sampler)))
         self._loader_attributes["in_order"] = True
         loader_batches = self._iter_via_loader_class()
-        first = self._read_first_batch(loader_batches)
+        first = self._read_first_batch_seeded(loader_batches)
         return chain((first.pop() for _ in range(len(first))), loader_batches)
 
     def _count_batch_samples(self, batch: Any, indices: Any) -> int:
@@ -186,13 +188,13 @@ class SampleSharder(BatchSharder):
             return count_collated_samples(batch, len(indices))
         return (self.sample_counter or count_samples)(batch)
 
-    def shard_length(self, data_shard: DataShard) -> int:
-        return self._sampler.nominal_length(self._epoch_tracker.current_epoch(self._loader_id), data_shard)
+    def num_batches_in_shard(self, data_shard: DataShard) -> int:
+        return self._sharded_sampler.nominal_length(self._epoch_tracker.current_epoch(self._loader_id), data_shard)
 
-    def exact_length(self) -> int:
-        return self._sampler.exact_length(*self._current_epoch_and_shard())
+    def exact_num_batches(self) -> int:
+        return self._sharded_sampler.exact_length(*self._current_epoch_and_shard())
 
-    def _read_first_batch(self, batches: Iterator[Any]) -> list[Any]:
+    def _read_first_batch_seeded(self, batches: Iterator[Any]) -> list[Any]:
         """Returns a list with the first batch, or an empty list. Replaces the loader's ``generator`` during this read.
         torch seeds the DataLoader's processes from it, so otherwise all ranks would get the same augmentations.
         """
@@ -207,14 +209,14 @@ class SampleSharder(BatchSharder):
 
     def _iter_via_loader_class(self) -> Iterator[Any]:
         if self._persistent_iterator is None:
-            yield from _iter_by_next(self._loader_class.__iter__(self.shard_loader))
+            yield from _iter_without_calling_iter(self._loader_class.__iter__(self.shard_loader))
             return
         self._persistent_iterator.restart_batches()
         has_yielded = True
         while has_yielded and not self._persistent_iterator.is_exhausted:
             has_yielded = False
             try:
-                for batch in _iter_by_next(self._loader_class.__iter__(self.shard_loader)):
+                for batch in _iter_without_calling_iter(self._loader_class.__iter__(self.shard_loader)):
                     has_yielded = True
                     yield batch
             except RuntimeError:  # Python converts a StopIteration in a generator to RuntimeError
@@ -248,7 +250,7 @@ def _call_weakly(method: WeakMethod[Callable[[], Iterator[Any]]]) -> Iterator[An
     return iter(()) if bound_method is None else bound_method()
 
 
-def _iter_by_next(batches: Iterator[Any]) -> Iterator[Any]:
+def _iter_without_calling_iter(batches: Iterator[Any]) -> Iterator[Any]:
     """Iterates with ``next`` only. ``iter`` would begin another epoch if the class returns itself from ``__iter__``."""
     with suppress(StopIteration):
         while True:
@@ -291,7 +293,7 @@ def _wrapper_class(loader_class: type) -> type:
     )
 
 
-def _make_wrapper(loader_class: type, attributes: dict[str, Any], sharder: BatchSharder) -> Any:
+def _make_loader_wrapper(loader_class: type, attributes: dict[str, Any], sharder: BatchSharder) -> Any:
     """Returns an object that looks like a loader of class ``loader_class``, and yields this worker's batches."""
     wrapper: Any = object.__new__(_wrapper_class(loader_class))
     attributes["_is_accelerate_prepared"] = True  # stops accelerate's ``prepare()`` from replacing this loader

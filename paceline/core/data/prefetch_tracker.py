@@ -60,97 +60,101 @@ class PrefetchTracker:
         on_prefetch: Callable[[int, int, int], None] = lambda *_: None,
         is_nested_loop: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        self._gradient_version, self._on_prefetch, self._is_nested_loop = gradient_version, on_prefetch, is_nested_loop
+        self._get_gradient_version, self._on_prefetch_detected, self._is_nested_loop = (
+            gradient_version,
+            on_prefetch,
+            is_nested_loop,
+        )
         # Loader -> batches read before an epoch's first gradient.
-        self._batches_before_gradient: dict[int, list[_WeakBatchRef]] = {}
+        self._pre_gradient_batches_by_loader: dict[int, list[_WeakBatchRef]] = {}
         # ``gradient_version()`` at the epoch's start; its value changes with each new gradient.
-        self._version_at_epoch_start: object = None
-        self._prefetched_batches: dict[
+        self._grad_version_at_epoch_start: object = None
+        self._prefetched_batches_by_loader: dict[
             int, deque[_WeakBatchRef]
         ] = {}  # loader -> batches that the script has read, and will train on later
         # Exhausted loader -> (the batch that the script trains on, a function to call with the next batch's size).
-        self._draining_loaders: dict[int, tuple[_WeakBatchRef, Callable[[int], None]]] = {}
-        self._deferred_epoch_ends: list[Callable[[], None]] = []
+        self._drain_state_by_loader: dict[int, tuple[_WeakBatchRef, Callable[[int], None]]] = {}
+        self._deferred_epoch_end_callbacks: list[Callable[[], None]] = []
         # Source lines from which the script has called ``run.sum`` in this epoch.
         self._sum_call_sites: set[int] = set()
 
-    def start_reading(self, loader: int) -> None:
+    def start_prefetch_detection(self, loader: int) -> None:
         self.end_deferred_epochs()
         self._sum_call_sites.clear()
-        self._prefetched_batches.pop(loader, None)
+        self._prefetched_batches_by_loader.pop(loader, None)
         if torch.is_grad_enabled():
-            self._batches_before_gradient[loader] = []
-            self._version_at_epoch_start = self._gradient_version()
+            self._pre_gradient_batches_by_loader[loader] = []
+            self._grad_version_at_epoch_start = self._get_gradient_version()
 
     def record_batch(self, loader: int, batch: Any, samples: int) -> int:
         """Records that the script has read a batch. Returns the size of the batch that it now trains on, which is an
         earlier one if it prefetches.
         """
-        if prefetched := self._prefetched_batches.get(loader):
+        if prefetched := self._prefetched_batches_by_loader.get(loader):
             prefetched.append(_WeakBatchRef(batch, samples))
             return prefetched.popleft().num_samples
-        early_batches = self._batches_before_gradient.get(loader)
+        early_batches = self._pre_gradient_batches_by_loader.get(loader)
         if early_batches is not None:
             if (len(early_batches) >= _MAX_BATCHES_WITHOUT_GRAD and early_batches[0].is_freed) or (
-                early_batches and self._gradient_version() != self._version_at_epoch_start
+                early_batches and self._get_gradient_version() != self._grad_version_at_epoch_start
             ):
-                del self._batches_before_gradient[loader]  # this script does not read ahead, or does not train
+                del self._pre_gradient_batches_by_loader[loader]  # this script does not read ahead, or does not train
             else:
                 early_batches.append(_WeakBatchRef(batch, samples))
         return samples
 
     def detect_prefetch(self) -> None:
         """Detects whether the script prefetches batches. Called before it zeroes or clips gradients, or steps."""
-        for loader, early_batches in self._batches_before_gradient.items():
+        for loader, early_batches in self._pre_gradient_batches_by_loader.items():
             while len(early_batches) > 1 and early_batches[0].is_freed:
                 del early_batches[0]  # the script has dropped this batch without training
             if len(early_batches) > 1:
                 current, *rest = early_batches
-                self._prefetched_batches[loader] = deque(rest)
-                self._on_prefetch(loader, current.num_samples, sum(batch.num_samples for batch in rest))
-        self._batches_before_gradient.clear()
-        for loader, (current, on_batch) in list(self._draining_loaders.items()):
-            if self._prefetched_batches[loader] and current.is_freed:
+                self._prefetched_batches_by_loader[loader] = deque(rest)
+                self._on_prefetch_detected(loader, current.num_samples, sum(batch.num_samples for batch in rest))
+        self._pre_gradient_batches_by_loader.clear()
+        for loader, (current, on_batch) in list(self._drain_state_by_loader.items()):
+            if self._prefetched_batches_by_loader[loader] and current.is_freed:
                 self._advance_to_next_batch(loader, on_batch)
 
-    def end_reading(self, loader: int) -> bool:
+    def detect_all_batches_kept(self, loader: int) -> bool:
         """Called at the end of an epoch over the loader. Returns True if the script has kept all batches and has not
         trained on any yet, as after ``batches = list(loader)``: then it trains on them later."""
-        early_batches = self._batches_before_gradient.pop(loader, [])
+        early_batches = self._pre_gradient_batches_by_loader.pop(loader, [])
         is_untouched = (
             bool(early_batches)
-            and self._gradient_version() == self._version_at_epoch_start
+            and self._get_gradient_version() == self._grad_version_at_epoch_start
             and not self._is_nested_loop(loader)
         )
         keeps_all_batches = is_untouched and not any(batch.is_freed for batch in early_batches)
         if keeps_all_batches:
-            self._prefetched_batches[loader] = deque(early_batches)
-            self._on_prefetch(loader, 0, sum(batch.num_samples for batch in early_batches))
+            self._prefetched_batches_by_loader[loader] = deque(early_batches)
+            self._on_prefetch_detected(loader, 0, sum(batch.num_samples for batch in early_batches))
         return keeps_all_batches
 
     def num_prefetched(self, loader: int) -> int:
         """Returns how many batches the script has read ahead, and will train on later."""
-        return len(self._prefetched_batches.get(loader, ()))
+        return len(self._prefetched_batches_by_loader.get(loader, ()))
 
     def defer_epoch_end(self, loader: int, on_batch: Callable[[int], None], on_end: Callable[[], None]) -> None:
         """Postpones the end of an epoch whose loader is exhausted while prefetched batches remain. Calls ``on_batch``
         with the size of each of these batches, and ``on_end`` after the last one.
         """
         self._advance_to_next_batch(loader, on_batch)
-        self._deferred_epoch_ends.append(on_end)
+        self._deferred_epoch_end_callbacks.append(on_end)
 
     def _advance_to_next_batch(self, loader: int, on_batch: Callable[[int], None]) -> None:
-        current = self._prefetched_batches[loader].popleft()
-        self._draining_loaders[loader] = current, on_batch
+        current = self._prefetched_batches_by_loader[loader].popleft()
+        self._drain_state_by_loader[loader] = current, on_batch
         on_batch(current.num_samples)
 
     def end_deferred_epochs(self) -> None:
         """Ends epochs whose last batch was read. Called when the script does something other than training."""
-        self._draining_loaders.clear()
-        while self._deferred_epoch_ends:
-            self._deferred_epoch_ends.pop(0)()
+        self._drain_state_by_loader.clear()
+        while self._deferred_epoch_end_callbacks:
+            self._deferred_epoch_end_callbacks.pop(0)()
 
-    def on_sum_call(self, call_site: int) -> None:
+    def end_epochs_at_new_sum_site(self, call_site: int) -> None:
         """Called at each ``run.sum``. The first call from a source line in this epoch is taken to mean that the
         training loop is over, so any epoch that was kept open for prefetched batches ends now.
         """

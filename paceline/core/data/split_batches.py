@@ -19,10 +19,10 @@ from paceline.core.data.sample_count import count_samples
 from paceline.errors import ConfigError
 
 
-def slice_bounds(bounds: NDArray[np.int64], num_slices: int) -> NDArray[np.int64]:
+def subdivide_batch_bounds(bounds: NDArray[np.int64], num_slices: int) -> NDArray[np.int64]:
     """Splits each batch [bounds[i], bounds[i + 1]) into ``num_slices`` slices, and returns the bounds of all slices."""
     sizes = np.diff(bounds)
-    _check_batch_size(int(sizes[:-1].min(initial=num_slices)), num_slices)
+    _check_batch_is_splittable(int(sizes[:-1].min(initial=num_slices)), num_slices)
     return np.append(bounds[:-1, None] + np.arange(num_slices) * sizes[:, None] // num_slices, bounds[-1])
 
 
@@ -30,7 +30,7 @@ def split_index_batches(batches: Iterable[Sequence[Any]], num_slices: int) -> It
     """Splits each batch, a list of samples or of their indices, into ``num_slices`` slices, and yields the slices."""
     previous_size = num_slices
     for batch in batches:
-        _check_batch_size(previous_size, num_slices)
+        _check_batch_is_splittable(previous_size, num_slices)
         previous_size = len(batch)
         yield from (batch[start:end] for start, end in pairwise(_even_bounds(len(batch), num_slices)))
 
@@ -41,7 +41,7 @@ def split_collated_batches(batches: Iterable[Any], num_slices: int, dummy_slices
     """
     size = num_slices
     for batch in batches:
-        _check_batch_size(size, num_slices)
+        _check_batch_is_splittable(size, num_slices)
         size = count_samples(batch)
         for start, end in pairwise(_even_bounds(size, num_slices)):
             batch_slice = select_samples(batch, size, range(start, max(end, start + 1)))
@@ -54,7 +54,7 @@ def _even_bounds(size: int, num_slices: int) -> list[int]:
     return [size * index // num_slices for index in range(num_slices + 1)]
 
 
-def _check_batch_size(size: int, num_slices: int) -> None:
+def _check_batch_is_splittable(size: int, num_slices: int) -> None:
     """Raises ConfigError if a batch that is not the last one has too few samples for the workers."""
     if size < num_slices:
         raise ConfigError(

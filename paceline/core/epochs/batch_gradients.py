@@ -17,7 +17,7 @@ from zlib import crc32
 import torch
 from msgspec import msgpack
 
-from paceline.core.epochs.data_position import unpack_epoch, unpack_loader
+from paceline.core.epochs.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
@@ -40,14 +40,14 @@ class BatchGradients:
         assert self._job.batches_per_step is not None
         self.batches_per_step = self._job.batches_per_step
         # Model buffers in shared memory: a copy for each batch, then one for the step.
-        self.model_buffers: list[BufferAverager] = []
-        self._open_step, self._step_number = OpenStep(0, 0), 0
+        self.buffer_averagers: list[BufferAverager] = []
+        self._current_step_info, self._step_number = OpenStep(0, 0), 0
         self._is_after_step = False  # False if the script has left or ended a loop since its last step
-        self._claimed_batch: int | None = None  # the batch that this worker has claimed
+        self._claimed_batch_index: int | None = None  # the batch that this worker has claimed
         self.local_samples = 0.0  # number of samples in the gradients that this worker has stored in this step
         self._global_samples = 0.0  # number of samples in all workers' gradients of the completed step
         self.clip_coef: float | None = None  # factor by which the script has clipped the step's mean gradient
-        self._cached_settings_hash = b"", 0  # the last hyper-parameters, encoded, and their hash
+        self._cached_hyperparameter_hash = b"", 0  # the last hyper-parameters, encoded, and their hash
         # True if the last batch was recomputed only to check another worker's gradient.
         self.was_audit_recompute = False
         self._shown_warnings: set[str] = set()
@@ -57,10 +57,10 @@ class BatchGradients:
             self._warn(determinism_errors.loss_stop_rule_warning())
 
     @property
-    def _claims(self) -> BatchClaims:
+    def _batch_claims(self) -> BatchClaims:
         return self._dist_optimizers[0].memory.batch_claims
 
-    def _participants(self) -> list[int]:
+    def _participating_ranks(self) -> list[int]:
         run_state, first_step = self._run_state, self._dist_optimizers[0].memory.first_step
         return [
             w
@@ -74,12 +74,14 @@ class BatchGradients:
         """Begins the next step, which has ``num_batches`` batches. ``epoch_id``: ID of the epoch."""
         self._step_number = step_number = self._dist_optimizers[0].step + 1
         # The ID includes the epoch: if scripts leave an epoch within a step, the next epoch reuses the step's number.
-        step_id = step_number << 20 | (unpack_epoch(epoch_id) & 0xFFF) << 8 | unpack_loader(epoch_id) & 0xFF
+        step_id = (
+            step_number << 20 | (epoch_from_epoch_id(epoch_id) & 0xFFF) << 8 | loader_from_epoch_id(epoch_id) & 0xFF
+        )
         probability = self._job.audit
         audited = (
             audit.pick_audited_batch(self._job.seed, step_number, num_batches, probability) if probability else None
         )
-        self._open_step = OpenStep(step_id, num_batches, audited, allows_stealing=not prefetches)
+        self._current_step_info = OpenStep(step_id, num_batches, audited, allows_stealing=not prefetches)
         self.local_samples, self.clip_coef, self._dist_optimizers[0].was_gradient_finite = 0.0, None, True
 
     def wait_for_peers(self) -> None:
@@ -87,11 +89,18 @@ class BatchGradients:
         their schedulers and hyper-parameters stay as they were before the step.
         """
         with self._lock:
-            self._claims.claim(self._open_step, self._rank, None)
+            self._batch_claims.claim(self._current_step_info, self._rank, None)
         self._run_state.notify(self._rank)
 
         def poll() -> Waiting | None:
-            late = next((w for w in self._participants() if not self._claims.has_arrived(self._open_step, w)), None)
+            late = next(
+                (
+                    w
+                    for w in self._participating_ranks()
+                    if not self._batch_claims.has_worker_reached_step(self._current_step_info, w)
+                ),
+                None,
+            )
             return None if late is None else Waiting(late, f"worker {late} has not come to step {self._step_number}")
 
         self._run_state.wait_until(poll)
@@ -99,36 +108,45 @@ class BatchGradients:
     def claim_first_batch(self) -> BatchClaim:
         """Claims this worker's first batch of the step, if one is free, and returns what to compute. Does not wait."""
         with self._lock:
-            members = self._participants()
-            if self.model_buffers and not self._is_after_step:
-                self._compare_buffers(members)
-            for buffers in self.model_buffers:
+            members = self._participating_ranks()
+            if self.buffer_averagers and not self._is_after_step:
+                self._warn_if_buffers_differ(members)
+            for buffers in self.buffer_averagers:
                 buffers.publish_buffers(self._step_number - 1, 1.0, self.batches_per_step)
-            claim = self._record_claim(self._claims.next_batch(self._open_step, self._rank, members), members)
+            claim = self._record_claim(
+                self._batch_claims.next_batch(self._current_step_info, self._rank, members), members
+            )
         self._run_state.notify(self._rank)
         return claim
 
-    def _compare_buffers(self, members: Sequence[int]) -> None:
+    def _warn_if_buffers_differ(self, members: Sequence[int]) -> None:
         """Warns if another worker has begun this step with different model buffers. Ignores restarted workers, which
         reach the step before they publish their buffers.
         """
-        peers = [w for w in members if w != self._rank and self._claims.has_arrived(self._open_step, w)]
+        peers = [
+            w
+            for w in members
+            if w != self._rank and self._batch_claims.has_worker_reached_step(self._current_step_info, w)
+        ]
         is_written = any(not self._run_state.num_deaths[worker] for worker in peers)
         if is_written and not all(
-            buffers.matches_published(self._step_number - 1, self.batches_per_step) for buffers in self.model_buffers
+            buffers.buffers_match_published(self._step_number - 1, self.batches_per_step)
+            for buffers in self.buffer_averagers
         ):
             self.warn_once("buffers", determinism_errors.buffers_differ_warning(self._step_number))
 
     def _record_claim(self, next_batch: int | Waiting | None, members: Sequence[int]) -> BatchClaim:
-        self._claimed_batch = next_batch if isinstance(next_batch, int) else None
-        self._claims.claim(self._open_step, self._rank, self._claimed_batch)
-        return self._claims.make_claim(self._open_step, self._rank, members, self._claimed_batch)
+        self._claimed_batch_index = next_batch if isinstance(next_batch, int) else None
+        self._batch_claims.claim(self._current_step_info, self._rank, self._claimed_batch_index)
+        return self._batch_claims.make_claim_message(
+            self._current_step_info, self._rank, members, self._claimed_batch_index
+        )
 
     def release_claim(self) -> None:
         """Releases the batch that this worker has claimed. Call it when the script does not train on the batch."""
         if self._dist_optimizers:
-            self._claimed_batch, self._is_after_step = None, False
-            self._claims.release_claim(self._rank)
+            self._claimed_batch_index, self._is_after_step = None, False
+            self._batch_claims.release_claim(self._rank)
             # Wake the other workers without taking the lock: the garbage collector may call this method while this
             # process holds the lock.
             self._run_state.notify(self._run_state.any_rank)
@@ -141,25 +159,25 @@ class BatchGradients:
         ``skip_gradient``: True if the gradient must not be applied.
         """
         self._dist_optimizers[0].replica.check_parameters_not_moved()
-        self.was_audit_recompute = self._claimed_batch == self._open_step.audited_batch and bool(
-            self._claims.audit_votes(self._open_step)
+        self.was_audit_recompute = self._claimed_batch_index == self._current_step_info.audited_batch and bool(
+            self._batch_claims.audit_votes(self._current_step_info)
         )
-        if self._claimed_batch is not None:
-            self._write_gradient(self._claimed_batch, samples, skip_gradient=skip_gradient)
+        if self._claimed_batch_index is not None:
+            self._write_gradient(self._claimed_batch_index, samples, skip_gradient=skip_gradient)
         claim = self._wait_for_next_claim()
-        self._load_buffers(self._step_number if claim is None else self._step_number - 1)
+        self._load_model_buffers(self._step_number if claim is None else self._step_number - 1)
         if claim is None:
             self._is_after_step = True
-            slots = self._dist_optimizers[0].memory.batch_slots[: self._open_step.num_batches]
+            slots = self._dist_optimizers[0].memory.batch_slots[: self._current_step_info.num_batches]
             self._global_samples = sum(max(slot.averaging_weight(self._step_number), 0.0) for slot in slots)
         return claim
 
     def _write_gradient(self, batch: int, samples: int, *, skip_gradient: bool) -> None:
-        dist_optimizer, step, claims = self._dist_optimizers[0], self._open_step, self._claims
+        dist_optimizer, step, claims = self._dist_optimizers[0], self._current_step_info, self._batch_claims
         is_audited = batch == step.audited_batch
         vote = AuditVote(self._rank, _gradient_digest(dist_optimizer) if is_audited and not skip_gradient else 0)
         with self._lock:
-            must_store = claims.must_store(step, batch, self._participants(), vote)
+            must_store = claims.must_store_gradient(step, batch, self._participating_ranks(), vote)
             if must_store:
                 claims.invalidate_gradient(batch)
         if must_store:
@@ -168,53 +186,53 @@ class BatchGradients:
                 float(samples) if dist_optimizer.was_gradient_finite and not skip_gradient else SKIP_GRADIENT_WEIGHT
             )
             dist_optimizer.memory.batch_slots[batch].write_weight(self._step_number, weight)
-            for buffers in self.model_buffers:
+            for buffers in self.buffer_averagers:
                 buffers.publish_buffers(self._step_number, weight, batch)
             self.local_samples += max(weight, 0.0)
-        settings = self._hash_settings(dist_optimizer)
+        settings = self._hash_hyperparameters(dist_optimizer)
         with self._lock:
             if must_store:
                 claims.mark_stored(step, batch, vote, settings)
-            for worker in claims.add_vote(step, vote) if is_audited else ():
-                is_last = claims.num_mismatches(worker) >= MAX_MISMATCHES
+            for worker in claims.add_audit_vote(step, vote) if is_audited else ():
+                is_last = claims.num_failed_audits(worker) >= MAX_MISMATCHES
                 self._warn(determinism_errors.faulty_worker_warning(worker, batch, self._step_number, is_last=is_last))
             self._record_claim(None, [self._rank])
             self._run_state.notify(self._run_state.any_rank)
 
-    def _hash_settings(self, dist_optimizer: DistOptimizer) -> int:
+    def _hash_hyperparameters(self, dist_optimizer: DistOptimizer) -> int:
         """Returns a hash of the hyper-parameters. Leaves out keys that the script has added after ``run.wrap``, as
         schedulers add ``initial_lr``, because the process that represents a remote worker does not have them.
         """
         dist_optimizer.replica.write_hyperparameters(dist_optimizer.optimizer)
-        encoded = dist_optimizer.replica.slot.hyperparameters
-        if encoded != self._cached_settings_hash[0]:
+        encoded = dist_optimizer.replica.worker_slot.hyperparameters
+        if encoded != self._cached_hyperparameter_hash[0]:
             pairs = zip(msgpack.decode(encoded), msgpack.decode(dist_optimizer.spec.hyperparameters), strict=True)
-            self._cached_settings_hash = (
+            self._cached_hyperparameter_hash = (
                 encoded,
                 crc32(msgpack.encode([[current.get(name) for name in initial] for current, initial in pairs])),
             )
-        return self._cached_settings_hash[1]
+        return self._cached_hyperparameter_hash[1]
 
     def _wait_for_next_claim(self) -> BatchClaim | None:
         while True:
             with self._lock:
-                members = self._participants()
-                next_batch = self._claims.next_batch(self._open_step, self._rank, members)
+                members = self._participating_ranks()
+                next_batch = self._batch_claims.next_batch(self._current_step_info, self._rank, members)
                 if isinstance(next_batch, int):
                     return self._record_claim(next_batch, members)
                 if next_batch is None:
-                    self._complete_step()
+                    self._close_step_and_average_buffers()
                     return None
             self._run_state.wait_until(self._poll_next_batch)
 
     def _poll_next_batch(self) -> int | Waiting | None:
-        next_batch = self._claims.next_batch(self._open_step, self._rank, self._participants())
+        next_batch = self._batch_claims.next_batch(self._current_step_info, self._rank, self._participating_ranks())
         # Any worker must be able to wake this one: an audit result or a joining worker can reassign a batch to it.
         return Waiting(self._run_state.any_rank, next_batch.reason) if isinstance(next_batch, Waiting) else next_batch
 
-    def _complete_step(self) -> None:
+    def _close_step_and_average_buffers(self) -> None:
         """Closes the step to further gradients, and averages the model buffers. Call it under the run's lock."""
-        step, claims, step_number = self._open_step, self._claims, self._step_number
+        step, claims, step_number = self._current_step_info, self._batch_claims, self._step_number
         if claims.is_complete(step):
             return
         slots = self._dist_optimizers[0].memory.batch_slots
@@ -226,18 +244,19 @@ class BatchGradients:
                     sorted({vote.worker for vote in votes}), step.audited_batch, step_number
                 ),
             )
-        if not claims.have_same_settings(step):
-            self.warn_once("settings", determinism_errors.settings_differ_warning(step_number))
+        if not claims.have_same_hyperparameters(step):
+            self.warn_once("settings", determinism_errors.hyperparams_differ_warning(step_number))
         counted = [batch for batch in range(step.num_batches) if slots[batch].averaging_weight(step_number) > 0]
-        self._load_buffers(step_number - 1)  # the buffers from before the step stay if no batch's gradient is used
-        for buffers in self.model_buffers:
+        # The buffers from before the step stay if no batch's gradient is used.
+        self._load_model_buffers(step_number - 1)
+        for buffers in self.buffer_averagers:
             buffers.average(step_number, counted)
             buffers.publish_buffers(step_number, 1.0, self.batches_per_step)
         claims.mark_complete(step)
 
-    def finish_step(self) -> float:
+    def global_samples_after_step(self) -> float:
         """Returns the number of samples in all batches of the step. Called after the optimizer step."""
-        if self._dist_optimizers[0].replica.slot.has_edits(self._step_number) and self._rank == 0:
+        if self._dist_optimizers[0].replica.worker_slot.has_manual_param_edits(self._step_number) and self._rank == 0:
             self.warn_once("edits", determinism_errors.parameter_edit_warning())
         return self._global_samples
 
@@ -247,10 +266,10 @@ class BatchGradients:
         """Sets the script's buffers to those after the run's last step, if shared memory has them."""
         if self._dist_optimizers:
             with self._lock:
-                self._load_buffers(self._dist_optimizers[0].step)
+                self._load_model_buffers(self._dist_optimizers[0].step)
 
-    def _load_buffers(self, step_number: int) -> None:
-        for buffers in self.model_buffers:
+    def _load_model_buffers(self, step_number: int) -> None:
+        for buffers in self.buffer_averagers:
             buffers.average(step_number, [self.batches_per_step])
 
     # --- messages ---
@@ -266,10 +285,10 @@ class BatchGradients:
 
 def _gradient_digest(dist_optimizer: DistOptimizer) -> int:
     """Returns a hash of the script's gradient, or 0 if the gradient has NaN or infinite values."""
-    if not dist_optimizer.pusher.write_for_norm():
+    if not dist_optimizer.pusher.write_gradients_for_norm():
         return 0
     hasher = blake2b(digest_size=8)
-    for part in dist_optimizer.replica.slot.iter_transfer_views():
+    for part in dist_optimizer.replica.worker_slot.iter_transfer_views():
         if part.numel():
             hasher.update(part.view(torch.uint8).numpy().data)
     return int.from_bytes(hasher.digest())

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
-from paceline.core.data.load_balancing import BatchCostEstimator, BatchSizesFn, BatchSizeTable, SplitSizeChanges
+from paceline.core.data.load_balancing import BatchCostEstimator, BatchSizeChanges, BatchSizesFn, BatchSizeTable
 from paceline.core.data.load_balancing import WorkerBatchSizes as BatchSizes
-from paceline.core.epochs.data_position import make_epoch_id, unpack_loader
+from paceline.core.epochs.data_position import loader_from_epoch_id, make_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.protocol import messages
@@ -45,37 +45,38 @@ class BatchSizeBalancer:
             context.rank,
             context.channel,
         )
-        self._global_batches = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
-        self._speed_meter = BatchCostEstimator()
-        self._is_training, self._allows_unequal_sizes, self._get_batch_size = (
+        self._batch_size_table = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
+        self._batch_cost_estimator = BatchCostEstimator()
+        self._is_loader_training, self._allows_unequal_sizes, self._get_batch_size = (
             is_training,
             allows_unequal,
             get_batch_size,
         )
-        self._seen_loaders: set[int] = set()  # loaders with batch sizes chosen by speed, or with a warning why not
-        self._last_position = (0, 0)  # ID of the epoch, and number of batches read, at the last step
-        self._last_compute_s = 0.0  # total computing time up to the last step, in seconds
+        # Loaders with batch sizes chosen by speed, or with a warning why not.
+        self._balanced_or_warned_loaders: set[int] = set()
+        self._last_data_position = (0, 0)  # ID of the epoch, and number of batches read, at the last step
+        self._total_compute_at_last_step_s = 0.0  # total computing time up to the last step, in seconds
         self._batches_per_step: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
 
-    def global_batch_splitter(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+    def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
         history = self._run_state.sharding_state.sharding_history(loader_id, epoch)
-        self._seen_loaders.add(loader_id)
-        if history is None or not self._is_training(loader_id):
+        self._balanced_or_warned_loaders.add(loader_id)
+        if history is None or not self._is_loader_training(loader_id):
             return None
         workers, epoch_id, size = (
-            history.owners_in_sharding(history.first_id + sharding_id),
+            history.owners_in_sharding(history.first_sharding_id + sharding_id),
             make_epoch_id(loader_id, epoch, sharding_id),
             self._get_batch_size(loader_id),
         )
 
         def split_global_batch(global_batch: int) -> BatchSizes:
-            global_batches, allows_unequal = self._global_batches, self._allows_unequal_sizes(loader_id)
+            global_batches, allows_unequal = self._batch_size_table, self._allows_unequal_sizes(loader_id)
             with self._lock:
-                before = global_batches.num_changes
+                before = global_batches.num_size_changes
                 sizes = global_batches.choose_batch_sizes(
                     epoch_id, global_batch, workers, size, may_differ=allows_unequal
                 )
-                after = global_batches.num_changes
+                after = global_batches.num_size_changes
             if after > before and not allows_unequal:
                 self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))
             elif after > before == 0:
@@ -84,19 +85,24 @@ class BatchSizeBalancer:
 
         return split_global_batch
 
-    def split_sizes(self, loader_id: int, epoch: int, sharding_id: int) -> SplitSizeChanges:
-        return self._global_batches.split_sizes(make_epoch_id(loader_id, epoch, sharding_id))
+    def batch_size_changes(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizeChanges:
+        return self._batch_size_table.batch_size_changes(make_epoch_id(loader_id, epoch, sharding_id))
 
-    def measure_step(self, position: tuple[int, int], computed_s: float, samples: int) -> None:
+    def measure_step_speed(self, position: tuple[int, int], computed_s: float, samples: int) -> None:
         """Measures this worker's speed after each step. ``position``: (ID of the epoch, number of batches read).
         ``computed_s``: total computing time so far. ``samples``: number of this worker's samples in the step.
         """
-        (epoch_id, num_read), (previous_epoch_id, previous_num_read) = position, self._last_position
-        elapsed_s, self._last_position, self._last_compute_s = computed_s - self._last_compute_s, position, computed_s
-        if epoch_id and unpack_loader(epoch_id) not in self._seen_loaders:
-            self._seen_loaders.add(unpack_loader(epoch_id))
+        (epoch_id, num_read), (previous_epoch_id, previous_num_read) = position, self._last_data_position
+        elapsed_s, self._last_data_position, self._total_compute_at_last_step_s = (
+            computed_s - self._total_compute_at_last_step_s,
+            position,
+            computed_s,
+        )
+        if epoch_id and loader_from_epoch_id(epoch_id) not in self._balanced_or_warned_loaders:
+            self._balanced_or_warned_loaders.add(loader_from_epoch_id(epoch_id))
             self._notify_user(
-                f"--balance leaves the batches of data loader {unpack_loader(epoch_id)} equal: it is not a DataLoader "
+                f"--balance leaves the batches of data loader {loader_from_epoch_id(epoch_id)} equal: it is not a "
+                f"DataLoader "
                 f"that cuts "
                 "batches of batch_size from numbered samples"
             )
@@ -111,13 +117,13 @@ class BatchSizeBalancer:
         ):
             self._batches_per_step = 0  # only the last step of an epoch may have fewer batches
             with self._lock:
-                self._global_batches.mark_irregular_steps(self._rank)
+                self._batch_size_table.mark_variable_batches_per_step(self._rank)
         if batches != self._batches_per_step or samples < batches:
             return
-        cost = self._speed_meter.add_step_time(elapsed_s, samples // batches, time.monotonic())
+        cost = self._batch_cost_estimator.add_step_time(elapsed_s, samples // batches, time.monotonic())
         if cost is not None:
             with self._lock:
-                self._global_batches.record_cost(self._rank, cost, batches)
+                self._batch_size_table.record_cost_model(self._rank, cost, batches)
 
     # --- messages to the user ---
 
@@ -131,7 +137,7 @@ class BatchSizeBalancer:
         )
 
     def _announce_new_sizes(self, workers: Sequence[int], sizes: BatchSizes, size: int) -> None:
-        costs = self._global_batches.worker_costs(workers) or []
+        costs = self._batch_size_table.worker_cost_models(workers) or []
         times_s = [cost.time_s(size) for cost in costs]
         slowest = max(range(len(times_s)), key=times_s.__getitem__)
         text = f"worker {workers[slowest]} is {times_s[slowest] / min(times_s):.1f} times slower than the fastest"

@@ -28,10 +28,10 @@ class BatchTracker:
     def __init__(self, components: WorkerComponents, epoch_barrier: EpochBarrier, membership: Membership) -> None:
         context = components.context
         self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._dist_optimizers, self._leases, self._period_flusher = (
+        self._dist_optimizers, self._leases_by_loader, self._local_step_flusher = (
             components.dist_optimizers,
             components.leases,
-            components.period_flusher,
+            components.local_step_flusher,
         )
         self._progress, self._fast_forward, self._termination = (
             components.progress,
@@ -46,14 +46,14 @@ class BatchTracker:
         )
         self._grad_version = 0  # version counter of the gradients, as last reported; each backward pass changes it
         # Loader -> number of batches that the script prefetched but has not trained on.
-        self._num_prefetched: dict[int, int] = {}
-        self.batch_sizes: list[int] = []  # batch size of each loader, 0 if unknown
+        self._num_prefetched_by_loader: dict[int, int] = {}
+        self.batch_size_by_loader: list[int] = []  # batch size of each loader, 0 if unknown
         # ``resharded_on_resume``: loaders whose unfinished epoch is resharded, because the run resumed with another
         # batch size.
         self.resharded_on_resume: dict[int, TrainedBatches] = {}
         self._epoch_sharding = EpochSharding(context, components.leases)
         self._unsynced_epochs = UnsyncedEpochs()
-        self._latest_loops = self._unsynced_epochs.latest_loops
+        self._latest_loop_by_loader = self._unsynced_epochs.latest_loop_by_loader
         # True if this worker waited for the others, and copied newer parameters, when it last ran out of batches or
         # ended a loop.
         self.has_waited_for_peers = False
@@ -61,26 +61,31 @@ class BatchTracker:
         # Loaders that the script has read while it also trained on another one.
         self._interleaved_loaders: set[int] = set()
         self._leased_loaders: set[int] = set()  # loaders whose batches workers reserve one by one in the current epoch
-        self._step_loader: int | None = None  # with ``--batches-per-step``: the loader whose batches make up the steps
-        # ``_positions``: loader -> (ID of its current epoch, how many of this worker's batches were read).
-        self._positions: dict[int, tuple[int, int]] = {}
+        # With ``--batches-per-step``: the loader whose batches make up the steps.
+        self._batches_per_step_loader: int | None = None
+        # ``_data_position_by_loader``: loader -> (ID of its current epoch, how many of this worker's batches were
+        # read).
+        self._data_position_by_loader: dict[int, tuple[int, int]] = {}
         self._training_loader: int | None = None  # number of the loader whose batches the script trains on
         self._last_step_loader: int | None = None  # the loader that the last step trained on
         # Loader -> True if a gradient computed from its batches was applied.
-        self._gradient_applied: dict[int, bool] = {}
-        components.stored_variables.positions, components.stored_variables.get_epoch = self._positions, self.epoch
+        self._was_grad_applied_by_loader: dict[int, bool] = {}
+        components.stored_variables.positions, components.stored_variables.get_epoch = (
+            self._data_position_by_loader,
+            self.epoch,
+        )
         self.batch_balancer: BatchSizeBalancer | None = None  # chooses batch sizes by speed; None without ``--balance``
         if context.job.balance and context.job.workers > 1:
             self.batch_balancer = BatchSizeBalancer(
                 context,
-                is_training=lambda loader: self._epoch_sharding.sharding_id(loader) is not None,
+                is_training=lambda loader: self._epoch_sharding.num_reshards(loader) is not None,
                 allows_unequal=self._allows_unequal_sizes,
-                get_batch_size=self.batch_sizes.__getitem__,
+                get_batch_size=self.batch_size_by_loader.__getitem__,
             )
 
     @property
     def num_loaders(self) -> int:
-        return len(self.batch_sizes)
+        return len(self.batch_size_by_loader)
 
     def add_loader(self, size: int) -> int:
         """Returns the number of a new loader with batch size ``size``. Raises ConfigError if there are too many."""
@@ -88,16 +93,16 @@ class BatchTracker:
             raise ConfigError(
                 f"run.wrap got {COLLECTIVES_LOADER_ID + 1} loaders; a run has at most {COLLECTIVES_LOADER_ID}"
             )
-        self.batch_sizes.append(size)
+        self.batch_size_by_loader.append(size)
         return self.num_loaders - 1
 
     def epoch(self, loader: int) -> int:
         if self._fast_forward.is_replaying_epoch(loader):
             return self._fast_forward.num_replayed_epochs(loader)
-        unsynced_epoch = self._unsynced_epochs.next_epoch(loader)
+        unsynced_epoch = self._unsynced_epochs.next_unsynced_epoch(loader)
         return (
             self._num_synced_epochs(loader)
-            if unsynced_epoch is None or not self._latest_loops[loader].in_training_mode
+            if unsynced_epoch is None or not self._latest_loop_by_loader[loader].in_training_mode
             else unsynced_epoch
         )
 
@@ -107,63 +112,63 @@ class BatchTracker:
 
     def leases(self, loader: int) -> WorkerLeases | None:
         """Returns this worker's reserved batches in a training epoch with ``--assign lease``, otherwise None."""
-        return self._leases[loader] if loader in self._leased_loaders else None
+        return self._leases_by_loader[loader] if loader in self._leased_loaders else None
 
-    def _open_leases(self, loader: int) -> bool:
+    def _start_leased_epoch(self, loader: int) -> bool:
         if (
-            loader not in self._leases
+            loader not in self._leases_by_loader
             or self._termination.finished
-            or self._unsynced_epochs.next_epoch(loader) is not None
+            or self._unsynced_epochs.next_unsynced_epoch(loader) is not None
         ):
             return False
-        self._leases[loader].start_epoch(self._num_synced_epochs(loader), self._run_state.worker_state)
+        self._leases_by_loader[loader].start_epoch(self._num_synced_epochs(loader), self._run_state.worker_state)
         self._leased_loaders.add(loader)
         return True
 
-    def _start_step_loop(self, loader: int) -> int | None:
+    def _start_batches_per_step_loop(self, loader: int) -> int | None:
         """With ``--batches-per-step``, makes ``loader`` the source of the steps' batches, and returns how many steps
         the run has taken in this epoch. Returns None if this loop over the loader is not the training loop.
         """
-        outer = self._step_loader
+        outer = self._batches_per_step_loader
         is_within = (
             outer in self.active_loaders - {loader}
-            and self._progress.num_worker_steps > self._latest_loops[outer].start_step
+            and self._progress.num_worker_steps > self._latest_loop_by_loader[outer].step_count_at_start
         )
         if (
             is_within
-            or not (self._dist_optimizers and self._latest_loops[loader].in_training_mode)
-            or self._unsynced_epochs.next_epoch(loader) is not None
+            or not (self._dist_optimizers and self._latest_loop_by_loader[loader].in_training_mode)
+            or self._unsynced_epochs.next_unsynced_epoch(loader) is not None
         ):
-            self._end_step_loop(loader)
+            self._end_batches_per_step_loop(loader)
             return None
-        self._step_loader = loader
+        self._batches_per_step_loader = loader
         with self._context.lock:
-            self._reconciler.commit_all_positions()
+            self._reconciler.commit_all_data_positions()
             return num_steps_in_epoch(
                 self._run_state.data_positions, make_epoch_id(loader, self._num_synced_epochs(loader))
             )
 
-    def _end_step_loop(self, loader: int) -> None:
-        if self._batch_gradients is not None and self._step_loader == loader:
-            self._step_loader = None
+    def _end_batches_per_step_loop(self, loader: int) -> None:
+        if self._batch_gradients is not None and self._batches_per_step_loader == loader:
+            self._batches_per_step_loader = None
             self._batch_gradients.release_claim()
 
     def claim_batch(self, count: int, prefetches: bool) -> BatchClaim:
         """With ``--batches-per-step``, begins a step of ``count`` batches, and claims this worker's first batch."""
         if (
             self._batch_gradients is None
-            or self._step_loader is None
+            or self._batches_per_step_loader is None
             or not 0 < count <= self._batch_gradients.batches_per_step
         ):
             raise ConfigError(f"worker {self._rank} asked for one of {count} batches, which no step has now")
-        position = self._positions[self._step_loader]
+        position = self._data_position_by_loader[self._batches_per_step_loader]
         self._batch_gradients.start_step(position[0], count, prefetches=prefetches)
         self._membership.sync_state_before_step(self._batch_gradients, position)
         return self._batch_gradients.claim_first_batch()
 
     def _num_batches_to_skip(self, loader: int) -> int:
         """Returns how many batches to skip, since the process that this worker replaces has trained on them."""
-        epoch_id, count = self._positions[loader]
+        epoch_id, count = self._data_position_by_loader[loader]
         trained = self.resharded_on_resume.get(loader)
         if (
             trained is None
@@ -180,17 +185,17 @@ class BatchTracker:
         """True if workers may get batches of unequal size, which requires that the script trains on this loader alone.
         While another loader might also be used for training, returns False until the epoch's first step.
         """
-        loop = self._latest_loops[loader]
+        loop = self._latest_loop_by_loader[loader]
         other_loaders = [index for index in range(self.num_loaders) if index != loader]
         if any(
-            index in self._latest_loops and self._unsynced_epochs.was_read_during_loop(index, loop)
+            index in self._latest_loop_by_loader and self._unsynced_epochs.was_read_during_loop(index, loop)
             for index in other_loaders
         ):
             self._interleaved_loaders.add(loader)
         if self.active_loaders != {loader} or loader in self._interleaved_loaders:
             return False
         trained, evaluated = self._run_state.loader_trained, self._run_state.loader_evaluated
-        has_stepped = self._progress.num_worker_steps > loop.start_step
+        has_stepped = self._progress.num_worker_steps > loop.step_count_at_start
         return has_stepped or all(evaluated[index] and not trained[index] for index in other_loaders)
 
     def before_first_fetch(self) -> None:
@@ -198,9 +203,9 @@ class BatchTracker:
         self._membership.serve_state_requests()
 
     def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
-        is_current = self._unsynced_epochs.next_epoch(loader) is None and not self._fast_forward.is_replaying_epoch(
+        is_current = self._unsynced_epochs.next_unsynced_epoch(
             loader
-        )
+        ) is None and not self._fast_forward.is_replaying_epoch(loader)
         if fingerprint and self._epoch_sharding.is_data_shared and is_current:
             self._context.channel.send(
                 messages.DataFingerprint(
@@ -209,40 +214,42 @@ class BatchTracker:
             )
 
     def on_batch_fetched(self, loader: int) -> None:
-        epoch_id, count = self._positions[loader]
-        self._positions[loader] = (epoch_id, count + 1)
-        if not self._is_secondary_loader(loader):
+        epoch_id, count = self._data_position_by_loader[loader]
+        self._data_position_by_loader[loader] = (epoch_id, count + 1)
+        if not self._is_cycled_short_loader(loader):
             self._training_loader = loader
-        self._latest_loops[loader].has_batch = True
+        self._latest_loop_by_loader[loader].has_yielded_batch = True
 
-    def _is_secondary_loader(self, loader: int) -> bool:
+    def _is_cycled_short_loader(self, loader: int) -> bool:
         """True if the script restarts this loader while it iterates over a longer loader."""
-        shorter = self._unsynced_epochs.detect_secondary_loader(loader, self.active_loaders)
+        shorter = self._unsynced_epochs.detect_cycled_short_loader(loader, self.active_loaders)
         if shorter is not None:
             # Treat the short loader like an evaluation: no worker waits at its end, and no new worker replays it.
             self._run_state.loader_trained[shorter], self._run_state.loader_evaluated[shorter] = 0, UNSYNCED
             self._context.notify_waiters()
-        return loader in self._unsynced_epochs.secondary_loaders
+        return loader in self._unsynced_epochs.cycled_short_loaders
 
     def on_batch(self, loader: int, samples: int) -> None:
-        if self._latest_loops[loader].in_training_mode:
-            self._script_counters.write_record(self._positions[loader])
-        self._fast_forward.on_real_batch()
+        if self._latest_loop_by_loader[loader].in_training_mode:
+            self._script_counters.write_counter_record(self._data_position_by_loader[loader])
+        self._fast_forward.clear_restore_callback()
         self._progress.start_batch(loader, samples)
-        self._latest_loops[loader].last_batch = self._progress.num_batches
+        self._latest_loop_by_loader[loader].batch_count_at_last_batch = self._progress.num_batches_read
 
     def report_prefetched_samples(self, loader: int, samples: int, prefetched: int) -> None:
-        self._progress.sample_counter.discount_prefetched(loader, samples, prefetched)
+        self._progress.sample_counter.discount_prefetched_samples(loader, samples, prefetched)
 
     def report_prefetched_batches(self, loader: int, batches: int) -> None:
-        self._num_prefetched[loader] = batches
+        self._num_prefetched_by_loader[loader] = batches
 
     def needs_dummy_batch(self, loader: int) -> bool:
-        latest = self._latest_loops[loader]
-        may_be_empty = loader == self._fast_forward.join_loader or latest.may_be_empty
-        is_needed = self._fast_forward.needs_dummy_batch(is_first=not latest.has_batch, may_be_empty=may_be_empty)
+        latest = self._latest_loop_by_loader[loader]
+        may_be_empty = loader == self._fast_forward.loader_at_join or latest.may_be_empty
+        is_needed = self._fast_forward.needs_dummy_batch(
+            is_first=not latest.has_yielded_batch, may_be_empty=may_be_empty
+        )
         if is_needed:
-            self._epoch_sharding.assign_any_shard(loader)
+            self._epoch_sharding.assign_shard_for_dummy_batch(loader)
         return is_needed
 
     def publish_returned_batches(self, loader: int, count: int) -> None:
@@ -254,18 +261,19 @@ class BatchTracker:
 
     def wait_for_more_batches(self, loader: int) -> bool:
         self.has_waited_for_peers = False
-        latest, sharding = self._latest_loops[loader], self._epoch_sharding.sharding_id(loader)
+        latest, sharding = self._latest_loop_by_loader[loader], self._epoch_sharding.num_reshards(loader)
         if latest.in_training_mode and not self._fast_forward.is_restore_pending:
-            self._script_counters.write_record()
-        is_trained = self._progress.num_worker_steps > latest.start_step or self._epoch_barrier.is_training_loader(
-            loader
+            self._script_counters.write_counter_record()
+        is_trained = (
+            self._progress.num_worker_steps > latest.step_count_at_start
+            or self._epoch_barrier.is_training_loader(loader)
         )
-        if self._is_secondary_loader(loader) or self._termination.finished:
+        if self._is_cycled_short_loader(loader) or self._termination.finished:
             return False
-        if (not is_trained and latest.has_batch) or (sharding is None and loader not in self._leased_loaders):
+        if (not is_trained and latest.has_yielded_batch) or (sharding is None and loader not in self._leased_loaders):
             return False
         if is_trained:
-            self._period_flusher.flush_local_steps()
+            self._local_step_flusher.flush_local_steps()
             self._progress.queue_step_metrics()
         self._checkpointer.save_if_due()  # other workers may step while this worker waits, so save a due checkpoint now
         self.has_waited_for_peers = True
@@ -273,7 +281,7 @@ class BatchTracker:
         if sharding is None:
             has_more = self._epoch_barrier.wait_for_returned_batches(loader, is_trained=is_trained)
         else:
-            has_more = self._epoch_barrier.wait_for_reshard(
+            has_more = self._epoch_barrier.wait_at_end_of_shard(
                 loader, sharding, is_trained=is_trained
             ) and self._start_next_shard(loader)
         self._progress.record_wait_time(start_s)
@@ -285,8 +293,8 @@ class BatchTracker:
         """
         if self._termination.global_end_status or not self._epoch_sharding.advance_to_next_shard(loader):
             return False
-        self._positions[loader] = (
-            make_epoch_id(loader, self._num_synced_epochs(loader), self._epoch_sharding.sharding_id(loader) or 0),
+        self._data_position_by_loader[loader] = (
+            make_epoch_id(loader, self._num_synced_epochs(loader), self._epoch_sharding.num_reshards(loader) or 0),
             0,
         )
         return True
@@ -297,19 +305,22 @@ class BatchTracker:
     def may_drop_gradients(self) -> bool:
         return self._context.job.pace.quorum > 0
 
-    def on_step_result(self, *, applied: bool) -> None:
+    def record_gradient_applied(self, *, applied: bool) -> None:
         """Records whether the last gradient that this worker has sent was applied to the parameters (``applied``)."""
         loader, num_steps = self._last_step_loader, self._progress.num_worker_steps
         if loader is not None:
             if applied and not self._run_state.loader_trained[loader]:
                 self._run_state.loader_trained[loader] = 1
-            self._gradient_applied[loader] = applied or self._gradient_applied.get(loader, False)
+            self._was_grad_applied_by_loader[loader] = applied or self._was_grad_applied_by_loader.get(loader, False)
         if applied and self._progress.is_synchronous:
-            for leased, leases in self._leases.items():
-                if leased in self._latest_loops and num_steps > self._latest_loops[leased].start_step:
+            for leased, leases in self._leases_by_loader.items():
+                if (
+                    leased in self._latest_loop_by_loader
+                    and num_steps > self._latest_loop_by_loader[leased].step_count_at_start
+                ):
                     leases.commit()
 
-    def publish_training_loader(self) -> None:
+    def mark_loader_as_training(self) -> None:
         """Publishes that the loader is used for training. Needed after a local-SGD step, which sends no gradient."""
         loader, run_state = self._last_step_loader, self._run_state
         if loader is not None and not run_state.loader_trained[loader]:
@@ -319,7 +330,7 @@ class BatchTracker:
                     run_state.loader_trained[loader] = 1
 
     def was_gradient_applied(self, loader: int) -> bool | None:
-        return self._gradient_applied.pop(loader, None)
+        return self._was_grad_applied_by_loader.pop(loader, None)
 
     def data_position(self) -> tuple[int, int]:
         """Returns this worker's position in its data: (ID of the epoch, number of batches read). The position is sent
@@ -327,10 +338,10 @@ class BatchTracker:
         self._last_step_loader = self._training_loader
         if self._training_loader is None:
             return (0, 0)
-        epoch_id, fetched = self._positions[self._training_loader]
-        leases = self._leases.get(self._training_loader)
+        epoch_id, fetched = self._data_position_by_loader[self._training_loader]
+        leases = self._leases_by_loader.get(self._training_loader)
         # Leaves out batches read ahead of training.
-        fetched = max(fetched - self._num_prefetched.get(self._training_loader, 0), 0)
+        fetched = max(fetched - self._num_prefetched_by_loader.get(self._training_loader, 0), 0)
         return (epoch_id, fetched) if leases is None else (epoch_id, leases.total_batches_read)
 
     # --- checkpoints ---
@@ -342,7 +353,7 @@ class BatchTracker:
         epoch_samples = {
             str(loader): self._progress.num_samples - before
             for loader, before in self._progress.samples_at_epoch_start.items()
-            if loader in self._positions
+            if loader in self._data_position_by_loader
         }
-        state = {"look": list(self._progress.unchecked_loss), "pass_samples": epoch_samples}
+        state = {"look": list(self._progress.loss_since_last_stop_check), "pass_samples": epoch_samples}
         return state | {"is_behind": self._membership.has_stale_script_state}

@@ -10,8 +10,8 @@ import msgspec
 
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
-from paceline.core.data.data_shard import DataShard, counts_since_resume
-from paceline.core.data.load_balancing import SplitSizeChanges
+from paceline.core.data.data_shard import DataShard, trained_counts_since_resume
+from paceline.core.data.load_balancing import BatchSizeChanges
 from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
@@ -26,15 +26,16 @@ def make_epoch_id(loader: int, epoch: int, sharding: int = 0) -> int:
     return loader + 1 << 48 | (sharding & 0xFFFF) << 32 | epoch
 
 
-def unpack_loader(epoch_id: int) -> int:
+def loader_from_epoch_id(epoch_id: int) -> int:
     return (epoch_id >> 48) - 1
 
 
-def unpack_epoch(epoch_id: int) -> int:
+def epoch_from_epoch_id(epoch_id: int) -> int:
     return epoch_id & 0xFFFFFFFF
 
 
-_SHARD_FINISHED = ALL_BATCHES >> 1  # special batch count: the whole shard was trained on before the run was resumed
+# Special batch count: the whole shard was trained on before the run was resumed.
+_SHARD_FINISHED_BATCH_COUNT = ALL_BATCHES >> 1
 
 
 def data_state_dict(
@@ -45,7 +46,7 @@ def data_state_dict(
     data_shard: DataShard,
 ) -> dict[str, Any]:
     """Returns how far all workers are in their data. Call it under the run's lock, after
-    ``Reconciler.commit_all_positions``.
+    ``DeadWorkerReconciler.commit_all_data_positions``.
 
     ``sizes``: batch size of each loader, 0 if unknown. ``trained``: loaders that are trained on.
     """
@@ -59,20 +60,21 @@ def data_state_dict(
         # Only with ``--data shared`` can workers join and leave. Otherwise, all initial workers share the epoch.
         initial_owners = tuple(range(job.workers) if job.data != "shared" else workers)
         history = run_state.sharding_state.sharding_history(loader, epoch) or ShardingHistory(0, 0, initial_owners, {})
-        shard_owners = history.owners_in_sharding(history.latest_id)
+        shard_owners = history.owners_in_sharding(history.latest_sharding_id)
         before = replace(
-            data_shard, trained_before_reshard=history.earlier_progress(history.latest_id)
-        ).trained_records(loader, epoch)
+            data_shard, trained_before_reshard=history.batches_done_in_past_shardings(history.latest_sharding_id)
+        ).trained_batch_records(loader, epoch)
         before = tuple(
             msgspec.structs.replace(batches, batch_size=batches.batch_size or size, has_same_sharding=False)
             for batches in before
         )
         # ``done``: how many batches of its latest shard of the epoch each worker has trained on.
         done = tuple(
-            0 if loader in leases else _num_trained_in_shard(context, loader, epoch, history, w) for w in shard_owners
+            0 if loader in leases else _num_trained_batches_in_shard(context, loader, epoch, history, w)
+            for w in shard_owners
         )
-        if history.latest_id == history.first_id:
-            done = counts_since_resume(data_shard.trained_at_old_batch_size(loader), epoch, done)
+        if history.latest_sharding_id == history.first_sharding_id:
+            done = trained_counts_since_resume(data_shard.trained_at_old_batch_size(loader), epoch, done)
         if job.batches_per_step:
             done = (num_steps_in_epoch(run_state.data_positions, make_epoch_id(loader, epoch)),) * len(done)
         loader_state = {
@@ -80,12 +82,14 @@ def data_state_dict(
             # For each resharding of the epoch: the batches that had been trained on by then.
             "before": [msgspec.to_builtins(batches) for batches in before],
             "done": done,
-            "cuts": data_shard.balanced_sizes.split_sizes(loader, epoch, history.latest_id - history.first_id)
-            if data_shard.balanced_sizes and len({*done}) > 1
+            "cuts": data_shard.balanced_batch_sizes.batch_size_changes(
+                loader, epoch, history.latest_sharding_id - history.first_sharding_id
+            )
+            if data_shard.balanced_batch_sizes and len({*done}) > 1
             else (),
             "size": size,
             "ledger": leases[loader].lease_table.epoch_progress() if loader in leases else None,
-            "decided": run_state.last_stop_check_epoch[loader],
+            "decided": run_state.last_stop_check_epoch_by_loader[loader],
             "evaluated": run_state.loader_evaluated[loader],
             "trained": loader in trained,
             "uncut": not data_shard.averages_all_workers,
@@ -95,38 +99,40 @@ def data_state_dict(
     job_state["per_step"] = job.batches_per_step
     progress = {
         "loaders": loader_states,
-        "accounts": run_state.stop_stats.to_words(),
+        "accounts": run_state.early_stopping_stats.to_words(),
         "trained_batches": trained_batches_state(context, leases),
     }
     return job_state | progress
 
 
 def trained_batches_state(context: ProcessContext, leases: Mapping[int, WorkerLeases]) -> dict[str, Any]:
-    """Returns how many batches each worker has trained on, for ``variable_files.count_missed_batches``. Call it under
-    the run's lock, after ``Reconciler.commit_all_positions``."""
+    """Returns how many batches each worker has trained on, for ``variable_files.count_batches_since_snapshot``. Call it
+    under the run's lock, after ``DeadWorkerReconciler.commit_all_data_positions``."""
     run_state = context.run_state
     return {
         "places": [run_state.data_positions[index] for index in range(2 * run_state.rank_limit)],
         "leases": {
-            str(loader): [*map(loader_leases.lease_table.num_trained, range(run_state.rank_limit))]
+            str(loader): [*map(loader_leases.lease_table.num_batches_trained, range(run_state.rank_limit))]
             for loader, loader_leases in leases.items()
         },
         "in_steps": bool(context.job.batches_per_step),
     }
 
 
-def _num_trained_in_shard(
+def _num_trained_batches_in_shard(
     context: ProcessContext, loader: int, epoch: int, history: ShardingHistory, worker: int
 ) -> int:
     """Returns how many batches of its latest shard ``worker`` has trained on."""
     run_state = context.run_state
-    if worker in history.removed_workers:
-        return history.removed_workers[worker][1]
+    if worker in history.progress_by_lost_worker:
+        return history.progress_by_lost_worker[worker][1]
     # If training has ended within the epoch, a fast worker may have left the epoch without training on its whole shard.
-    done = num_trained_batches(run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_id))
+    done = num_trained_batches(
+        run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_sharding_id)
+    )
     finished_epochs = run_state.finished_epochs(loader)[worker]
     # [2]: number of steps.
-    if not done and finished_epochs > epoch and run_state.epoch_stats(loader, finished_epochs, worker)[2]:
+    if not done and finished_epochs > epoch and run_state.epoch_loss_sums(loader, finished_epochs, worker)[2]:
         return ALL_BATCHES
     return done
 
@@ -147,7 +153,7 @@ def num_steps_in_epoch(positions: Sequence[int], epoch_id: int) -> int:
 
 def saved_batch_counts(loader_state: Mapping[str, Any]) -> tuple[int, ...]:
     """Returns, for each worker's shard of the current epoch, how many batches the checkpoint counts as trained on."""
-    return tuple(min(count, _SHARD_FINISHED) for count in loader_state["done"])
+    return tuple(min(count, _SHARD_FINISHED_BATCH_COUNT) for count in loader_state["done"])
 
 
 def has_same_sharding(state: Mapping[str, Any], loader_state: Mapping[str, Any], job: Job) -> bool:
@@ -209,7 +215,7 @@ def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[Trai
         )
         last = msgspec.structs.replace(last, is_last_step_unsplit=_has_unsplit_last_batches(loader_state))
         if lease_table is None:
-            split_sizes = msgspec.convert(loader_state.get("cuts", ()), SplitSizeChanges)
+            split_sizes = msgspec.convert(loader_state.get("cuts", ()), BatchSizeChanges)
             last = msgspec.structs.replace(
                 last,
                 batches_per_worker=saved_batch_counts(loader_state),

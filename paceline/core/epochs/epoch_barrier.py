@@ -13,14 +13,14 @@ from functools import partial
 
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.average_buffers import BufferAverager
-from paceline.protocol.sharding import encode_end_of_shard, has_resharded_batches
+from paceline.protocol.sharding import check_resharded_batches, end_of_shard_wait_state
 from paceline.protocol.sync_steps import (
     AWAITS_LEASES,
     GOT_NO_BATCH,
     RunStateView,
     Waiting,
-    can_pass_barrier,
-    has_returned_batches,
+    check_can_pass_barrier,
+    check_returned_batches,
     is_excluded,
 )
 
@@ -29,7 +29,7 @@ class EpochBarrier:
     def __init__(self, components: WorkerComponents) -> None:
         context = components.context
         self._context, self._run_state, self._lock, self._rank = context, context.run_state, context.lock, context.rank
-        self._dist_optimizers, self._leases, self._progress = (
+        self._dist_optimizers, self._leases_by_loader, self._progress = (
             components.dist_optimizers,
             components.leases,
             components.progress,
@@ -40,9 +40,9 @@ class EpochBarrier:
             components.checkpointer,
         )
         self.training_loaders: set[int] = set()  # loaders that are known to be for training
-        self.empty_loaders: set[int] = set()  # loaders from which this worker got no batch in the last epoch
-        self.model_buffers: list[BufferAverager] = []
-        self._last_epoch_workers: Sequence[int] = ()  # the workers that finished the last training epoch
+        self.loaders_without_batches: set[int] = set()  # loaders from which this worker got no batch in the last epoch
+        self.buffer_averagers: list[BufferAverager] = []
+        self._ranks_finishing_last_epoch: Sequence[int] = ()  # the workers that finished the last training epoch
 
     def wait_for_returned_batches(self, loader: int, *, is_trained: bool) -> bool:
         """Blocks a worker that has no batches left. Returns True if other workers have given back unused batches for it
@@ -50,20 +50,20 @@ class EpochBarrier:
         """
         wait_state = loader + 1 + AWAITS_LEASES + (0 if is_trained else GOT_NO_BATCH)
         return self._wait_for_more_batches(
-            wait_state, has_returned_batches, partial(self._reconciler.check_returned_batches, loader, self._rank)
+            wait_state, check_returned_batches, partial(self._reconciler.check_returned_batches, loader, self._rank)
         )
 
-    def wait_for_reshard(self, loader: int, sharding: int, *, is_trained: bool) -> bool:
+    def wait_at_end_of_shard(self, loader: int, sharding: int, *, is_trained: bool) -> bool:
         """Blocks until all workers have read their shards. Returns True if a dead worker left batches to divide."""
         epoch = self._run_state.finished_epochs(loader)[self._rank] + 1
-        wait_state = encode_end_of_shard(loader, sharding, is_empty=not is_trained)
+        wait_state = end_of_shard_wait_state(loader, sharding, is_empty=not is_trained)
         return self._wait_for_more_batches(
-            wait_state, has_resharded_batches, partial(self._reconciler.reshard_or_end_epoch, loader, epoch, sharding)
+            wait_state, check_resharded_batches, partial(self._reconciler.reshard_or_end_epoch, loader, epoch, sharding)
         )
 
     def _mark_optimizers_idle(self) -> None:
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.mark_idle()
+            dist_optimizer.unblock_peers_while_idle()
 
     def _wait_for_more_batches(
         self, wait_state: int, poll: Callable[[int, RunStateView], bool | Waiting], decide: Callable[[], bool | Waiting]
@@ -74,10 +74,10 @@ class EpochBarrier:
         run_state, rank = self._run_state, self._rank
         self._mark_optimizers_idle()
         with self._lock:
-            run_state.participants.enter_barrier(rank, wait_state)
+            run_state.participant_tracker.enter_barrier(rank, wait_state)
             has_more = decide()
             if not isinstance(has_more, Waiting):
-                run_state.participants.leave_barrier(rank)
+                run_state.participant_tracker.leave_barrier(rank)
                 return has_more
         while run_state.wait_state[rank]:
             run_state.wait_until(partial(poll, rank, run_state))
@@ -85,9 +85,9 @@ class EpochBarrier:
                 decide()
                 has_more = poll(rank, run_state)
                 if not isinstance(has_more, Waiting):
-                    run_state.participants.leave_barrier(rank)
+                    run_state.participant_tracker.leave_barrier(rank)
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.synchronizer.catch_up_clock()
+            dist_optimizer.synchronizer.catch_up_step_count()
             if not dist_optimizer.has_unsent_local_steps:
                 dist_optimizer.refresh_parameters()
         return has_more is True
@@ -98,31 +98,33 @@ class EpochBarrier:
         run_state, progress = self._run_state, self._progress
         if steps:
             self.training_loaders.add(loader)
-        for buffers in self.model_buffers:
+        for buffers in self.buffer_averagers:
             buffers.publish_buffers(progress.num_finished_epochs + 1, samples)
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.on_epoch_end()
+            dist_optimizer.publish_epoch_end_edits()
         finished_epochs = run_state.finished_epochs(loader)
-        stats = run_state.epoch_stats(loader, finished_epochs[self._rank] + 1, self._rank)
-        stats[0], stats[1], stats[2] = *progress.unchecked_loss, steps
+        stats = run_state.epoch_loss_sums(loader, finished_epochs[self._rank] + 1, self._rank)
+        stats[0], stats[1], stats[2] = *progress.loss_since_last_stop_check, steps
         if not progress.is_synchronous:
-            progress.unchecked_loss = (0.0, 0.0)
+            progress.loss_since_last_stop_check = (0.0, 0.0)
         with self._lock:
             finished_epochs[self._rank] += 1
-            if loader in self._leases:
-                self._reconciler.update_drained_epochs(loader)
+            if loader in self._leases_by_loader:
+                self._reconciler.mark_exhausted_epochs(loader)
             elif (
                 history := run_state.sharding_state.sharding_history(loader, finished_epochs[self._rank] - 1)
             ) is not None:
                 # Decide now whether a dead worker's batches are redistributed. Otherwise this worker's next step would
                 # run without the workers that are blocked on this decision.
-                self._reconciler.reshard_or_end_epoch(loader, finished_epochs[self._rank], history.latest_id)
+                self._reconciler.reshard_or_end_epoch(loader, finished_epochs[self._rank], history.latest_sharding_id)
         self._context.notify_waiters()
 
-    def barrier_id(self, loader: int) -> int:
+    def barrier_wait_code(self, loader: int) -> int:
         """Returns the code by which this worker publishes that it waits at the end of an epoch over ``loader``."""
         return (
-            loader + 1 + (GOT_NO_BATCH if loader in self.empty_loaders and not self.is_training_loader(loader) else 0)
+            loader
+            + 1
+            + (GOT_NO_BATCH if loader in self.loaders_without_batches and not self.is_training_loader(loader) else 0)
         )
 
     def is_training_loader(self, loader: int) -> bool:
@@ -137,22 +139,22 @@ class EpochBarrier:
         self._checkpointer.save_if_due()
         self._mark_optimizers_idle()
         with self._lock:
-            run_state.participants.enter_barrier(self._rank, self.barrier_id(loader))
+            run_state.participant_tracker.enter_barrier(self._rank, self.barrier_wait_code(loader))
         self._context.notify_waiters()  # wakes workers without batches, which may now divide a dead worker's batches
         while run_state.wait_state[self._rank]:
-            run_state.wait_until(partial(can_pass_barrier, self._rank, run_state))
+            run_state.wait_until(partial(check_can_pass_barrier, self._rank, run_state))
             with self._lock:
                 if not is_excluded(self._rank, run_state):
                     if not progress.is_synchronous:
-                        termination.decide_at_epoch_end(loader, epoch)
-                    run_state.participants.leave_barrier(self._rank)
+                        termination.decide_stop_at_epoch_end(loader, epoch)
+                    run_state.participant_tracker.leave_barrier(self._rank)
         # Skip workers that have not finished this epoch: their published losses are of an earlier epoch.
         finished_workers = [w for w in range(run_state.rank_limit) if run_state.finished_epochs(loader)[w] >= epoch]
-        epoch_stats = [run_state.epoch_stats(loader, epoch, worker) for worker in finished_workers]
+        epoch_stats = [run_state.epoch_loss_sums(loader, epoch, worker) for worker in finished_workers]
         trained = any(stats[2] for stats in epoch_stats)
         for dist_optimizer in self._dist_optimizers:
             if not trained:
-                dist_optimizer.synchronizer.catch_up_clock()
+                dist_optimizer.synchronizer.catch_up_step_count()
             # Copying the shared parameters would undo local-SGD steps not yet averaged.
             if not dist_optimizer.has_unsent_local_steps:
                 dist_optimizer.refresh_parameters(finished_workers)
@@ -164,10 +166,10 @@ class EpochBarrier:
         if trained:  # a training epoch counts, even if training has ended in the middle of it
             self.training_loaders.add(loader)
             progress.num_finished_epochs += 1
-            progress.primary_optimizer.reset_choice()
-            self._last_epoch_workers = finished_workers
+            progress.primary_optimizer.let_next_step_choose_primary()
+            self._ranks_finishing_last_epoch = finished_workers
         if trained or termination.finished:  # average after training, too: forward passes still change the buffers
-            self.average_buffers(self._last_epoch_workers)
+            self.average_buffers(self._ranks_finishing_last_epoch)
         if termination.finished:
             return
         if not progress.is_synchronous:
@@ -179,9 +181,9 @@ class EpochBarrier:
                 sum(stats[0] for stats in epoch_stats),
                 sum(stats[1] for stats in epoch_stats),
             )
-        termination.end_after_barrier(end_status)
+        termination.end_if_ended_during_barrier(end_status)
 
     def average_buffers(self, workers: Sequence[int]) -> None:
         """Sets this worker's buffers, such as batch norm's statistics, to their mean over ``workers``."""
-        for buffers in self.model_buffers:
+        for buffers in self.buffer_averagers:
             buffers.average(self._progress.num_finished_epochs, workers)

@@ -22,19 +22,19 @@ FILE_NAME = "passes"
 _RECORD_STRUCT = struct.Struct("=QQQ")
 
 
-class EpochHashes:
+class EpochParameterHashes:
     """A file in the run's ``directory`` with a hash of the parameters after each epoch. Worker 0 writes it."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._last_record: tuple[int, int, int] | None = None
 
-    def record_epoch(self, epoch: int, loader: int, parameters: Sequence[torch.Tensor]) -> None:
+    def record_parameter_hash(self, epoch: int, loader: int, parameters: Sequence[torch.Tensor]) -> None:
         """Records that epoch ``epoch`` of the run (from 1) ended with these parameters."""
         self._last_record = epoch, params_fingerprint(parameters), loader
-        self.write_last_record()
+        self.rewrite_last_epoch_record()
 
-    def write_last_record(self) -> None:
+    def rewrite_last_epoch_record(self) -> None:
         """Records that all ``run.sum`` results so far belong to the last epoch, not to the one that now begins."""
         if self._last_record is None:
             return
@@ -48,7 +48,7 @@ class EpochHashes:
             finally:
                 os.close(file)
 
-    def find_epoch(self, fingerprint: int) -> tuple[list[int], int] | None:
+    def find_epoch_by_param_hash(self, fingerprint: int) -> tuple[list[int], int] | None:
         """Finds the epoch that ended with parameters whose hash is ``fingerprint``; None if there is no such epoch.
 
         Returns the loader of each epoch up to that one, and the size in bytes of the stored ``run.sum`` results then.

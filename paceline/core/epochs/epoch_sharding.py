@@ -22,16 +22,21 @@ class EpochSharding:
         self._run_state, self._lock, self._rank = context.run_state, context.lock, context.rank
         self.is_data_shared = context.job.data == "shared"
         self._leased_loaders, self._uses_batches_per_step = leased, context.job.batches_per_step is not None
-        self._assignments: dict[int, ShardAssignment | None] = {}  # loader -> this worker's shard of the current epoch
+        # Loader -> this worker's shard of the current epoch.
+        self._shard_assignment_by_loader: dict[int, ShardAssignment | None] = {}
         # Loader -> (epoch, number of times it was resharded).
         self._epoch_and_sharding_ids: dict[int, tuple[int, int]] = {}
 
     def current_assignment(self, loader: int) -> ShardAssignment | None:
         """Returns this worker's shard of the current epoch, or of an epoch that would begin now. Returns None unless
         all workers read the same data set (``--data shared``)."""
-        return self._assignments[loader] if loader in self._assignments else self._default_assignment()
+        return (
+            self._shard_assignment_by_loader[loader]
+            if loader in self._shard_assignment_by_loader
+            else self._default_assignment()
+        )
 
-    def sharding_id(self, loader: int) -> int | None:
+    def num_reshards(self, loader: int) -> int | None:
         """Returns how often the epoch had been resharded when this worker got its shard; None without shards."""
         return self._epoch_and_sharding_ids[loader][1] if loader in self._epoch_and_sharding_ids else None
 
@@ -39,21 +44,27 @@ class EpochSharding:
         """Finds this worker's shard of epoch ``epoch``. Returns False if the worker has none. ``is_training``: True for
         training, where workers agree on the shards; in an evaluation, each worker computes its shard alone."""
         self.forget_sharding(loader)
-        history = self._get_or_create_history(loader, epoch) if is_training and self.must_finish_shard(loader) else None
+        history = (
+            self._get_or_create_shard_history(loader, epoch)
+            if is_training and self.must_finish_shard_to_leave(loader)
+            else None
+        )
         if history is None:
-            self._assignments[loader] = self._default_assignment()
+            self._shard_assignment_by_loader[loader] = self._default_assignment()
             return True
         sharding = self._first_sharding_id(loader, epoch, history)
         self._epoch_and_sharding_ids[loader] = epoch, sharding
-        assignment = self._assignments[loader] = history.shard_assignment(self._rank, sharding)
+        assignment = self._shard_assignment_by_loader[loader] = history.shard_assignment(self._rank, sharding)
         return assignment.shard_index >= 0
 
-    def _get_or_create_history(self, loader: int, epoch: int) -> ShardingHistory | None:
+    def _get_or_create_shard_history(self, loader: int, epoch: int) -> ShardingHistory | None:
         shardings = self._run_state.sharding_state
         with self._lock:
             if shardings.sharding_history(loader, epoch) is None and can_shard_epoch(loader, epoch, self._run_state):
-                shardings.assign_epoch(
-                    loader, epoch, self._shard_owners(include_leaving=False) or self._shard_owners(include_leaving=True)
+                shardings.assign_epoch_to_workers(
+                    loader,
+                    epoch,
+                    self._ranks_sharing_epoch(include_leaving=False) or self._ranks_sharing_epoch(include_leaving=True),
                 )
             return shardings.sharding_history(loader, epoch)
 
@@ -65,19 +76,19 @@ class EpochSharding:
         if history is None:
             return False
         self._epoch_and_sharding_ids[loader] = epoch, sharding + 1
-        self._assignments[loader] = history.shard_assignment(self._rank, sharding + 1)
+        self._shard_assignment_by_loader[loader] = history.shard_assignment(self._rank, sharding + 1)
         return True
 
-    def assign_any_shard(self, loader: int) -> None:
+    def assign_shard_for_dummy_batch(self, loader: int) -> None:
         """Lets this worker read a dummy batch from any shard, as its own shard may be empty."""
         if self.is_data_shared:
-            self._assignments[loader] = ShardAssignment(0, 1)
+            self._shard_assignment_by_loader[loader] = ShardAssignment(0, 1)
 
     def forget_sharding(self, loader: int) -> None:
-        self._assignments.pop(loader, None)
+        self._shard_assignment_by_loader.pop(loader, None)
         self._epoch_and_sharding_ids.pop(loader, None)
 
-    def must_finish_shard(self, loader: int) -> bool:
+    def must_finish_shard_to_leave(self, loader: int) -> bool:
         """True if a worker must finish its shard of an epoch over this loader before it may leave the run."""
         return self.is_data_shared and loader not in self._leased_loaders and not self._uses_batches_per_step
 
@@ -88,12 +99,12 @@ class EpochSharding:
         predecessor had reached.
         """
         epoch_id = self._run_state.data_positions[2 * self._rank]
-        for sharding in range(history.latest_id, history.first_id, -1):
+        for sharding in range(history.latest_sharding_id, history.first_sharding_id, -1):
             if epoch_id == make_epoch_id(loader, epoch, sharding):
                 return sharding
-        return history.first_id if history.has_shard(self._rank) else history.latest_id
+        return history.first_sharding_id if history.has_shard(self._rank) else history.latest_sharding_id
 
-    def _shard_owners(self, *, include_leaving: bool) -> tuple[int, ...]:
+    def _ranks_sharing_epoch(self, *, include_leaving: bool) -> tuple[int, ...]:
         """Returns the workers that share a new epoch. ``include_leaving``: include workers that were asked to leave the
         run.
 
@@ -114,7 +125,7 @@ class EpochSharding:
     def _default_assignment(self) -> ShardAssignment | None:
         """Computes this worker's shard without asking the other workers, as for an evaluation."""
         return (
-            ShardingHistory(0, 0, self._shard_owners(include_leaving=True), {}).shard_assignment(self._rank, 0)
+            ShardingHistory(0, 0, self._ranks_sharing_epoch(include_leaving=True), {}).shard_assignment(self._rank, 0)
             if self.is_data_shared
             else None
         )

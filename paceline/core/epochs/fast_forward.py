@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
-from paceline.core.epochs.data_position import unpack_epoch, unpack_loader
+from paceline.core.epochs.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
 from paceline.core.process.process_context import ProcessContext
@@ -25,38 +25,38 @@ class FastForward:
     def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer], *, is_joiner: bool) -> None:
         self._run_state, self._rank, self._dist_optimizers = context.run_state, context.rank, dist_optimizers
         resume = None if is_joiner else context.resume_checkpoint
-        self.resume_state = None if resume is None else ResumeCheckpoint(resume, context.job.pace)
+        self.resume_checkpoint = None if resume is None else ResumeCheckpoint(resume, context.job.pace)
         # True once this worker takes part in the run's steps.
-        self.has_joined = not is_joiner and self.resume_state is None
-        self._epochs_to_replay: dict[int, int] = {}  # loader -> number of finished epochs left to replay
-        self._replayed_epochs: dict[int, int] = {}  # loader -> number of epochs that the script has replayed
+        self.has_joined = not is_joiner and self.resume_checkpoint is None
+        self._epochs_to_replay_by_loader: dict[int, int] = {}  # loader -> number of finished epochs left to replay
+        self._replayed_epochs_by_loader: dict[int, int] = {}  # loader -> number of epochs that the script has replayed
         # Loader -> kind of epoch being replayed: _EVALUATED, _TRAINED, 0 for none.
-        self._active_replays: dict[int, int] = {}
+        self._replay_kind_by_loader: dict[int, int] = {}
         if self.is_added_worker:
             self.recount_epochs_to_replay()
         elif not self.has_joined:
             finished_epochs = {
                 loader: self._run_state.finished_epochs(loader)[self._rank] for loader in range(COLLECTIVES_LOADER_ID)
             }
-            self._epochs_to_replay = {loader: count for loader, count in finished_epochs.items() if count}
+            self._epochs_to_replay_by_loader = {loader: count for loader, count in finished_epochs.items() if count}
         self.last_started_epoch_id = 0  # ID of the epoch in which the replaced process was last; 0 if unknown
         # True while the script computes on a dummy batch, for lack of a real one in this epoch.
         self.has_dummy_batch = False
         self.is_replaying_batches = False  # True while the script repeats the batches after its variables' snapshot
-        self.join_loader: int | None = None  # the loader in whose current epoch this worker joined the run, if any
+        self.loader_at_join: int | None = None  # the loader in whose current epoch this worker joined the run, if any
         self.last_replayed_loader: int | None = None  # loader of the epoch that the script has replayed most recently
         # ``_restore_callback`` loads the script's schedulers and hyper-parameters. None once the script has got a real
         # batch.
         self._restore_callback: Callable[[], None] | None = None
-        self._is_restored = True
-        self.num_discards = 0  # how often ``discard_changes`` was called
+        self._is_script_state_restored = True
+        self.num_param_change_discards = 0  # how often ``discard_script_param_changes`` was called
         self.had_dummy_batch = False  # True once the script has got a dummy batch in an epoch that was not finished
-        self.needs_peer_state = False  # True until this joining worker has copied another worker's schedulers
+        self.needs_peer_script_state = False  # True until this joining worker has copied another worker's schedulers
 
     @property
     def has_epochs_to_replay(self) -> bool:
         """True while finished training epochs are left for the script to replay, with one dummy batch each."""
-        return not self.has_joined and not all(map(self._is_evaluation, self._epochs_to_replay))
+        return not self.has_joined and not all(map(self._is_evaluation_loader, self._epochs_to_replay_by_loader))
 
     @property
     def is_replaying(self) -> bool:
@@ -68,43 +68,43 @@ class FastForward:
         )
 
     @property
-    def is_replaying_changes(self) -> bool:
+    def is_replaying_param_changes(self) -> bool:
         """True while the run's parameters already include what the script loads or changes."""
         return self.has_epochs_to_replay or (self.is_replaying and not self.is_added_worker)
 
     @property
     def has_latest_parameters(self) -> bool:
         """True if no other worker has trained on while this one has caught up."""
-        return self.resume_state is not None or not self.active_peers
+        return self.resume_checkpoint is not None or not self.active_peer_ranks
 
-    def discard_changes(self) -> None:
+    def discard_script_param_changes(self) -> None:
         """Overwrites what the script has loaded into its parameters, or changed in place, with the run's values."""
-        self.num_discards += 1
+        self.num_param_change_discards += 1
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.discard_script_changes()
+            dist_optimizer.discard_script_param_changes()
 
     @property
     def is_replay_finished(self) -> bool:
         """True once a resumed script has replayed all finished epochs. After a checkpoint from the middle of an epoch,
         stays False until this worker takes part in the run's steps."""
         return (
-            self.resume_state is not None
+            self.resume_checkpoint is not None
             and self.last_replayed_loader is not None
             and not (self.has_epochs_to_replay or self._is_resumed_mid_epoch())
         )
 
     def _is_resumed_mid_epoch(self) -> bool:
-        return self.resume_state is not None and any(
-            map(_is_saved_mid_epoch, self.resume_state.training_state["loaders"])
+        return self.resume_checkpoint is not None and any(
+            map(_is_saved_mid_epoch, self.resume_checkpoint.training_state["loaders"])
         )
 
     def had_started_next_epoch(self) -> bool:
         """True if the run has begun the first epoch that is not finished."""
-        if self.resume_state is not None:
-            return self._is_resumed_mid_epoch() or self._is_next_epoch(self.last_started_epoch_id)
+        if self.resume_checkpoint is not None:
+            return self._is_resumed_mid_epoch() or self._is_first_unfinished_epoch(self.last_started_epoch_id)
         if self.is_added_worker:
             return True
-        return self.had_stepped_in_next_epoch or self._is_next_epoch(self.last_started_epoch_id)
+        return self.had_stepped_in_next_epoch or self._is_first_unfinished_epoch(self.last_started_epoch_id)
 
     @property
     def had_stepped_in_next_epoch(self) -> bool:
@@ -113,18 +113,23 @@ class FastForward:
             self._run_state.data_positions[2 * self._rank],
             self._run_state.data_positions[2 * self._rank + 1],
         )
-        return done > 0 and self._is_next_epoch(epoch_id)
+        return done > 0 and self._is_first_unfinished_epoch(epoch_id)
 
-    def _is_next_epoch(self, epoch_id: int) -> bool:
+    def _is_first_unfinished_epoch(self, epoch_id: int) -> bool:
         return (
             epoch_id != 0
-            and unpack_epoch(epoch_id) == self._run_state.finished_epochs(unpack_loader(epoch_id))[self._rank]
+            and epoch_from_epoch_id(epoch_id)
+            == self._run_state.finished_epochs(loader_from_epoch_id(epoch_id))[self._rank]
         )
 
     @property
     def is_added_worker(self) -> bool:
         """True if this worker was added to a running job, but does not take part in its steps yet."""
-        return not self.has_joined and self.resume_state is None and self._run_state.worker_state[self._rank] == EXITED
+        return (
+            not self.has_joined
+            and self.resume_checkpoint is None
+            and self._run_state.worker_state[self._rank] == EXITED
+        )
 
     def recount_epochs_to_replay(self, next_loader: int | None = None) -> bool:
         """Returns True if finished epochs are left to replay. If this worker was added to a running job, recounts them
@@ -134,26 +139,28 @@ class FastForward:
         epochs of this loader.
         """
         if self.is_added_worker:
-            peers, done = self.active_peers, self._replayed_epochs
+            peers, done = self.active_peer_ranks, self._replayed_epochs_by_loader
             remaining = {
                 loader: self.min_finished_epochs(peers, loader) - done.get(loader, 0)
                 for loader in range(COLLECTIVES_LOADER_ID)
             }
-            self._epochs_to_replay = {loader: count for loader, count in remaining.items() if count > 0}
+            self._epochs_to_replay_by_loader = {loader: count for loader, count in remaining.items() if count > 0}
         if (
             next_loader is None
-            or next_loader in self._epochs_to_replay
-            or self._active_replays
-            or self._is_evaluation(next_loader)
+            or next_loader in self._epochs_to_replay_by_loader
+            or self._replay_kind_by_loader
+            or self._is_evaluation_loader(next_loader)
         ):
             return self.has_epochs_to_replay
-        return not self._is_training_loader(next_loader) and any(map(self._is_training_loader, self._epochs_to_replay))
+        return not self._is_training_loader(next_loader) and any(
+            map(self._is_training_loader, self._epochs_to_replay_by_loader)
+        )
 
-    def _is_evaluation(self, loader: int) -> bool:
+    def _is_evaluation_loader(self, loader: int) -> bool:
         return bool(self._run_state.loader_evaluated[loader]) and not self._is_training_loader(loader)
 
     def _is_training_loader(self, loader: int) -> bool:
-        return bool(self._run_state.loader_trained[loader]) or self._was_trained(loader)
+        return bool(self._run_state.loader_trained[loader]) or self._were_epochs_for_training(loader)
 
     def min_finished_epochs(self, workers: Sequence[int], loader: int) -> int:
         """Returns the fewest epochs over ``loader`` that any of ``workers`` has finished. If ``workers`` is empty,
@@ -163,7 +170,7 @@ class FastForward:
         return min(finished_epochs[worker] for worker in workers) if workers else max(finished_epochs)
 
     @property
-    def active_peers(self) -> list[int]:
+    def active_peer_ranks(self) -> list[int]:
         """Ranks of the other workers that have not left the run."""
         run_state = self._run_state
         return [
@@ -175,62 +182,68 @@ class FastForward:
     @property
     def are_steps_ignored(self) -> bool:
         """True while the script computes on a dummy batch, so that its optimizer steps have no effect."""
-        return self.has_dummy_batch or self.is_replaying_batches or bool(self._active_replays)
+        return self.has_dummy_batch or self.is_replaying_batches or bool(self._replay_kind_by_loader)
 
     @property
-    def is_state_current(self) -> bool:
+    def is_script_state_current(self) -> bool:
         """True once this worker's schedulers and hyper-parameters are up to date, so that others may copy them."""
-        return self._is_restored and not (self.has_dummy_batch or self.is_replaying_batches or self.needs_peer_state)
+        return self._is_script_state_restored and not (
+            self.has_dummy_batch or self.is_replaying_batches or self.needs_peer_script_state
+        )
 
     def start_replay(self, loader: int, is_training: bool) -> None:
         """Records which finished epoch the script replays now. The script gets only a dummy batch."""
-        trained = self._was_trained(loader)
-        is_counted = not self.has_joined and loader in self._epochs_to_replay and not self._is_evaluation(loader)
-        self._active_replays[loader] = (
+        trained = self._were_epochs_for_training(loader)
+        is_counted = (
+            not self.has_joined
+            and loader in self._epochs_to_replay_by_loader
+            and not self._is_evaluation_loader(loader)
+        )
+        self._replay_kind_by_loader[loader] = (
             (_TRAINED if trained else _EVALUATED) if is_counted and (not trained or is_training) else 0
         )
 
     def is_replaying_epoch(self, loader: int) -> bool:
-        return self._active_replays.get(loader) == _TRAINED
+        return self._replay_kind_by_loader.get(loader) == _TRAINED
 
     def record_peek(self, loader: int) -> None:
         """Records that the script has only looked at a batch, as ``next(iter(loader))`` does: that is no epoch."""
         if self.is_replaying_epoch(loader):
-            self._active_replays[loader] = 0
+            self._replay_kind_by_loader[loader] = 0
 
     def end_replay(self, loader: int) -> tuple[bool, bool]:
         """Ends a loop over a loader. Returns two flags: whether the loop was only a replay with a dummy batch, and
         whether it replayed a finished training epoch.
         """
-        kind = self._active_replays.pop(loader, None)
+        kind = self._replay_kind_by_loader.pop(loader, None)
         if kind:
-            self._epochs_to_replay[loader] -= 1
-            self._replayed_epochs[loader] = self._replayed_epochs.get(loader, 0) + 1
-            if not self._epochs_to_replay[loader]:
-                del self._epochs_to_replay[loader]
+            self._epochs_to_replay_by_loader[loader] -= 1
+            self._replayed_epochs_by_loader[loader] = self._replayed_epochs_by_loader.get(loader, 0) + 1
+            if not self._epochs_to_replay_by_loader[loader]:
+                del self._epochs_to_replay_by_loader[loader]
             self.last_replayed_loader = loader
         return kind is not None, kind == _TRAINED
 
     def num_replayed_epochs(self, loader: int) -> int:
-        return self._replayed_epochs.get(loader, 0)
+        return self._replayed_epochs_by_loader.get(loader, 0)
 
     def record_started_epoch(self, epoch_id: int) -> None:
         """Records that the replaced process had begun this epoch, even if it got no batch of it."""
-        if self._is_next_epoch(epoch_id):
+        if self._is_first_unfinished_epoch(epoch_id):
             self.last_started_epoch_id = epoch_id
 
-    def _was_trained(self, loader: int) -> bool:
+    def _were_epochs_for_training(self, loader: int) -> bool:
         """True if the finished epochs over this loader were training epochs."""
-        if self.resume_state is not None:
-            loader_states = self.resume_state.training_state["loaders"]
+        if self.resume_checkpoint is not None:
+            loader_states = self.resume_checkpoint.training_state["loaders"]
             return loader < len(loader_states) and bool(loader_states[loader]["trained"])
         run_state = self._run_state
         epoch = (
-            self.min_finished_epochs(self.active_peers, loader)
+            self.min_finished_epochs(self.active_peer_ranks, loader)
             if self.is_added_worker
             else run_state.finished_epochs(loader)[self._rank]
         )
-        return any(run_state.epoch_stats(loader, epoch, worker)[2] for worker in range(run_state.rank_limit))
+        return any(run_state.epoch_loss_sums(loader, epoch, worker)[2] for worker in range(run_state.rank_limit))
 
     def needs_dummy_batch(self, *, is_first: bool, may_be_empty: bool) -> bool:
         """Returns True if the script needs a dummy batch, because its loop would otherwise be empty in this epoch.
@@ -243,28 +256,29 @@ class FastForward:
         return self.has_dummy_batch
 
     def undo_dummy_batch(self) -> None:
-        """Undoes a dummy batch's effects on schedulers and hyper-parameters. ``ScriptLoops`` drops its gradients."""
+        """Undoes a dummy batch's effects on schedulers and hyper-parameters. ``ScriptLoopTracker`` drops its
+        gradients."""
         self.restore_if_pending()  # normally runs before the first batch, but the epoch may have been empty
         if self.has_dummy_batch and self._restore_callback is not None:
             self._restore_callback()
-        self.has_dummy_batch, self.join_loader = False, None
+        self.has_dummy_batch, self.loader_at_join = False, None
 
     # --- the script's own state ---
 
-    def defer_restore(self, restore: Callable[[], None]) -> None:
+    def defer_script_state_restore(self, restore: Callable[[], None]) -> None:
         """Calls ``restore`` before the script's next real batch. ``restore`` loads schedulers and hyper-parameters."""
-        self._restore_callback, self._is_restored = restore, False
+        self._restore_callback, self._is_script_state_restored = restore, False
 
     @property
     def is_restore_pending(self) -> bool:
-        return self._restore_callback is not None and not self._is_restored
+        return self._restore_callback is not None and not self._is_script_state_restored
 
     def restore_if_pending(self) -> None:
-        if self._restore_callback is not None and not self._is_restored:
+        if self._restore_callback is not None and not self._is_script_state_restored:
             self._restore_callback()
-            self._is_restored = True
+            self._is_script_state_restored = True
 
-    def on_real_batch(self) -> None:
+    def clear_restore_callback(self) -> None:
         """Forgets the callback that restores schedulers after a dummy batch: the script now gets a real batch."""
         self._restore_callback = None
 

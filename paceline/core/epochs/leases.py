@@ -34,28 +34,30 @@ class WorkerLeases:
         lock.journal.register_segment(segment, memoryview(memory).cast("Q"))
         self._segment_id = segment
         self.lease_table = LeaseTable(lock.journal.journaled_view(segment, 0, words_needed(max_workers)), max_workers)
-        self._memory, self._lock, self._rank, self._max_workers, self._on_returned = (
+        self._memory, self._lock, self._rank, self._max_workers, self._publish_returned_count = (
             memory,
             lock,
             rank,
             max_workers,
             on_returned,
         )
-        self._num_read = 0  # how many batches the script has read in this epoch
-        self._num_batches: int | None = None  # number of batches in the epoch; None if unknown
+        self._num_batches_read_in_epoch = 0  # how many batches the script has read in this epoch
+        self._num_batches_in_epoch: int | None = None  # number of batches in the epoch; None if unknown
         # Number of the batch that the next ``acquire`` returns, if already reserved.
-        self._reserved_batch: int | None = None
+        self._reserved_batch_index: int | None = None
         self._is_exhausted = False  # True if no batch was left when this worker last asked for one
 
     def for_worker(self, rank: int) -> WorkerLeases:
         """Returns the reservations of worker ``rank``. Worker 0 needs them if it reads the data for all workers."""
-        return WorkerLeases(self._memory, self._segment_id, self._lock, rank, self._max_workers, self._on_returned)
+        return WorkerLeases(
+            self._memory, self._segment_id, self._lock, rank, self._max_workers, self._publish_returned_count
+        )
 
     @contextmanager
     def _locked_table(self) -> Iterator[LeaseTable]:
         with self._lock:
             yield self.lease_table
-            self._on_returned(self.lease_table.num_released)
+            self._publish_returned_count(self.lease_table.num_released_batches)
 
     def start_epoch(self, epoch: int, worker_states: Sequence[int] | memoryview[int]) -> None:
         """Begins an epoch, and reserves a first batch for each worker. Skips ranks for which ``worker_states`` is
@@ -64,11 +66,16 @@ class WorkerLeases:
             lease_table.start_epoch(
                 epoch, self._rank, [worker for worker in range(len(worker_states)) if not worker_states[worker]]
             )
-        self._num_read, self._reserved_batch, self._num_batches, self._is_exhausted = 0, None, None, False
+        self._num_batches_read_in_epoch, self._reserved_batch_index, self._num_batches_in_epoch, self._is_exhausted = (
+            0,
+            None,
+            None,
+            False,
+        )
 
     def acquire(self, total: int | None, min_index: int = 0) -> int | None:
-        self._num_batches = total
-        batch, self._reserved_batch = self._reserved_batch, None
+        self._num_batches_in_epoch = total
+        batch, self._reserved_batch_index = self._reserved_batch_index, None
         if batch is None:
             with self._locked_table() as lease_table:
                 batch = lease_table.acquire(self._rank, total, min_index)
@@ -81,18 +88,18 @@ class WorkerLeases:
     def start_lease(self) -> bool:
         with self._lock:
             is_held = self.lease_table.start_lease(self._rank)
-        self._num_read += is_held
+        self._num_batches_read_in_epoch += is_held
         return is_held
 
-    def has_next_batch(self) -> bool | None:
-        if self._num_batches is None:
+    def try_reserve_next_batch(self) -> bool | None:
+        if self._num_batches_in_epoch is None:
             return None
         with self._locked_table() as lease_table:
             # Reserve no batch once ``acquire`` has returned None, even if another worker has returned a batch since.
-            has_more, batch = lease_table.guarantee_next_batch(
-                self._rank, None if self._is_exhausted else self._num_batches
+            has_more, batch = lease_table.reserve_unstealable_batch(
+                self._rank, None if self._is_exhausted else self._num_batches_in_epoch
             )
-        self._reserved_batch = batch if batch is not None else self._reserved_batch
+        self._reserved_batch_index = batch if batch is not None else self._reserved_batch_index
         return has_more
 
     def cancel_last_lease(self) -> None:
@@ -107,10 +114,10 @@ class WorkerLeases:
     @property
     def total_batches_read(self) -> int:
         """How many batches of this loader the script has read, in all epochs."""
-        return self.lease_table.num_started(self._rank)
+        return self.lease_table.num_batches_started(self._rank)
 
     @property
-    def is_unused(self) -> bool:
+    def has_never_started_epoch(self) -> bool:
         """True if no worker has ever begun an epoch over this loader."""
         with self._lock:
             return self.lease_table.is_unused
@@ -129,9 +136,10 @@ class WorkerLeases:
         Also gives back batches that were read but not trained on, if ``trained`` is False or training has ended
         (``is_finished``). Raises ConfigError if there are more such batches than can be tracked (``RING_SIZE``).
         """
-        if not trained and self._num_read > RING_SIZE:
+        if not trained and self._num_batches_read_in_epoch > RING_SIZE:
             raise ConfigError(
-                f"the script read {self._num_read} batches of a wrapped data loader without an optimizer step; at most "
+                f"the script read {self._num_batches_read_in_epoch} batches of a wrapped data loader without an "
+                f"optimizer step; at most "
                 f"{RING_SIZE} are possible with --assign lease",
                 why="other workers cannot read this worker's batches, so the worker must return each batch that it "
                 "does not train on",
@@ -146,4 +154,4 @@ class WorkerLeases:
         """Returns a worker's reserved batches, so that other workers can take them; with ``include_read``, also batches
         that were read but not trained on. Call it under the run's lock."""
         self.lease_table.release(worker, include_started=include_read)
-        self._on_returned(self.lease_table.num_released)
+        self._publish_returned_count(self.lease_table.num_released_batches)

@@ -13,7 +13,7 @@ from functools import partial
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
-from paceline.core.epochs.state_transfer import StateTransfer
+from paceline.core.epochs.state_transfer import ScriptStateTransfer
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.steps import determinism_errors
@@ -45,41 +45,43 @@ class Membership:
             components.termination,
             components.checkpointer,
         )
-        self._collectives, self._epoch_barrier, self._period_flusher = (
+        self._collectives, self._epoch_barrier, self._local_step_flusher = (
             components.collectives,
             epoch_barrier,
-            components.period_flusher,
+            components.local_step_flusher,
         )
         self._script_counters = components.script_counters
-        self._state_transfer = StateTransfer(context, components.dist_optimizers, components.checkpointer.script_state)
-        self._handled_wakeups = 0
+        self._state_transfer = ScriptStateTransfer(
+            context, components.dist_optimizers, components.checkpointer.script_state
+        )
+        self._num_handled_wakeups = 0
         # With ``--batches-per-step``: True until a restarted worker has copied the other workers' script state
         # (schedulers, hyper-parameters) before its first step.
         self.has_stale_script_state = bool(context.job.batches_per_step and context.run_state.num_deaths[context.rank])
-        self._may_have_requests = False  # True if joining workers may be waiting for this script's state
+        self._may_have_state_requests = False  # True if joining workers may be waiting for this script's state
         # Script state from another worker or a checkpoint, to load with the next batch.
-        self._pending_state: SavedWorkerState | None = None
+        self._pending_script_state: SavedWorkerState | None = None
 
-    def on_wakeup(self, poll: Callable[[], object] = lambda: None) -> None:
+    def recover_and_serve_peers(self, poll: Callable[[], object] = lambda: None) -> None:
         """Cleans up after dead workers, and sends this script's state to joining workers. If this worker waits between
         two steps, also saves its part of a due checkpoint. ``poll``: returns Waiting while this worker must wait."""
         run_state, joined = self._run_state, self._fast_forward.has_joined
         for dist_optimizer in self._dist_optimizers if joined else ():
             dist_optimizer.serve_parameter_requests()
         # In a resumed run, workers take part from the start.
-        in_run = joined or self._fast_forward.resume_state is not None
+        in_run = joined or self._fast_forward.resume_checkpoint is not None
         if in_run:
-            self._may_have_requests = True
+            self._may_have_state_requests = True
             self.serve_state_requests()
         if joined and is_at_barrier(run_state.wait_state[self._rank]):
             for dist_optimizer in self._dist_optimizers:
-                dist_optimizer.mark_idle()
+                dist_optimizer.unblock_peers_while_idle()
             self._checkpointer.save_if_due()
         with self._lock:
             if not in_run:
-                self._reconciler.exclude_dead()
+                self._reconciler.exclude_dead_workers()
                 return
-            changed = self._reconciler.reconcile()
+            changed = self._reconciler.clean_up_dead_workers()
         if changed:
             self._context.notify_waiters()
         # Clean up once the dead workers' last steps are over.
@@ -93,14 +95,14 @@ class Membership:
             if _is_wait_over(poll):
                 return  # stop waiting: the dead worker's last step may need this worker's gradient
             with self._lock:
-                self._reconciler.reconcile()
+                self._reconciler.clean_up_dead_workers()
             self._context.notify_waiters()
 
-    def at_step_boundary(self) -> None:
+    def serve_new_state_requests(self) -> None:
         """Sends this script's state to joining workers that have asked for it, between two steps."""
-        if self._run_state.num_wakeups != self._handled_wakeups:
-            self._handled_wakeups = self._run_state.num_wakeups
-            self._may_have_requests = True
+        if self._run_state.num_wakeups != self._num_handled_wakeups:
+            self._num_handled_wakeups = self._run_state.num_wakeups
+            self._may_have_state_requests = True
             self.serve_state_requests()
 
     def serve_state_requests(self) -> None:
@@ -109,16 +111,16 @@ class Membership:
         If this worker has received such values but not loaded them yet, forwards those. If it has no up-to-date values,
         it answers in a later call.
         """
-        if not self._may_have_requests:
+        if not self._may_have_state_requests:
             return
         resumed, saved_state = (
-            self._fast_forward.resume_state,
-            self._pending_state if self._fast_forward.is_restore_pending else None,
+            self._fast_forward.resume_checkpoint,
+            self._pending_script_state if self._fast_forward.is_restore_pending else None,
         )
         if resumed is not None:
             saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
-        if saved_state is not None or self._fast_forward.is_state_current:
-            self._may_have_requests = False
+        if saved_state is not None or self._fast_forward.is_script_state_current:
+            self._may_have_state_requests = False
             self._state_transfer.serve_requests(saved_state, is_stale=self.has_stale_script_state)
 
     # --- joining ---
@@ -130,33 +132,35 @@ class Membership:
         ``num_loaders``: number of wrapped loaders. ``next_loader``: the loader over which a training epoch begins now.
         """
         run_state, rank, fast_forward = self._run_state, self._rank, self._fast_forward
-        resumed, is_added = fast_forward.resume_state, fast_forward.is_added_worker
+        resumed, is_added = fast_forward.resume_checkpoint, fast_forward.is_added_worker
         # If a dead worker had finished an epoch before the others, its replacement waits for them at the epoch's end.
         finished_loader = fast_forward.last_replayed_loader if resumed is None and not is_added else None
         while True:
             wakeups = run_state.num_wakeups
             with self._lock:
-                self._reconciler.reconcile()
+                self._reconciler.clean_up_dead_workers()
                 if run_state.reconciled_deaths[rank] == run_state.num_deaths[rank]:
-                    if is_added and not self._adopt_slowest_epochs(num_loaders, next_loader):
+                    if is_added and not self._adopt_slowest_epoch_counts(num_loaders, next_loader):
                         return False
                     if finished_loader is not None:
-                        run_state.participants.enter_barrier(rank, self._epoch_barrier.barrier_id(finished_loader))
+                        run_state.participant_tracker.enter_barrier(
+                            rank, self._epoch_barrier.barrier_wait_code(finished_loader)
+                        )
                     if resumed is None:
-                        self._state_transfer.announce_request()
-                    run_state.participants.set_worker_state(rank, ALIVE)
+                        self._state_transfer.announce_state_request()
+                    run_state.participant_tracker.set_worker_state(rank, ALIVE)
                     break
             for dist_optimizer in self._dist_optimizers:  # wait until the dead worker's last step is complete
                 # Stop waiting when another worker dies: only this worker may be left to clean up after it.
-                run_state.wait_until(partial(self._is_step_recovered, dist_optimizer.synchronizer, wakeups))
-        is_applied = self._run_has_script_changes()
+                run_state.wait_until(partial(self._poll_dead_steps_done, dist_optimizer.synchronizer, wakeups))
+        is_applied = self._run_has_script_param_changes()
         keeps_changes = (
             fast_forward.has_latest_parameters and fast_forward.last_replayed_loader is not None and not is_applied
         )
-        fast_forward.has_joined = self._collectives.is_participating = True
-        fast_forward.needs_peer_state = resumed is None
+        fast_forward.has_joined = self._collectives.has_joined_run = True
+        fast_forward.needs_peer_script_state = resumed is None
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.synchronizer.catch_up_clock()
+            dist_optimizer.synchronizer.catch_up_step_count()
             dist_optimizer.clear_gradients()
         self._context.notify_waiters()
         if is_added:
@@ -169,14 +173,14 @@ class Membership:
             dist_optimizer.load_broadcaster.catch_up_load_count()
         if resumed is not None:
             if is_applied:
-                fast_forward.discard_changes()
+                fast_forward.discard_script_param_changes()
             self._restore_checkpoint(resumed)
-            self._termination.stop_if_done()
+            self._termination.stop_if_step_limit_reached()
             return True
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.join(keeps_changes=keeps_changes)
         if run_state.is_recovery_pending:
-            self.on_wakeup()
+            self.recover_and_serve_peers()
         self._progress.refresh_step_count()
         if self._progress.num_finished_epochs:
             self._epoch_barrier.average_buffers(
@@ -185,76 +189,79 @@ class Membership:
         if self._termination.global_end_status:
             self._state_transfer.cancel_request()
         else:
-            self._copy_peer_state(defer=next_loader is not None)
-        fast_forward.needs_peer_state = False
+            self._copy_peer_script_state(defer=next_loader is not None)
+        fast_forward.needs_peer_script_state = False
         self.serve_state_requests()
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.await_slower_workers()
-        self._progress.start_clock()
+        self._progress.restart_compute_timer()
         self._termination.end_if_peers_ended()
         return True
 
-    def _is_step_recovered(self, synchronizer: Synchronizer, num_wakeups: int) -> object:
-        return self._run_state.num_wakeups != num_wakeups or synchronizer.are_dead_workers_steps_done()
+    def _poll_dead_steps_done(self, synchronizer: Synchronizer, num_wakeups: int) -> object:
+        return self._run_state.num_wakeups != num_wakeups or synchronizer.poll_dead_workers_steps_done()
 
-    def _run_has_script_changes(self) -> bool:
+    def _run_has_script_param_changes(self) -> bool:
         """True if the run's parameters may include the script's changes after the last finished epoch."""
         fast_forward, job = self._fast_forward, self._context.job
-        if fast_forward.resume_state is not None or job.assign == "lease" or job.batches_per_step:
+        if fast_forward.resume_checkpoint is not None or job.assign == "lease" or job.batches_per_step:
             return fast_forward.had_started_next_epoch()
         with self._lock:
-            self._reconciler.commit_all_positions()
+            self._reconciler.commit_all_data_positions()
         return fast_forward.had_stepped_in_next_epoch
 
-    def _adopt_slowest_epochs(self, num_loaders: int, next_loader: int | None) -> bool:
+    def _adopt_slowest_epoch_counts(self, num_loaders: int, next_loader: int | None) -> bool:
         """Sets this new worker's counts of finished epochs to those of the slowest worker. Returns False if this worker
         must first replay more finished epochs. Call it under the run's lock.
         """
         run_state, rank, fast_forward = self._run_state, self._rank, self._fast_forward
         if fast_forward.recount_epochs_to_replay(next_loader):
             return False
-        peers = fast_forward.active_peers
+        peers = fast_forward.active_peer_ranks
         if not peers:  # all other workers have left the run, so there is nothing to join
             self._termination.mark_left_run()
             return False
         for loader in range(num_loaders):
             epoch = fast_forward.min_finished_epochs(peers, loader)
-            for stats in (run_state.epoch_stats(loader, epoch, rank), run_state.epoch_stats(loader, epoch + 1, rank)):
+            for stats in (
+                run_state.epoch_loss_sums(loader, epoch, rank),
+                run_state.epoch_loss_sums(loader, epoch + 1, rank),
+            ):
                 stats[0] = stats[1] = stats[2] = 0.0  # clears the loss and steps of an earlier worker with this rank
             run_state.finished_epochs(loader)[rank] = epoch
-        for buffers in self._epoch_barrier.model_buffers:
-            buffers.discard_published()
+        for buffers in self._epoch_barrier.buffer_averagers:
+            buffers.discard_published_buffers()
         run_state.joining[rank] = 0
         run_state.num_joins += 1
         return True
 
-    def _copy_peer_state(self, *, defer: bool) -> None:
+    def _copy_peer_script_state(self, *, defer: bool) -> None:
         """Copies another worker's schedulers and hyper-parameters: now, or ``defer`` before the next batch."""
-        peer_state = self._state_transfer.request_state()
+        peer_state = self._state_transfer.request_and_await_state()
         if peer_state is None:
             self._script_counters.restore(None)
             script_state = self._checkpointer.script_state
-            if not script_state.is_in_variable_snapshot and (
+            if not script_state.is_saved_in_variable_snapshot and (
                 kinds := script_state.stateful_class_names(self._dist_optimizers)
             ):
                 self._context.channel.send(messages.UserNotice(_state_lost_warning(kinds)))
             return
         restore = partial(self._script_counters.restore, partial(self._state_transfer.load_state, peer_state))
         if defer:
-            self._pending_state = peer_state
-            self._fast_forward.defer_restore(restore)
+            self._pending_script_state = peer_state
+            self._fast_forward.defer_script_state_restore(restore)
         else:
             restore()
 
     def _restore_checkpoint(self, resumed: ResumeCheckpoint) -> None:
         """Restores the parameters from a checkpoint now, and the script's state with the next batch."""
         saved_state, progress = resumed.worker_state(self._rank, self._dist_optimizers), self._progress
-        self._pending_state = saved_state
+        self._pending_script_state = saved_state
         if saved_state is not None:
             document, tensors, is_same_rank = saved_state
             loss, samples = document["look"]
             # JSON has null for NaN and infinity.
-            progress.unchecked_loss = (math.nan if loss is None else loss, samples)
+            progress.loss_since_last_stop_check = (math.nan if loss is None else loss, samples)
 
             def restore() -> None:
                 # Restore the RNG state only if this rank has saved it: two workers must not draw the same random
@@ -268,12 +275,12 @@ class Membership:
                     if int(loader) in progress.samples_at_epoch_start:
                         progress.samples_at_epoch_start[int(loader)] = progress.num_samples - samples
 
-            self._fast_forward.defer_restore(restore)
-        self._fast_forward.resume_state = None
+            self._fast_forward.defer_script_state_restore(restore)
+        self._fast_forward.resume_checkpoint = None
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.refresh_parameters()
         progress.refresh_step_count()
-        progress.start_clock()
+        progress.restart_compute_timer()
 
     def sync_state_before_step(self, gradients: BatchGradients, position: tuple[int, int]) -> None:
         """With ``--batches-per-step``, copies the other workers' current script state to a restarted worker before its
@@ -284,26 +291,26 @@ class Membership:
             return
         while True:  # repeats if the answer came from another new worker, whose own state is out of date
             with self._lock:
-                self._state_transfer.announce_request()
+                self._state_transfer.announce_state_request()
             gradients.wait_for_peers()
-            peer_state = self._state_transfer.request_state()
+            peer_state = self._state_transfer.request_and_await_state()
             if peer_state is None or not peer_state[0]["is_behind"]:
                 break
-        peer_state = peer_state or self._state_from_checkpoint()
+        peer_state = peer_state or self._script_state_from_checkpoint()
         if not self._script_counters.advance_to_run_step(
             position, None if peer_state is None else partial(self._state_transfer.load_state, peer_state)
         ):
-            gradients.warn_once("schedule", determinism_errors.schedule_lost_warning())
+            gradients.warn_once("schedule", determinism_errors.lr_schedule_lost_warning())
         gradients.load_latest_buffers()
-        self.has_stale_script_state, self._may_have_requests = False, True
+        self.has_stale_script_state, self._may_have_state_requests = False, True
         self.serve_state_requests()
 
-    def _state_from_checkpoint(self) -> SavedWorkerState | None:
+    def _script_state_from_checkpoint(self) -> SavedWorkerState | None:
         """Returns the script state saved in the checkpoint from which the run was resumed. Returns None if there is no
         such checkpoint, or the run has taken a step since.
         """
         path = self._context.resume_checkpoint
-        if path is None or self._run_state.checkpoint_step:
+        if path is None or self._run_state.requested_checkpoint_step:
             return None
         resumed = ResumeCheckpoint(path, self._context.job.pace)
         is_latest = resumed.training_state["step"] == self._progress.step_number
@@ -320,7 +327,7 @@ class Membership:
         )
         if not self._fast_forward.has_joined or not any(staying):
             return
-        self._period_flusher.flush_local_steps()
+        self._local_step_flusher.flush_local_steps()
         self._progress.queue_step_metrics()
         self._progress.send_metrics()
         self._checkpointer.save_if_due()

@@ -6,18 +6,22 @@ from contextlib import suppress
 
 import msgspec
 
-from paceline.core.epochs.stored_variables import VariableCalls
-from paceline.core.epochs.variable_saver import BatchLoop
+from paceline.core.epochs.stored_variables import VariableSnapshotCalls
+from paceline.core.epochs.variable_saver import OutermostLoaderLoop
 from paceline.core.variables import value_nodes
-from paceline.core.variables.loop_positions import loop_variables, restore_loop_positions, split_off_epoch_state
+from paceline.core.variables.loop_positions import (
+    find_per_epoch_variables,
+    for_loop_target_variables,
+    restore_loop_positions,
+)
 from paceline.core.variables.restore_report import ALL_VARIABLES_LABEL, RestoreReport, changed_variable_names
 from paceline.core.variables.saved_variables import SavedVariables
-from paceline.core.variables.stack_frames import running_scopes
+from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.core.variables.variable_changes import VariableTracker
 from paceline.errors import format_names
 
 
-def load_snapshot(calls: VariableCalls, rank: int) -> SavedVariables | None:
+def load_snapshot(calls: VariableSnapshotCalls, rank: int) -> SavedVariables | None:
     with suppress(msgspec.DecodeError, RecursionError):
         return msgspec.msgpack.decode(calls.load_variables(rank), type=SavedVariables)
     return None
@@ -26,8 +30,8 @@ def load_snapshot(calls: VariableCalls, rank: int) -> SavedVariables | None:
 class PeerVariables:
     """Call each method while the script waits for a batch."""
 
-    def __init__(self, calls: VariableCalls, variables: VariableTracker, report: RestoreReport) -> None:
-        self._variable_calls, self._variables, self._restore_report = calls, variables, report
+    def __init__(self, calls: VariableSnapshotCalls, variables: VariableTracker, report: RestoreReport) -> None:
+        self._variable_calls, self._variable_tracker, self._restore_report = calls, variables, report
 
     def copy_from_peer(self, loader: int) -> str:
         """Gives this worker the values of another one, without its generators and the sums of its epoch. Returns what
@@ -38,22 +42,27 @@ class PeerVariables:
                 [ALL_VARIABLES_LABEL], "no snapshot of them was saved", suggests_keep=False
             )
             return ""
-        scopes = running_scopes()
+        scopes = user_scopes_on_stack()
         epoch_paths, positions = (
-            split_off_epoch_state(scopes, saved.loop_positions) if saved.num_batches else (set(), saved.loop_positions)
+            find_per_epoch_variables(scopes, saved.loop_positions)
+            if saved.num_batches
+            else (set(), saved.loop_positions)
         )
         changes = [change for change in saved.changes if change.path[:2] not in epoch_paths]
         changes = [change for change in changes if not value_nodes.contains_kind(change.value, value_nodes.RNG)]
-        self._restore_report.add_failures(self._variables.apply_changes(changes, reset_other_changes=False))
+        self._restore_report.add_failures(self._variable_tracker.apply_changes(changes, reset_other_changes=False))
         restore_loop_positions(scopes, positions, is_within_epoch=False)
         return f"{format_names(changed_variable_names(changes))} from worker {peer}" if changes else ""
 
-    def report_lost_accumulators(self, loop: BatchLoop, first_rank: int) -> None:
+    def report_lost_accumulators(self, loop: OutermostLoaderLoop, first_rank: int) -> None:
         """Names what the workers from ``first_rank`` on, which a resumed run lacks, had added up in this epoch."""
-        rank, scopes = first_rank, running_scopes()
+        rank, scopes = first_rank, user_scopes_on_stack()
         while (saved := load_snapshot(self._variable_calls, rank)) is not None:
             if saved.loop_id == loop.key and saved.num_batches:
-                epoch_paths, targets = split_off_epoch_state(scopes, saved.loop_positions)[0], loop_variables(scopes)
+                epoch_paths, targets = (
+                    find_per_epoch_variables(scopes, saved.loop_positions)[0],
+                    for_loop_target_variables(scopes),
+                )
                 epoch_changes = [
                     change for change in saved.changes if change.path[:2] in epoch_paths or not epoch_paths
                 ]
@@ -67,10 +76,11 @@ class PeerVariables:
         """Copies what only the lost worker 0 had, since it was changed under ``if run.is_main:``."""
         if (saved := load_snapshot(self._variable_calls, 0)) is not None:
             local_paths = {
-                change.path[:2] for change in self._variables.collect_changes(self._variables.current_view(), 0)
+                change.path[:2]
+                for change in self._variable_tracker.collect_changes(self._variable_tracker.current_view(), 0)
             }
-            epoch_paths, _ = split_off_epoch_state(running_scopes(), saved.loop_positions)
+            epoch_paths, _ = find_per_epoch_variables(user_scopes_on_stack(), saved.loop_positions)
             changes = [change for change in saved.changes if change.path[:2] not in local_paths | epoch_paths]
-            self._restore_report.add_failures(self._variables.apply_changes(changes, reset_other_changes=False))
+            self._restore_report.add_failures(self._variable_tracker.apply_changes(changes, reset_other_changes=False))
             reason = "copied from the last snapshot of worker 0, which is lost"
             self._restore_report.add_unrestored(changed_variable_names(changes), reason, suggests_keep=False)

@@ -8,7 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from paceline.core.epochs.data_position import make_epoch_id, num_trained_batches, unpack_epoch, unpack_loader
+from paceline.core.epochs.data_position import (
+    epoch_from_epoch_id,
+    loader_from_epoch_id,
+    make_epoch_id,
+    num_trained_batches,
+)
 from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.process.process_context import ProcessContext
@@ -16,7 +21,7 @@ from paceline.protocol.sharding import ALL_BATCHES, is_at_end_of_shard, needs_re
 from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting, epoch_slot, is_epoch_drained
 
 
-class Reconciler:
+class DeadWorkerReconciler:
     """Cleans up after workers that have died or left. Call every method while holding the run's lock."""
 
     def __init__(
@@ -26,7 +31,7 @@ class Reconciler:
         stores: Sequence[DistOptimizer],
         leases: Mapping[int, WorkerLeases],
     ) -> None:
-        self._run_state, self._dist_optimizers, self._stores, self._leases = (
+        self._run_state, self._dist_optimizers, self._store_optimizers, self._leases_by_loader = (
             context.run_state,
             dist_optimizers,
             stores,
@@ -34,21 +39,24 @@ class Reconciler:
         )
         self._is_synchronous = context.job.pace.is_synchronous
 
-    def exclude_dead(self) -> list[int]:
-        """Excludes dead workers from further steps. Returns the dead workers that ``reconcile`` has not handled yet."""
+    def exclude_dead_workers(self) -> list[int]:
+        """Excludes dead workers from further steps. Returns the dead workers that ``clean_up_dead_workers`` has not
+        handled yet."""
         run_state = self._run_state
         dead = [w for w in range(run_state.rank_limit) if run_state.reconciled_deaths[w] < run_state.num_deaths[w]]
         for worker in dead:
-            for dist_optimizer in (*self._dist_optimizers, *self._stores):
+            for dist_optimizer in (*self._dist_optimizers, *self._store_optimizers):
                 dist_optimizer.synchronizer.exclude_dead_worker(worker, run_state.num_deaths[worker])
         return dead
 
-    def reconcile(self) -> bool:
+    def clean_up_dead_workers(self) -> bool:
         """Cleans up after dead workers whose last step is complete. Returns True if anything has changed."""
         run_state = self._run_state
-        dead = self.exclude_dead()
-        for dist_optimizer in (*self._dist_optimizers, *self._stores) if dead or run_state.is_recovery_pending else ():
-            dist_optimizer.synchronizer.finish_abandoned_step()
+        dead = self.exclude_dead_workers()
+        for dist_optimizer in (
+            (*self._dist_optimizers, *self._store_optimizers) if dead or run_state.is_recovery_pending else ()
+        ):
+            dist_optimizer.synchronizer.finish_dead_workers_step()
         # Skip dead workers whose last optimizer step is not complete. Other workers may take over their batches only
         # after this step.
         pending = [
@@ -60,16 +68,16 @@ class Reconciler:
         for worker in dead:
             run_state.notify(worker)  # wakes processes that wait for the dead worker
             for dist_optimizer in self._dist_optimizers if self._is_synchronous else ():
-                self.commit_position(worker, dist_optimizer.memory.data_position(worker))
-            for leases in self._leases.values():
+                self.commit_data_position(worker, dist_optimizer.memory.data_position(worker))
+            for leases in self._leases_by_loader.values():
                 leases.return_batches(worker, include_read=True)
-            run_state.participants.leave_barrier(worker)
+            run_state.participant_tracker.leave_barrier(worker)
             run_state.state_responses[worker] = run_state.state_requests[worker] + (
                 run_state.state_requests[worker] & 1
             )
             run_state.reconciled_deaths[worker] = run_state.num_deaths[worker]
             if run_state.worker_state[worker] != EXITED:
-                run_state.participants.set_worker_state(worker, RESTARTING)
+                run_state.participant_tracker.set_worker_state(worker, RESTARTING)
         lost = self._drop_lost_workers(
             [
                 w
@@ -81,8 +89,8 @@ class Reconciler:
             run_state.permanently_lost[w] and run_state.worker_state[w] == RESTARTING
             for w in range(run_state.rank_limit)
         )
-        for loader in self._leases if dead else ():
-            self.update_drained_epochs(loader)
+        for loader in self._leases_by_loader if dead else ():
+            self.mark_exhausted_epochs(loader)
         return bool(dead or lost)
 
     def _drop_lost_workers(self, lost_workers: Sequence[int]) -> bool:
@@ -92,36 +100,39 @@ class Reconciler:
         run_state = self._run_state
         for worker in lost_workers:
             # Makes steps wait for this worker, so none ends during the check below.
-            run_state.participants.block_steps_on_worker(worker)
+            run_state.participant_tracker.block_steps_on_worker(worker)
         lost = (
             all(dist_optimizer.synchronizer.is_between_steps() is True for dist_optimizer in self._dist_optimizers)
             if lost_workers
             else False
         )
         for worker in lost_workers if lost else ():
-            self._release_lost_shard(worker)
-            run_state.participants.set_worker_state(worker, EXITED)
+            self._release_dead_workers_shard(worker)
+            run_state.participant_tracker.set_worker_state(worker, EXITED)
         if lost:
             self._reassign_or_end_epochs()
         return lost
 
-    def commit_position(self, worker: int, data_position: tuple[int, int]) -> None:
+    def commit_data_position(self, worker: int, data_position: tuple[int, int]) -> None:
         """Counts the batches that ``worker`` has read as trained on. ``data_position``: (epoch ID, number of batches
         read)."""
         epoch_id, num_batches = data_position
         if not epoch_id:
             return
         loader, positions, leases = (
-            unpack_loader(epoch_id),
+            loader_from_epoch_id(epoch_id),
             self._run_state.data_positions,
-            self._leases.get(unpack_loader(epoch_id)),
+            self._leases_by_loader.get(loader_from_epoch_id(epoch_id)),
         )
-        if self._run_state.finished_epochs(loader)[worker] > unpack_epoch(epoch_id):
+        if self._run_state.finished_epochs(loader)[worker] > epoch_from_epoch_id(epoch_id):
             # The worker has finished this epoch since it sent the gradient. Do not overwrite a newer position.
             stored_epoch_id = positions[2 * worker]
             if leases is not None or (
                 stored_epoch_id
-                and (unpack_loader(stored_epoch_id) != loader or unpack_epoch(stored_epoch_id) > unpack_epoch(epoch_id))
+                and (
+                    loader_from_epoch_id(stored_epoch_id) != loader
+                    or epoch_from_epoch_id(stored_epoch_id) > epoch_from_epoch_id(epoch_id)
+                )
             ):
                 return
         if not self._run_state.loader_trained[loader]:
@@ -134,32 +145,32 @@ class Reconciler:
             positions[2 * worker], positions[2 * worker + 1] = epoch_id, 0
         positions[2 * worker + 1] = max(positions[2 * worker + 1], num_batches)
 
-    def commit_all_positions(self) -> None:
+    def commit_all_data_positions(self) -> None:
         """Counts batches as trained on if a finished synchronous step has used their gradients."""
         for dist_optimizer in self._dist_optimizers if self._is_synchronous else ():
             for worker in range(self._run_state.rank_limit):
-                self.commit_position(worker, dist_optimizer.memory.data_position(worker, dist_optimizer.step))
+                self.commit_data_position(worker, dist_optimizer.memory.data_position(worker, dist_optimizer.step))
 
     def remove_worker(self, worker: int, *, include_read: bool = False) -> None:
         """Removes this process, which is ``worker``, from the run, and lets other workers take its unread batches.
         ``include_read``: True to include batches that were read but not trained on."""
-        for leases in self._leases.values() if include_read else ():
+        for leases in self._leases_by_loader.values() if include_read else ():
             leases.return_batches(worker, include_read=True)
-        self.reconcile()
-        for leases in self._leases.values():
+        self.clean_up_dead_workers()
+        for leases in self._leases_by_loader.values():
             leases.return_batches(worker, include_read=False)
-        self._run_state.participants.set_worker_state(worker, EXITED)
+        self._run_state.participant_tracker.set_worker_state(worker, EXITED)
         self._reassign_or_end_epochs()
 
     def _reassign_or_end_epochs(self) -> None:
         """Lets waiting workers take the batches of workers that have left, or ends the epoch if no batch is left."""
         run_state = self._run_state
-        for loader in self._leases:
-            self.update_drained_epochs(loader)
+        for loader in self._leases_by_loader:
+            self.mark_exhausted_epochs(loader)
         for loader, epoch in run_state.sharding_state.stored_epochs():
             self.reshard_or_end_epoch(loader, epoch + 1, run_state.sharding_ids[epoch_slot(loader, epoch)])
 
-    def update_drained_epochs(self, loader: int) -> None:
+    def mark_exhausted_epochs(self, loader: int) -> None:
         """Publishes that the epoch over ``loader`` is over, if no worker has batches left. Call it after any change
         that may end the epoch."""
         run_state = self._run_state
@@ -174,7 +185,7 @@ class Reconciler:
         epoch is over, and ``Waiting`` if neither is known yet.
         """
         run_state = self._run_state
-        self.update_drained_epochs(loader)
+        self.mark_exhausted_epochs(loader)
         if (
             run_state.returned_batches[loader]
             or run_state.drained_epochs[loader] > run_state.finished_epochs(loader)[worker]
@@ -184,14 +195,14 @@ class Reconciler:
 
     # --- epochs that are divided into fixed shards ---
 
-    def _release_lost_shard(self, worker: int) -> None:
+    def _release_dead_workers_shard(self, worker: int) -> None:
         """Records how many batches of its shard a dead worker has trained on. Called if the worker is not replaced."""
         run_state = self._run_state
         for loader, epoch in run_state.sharding_state.stored_epochs():
             history = run_state.sharding_state.sharding_history(loader, epoch)
             if history is not None and history.has_shard(worker) and run_state.finished_epochs(loader)[worker] <= epoch:
                 done = num_trained_batches(
-                    run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_id)
+                    run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_sharding_id)
                 )
                 run_state.sharding_state.exclude_worker(loader, epoch, worker, done)
                 run_state.sharding_state.request_reshard(loader, epoch)
@@ -210,14 +221,16 @@ class Reconciler:
             return should_reshard
         history = run_state.sharding_state.sharding_history(loader, epoch - 1)
         owners = (
-            [w for w in history.shard_owners if history.has_shard(w)] if should_reshard and history is not None else []
+            [w for w in history.initial_shard_owners if history.has_shard(w)]
+            if should_reshard and history is not None
+            else []
         )
         waiting = [w for w in owners if is_at_end_of_shard(w, loader, epoch, run_state)]
         if waiting:
             for worker in set(owners) - set(waiting):
                 # This worker has finished its shard.
                 run_state.sharding_state.exclude_worker(loader, epoch - 1, worker, ALL_BATCHES)
-            run_state.sharding_state.reshard(loader, epoch - 1)
+            run_state.sharding_state.advance_sharding_id(loader, epoch - 1)
         else:
             run_state.drained_epochs[loader] = epoch
         run_state.notify(run_state.any_rank)

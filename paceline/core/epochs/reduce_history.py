@@ -32,8 +32,8 @@ class ReduceHistory:
         weakref.finalize(self, os.close, self._fd)
         self._read_offset = 0
         # ID of a script line -> its unread results.
-        self._unread_results: defaultdict[int, list[list[ReduceValues]]] = defaultdict(list)
-        self._preallocated_end = 0
+        self._unread_results_by_call_site: defaultdict[int, list[list[ReduceValues]]] = defaultdict(list)
+        self._preallocated_end_offset = 0
         self._preallocate(self.size_bytes)
 
     @property
@@ -44,7 +44,9 @@ class ReduceHistory:
         """Skips all results before byte ``end`` of the file: the script does not repeat the calls that made them."""
         self._read_offset = max(self._read_offset, end)
 
-    def write_sum(self, end: int, call_site_id: int, step: int, total: ReduceValues, *, is_repeat_call: bool) -> int:
+    def append_sum_result(
+        self, end: int, call_site_id: int, step: int, total: ReduceValues, *, is_repeat_call: bool
+    ) -> int:
         """Writes one result at byte ``end`` of the file and returns the new end. ``is_repeat_call``: the same line of
         the script has already computed a sum in this epoch. Raises OSError, for example if the disk is full."""
         header = _HEADER.pack(call_site_id, step, is_repeat_call, len(total.integers), len(total.floats))
@@ -56,10 +58,10 @@ class ReduceHistory:
 
     def _preallocate(self, end: int) -> None:
         """Reserves disk space after byte ``end``, so that the next results can be written even if the disk fills up."""
-        if end + _PREALLOCATE_BYTES // 2 > self._preallocated_end:
+        if end + _PREALLOCATE_BYTES // 2 > self._preallocated_end_offset:
             with suppress(OSError):
                 reserve_disk_space(self._fd, end, _PREALLOCATE_BYTES)
-                self._preallocated_end = end + _PREALLOCATE_BYTES
+                self._preallocated_end_offset = end + _PREALLOCATE_BYTES
 
     def pop_result(self, end: int, call_site_id: int, *, whole_epoch: bool) -> ReduceValues | None:
         """Returns the next stored ``run.sum`` result of the script line with ID ``call_site_id``; None if none is left.
@@ -67,7 +69,7 @@ class ReduceHistory:
         in one epoch.
         """
         self._load_results(end)
-        epochs = self._unread_results[call_site_id]
+        epochs = self._unread_results_by_call_site[call_site_id]
         while epochs and not epochs[0]:
             epochs.pop(0)
         if not epochs:
@@ -85,7 +87,7 @@ class ReduceHistory:
                 os.pread(self._fd, _HEADER.size, self._read_offset)
             )
             data = os.pread(self._fd, 8 * (num_integers + num_floats), self._read_offset + _HEADER.size)
-            epochs = self._unread_results[call_site_id]
+            epochs = self._unread_results_by_call_site[call_site_id]
             if not (is_repeat_call and epochs):
                 epochs.append([])
             epochs[-1].append(ReduceValues.from_bytes(data, num_integers, num_floats))

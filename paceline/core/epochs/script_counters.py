@@ -37,7 +37,7 @@ class CounterRecord(msgspec.Struct, array_like=True):
     legacy_variables: dict[str, tuple[CounterValue, CounterValue]] = {}
 
 
-def recorded_epoch_count(run_state: RunState, worker: int) -> int:
+def epochs_finished_at_last_batch(run_state: RunState, worker: int) -> int:
     """Returns how many epochs the run had finished when ``worker`` got its last batch; -1 before its first."""
     encoded = run_state.worker_records.read(worker)
     return msgspec.msgpack.decode(encoded, type=CounterRecord).num_finished_epochs if encoded else -1
@@ -59,20 +59,20 @@ class ScriptCounters:
             script_state,
         )
         # The replaced process's last record; None once this process trains.
-        self._predecessor_record: CounterRecord | None = None
+        self._replaced_process_record: CounterRecord | None = None
         is_replacement = (
-            not fast_forward.has_joined and not fast_forward.is_added_worker and fast_forward.resume_state is None
+            not fast_forward.has_joined and not fast_forward.is_added_worker and fast_forward.resume_checkpoint is None
         )
         if is_replacement and (encoded := context.run_state.worker_records.read(context.rank)):
-            self._predecessor_record = msgspec.msgpack.decode(encoded, type=CounterRecord)
-            fast_forward.last_started_epoch_id = self._predecessor_record.data_position[0]
+            self._replaced_process_record = msgspec.msgpack.decode(encoded, type=CounterRecord)
+            fast_forward.last_started_epoch_id = self._replaced_process_record.data_position[0]
         self._fast_forward = fast_forward
-        self._settings_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
-        self._scheduler_replays: list[SchedulerReplayer] | None = None
+        self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
+        self._scheduler_replayers: list[SchedulerReplayer] | None = None
         self._scheduler_refs: list[ref[LRScheduler]] = []
         # (finished epochs, number of optimizers) at the last search for the script's schedulers
         self._scheduler_cache_key: tuple[int, int] | None = None
-        self._scheduler_step_rates: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
+        self._scheduler_steps_per_step: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
         # At the last optimizer step: (this worker's steps, finished epochs, step count of each scheduler).
         self._counts_at_last_step = 0, -1, list[int]()
 
@@ -87,19 +87,19 @@ class ScriptCounters:
 
     # --- while the script trains ---
 
-    def write_record(self, position: tuple[int, int] = (0, 0)) -> None:
+    def write_counter_record(self, position: tuple[int, int] = (0, 0)) -> None:
         """Writes the script's counters to shared memory, before each training batch and when no batch is left.
         ``position``: (ID of the epoch, number of batches read).
         """
         user_values = {
             name: value for name, value in self._script_state.kept_values.state_dict().items() if _is_recordable(value)
         }
-        record, self._predecessor_record = (
+        record, self._replaced_process_record = (
             CounterRecord(
                 self._progress.num_finished_epochs,
                 position,
                 self._count_scheduler_steps(),
-                self._scheduler_step_rates,
+                self._scheduler_steps_per_step,
                 user_values,
             ),
             None,
@@ -120,12 +120,12 @@ class ScriptCounters:
     def _count_scheduler_steps(self) -> list[int]:
         counts = [scheduler.last_epoch for scheduler in self._top_level_schedulers()]
         steps, epochs, previous_counts = self._counts_at_last_step
-        if len(self._scheduler_step_rates) != len(counts):  # the script has created or dropped a scheduler
-            self._scheduler_step_rates = []
+        if len(self._scheduler_steps_per_step) != len(counts):  # the script has created or dropped a scheduler
+            self._scheduler_steps_per_step = []
         if self._progress.num_worker_steps > steps:
             # Measure only within one epoch, since some schedulers also step at the end of each epoch.
             if epochs == self._progress.num_finished_epochs and len(previous_counts) == len(counts):
-                self._scheduler_step_rates = [now - then for now, then in zip(counts, previous_counts, strict=True)]
+                self._scheduler_steps_per_step = [now - then for now, then in zip(counts, previous_counts, strict=True)]
             self._counts_at_last_step = self._progress.num_worker_steps, self._progress.num_finished_epochs, counts
         elif epochs != self._progress.num_finished_epochs:
             self._counts_at_last_step = steps, self._progress.num_finished_epochs, counts
@@ -143,10 +143,10 @@ class ScriptCounters:
 
     # --- after a restart ---
 
-    def after_replayed_epoch(self) -> None:
-        self._settings_after_replay = self._current_settings()
+    def save_hyperparams_after_replay(self) -> None:
+        self._hyperparams_after_replay = self._current_hyperparameters()
 
-    def _current_settings(self) -> object:
+    def _current_hyperparameters(self) -> object:
         return [dist_optimizer.hyperparameters for dist_optimizer in self._dist_optimizers]
 
     def restore(self, load: Callable[[], None] | None) -> None:
@@ -156,21 +156,21 @@ class ScriptCounters:
         replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
         died at once.
         """
-        record = self._predecessor_record
+        record = self._replaced_process_record
         if record is None:
-            (load or self._load_last_settings)()
+            (load or self._load_last_hyperparameters)()
             return
         # Only on the first call: by later calls, a dummy batch has changed the schedulers.
-        if self._scheduler_replays is None:
-            self._scheduler_replays = [
+        if self._scheduler_replayers is None:
+            self._scheduler_replayers = [
                 SchedulerReplayer(scheduler)
                 for scheduler in replayable_schedulers(self._script_state.find_schedulers(self._dist_optimizers))
             ]
-        (load or self._load_last_settings)()
+        (load or self._load_last_hyperparameters)()
         # With ``--batches-per-step``, schedulers follow the run's step count instead; ``advance_to_run_step`` sets
         # them.
         counts = [] if self._context.job.batches_per_step else self._target_scheduler_steps(record)
-        for replay, steps in zip(reversed(self._scheduler_replays), reversed(counts), strict=False):
+        for replay, steps in zip(reversed(self._scheduler_replayers), reversed(counts), strict=False):
             replay.seek_to_step(steps)
         # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
         # than its own. Then restore only those that still have their initial value.
@@ -179,7 +179,7 @@ class ScriptCounters:
             self._script_state.kept_values,
         )
         values.load_state_dict(
-            {name: value for name, value in record.user_values.items() if is_latest or values.is_unchanged(name)}
+            {name: value for name, value in record.user_values.items() if is_latest or values.has_initial_value(name)}
         )
 
     def advance_to_run_step(self, position: tuple[int, int], load: Callable[[], None] | None) -> bool:
@@ -196,22 +196,24 @@ class ScriptCounters:
         encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
         records = [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
         records = [record for record in records if len(record.scheduler_steps) == len(schedulers)]
-        self._scheduler_step_rates = next(
+        self._scheduler_steps_per_step = next(
             (record.scheduler_step_rates for record in records if record.scheduler_step_rates), []
         )
         if load is not None:
             local_values = values.state_dict()
             load()
-            values.load_state_dict({name: value for name, value in local_values.items() if values.is_unchanged(name)})
+            values.load_state_dict(
+                {name: value for name, value in local_values.items() if values.has_initial_value(name)}
+            )
             return True
         if not self._progress.step_number:
             return True
         if not schedulers and position[1] > 1:  # at an epoch's start, the script may have set newer hyper-parameters
-            self._load_worker_settings(
+            self._load_worker_hyperparameters(
                 max(range(run_state.rank_limit), key=self._dist_optimizers[0].memory.last_pushed_step.__getitem__)
             )
         for index, scheduler in enumerate(schedulers):
-            rate = self._scheduler_step_rates[index] if self._scheduler_step_rates else 0
+            rate = self._scheduler_steps_per_step[index] if self._scheduler_steps_per_step else 0
             counts = [
                 record.scheduler_steps[index] + rate * (record.data_position not in (position, (0, 0)))
                 for record in records
@@ -220,8 +222,8 @@ class ScriptCounters:
             scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
             for _ in range(max(counts, default=0) - scheduler.last_epoch):
                 scheduler.step()
-        is_known = bool(self._scheduler_step_rates) or any(record.data_position == position for record in records)
-        return self._script_state.is_script_local and (is_known or not schedulers)
+        is_known = bool(self._scheduler_steps_per_step) or any(record.data_position == position for record in records)
+        return self._script_state.is_script_on_this_host and (is_known or not schedulers)
 
     def _target_scheduler_steps(self, record: CounterRecord) -> list[int]:
         """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
@@ -236,19 +238,19 @@ class ScriptCounters:
             )
         ]
 
-    def _load_last_settings(self) -> None:
+    def _load_last_hyperparameters(self) -> None:
         """Restores the hyper-parameters of this worker's last step, unless the script has just set newer ones for an
         epoch that has had no step yet.
         """
         is_set = (
-            self._settings_after_replay not in (None, self._current_settings())
+            self._hyperparams_after_replay not in (None, self._current_hyperparameters())
             and not self._fast_forward.had_stepped_in_next_epoch
         )
         # With that option, ``advance_to_run_step`` restores them.
         if not is_set and not self._context.job.batches_per_step:
-            self._load_worker_settings(self._context.rank)
+            self._load_worker_hyperparameters(self._context.rank)
 
-    def _load_worker_settings(self, worker: int) -> None:
+    def _load_worker_hyperparameters(self, worker: int) -> None:
         """Loads the hyper-parameters of ``worker``'s last step from shared memory into this script's optimizers."""
         for dist_optimizer in self._dist_optimizers:
             data = (

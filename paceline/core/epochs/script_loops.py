@@ -17,13 +17,13 @@ import torch
 from torch import nn
 
 from paceline.core.data.indexed_batches import BatchClaimSource
-from paceline.core.data.loader_iterator import LeaseSource, LoopRestorer, PendingBatches
+from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, LoopRestorer
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.script_variables import ScriptVariables
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.process.script_signals import call_deferred_handlers
 from paceline.core.steps.sample_weights import gradient_versions
-from paceline.core.variables.stack_frames import is_in_unguarded_next
+from paceline.core.variables.stack_frames import is_in_next_without_stop_handler
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
 
@@ -55,8 +55,8 @@ class LoopState(Protocol):
     def leases(self, loader: int) -> LeaseSource | None: ...
 
 
-class EpochClaims(BatchClaimSource, Protocol):
-    """Gives a loop the batches that this worker claims with ``--batches-per-step``. ``StepClaims``
+class EpochBatchClaims(BatchClaimSource, Protocol):
+    """Gives a loop the batches that this worker claims with ``--batches-per-step``. ``StepBatchClaims``
     (``core/worker/step_claims.py``) documents the methods.
     """
 
@@ -67,12 +67,12 @@ class EpochClaims(BatchClaimSource, Protocol):
     def end_epoch(self) -> None: ...
 
 
-class ScriptLoops:
+class ScriptLoopTracker:
     """Receives the wrapped loaders' calls in the script's process (``LoaderHooks`` of
     ``core/data/loader_iterator.py``).
 
-    ``dist_optimizers``: the wrapped optimizers. ``step_claims``: claims batches with ``--batches-per-step``, otherwise
-    None. ``before_batch``: called before the script gets a batch.
+    ``dist_optimizers``: the wrapped optimizers. ``batch_claim_source``: claims batches with ``--batches-per-step``,
+    otherwise None. ``before_batch``: called before the script gets a batch.
     """
 
     def __init__(
@@ -80,37 +80,39 @@ class ScriptLoops:
         loop_calls: LoopCalls,
         loop_state: LoopState,
         dist_optimizers: Sequence[DistOptimizerBase],
-        step_claims: EpochClaims | None,
+        step_claims: EpochBatchClaims | None,
         before_batch: Callable[[], None],
     ) -> None:
         self._loop_calls, self._loop_state, self._dist_optimizers = loop_calls, loop_state, dist_optimizers
-        self._step_claims, self._before_batch = step_claims, before_batch
-        self._in_training_mode: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
+        self._step_claims, self._before_batch_callback = step_claims, before_batch
+        self._in_training_mode_by_loader: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
         self.models: list[nn.Module] = []
         self.script_variables: ScriptVariables | None = None  # None if the script's variables are not saved
-        self.after_fast_forward: Callable[[], object] = lambda: None  # called when a restarted script may have done so
-        self.before_loop: Callable[[], None] = lambda: None
+        # Called when a restarted script may have done so.
+        self.after_fast_forward_callback: Callable[[], object] = lambda: None
+        self.before_loop_callback: Callable[[], None] = lambda: None
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
         self.prefetch_tracker = PrefetchTracker(
-            self._grad_version, loop_calls.report_prefetched_samples, self._is_nested_loop
+            self._gradient_change_count, loop_calls.report_prefetched_samples, self._is_nested_loop
         )
-        self.has_started = False  # True once the script has iterated over a wrapped loader
-        self.num_batches = 0  # how many batches the script has got, of all loaders
+        self.has_iterated_loader = False  # True once the script has iterated over a wrapped loader
+        self.num_batches_yielded = 0  # how many batches the script has got, of all loaders
         self.has_dummy_batch = False  # True while the script computes on a dummy batch
         self._active_loaders: set[int] = set()  # loaders that the script is iterating over
         self._loaders_with_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
-        self._stepped_loaders: set[int] = set()  # loaders in whose last loop the script has stepped
+        self._loaders_stepped_in_last_loop: set[int] = set()  # loaders in whose last loop the script has stepped
         # The loader that gave the last batch, and whether that batch was real.
         self._last_loader, self._last_batch_is_real = -1, True
         # The optimizers whose next step is on a dummy batch that the script has prefetched from a loop that is over.
-        self._optimizers_on_dummy = set[int]()
+        self._optimizers_on_dummy_batch = set[int]()
         # Loaders of which the script has taken two dummy batches before it used one.
         self._prefetching_loaders = set[int]()
-        self._batches_to_skip: dict[int, int] = {}
-        self._is_leased: dict[int, bool] = {}
-        self._pending_batches: defaultdict[int, PendingBatches] = defaultdict(PendingBatches)
-        self._num_prefetched: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
-        self._loop_start_versions: dict[int, int] = {}  # loader -> version counter of the gradients when its loop began
+        self._batches_to_skip_by_loader: dict[int, int] = {}
+        self._is_leased_by_loader: dict[int, bool] = {}
+        self._unapplied_batches_by_loader: defaultdict[int, BatchRetryBuffer] = defaultdict(BatchRetryBuffer)
+        self._num_prefetched_by_loader: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
+        # Loader -> version counter of the gradients when its loop began.
+        self._grad_version_at_loop_start: dict[int, int] = {}
         # (version counter of the gradients, their last fingerprint).
         self._grad_version_cache: tuple[int, object] = (0, None)
 
@@ -126,7 +128,7 @@ class ScriptLoops:
     @property
     def is_replaying_batches(self) -> bool:
         """True while a restarted script replays the batches after its snapshot, up to an evaluation after the last."""
-        return self.script_variables is not None and self.script_variables.is_muted
+        return self.script_variables is not None and self.script_variables.is_replay_output_muted
 
     def current_epoch(self, loader: int) -> int:
         return self._loop_state.epoch(loader)
@@ -134,46 +136,46 @@ class ScriptLoops:
     def shard_assignment(self, loader: int) -> ShardAssignment | None:
         return self._loop_state.shard_assignment(loader)
 
-    def pop_gradient_applied(self, loader: int) -> bool | None:
+    def pop_was_gradient_applied(self, loader: int) -> bool | None:
         return self._loop_state.was_gradient_applied(loader)
 
-    def pending_batches(self, loader: int) -> PendingBatches | None:
-        return self._pending_batches[loader] if self._loop_state.may_drop_gradients else None
+    def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
+        return self._unapplied_batches_by_loader[loader] if self._loop_state.may_drop_gradients else None
 
     def start_loop(self, loader: int, length: int | None) -> bool:
-        self.has_started = True
-        self.before_loop()
-        self._optimizers_on_dummy = set()
+        self.has_iterated_loader = True
+        self.before_loop_callback()
+        self._optimizers_on_dummy_batch = set()
         is_training = torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
-        version = self._loop_start_versions[loader] = self._grad_version()
+        version = self._grad_version_at_loop_start[loader] = self._gradient_change_count()
         if self.script_variables is not None:
-            self.script_variables.before_loop(loader, self.current_epoch)
+            self.script_variables.record_starting_loop(loader, self.current_epoch)
         is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
-        is_real, self._batches_to_skip[loader], self._is_leased[loader] = self._loop_calls.begin_loop(
-            loader, length, is_training and not is_peek, version
+        is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
+            self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version)
         )
         # If this worker has just joined the run, it has cleared a dummy batch's gradients.
         self._ignore_gradient_change()
-        self._in_training_mode[loader] = is_training
-        if self._step_claims is not None and self._is_leased[loader]:
+        self._in_training_mode_by_loader[loader] = is_training
+        if self._step_claims is not None and self._is_leased_by_loader[loader]:
             self._step_claims.start_epoch()
         self._loaders_with_batch.discard(loader)
-        self._stepped_loaders.discard(loader)
+        self._loaders_stepped_in_last_loop.discard(loader)
         self._last_loader, self._last_batch_is_real = loader, is_real
         self._active_loaders.add(loader)
         if self.script_variables is not None:
             if not self.has_trained:
                 self.script_variables.reset_initial_values()  # what the script sets before it trains, it sets again
-            rereads = not (self._is_leased[loader] or self._loop_state.may_drop_gradients)
-            self._batches_to_skip[loader] = self.script_variables.begin_loop(
+            rereads = not (self._is_leased_by_loader[loader] or self._loop_state.may_drop_gradients)
+            self._batches_to_skip_by_loader[loader] = self.script_variables.begin_loop(
                 loader,
                 self.current_epoch(loader),
-                self._batches_to_skip[loader],
+                self._batches_to_skip_by_loader[loader],
                 is_real=is_real,
                 is_training=is_training,
                 rereads=rereads,
             )
-        self.after_fast_forward()
+        self.after_fast_forward_callback()
         return is_real
 
     def variable_restorer(self, loader: int) -> LoopRestorer | None:
@@ -184,21 +186,23 @@ class ScriptLoops:
         )
 
     def num_batches_to_skip(self, loader: int) -> int:
-        return self._batches_to_skip[loader]
+        return self._batches_to_skip_by_loader[loader]
 
     def lease_client(self, loader: int) -> LeaseSource | None:
-        return self._loop_state.leases(loader) if self._is_leased[loader] and self._step_claims is None else None
+        return (
+            self._loop_state.leases(loader) if self._is_leased_by_loader[loader] and self._step_claims is None else None
+        )
 
-    def step_claims(self, loader: int) -> BatchClaimSource | None:
-        return self._step_claims if self._is_leased[loader] else None
+    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
+        return self._step_claims if self._is_leased_by_loader[loader] else None
 
-    def has_stepped(self, loader: int) -> bool:
-        return loader in self._stepped_loaders
+    def stepped_in_last_loop(self, loader: int) -> bool:
+        return loader in self._loaders_stepped_in_last_loop
 
-    def has_evaluated(self, loader: int) -> bool:
-        return not self._in_training_mode.get(loader, True)
+    def was_last_loop_evaluation(self, loader: int) -> bool:
+        return not self._in_training_mode_by_loader.get(loader, True)
 
-    def before_fetch(self) -> None:
+    def before_first_fetch(self) -> None:
         if self._loop_state.needs_restore:
             self._loop_calls.before_first_fetch()
 
@@ -207,42 +211,42 @@ class ScriptLoops:
 
     def on_batch_fetched(self, loader: int) -> None:
         self._loaders_with_batch.add(loader)
-        if self.script_variables is None or not self.script_variables.is_rereading(loader):
+        if self.script_variables is None or not self.script_variables.is_rereading_for_replay(loader):
             self._loop_calls.on_batch_fetched(loader)
 
     def on_batch_started(self, loader: int, samples: int) -> None:
-        self._before_batch()
+        self._before_batch_callback()
         if self.script_variables is not None:
-            self.script_variables.before_batch(loader)
-        self.after_fast_forward()
+            self.script_variables.record_batch_start(loader)
+        self.after_fast_forward_callback()
         self._last_loader, self._last_batch_is_real = loader, True
-        self.num_batches += 1
+        self.num_batches_yielded += 1
         self._loop_calls.on_batch(loader, samples)
 
     def on_step_boundary(self, loader: int) -> None:
         call_deferred_handlers()
         if self.script_variables is not None and (self._step_claims is None or self._step_claims.stepped):
-            self.script_variables.after_batch(loader)
+            self.script_variables.save_snapshot_if_due(loader)
         # A checkpoint within an evaluation would have the script's variables of an earlier batch.
-        is_within = self.script_variables is not None and self.script_variables.is_within_batch(loader)
+        is_within = self.script_variables is not None and self.script_variables.is_loop_within_training_batch(loader)
         self._loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
 
     def needs_dummy_batch(self, loader: int) -> bool:
         self.has_dummy_batch = loader not in self._loaders_with_batch and self._loop_calls.needs_dummy_batch(loader)
         return self.has_dummy_batch
 
-    def needs_all_batches(self, loader: int, num_yielded: int) -> bool:
+    def needs_full_dummy_epoch(self, loader: int, num_yielded: int) -> bool:
         if num_yielded == 1 and self._has_no_gradient_yet(loader):
             self._prefetching_loaders.add(loader)
-        return not self.finished and is_in_unguarded_next()
+        return not self.finished and is_in_next_without_stop_handler()
 
     def wait_for_more_batches(self, loader: int) -> bool:
         has_more = self._loop_calls.wait_for_more_batches(loader)
-        self._batches_to_skip[loader] = 0  # batches taken over from other workers are never skipped
+        self._batches_to_skip_by_loader[loader] = 0  # batches taken over from other workers are never skipped
         return has_more
 
     def end_loop(self, loader: int) -> None:
-        self.has_trained |= self._in_training_mode[loader]
+        self.has_trained |= self._in_training_mode_by_loader[loader]
         self._report_loop_end(loader, self._loop_calls.end_loop, exited_early=False)
 
     def on_loop_break(self, loader: int) -> None:
@@ -255,13 +259,16 @@ class ScriptLoops:
             report(loader, self._close_loop(loader, exited_early=exited_early))
         finally:
             if self.script_variables is not None:
-                self.script_variables.after_loop(loader)
-        self.after_fast_forward()
+                self.script_variables.forget_finished_loop(loader)
+        self.after_fast_forward_callback()
 
     def _has_no_gradient_yet(self, loader: int) -> bool:
         """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
-        is_untouched = loader not in self._stepped_loaders and self._grad_version() == self._loop_start_versions[loader]
-        return is_untouched and self._in_training_mode[loader]
+        is_untouched = (
+            loader not in self._loaders_stepped_in_last_loop
+            and self._gradient_change_count() == self._grad_version_at_loop_start[loader]
+        )
+        return is_untouched and self._in_training_mode_by_loader[loader]
 
     def _close_loop(self, loader: int, *, exited_early: bool) -> int:
         """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
@@ -274,19 +281,19 @@ class ScriptLoops:
             and not exited_early
             and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader))
         ):
-            self._optimizers_on_dummy = set(range(len(self._dist_optimizers)))
+            self._optimizers_on_dummy_batch = set(range(len(self._dist_optimizers)))
         if (
             self._step_claims is not None
-            and self._in_training_mode[loader]
-            and not self._active_loaders & self._stepped_loaders
+            and self._in_training_mode_by_loader[loader]
+            and not self._active_loaders & self._loaders_stepped_in_last_loop
         ):
             self._step_claims.end_epoch()
         if self.has_dummy_batch:
             self.has_dummy_batch = False
             self.discard_gradients()
-        version = self._grad_version()
-        if version == self._loop_start_versions[loader]:
-            self._pending_batches[loader].drop_if_untrained()
+        version = self._gradient_change_count()
+        if version == self._grad_version_at_loop_start[loader]:
+            self._unapplied_batches_by_loader[loader].drop_if_untrained()
         return version
 
     # --- outside of loops ---
@@ -294,34 +301,36 @@ class ScriptLoops:
     def before_step(self) -> None:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_deferred_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
-        self._stepped_loaders |= {self._last_loader} & self._active_loaders
+        self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
         if not self._last_batch_is_real:
-            self._grad_version()  # notices a dummy batch's gradients before the script clears them
+            self._gradient_change_count()  # notices a dummy batch's gradients before the script clears them
         self.prefetch_tracker.detect_prefetch()
-        for loader in self._loop_start_versions:
-            if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != self._num_prefetched.get(loader, 0):
-                self._num_prefetched[loader] = num_prefetched
+        for loader in self._grad_version_at_loop_start:
+            if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != self._num_prefetched_by_loader.get(
+                loader, 0
+            ):
+                self._num_prefetched_by_loader[loader] = num_prefetched
                 self._loop_calls.report_prefetched_batches(loader, num_prefetched)
         if self.script_variables is not None:
-            self.script_variables.before_step(prefetches=any(self._num_prefetched.values()))
+            self.script_variables.before_step(prefetches=any(self._num_prefetched_by_loader.values()))
         if not self.has_trained:
             self.has_trained = True
-            self.after_fast_forward()
+            self.after_fast_forward_callback()
 
     def should_skip_step(self, index: int, *, consume: bool = False) -> bool:
         """True if the next step of optimizer ``index`` is on a replayed batch, or on a prefetched dummy batch."""
-        is_dummy = index in self._optimizers_on_dummy and not self.finished
+        is_dummy = index in self._optimizers_on_dummy_batch and not self.finished
         if is_dummy and consume:
-            self._optimizers_on_dummy.remove(index)
+            self._optimizers_on_dummy_batch.remove(index)
             self._dist_optimizers[index].clear_gradients()
         return is_dummy or (self.script_variables is not None and self.script_variables.is_replaying)
 
-    def on_script_end(self) -> None:
+    def end_open_loops(self) -> None:
         """Ends the loops that are still open. Called when the script has ended."""
         self.prefetch_tracker.end_deferred_epochs()
         if self.script_variables is not None:
             self.script_variables.finish()
-        self._loop_calls.on_script_end(self._grad_version())
+        self._loop_calls.on_script_end(self._gradient_change_count())
 
     def discard_gradients(self) -> None:
         """Clears gradients that must not be applied: those of a dummy batch, or of outdated parameters."""
@@ -333,19 +342,19 @@ class ScriptLoops:
         """Keeps the gradients' version counter unchanged after paceline itself has cleared gradients. Otherwise an
         evaluation would look like training.
         """
-        self._grad_version_cache = (self._grad_version_cache[0], self._gradient_versions())
+        self._grad_version_cache = (self._grad_version_cache[0], self._gradient_ids_and_versions())
 
     def _is_nested_loop(self, loader: int) -> bool:
         return bool(self._active_loaders - {loader})
 
-    def _grad_version(self) -> int:
+    def _gradient_change_count(self) -> int:
         """Returns a number that changes whenever ``backward()`` has added to a gradient."""
-        versions = self._gradient_versions()
+        versions = self._gradient_ids_and_versions()
         if versions != self._grad_version_cache[1]:
             self._grad_version_cache = (self._grad_version_cache[0] + 1, versions)
         return self._grad_version_cache[0]
 
-    def _gradient_versions(self) -> object:
+    def _gradient_ids_and_versions(self) -> object:
         return gradient_versions(
-            [p for dist_optimizer in self._dist_optimizers for p in dist_optimizer.params_with_active_rows]
+            [p for dist_optimizer in self._dist_optimizers for p in dist_optimizer.params_and_embedding_rows]
         )

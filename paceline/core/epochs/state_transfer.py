@@ -20,12 +20,12 @@ from paceline.core.params.packing import TensorsByKey
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError, PacelineError, format_warning
 from paceline.protocol import messages
-from paceline.protocol.join_rules import is_request_answered, requesting_workers
+from paceline.protocol.join_rules import check_state_request_answered, workers_awaiting_script_state
 
 
-class StateTransfer:
-    """Copies a script's state. The joining worker calls ``announce_request``, ``request_state`` and ``load_state``;
-    the others call ``serve_requests``."""
+class ScriptStateTransfer:
+    """Copies a script's state. The joining worker calls ``announce_state_request``, ``request_and_await_state`` and
+    ``load_state``; the others call ``serve_requests``."""
 
     def __init__(
         self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer], script_state: ScriptState
@@ -33,7 +33,7 @@ class StateTransfer:
         self._context, self._run_state, self._rank = context, context.run_state, context.rank
         self._dist_optimizers, self._script_state = dist_optimizers, script_state
 
-    def announce_request(self) -> None:
+    def announce_state_request(self) -> None:
         """Announces that this joining worker needs another worker's script state, so it has none to send to others."""
         self._run_state.state_requests[self._rank] = self._run_state.state_responses[self._rank] + 1
 
@@ -41,16 +41,16 @@ class StateTransfer:
         """Announces that this worker no longer needs another worker's script state (schedulers, hyper-parameters)."""
         self._run_state.state_requests[self._rank] = self._run_state.state_responses[self._rank]
 
-    def request_state(self) -> checkpoint_tensors.SavedWorkerState | None:
+    def request_and_await_state(self) -> checkpoint_tensors.SavedWorkerState | None:
         """Asks the other workers for the state of their scripts, and blocks until one answers. Returns None if no other
         worker is left."""
         run_state, rank = self._run_state, self._rank
         run_state.state_requests[rank] = run_state.state_responses[rank] + 2
         self._wake_all_workers()
-        answered = run_state.wait_until(lambda: is_request_answered(rank, run_state, COLLECTIVES_LOADER_ID))
+        answered = run_state.wait_until(lambda: check_state_request_answered(rank, run_state, COLLECTIVES_LOADER_ID))
         if not answered:
             self.cancel_request()
-        if requesting_workers(run_state):
+        if workers_awaiting_script_state(run_state):
             self._wake_all_workers()  # makes running workers answer the other joining workers, too
         return self._receive_state() if answered else None
 
@@ -93,10 +93,10 @@ class StateTransfer:
         state. ``is_stale``: True to tell the receivers that the state may be from an earlier step.
         """
         run_state, lock = self._run_state, self._context.lock
-        if not requesting_workers(run_state) or self._rank in requesting_workers(run_state):
+        if not workers_awaiting_script_state(run_state) or self._rank in workers_awaiting_script_state(run_state):
             return
         with lock:
-            for worker in requesting_workers(run_state):
+            for worker in workers_awaiting_script_state(run_state):
                 self._send_state(worker, run_state.state_requests[worker], pending_state, is_stale=is_stale)
                 run_state.state_responses[worker] = run_state.state_requests[worker]
             run_state.notify(run_state.any_rank)
@@ -126,7 +126,7 @@ class StateTransfer:
 
     def _wake_all_workers(self) -> None:
         with self._context.lock:
-            self._run_state.notify_all()
+            self._run_state.request_state_recheck()
 
     def _warn(self, what: str, error: PacelineError) -> None:
         text = format_warning(f"{what}: {error.what}", why=error.why, fix=error.fix)

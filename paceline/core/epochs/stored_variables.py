@@ -10,11 +10,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Protocol
 
-from paceline.core.epochs.data_position import make_epoch_id, trained_batches_state, unpack_epoch, unpack_loader
+from paceline.core.epochs.data_position import (
+    epoch_from_epoch_id,
+    loader_from_epoch_id,
+    make_epoch_id,
+    trained_batches_state,
+)
 from paceline.core.epochs.fast_forward import FastForward
 from paceline.core.epochs.leases import WorkerLeases
-from paceline.core.epochs.reconciler import Reconciler
-from paceline.core.epochs.script_counters import recorded_epoch_count
+from paceline.core.epochs.reconciler import DeadWorkerReconciler
+from paceline.core.epochs.script_counters import epochs_finished_at_last_batch
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.core.variables import variable_files
@@ -27,7 +32,7 @@ REPLACED, ADDED, RESUMED = "replaced", "added", "resumed"
 _PEER_TIMEOUT_S, _POLL_INTERVAL_S = 60.0, 0.005
 
 
-class VariableCalls(Protocol):
+class VariableSnapshotCalls(Protocol):
     """How a script's side of a worker stores and finds snapshots of its variables."""
 
     @property
@@ -43,7 +48,7 @@ class VariableCalls(Protocol):
     def current_epoch(self, loader: int) -> int:
         """Returns how many epochs over ``loader`` the script has finished or replayed."""
 
-    def num_missed_batches(self) -> int | None:
+    def num_batches_since_snapshot(self) -> int | None:
         """Returns how many batches the replaced process had trained on after its last snapshot; None if that is not
         known, or they cannot be replayed. Call it in the loop of that snapshot."""
 
@@ -53,40 +58,46 @@ class VariableCalls(Protocol):
     def forbid_replay(self) -> None:
         """Called when the script reads ahead or from several loaders: a replay would use up batches that count."""
 
-    def set_muted(self, is_muted: bool) -> None:
+    def set_replay_muted(self, is_muted: bool) -> None:
         """While muted, the script replays batches: its steps, sums and logged values do not count."""
 
 
-class StoredVariables:
-    """Implements ``VariableCalls``."""
+class VariableSnapshotStore:
+    """Implements ``VariableSnapshotCalls``."""
 
     def __init__(
         self,
         context: ProcessContext,
         fast_forward: FastForward,
         progress: WorkerProgress,
-        reconciler: Reconciler,
+        reconciler: DeadWorkerReconciler,
         leases: Mapping[int, WorkerLeases],
     ) -> None:
         self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._fast_forward, self._progress, self._reconciler, self._leases = fast_forward, progress, reconciler, leases
+        self._fast_forward, self._progress, self._reconciler, self._leases_by_loader = (
+            fast_forward,
+            progress,
+            reconciler,
+            leases,
+        )
         self.positions: Mapping[int, tuple[int, int]] = {}  # loader -> (ID of its epoch, number of batches read)
         self.get_epoch: Callable[[int], int] = lambda _: 0
         kinds = {
             "": fast_forward.has_joined,
             ADDED: fast_forward.is_added_worker,
-            RESUMED: fast_forward.resume_state is not None,
+            RESUMED: fast_forward.resume_checkpoint is not None,
         }
         self.restart_reason = next((kind for kind, applies in kinds.items() if applies), REPLACED)
-        self._path = variable_files.snapshot_path(context.directory, context.rank)
-        self._inherited_header: SnapshotHeader | None = None  # of the file that the replaced process has left
+        self._snapshot_path = variable_files.snapshot_path(context.directory, context.rank)
+        # Of the file that the replaced process has left.
+        self._predecessor_snapshot_header: SnapshotHeader | None = None
         self.is_loop_starting = False  # True while a loop begins, before ``positions`` has its epoch
-        self._can_replay, self._has_warned = True, False
+        self._can_replay, self._has_warned_of_write_error = True, False
 
     @property
     def is_new_worker(self) -> bool:
         """True if ``paceline scale``, or a resume with more workers, has added this worker."""
-        lacks_snapshot = bool(self._context.job.save_variables) and self._inherited_header is None
+        lacks_snapshot = bool(self._context.job.save_variables) and self._predecessor_snapshot_header is None
         return self.restart_reason == ADDED or (self.restart_reason == RESUMED and self._rank > 0 and lacks_snapshot)
 
     def save_variables(self, loader: int, snapshot: bytes | memoryview) -> None:
@@ -94,47 +105,48 @@ class StoredVariables:
 
     def _make_header(self, loader: int, size_bytes: int) -> SnapshotHeader:
         epoch_id, batches = self.positions.get(loader, (0, 0))
-        if self.is_loop_starting and (not epoch_id or unpack_epoch(epoch_id) < self.get_epoch(loader)):
+        if self.is_loop_starting and (not epoch_id or epoch_from_epoch_id(epoch_id) < self.get_epoch(loader)):
             epoch_id, batches = make_epoch_id(loader, self.get_epoch(loader)), 0
-        if loader in self._leases:
-            batches = self._leases[loader].total_batches_read
+        if loader in self._leases_by_loader:
+            batches = self._leases_by_loader[loader].total_batches_read
         return SnapshotHeader(size_bytes, self._progress.step_number, epoch_id, batches, can_replay=self._can_replay)
 
     def forbid_replay(self) -> None:
         self._can_replay = False
-        if (stored := variable_files.read_snapshot(self._path)) is not None:
+        if (stored := variable_files.read_snapshot(self._snapshot_path)) is not None:
             self._write_snapshot(replace(stored[0], can_replay=False), stored[1])
 
     def _write_snapshot(self, header: SnapshotHeader, snapshot: bytes | memoryview) -> None:
         try:
-            variable_files.write_snapshot(self._path, header, snapshot)
+            variable_files.write_snapshot(self._snapshot_path, header, snapshot)
         except OSError as error:
-            variable_files.remove_snapshot(self._path)  # an older snapshot might pass for the latest
-            if not self._has_warned:
+            variable_files.remove_snapshot(self._snapshot_path)  # an older snapshot might pass for the latest
+            if not self._has_warned_of_write_error:
                 what = f"the script's variables cannot be saved: {error.strerror}"
                 fix = f"make room in {self._context.directory}"
                 self._context.channel.send(
                     messages.UserNotice(format_warning(what, why="a restarted worker needs them", fix=fix))
                 )
-            self._has_warned = True
+            self._has_warned_of_write_error = True
 
-    def bytes_for_checkpoint(self, new_snapshot: tuple[int, memoryview] | None) -> bytes:
+    def snapshot_bytes_for_checkpoint(self, new_snapshot: tuple[int, memoryview] | None) -> bytes:
         """Returns the content of this worker's file. ``new_snapshot``: the arguments of a ``save_variables`` before
         that."""
         if new_snapshot is not None:
             self.save_variables(*new_snapshot)
-        stored = variable_files.read_snapshot(self._path) if self._context.job.save_variables else None
+        stored = variable_files.read_snapshot(self._snapshot_path) if self._context.job.save_variables else None
         return b"" if stored is None else variable_files.encode_header(stored[0]) + stored[1]
 
     def load_variables(self, rank: int) -> bytes:
         if rank == self._rank and self.restart_reason == ADDED:
-            variable_files.remove_snapshot(self._path)  # it is of an earlier worker with this rank
+            variable_files.remove_snapshot(self._snapshot_path)  # it is of an earlier worker with this rank
         stored = variable_files.read_snapshot(variable_files.snapshot_path(self._context.directory, rank))
         if stored is None:
             return b""
         if rank == self._rank:
-            self._inherited_header = header = stored[0]
-            if self._run_state.loader_trained[unpack_loader(header.epoch_id)]:  # what came before that loop is finished
+            self._predecessor_snapshot_header = header = stored[0]
+            # What came before that loop is finished.
+            if self._run_state.loader_trained[loader_from_epoch_id(header.epoch_id)]:
                 self._fast_forward.record_started_epoch(header.epoch_id)
         return bytes(stored[1])
 
@@ -142,26 +154,26 @@ class StoredVariables:
         fast_forward = self._fast_forward
         return fast_forward.num_replayed_epochs(loader) if fast_forward.are_steps_ignored else self.get_epoch(loader)
 
-    def num_missed_batches(self) -> int | None:
-        if self._inherited_header is None:
+    def num_batches_since_snapshot(self) -> int | None:
+        if self._predecessor_snapshot_header is None:
             return None
         with self._context.lock:
-            self._reconciler.commit_all_positions()
-            trained = trained_batches_state(self._context, self._leases)
-        missed = variable_files.count_missed_batches(self._inherited_header, self._rank, trained)
-        loader = unpack_loader(self._inherited_header.epoch_id)
+            self._reconciler.commit_all_data_positions()
+            trained = trained_batches_state(self._context, self._leases_by_loader)
+        missed = variable_files.count_batches_since_snapshot(self._predecessor_snapshot_header, self._rank, trained)
+        loader = loader_from_epoch_id(self._predecessor_snapshot_header.epoch_id)
         is_of_checkpoint = (
-            self._inherited_header.num_missed_batches >= 0
+            self._predecessor_snapshot_header.num_batches_since_snapshot >= 0
             and not self._fast_forward.are_steps_ignored
             and loader in self.positions
         )
-        if is_of_checkpoint and (stored := variable_files.read_snapshot(self._path)) is not None:
+        if is_of_checkpoint and (stored := variable_files.read_snapshot(self._snapshot_path)) is not None:
             # The resumed run counts positions anew, and this worker may die before its next snapshot.
             header = self._make_header(loader, len(stored[1]))
             self._write_snapshot(
                 replace(
                     header,
-                    batch_position=header.batch_position - stored[0].num_missed_batches,
+                    batch_position=header.batch_position - stored[0].num_batches_since_snapshot,
                     can_replay=stored[0].can_replay,
                 ),
                 stored[1],
@@ -178,18 +190,18 @@ class StoredVariables:
                 w
                 for w in peers
                 if not run_state.worker_state[w]
-                and recorded_epoch_count(run_state, w) < self._progress.num_finished_epochs
+                and epochs_finished_at_last_batch(run_state, w) < self._progress.num_finished_epochs
             ]
             for peer in peers:
                 stored = variable_files.read_snapshot(variable_files.snapshot_path(self._context.directory, peer))
                 if (
                     stored is not None
-                    and (unpack_loader(stored[0].epoch_id), unpack_epoch(stored[0].epoch_id)) == expected
+                    and (loader_from_epoch_id(stored[0].epoch_id), epoch_from_epoch_id(stored[0].epoch_id)) == expected
                 ):
                     return peer
             if not awaited or run_state.is_aborting or run_state.is_interrupted or time.monotonic() > deadline_s:
                 return None
             time.sleep(_POLL_INTERVAL_S)
 
-    def set_muted(self, is_muted: bool) -> None:
+    def set_replay_muted(self, is_muted: bool) -> None:
         self._fast_forward.is_replaying_batches = is_muted

@@ -19,13 +19,13 @@ class LoaderLoop:
 
     length: int  # ``len(loader)``; -1 if this may differ between workers
     in_training_mode: bool  # True if the model was in training mode when the loop began
-    start_batch: int  # number of batches, of all loaders, that the script had read before this loop
-    start_step: int  # number of this worker's optimizer steps before the loop
+    batch_count_at_start: int  # number of batches, of all loaders, that the script had read before this loop
+    step_count_at_start: int  # number of this worker's optimizer steps before the loop
     start_grad_version: int  # version counter of the gradients when this loop began; every backward pass changes it
     previous_training_loader: int | None  # number of the loader that the script trained on before this loop
-    last_batch: int = 0  # like ``start_batch``, but counted up to this loop's latest batch
-    has_batch: bool = False
-    was_peek: bool = False  # True if the script took one batch and left, as ``next(iter(loader))`` does
+    batch_count_at_last_batch: int = 0  # like ``batch_count_at_start``, but counted up to this loop's latest batch
+    has_yielded_batch: bool = False
+    was_single_batch_peek: bool = False  # True if the script took one batch and left, as ``next(iter(loader))`` does
     may_be_empty: bool = False  # True if the shard is empty, or this worker's dead predecessor had begun it
 
 
@@ -34,62 +34,72 @@ class UnsyncedEpochs:
     all workers shuffle alike and read different shards."""
 
     def __init__(self) -> None:
-        self.latest_loops: dict[int, LoaderLoop] = {}  # loader -> the script's latest loop over it
+        self.latest_loop_by_loader: dict[int, LoaderLoop] = {}  # loader -> the script's latest loop over it
         # Short loaders that the script restarts while it iterates over a longer loader.
-        self.secondary_loaders: set[int] = set()
-        self.num_empty_epochs: dict[int, int] = {}  # loader -> number of training epochs in a row without a batch
+        self.cycled_short_loaders: set[int] = set()
+        # Loader -> number of training epochs in a row without a batch.
+        self.empty_epoch_streak_by_loader: dict[int, int] = {}
         # Loader -> epochs that this worker has finished alone since the last barrier.
-        self._epoch_counts: dict[int, int] = {}
+        self._epoch_count_by_loader: dict[int, int] = {}
         self._epochs_at_last_barrier = 0  # how many epochs the run had finished at the last barrier
 
-    def next_epoch(self, loader: int) -> int | None:
+    def next_unsynced_epoch(self, loader: int) -> int | None:
         """Returns the number of the next epoch over the loader if each worker counts its own epochs, otherwise None."""
-        if loader not in self._epoch_counts:
+        if loader not in self._epoch_count_by_loader:
             return None
         return (
             _UNSYNCED_EPOCH_BASE
-            | (self._epochs_at_last_barrier << 12) + self._epoch_counts[loader] & _UNSYNCED_EPOCH_BASE - 1
+            | (self._epochs_at_last_barrier << 12) + self._epoch_count_by_loader[loader] & _UNSYNCED_EPOCH_BASE - 1
         )
 
     def add_loop(self, loader: int, loop: LoaderLoop) -> None:
-        previous = self.latest_loops.get(loader)
-        is_empty_repeat = loop.in_training_mode and previous is not None and previous.start_batch == loop.start_batch
-        self.num_empty_epochs[loader] = self.num_empty_epochs.get(loader, 0) + 1 if is_empty_repeat else 0
-        self.latest_loops[loader] = loop
-        self.secondary_loaders.discard(loader)
+        previous = self.latest_loop_by_loader.get(loader)
+        is_empty_repeat = (
+            loop.in_training_mode
+            and previous is not None
+            and previous.batch_count_at_start == loop.batch_count_at_start
+        )
+        self.empty_epoch_streak_by_loader[loader] = (
+            self.empty_epoch_streak_by_loader.get(loader, 0) + 1 if is_empty_repeat else 0
+        )
+        self.latest_loop_by_loader[loader] = loop
+        self.cycled_short_loaders.discard(loader)
 
-    def detect_secondary_loader(self, loader: int, active_loaders: Collection[int]) -> int | None:
+    def detect_cycled_short_loader(self, loader: int, active_loaders: Collection[int]) -> int | None:
         """Detects a short loader that the script restarts while it iterates over a longer one. Adds it to
         ``self.beside`` and returns its number; returns None if there is no new one. Of two equally long loaders, the
         one that was wrapped first counts as longer.
         """
-        loop = self.latest_loops[loader]
+        loop = self.latest_loop_by_loader[loader]
         for index in active_loaders:
-            other = self.latest_loops[index]
+            other = self.latest_loop_by_loader[index]
             if index != loader and loop.in_training_mode and self.was_read_during_loop(index, loop):
                 shorter = min((loop.length, -loader, loader), (other.length, -index, index))[-1]
-                if shorter not in self.secondary_loaders:
-                    self.secondary_loaders.add(shorter)
+                if shorter not in self.cycled_short_loaders:
+                    self.cycled_short_loaders.add(shorter)
                     return shorter
         return None
 
     def was_read_during_loop(self, loader: int, loop: LoaderLoop) -> bool:
         """True if the script has read training batches from ``loader`` during ``loop``, a loop over another loader."""
-        other = self.latest_loops[loader]
-        return other.in_training_mode and other.last_batch > loop.start_batch
+        other = self.latest_loop_by_loader[loader]
+        return other.in_training_mode and other.batch_count_at_last_batch > loop.batch_count_at_start
 
     def count_epoch(self, loader: int, initial_count: int = 0) -> None:
         """Counts a finished epoch over the loader. ``initial_count``: the count to start from, if the loader has none
         yet."""
-        self._epoch_counts[loader] = self._epoch_counts.get(loader, initial_count) + 1
+        self._epoch_count_by_loader[loader] = self._epoch_count_by_loader.get(loader, initial_count) + 1
 
     def reset_counts(self, num_finished_epochs: int) -> None:
         """Sets this worker's own epoch counts to 0 after a barrier. ``num_finished_epochs``: epochs that the run has
         finished."""
         if num_finished_epochs > self._epochs_at_last_barrier:  # the run has finished an epoch since the last call
-            self.num_empty_epochs.clear()
-        self._epochs_at_last_barrier, self._epoch_counts = num_finished_epochs, dict.fromkeys(self._epoch_counts, 0)
+            self.empty_epoch_streak_by_loader.clear()
+        self._epochs_at_last_barrier, self._epoch_count_by_loader = (
+            num_finished_epochs,
+            dict.fromkeys(self._epoch_count_by_loader, 0),
+        )
 
     def forget_loader(self, loader: int) -> None:
         """Stops this worker's own epoch count for the loader, because all workers have finished an epoch together."""
-        self._epoch_counts.pop(loader, None)
+        self._epoch_count_by_loader.pop(loader, None)

@@ -14,17 +14,17 @@ from typing import Any
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.single_worker_state import SingleWorkerState
 from paceline.core.data.batch_copies import try_copy_batch
-from paceline.core.epochs.variable_saver import BatchLoop
+from paceline.core.epochs.variable_saver import OutermostLoaderLoop
 from paceline.core.variables import value_nodes
-from paceline.core.variables.loop_positions import library_running_loop, restore_loop_positions
+from paceline.core.variables.loop_positions import library_name_running_loop, restore_loop_positions
 from paceline.core.variables.restore_report import RestoreReport, changed_variable_names, format_variable_path
 from paceline.core.variables.rng_states import global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
-from paceline.core.variables.stack_frames import running_scopes
+from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
 
-OUTDATED_REASON = "restored from another batch than the one at which training continues"
+OUTDATED_SNAPSHOT_REASON = "restored from another batch than the one at which training continues"
 
 
 class VariableRestorer:
@@ -37,7 +37,7 @@ class VariableRestorer:
     def __init__(
         self,
         saved: SavedVariables,
-        loop: BatchLoop,
+        loop: OutermostLoaderLoop,
         variables: VariableTracker,
         script_state: ScriptState,
         report: RestoreReport,
@@ -46,43 +46,45 @@ class VariableRestorer:
         rereads: bool,
         muted: Callable[[], ExitStack],
     ) -> None:
-        self._snapshot, self._loop, self._variables, self._script_state = saved, loop, variables, script_state
-        self._restore_report, self._num_missed_batches, self.rereads_batches, self._enter_muted = (
+        self._snapshot, self._loop, self._variable_tracker, self._script_state = saved, loop, variables, script_state
+        self._restore_report, self._num_batches_since_snapshot, self.rereads_batches, self._enter_muted_replay = (
             report,
             missed,
             rereads,
             muted,
         )
         self.num_batches_to_replay = missed
-        self.batches_before_restart = 0  # how many batches of this loop the script's variables have seen
+        self.num_batches_before_restart = 0  # how many batches of this loop the script's variables have seen
         # The global generators' states before training; empty if they must stay as they are.
         self.initial_rng_states: list[bytes] = []
         self.kept_state: SingleWorkerState | None = None  # set if that state comes from the snapshot, too
         self._are_values_restored = self.is_restored = False
-        self._values_before_reading: DescribedVariables | None = None
+        self._values_before_loader_read: DescribedVariables | None = None
         self._values_before_replay: DescribedVariables = {}
         # Set if the script gets a dummy batch with its restored values.
-        self._values_before_dummy: DescribedVariables | None = None
+        self._values_before_dummy_batch: DescribedVariables | None = None
         self._mute_context: ExitStack | None = None
 
-    def on_loop_start(self) -> None:
+    def restore_or_record_at_start(self) -> None:
         """Called before the loader reads anything."""
         if self._snapshot.num_batches:
-            self._values_before_reading = self._variables.current_view().describe_live()
+            self._values_before_loader_read = self._variable_tracker.current_view().describe_live_variables()
         else:
             self.restore()
 
-    def restore_values(self) -> None:
+    def restore_variables(self) -> None:
         if self._are_values_restored:
             return
-        self._are_values_restored, variables, spared = True, self._variables, list[VariablePath]()
+        self._are_values_restored, variables, spared = True, self._variable_tracker, list[VariablePath]()
         # The loader has begun its epoch anew, as a sampler that shuffles does.
-        if self._values_before_reading is not None:
+        if self._values_before_loader_read is not None:
             spared = [
                 path
-                for path, _, _ in diff_variables(self._values_before_reading, variables.current_view().describe_live())
+                for path, _, _ in diff_variables(
+                    self._values_before_loader_read, variables.current_view().describe_live_variables()
+                )
             ]
-        self._values_before_reading = None
+        self._values_before_loader_read = None
         self._restore_report.add_failures(
             variables.apply_changes(self._applicable_changes(), reset_other_changes=True, spared=spared)
         )
@@ -93,12 +95,12 @@ class VariableRestorer:
 
     def _applicable_changes(self) -> list[VariableChange]:
         """Leaves out the changes that the user has overruled by editing the script."""
-        saved, scopes = self._snapshot, running_scopes()
+        saved, scopes = self._snapshot, user_scopes_on_stack()
         if saved.source_checksum == source_checksum(scopes.values()):
             return saved.changes
         applicable, new_in_keep = [], self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}
         for change in saved.changes:
-            initial = self._variables.initial_value(change.path)
+            initial = self._variable_tracker.initial_value(change.path)
             if change.path[-1] in new_in_keep and not isinstance(change.value, ValueNode):
                 self._script_state.kept_values.load_state_dict({str(change.path[-1]): change.value})
             if (
@@ -113,17 +115,22 @@ class VariableRestorer:
         return applicable
 
     def restore(self, *, can_read_loops: bool = True) -> None:
-        self.restore_values()
+        self.restore_variables()
         self.is_restored = True
         if self.kept_state is not None:
-            lost = self.kept_state.load(self._snapshot.kept_state or {}, with_settings=not self._num_missed_batches)
+            lost = self.kept_state.load(
+                self._snapshot.kept_state or {}, with_settings=not self._num_batches_since_snapshot
+            )
             self._restore_report.add_unrestored(lost, "not in the snapshot, and no other worker is left to copy from")
-        self.batches_before_restart = self._loop.num_batches = self._snapshot.num_batches
+        self.num_batches_before_restart = self._loop.num_batches = self._snapshot.num_batches
         if can_read_loops:
-            scopes, is_within = running_scopes(), self._loop.is_real and self.batches_before_restart > 0
+            scopes, is_within = (
+                user_scopes_on_stack(),
+                self._loop.is_real_training and self.num_batches_before_restart > 0,
+            )
             loops = restore_loop_positions(scopes, self._snapshot.loop_positions, is_within_epoch=is_within)
             self._restore_report.add_unrestored(loops, "has other numbers", suggests_keep=False)
-            if library := library_running_loop(scopes):
+            if library := library_name_running_loop(scopes):
                 self._restore_report.add_unrestored(
                     [f"what {library} counts"], "only the script's own variables are restored", suggests_keep=False
                 )
@@ -131,32 +138,35 @@ class VariableRestorer:
     def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
         if not self.is_restored:
             if is_dummy and not self.num_batches_to_replay:
-                # ``on_loop_end`` restores them after the dummy batch.
-                self._are_values_restored, self._values_before_reading = False, None
+                # ``finish_restore_at_loop_end`` restores them after the dummy batch.
+                self._are_values_restored, self._values_before_loader_read = False, None
                 return False
             self.restore()
         if not self.num_batches_to_replay:
-            self._values_before_dummy = self._variables.current_view().describe_live(in_body=True) if is_dummy else None
+            self._values_before_dummy_batch = (
+                self._variable_tracker.current_view().describe_live_variables(in_body=True) if is_dummy else None
+            )
             return False
         if self._mute_context is None:
-            self._values_before_replay = self._variables.current_view().describe_live(in_body=True)
-            self._mute_context = self._enter_muted()
+            self._values_before_replay = self._variable_tracker.current_view().describe_live_variables(in_body=True)
+            self._mute_context = self._enter_muted_replay()
         for _ in range(1 if self.rereads_batches else self.num_batches_to_replay):
-            self.batches_before_restart = self._loop.num_batches = self.batches_before_restart + 1
+            self.num_batches_before_restart = self._loop.num_batches = self.num_batches_before_restart + 1
             self.num_batches_to_replay -= 1
             yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
         if not self.num_batches_to_replay:
             self._end_replay()
         return is_dummy or self.rereads_batches
 
-    def on_loop_end(self, *, exited_early: bool) -> None:
+    def finish_restore_at_loop_end(self, *, exited_early: bool) -> None:
         """Called when the loop ends. ``exited_early``: by ``break`` or an exception."""
         if not self.is_restored:
             self.restore(can_read_loops=not exited_early)
         self._end_replay()
-        if self._values_before_dummy is not None:
+        if self._values_before_dummy_batch is not None:
             changed = diff_variables(
-                self._values_before_dummy, self._variables.current_view().describe_live(in_body=True)
+                self._values_before_dummy_batch,
+                self._variable_tracker.current_view().describe_live_variables(in_body=True),
             )
             reason = "changed by a dummy batch, as the other workers had trained on the whole epoch"
             self._restore_report.add_unrestored(
@@ -164,21 +174,25 @@ class VariableRestorer:
             )
         if self.num_batches_to_replay:
             self.num_batches_to_replay = 0
-            self._restore_report.add_unrestored(changed_variable_names(self._snapshot.changes), OUTDATED_REASON)
+            self._restore_report.add_unrestored(
+                changed_variable_names(self._snapshot.changes), OUTDATED_SNAPSHOT_REASON
+            )
 
     def _end_replay(self) -> None:
         if self._mute_context is None:
             return
         muted, self._mute_context = self._mute_context, None
-        replayed = {} if self.kept_state is None else self.kept_state.capture()
+        replayed = {} if self.kept_state is None else self.kept_state.encode_components()
         muted.close()
-        count = self._num_missed_batches - self.num_batches_to_replay
-        changed = diff_variables(self._values_before_replay, self._variables.current_view().describe_live(in_body=True))
+        count = self._num_batches_since_snapshot - self.num_batches_to_replay
+        changed = diff_variables(
+            self._values_before_replay, self._variable_tracker.current_view().describe_live_variables(in_body=True)
+        )
         names = [
             format_variable_path(path) for path, old, new in changed if not self._is_weight_independent(old, new, count)
         ]
         if self.kept_state is not None:
-            names += self.kept_state.changed_components(self.kept_state.capture(), replayed)
+            names += self.kept_state.changed_component_names(self.kept_state.encode_components(), replayed)
             self.kept_state.load(replayed, with_settings=False)
         cause = "newer weights" if self.rereads_batches else "newer weights and other data"
         self._restore_report.add_unrestored(

@@ -11,7 +11,7 @@ import msgspec
 
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.single_worker_state import SingleWorkerState
-from paceline.core.epochs.stored_variables import VariableCalls
+from paceline.core.epochs.stored_variables import VariableSnapshotCalls
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.variables.log_files import LogFileTracker
 from paceline.core.variables.loop_positions import loop_positions
@@ -23,22 +23,23 @@ from paceline.errors import format_warning
 
 
 @dataclass
-class BatchLoop:
+class OutermostLoaderLoop:
     """The script's outermost loop over a loader, if gradients were enabled when it began."""
 
     loader: int
     epoch: int
-    index_in_epoch: int  # how many loops over the loader this epoch had before, such as a peek at one batch
-    is_real: bool  # False if the script only repeats a finished epoch, or training is over
+    loop_index_in_epoch: int  # how many loops over the loader this epoch had before, such as a peek at one batch
+    is_real_training: bool  # False if the script only repeats a finished epoch, or training is over
     is_for_loop: bool = True  # False if the script takes the batches by ``next``
     num_batches: int = 0  # how many the script has got, also before a restart
-    last_step_batch: int | None = None  # the value of ``num_batches`` at the script's last ``optimizer.step()``
+    # The value of ``num_batches`` at the script's last ``optimizer.step()``.
+    batch_count_at_last_step: int | None = None
     is_waiting_for_batch: bool = True
     is_finished: bool = False
 
     @property
     def key(self) -> tuple[int, int, int]:
-        return self.loader, self.epoch, self.index_in_epoch
+        return self.loader, self.epoch, self.loop_index_in_epoch
 
 
 class VariableSaver:
@@ -47,7 +48,7 @@ class VariableSaver:
 
     def __init__(
         self,
-        calls: VariableCalls,
+        calls: VariableSnapshotCalls,
         script_state: ScriptState,
         dist_optimizers: Sequence[DistOptimizerBase],
         logs: LogFileTracker,
@@ -55,9 +56,9 @@ class VariableSaver:
         notify_user: Callable[[str], None],
     ) -> None:
         self._variable_calls, self._script_state, self._dist_optimizers = calls, script_state, dist_optimizers
-        self._limit_bytes, self._notify_user = limit_bytes, notify_user
+        self._max_snapshot_bytes, self._notify_user = limit_bytes, notify_user
         self.variables, self.log_files, self.time_budget = (
-            VariableTracker(self._new_capture),
+            VariableTracker(self._new_value_capture),
             logs,
             SnapshotTimeBudget(),
         )
@@ -65,9 +66,9 @@ class VariableSaver:
         self.initial_rng_states: list[bytes] = []  # the global generators before training
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
-        self._has_warned = False
+        self._has_warned_of_read_error = False
 
-    def _new_capture(self) -> ValueCapture:
+    def _new_value_capture(self) -> ValueCapture:
         script_state, optimizers = (
             self._script_state,
             [dist_optimizer.optimizer for dist_optimizer in self._dist_optimizers],
@@ -77,7 +78,7 @@ class VariableSaver:
             t for owner in layers for t in (*owner._parameters.values(), *owner._buffers.values()) if t is not None
         ]
         wrapped += [
-            tensor for dist_optimizer in self._dist_optimizers for tensor in dist_optimizer.params_with_active_rows
+            tensor for dist_optimizer in self._dist_optimizers for tensor in dist_optimizer.params_and_embedding_rows
         ]
         settings = [part for owner in optimizers for part in (owner.param_groups, *owner.param_groups, owner.state)]
         tracked = (
@@ -89,23 +90,23 @@ class VariableSaver:
         )
         return ValueCapture(wrapped, set(map(id, tracked)))
 
-    def is_between_steps(self, loop: BatchLoop) -> bool:
+    def is_between_steps(self, loop: OutermostLoaderLoop) -> bool:
         """True if every batch that the script has got would count as trained on, should the worker die now."""
         has_local_steps = any(
-            dist_optimizer.inner_optimizer is not None and dist_optimizer.inner_optimizer.steps_in_period
+            dist_optimizer.inner_optimizer is not None and dist_optimizer.inner_optimizer.steps_since_sync
             for dist_optimizer in self._dist_optimizers
         )
-        return loop.is_waiting_for_batch and loop.last_step_batch == loop.num_batches and not has_local_steps
+        return loop.is_waiting_for_batch and loop.batch_count_at_last_step == loop.num_batches and not has_local_steps
 
-    def save_snapshot(self, loop: BatchLoop, step: int) -> None:
+    def save_snapshot(self, loop: OutermostLoaderLoop, step: int) -> None:
         start_s = time.thread_time()  # unlike the clock, this does not count other programs on a busy host
         snapshot = self.take_snapshot(loop)
         taken_s, sending_s = time.thread_time(), time.monotonic()
         if snapshot:
             self._variable_calls.save_variables(loop.loader, snapshot)
-        self.time_budget.record_snapshot(taken_s - start_s + time.monotonic() - sending_s, step)
+        self.time_budget.record_snapshot_cost(taken_s - start_s + time.monotonic() - sending_s, step)
 
-    def take_snapshot(self, loop: BatchLoop) -> bytes:
+    def take_snapshot(self, loop: OutermostLoaderLoop) -> bytes:
         """Returns empty bytes if the script's values cannot be read."""
         self.training_start_s = self.training_start_s or time.time()
         try:
@@ -114,14 +115,14 @@ class VariableSaver:
                 loop_id=loop.key,
                 num_batches=loop.num_batches,
                 is_loop_finished=loop.is_finished,
-                changes=self.variables.collect_changes(captured, self._limit_bytes),
+                changes=self.variables.collect_changes(captured, self._max_snapshot_bytes),
                 loop_positions=loop_positions(captured.scopes),
                 rng_states=[b"" if state in self.initial_rng_states else state for state in global_rng_states()],
                 source_checksum=source_checksum(captured.scopes.values()),
                 kept_names=[*self._script_state.kept_values.state_dict()],
                 log_sizes=self.log_files.flush_and_get_sizes(),
                 training_start_s=self.training_start_s,
-                kept_state=self.kept_state.capture() if self.is_only_worker() else None,
+                kept_state=self.kept_state.encode_components() if self.is_only_worker() else None,
             )
             return msgspec.msgpack.encode(saved)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one
@@ -129,8 +130,8 @@ class VariableSaver:
             return b""
 
     def warn_of_error(self, error: Exception) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+        if not self._has_warned_of_read_error:
+            self._has_warned_of_read_error = True
             what = f"the script's variables could not be read: {type(error).__name__}: {error}"
             why = "after a failure or a resume, the script gets older values, or none"
             self._notify_user(

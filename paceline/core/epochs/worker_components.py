@@ -10,9 +10,9 @@ from paceline.core.checkpoint.worker_checkpointer import WorkerCheckpointer
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.fast_forward import FastForward
 from paceline.core.epochs.leases import WorkerLeases
-from paceline.core.epochs.reconciler import Reconciler
+from paceline.core.epochs.reconciler import DeadWorkerReconciler
 from paceline.core.epochs.script_counters import ScriptCounters
-from paceline.core.epochs.stored_variables import StoredVariables
+from paceline.core.epochs.stored_variables import VariableSnapshotStore
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.synchronizer import StepResult
 from paceline.core.process.process_context import ProcessContext
@@ -44,7 +44,7 @@ class WorkerComponents:
         self.stores: list[DistOptimizer] = []
         self.leases: dict[int, WorkerLeases] = {}  # loader -> its batch reservations
         self.collectives = collectives
-        self.fast_forward = FastForward(context, self.dist_optimizers, is_joiner=not self.collectives.is_participating)
+        self.fast_forward = FastForward(context, self.dist_optimizers, is_joiner=not self.collectives.has_joined_run)
         self.progress = WorkerProgress(context, self.dist_optimizers)
         self.script_counters = ScriptCounters(
             context, self.dist_optimizers, self.progress, self.fast_forward, script_state
@@ -58,9 +58,11 @@ class WorkerComponents:
             get_extra_state=get_worker_state,
         )
         self.termination = TrainingTermination(context, self.dist_optimizers, self.progress, self.checkpointer)
-        self.reconciler = Reconciler(context, self.dist_optimizers, self.stores, self.leases)
-        self.stored_variables = StoredVariables(context, self.fast_forward, self.progress, self.reconciler, self.leases)
-        self.checkpointer.get_variables_file = self.stored_variables.bytes_for_checkpoint
-        self.period_flusher = LocalStepFlusher(
+        self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
+        self.stored_variables = VariableSnapshotStore(
+            context, self.fast_forward, self.progress, self.reconciler, self.leases
+        )
+        self.checkpointer.get_variables_file_bytes = self.stored_variables.snapshot_bytes_for_checkpoint
+        self.local_step_flusher = LocalStepFlusher(
             context, self.dist_optimizers, self.progress, self.termination, after_sync
         )

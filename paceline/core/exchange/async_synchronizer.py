@@ -21,13 +21,13 @@ from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import NEVER_STEP, Waiting, check_quorum, check_staleness, is_excluded
 from paceline.protocol.update_log import COPY, LOAD, SAVE, STEP, LogEntry
 
-EntryCallback = Callable[[LogEntry], None]  # called under the run's lock for each new log entry with gradients
+LogEntryCallback = Callable[[LogEntry], None]  # called under the run's lock for each new log entry with gradients
 
 
 class AsyncSynchronizer(Synchronizer):
     """Appends a worker's gradients to the shared log that orders one optimizer's asynchronous updates.
 
-    The attribute ``applier`` applies log entries to the parameters; it is None if parameter servers do that.
+    The attribute ``log_applier`` applies log entries to the parameters; it is None if parameter servers do that.
     """
 
     def __init__(
@@ -38,29 +38,29 @@ class AsyncSynchronizer(Synchronizer):
         run_state: RunState,
         lock: InterProcessLock,
         rank: int,
-        on_step_entry: EntryCallback,
+        on_step_entry: LogEntryCallback,
     ) -> None:
         super().__init__(memory, run_state, lock, rank)
-        self._spec, self._log, self._on_step_entry = spec, memory.update_log, on_step_entry
-        self._quorum = pace.quorum
+        self._spec, self._update_log, self._on_step_entry = spec, memory.update_log, on_step_entry
+        self._quorum_size = pace.quorum
         # Steps that a worker may be ahead of the slowest at --pace bounded; it may be doubled during the run.
         self._staleness_bound = pace.bound
         self._version = 0  # number of optimizer steps that this worker's copy of the parameters includes
-        self._pending_entry: LogEntry | None = None
-        self._last_entry_seq = 0  # number of the last log entry that was appended for this worker
-        self.applier: LogApplier | None = None
+        self._unapplied_push_entry: LogEntry | None = None
+        self._last_own_entry_seq = 0  # number of the last log entry that was appended for this worker
+        self.log_applier: LogApplier | None = None
         assert lock.journal is not None
-        lock.journal.release_callbacks.append(self._publish_log)
+        lock.journal.lock_release_callbacks.append(self._publish_log)
 
     def _publish_log(self) -> None:
         """Lets other processes read the new log entries. Called just before the run's lock is released."""
-        if self._log.publish():
+        if self._update_log.publish():
             self._run_state.notify(self._run_state.any_rank)
 
     @property
     def step(self) -> int:
         """The number of optimizer steps in the log, applied or not."""
-        return self._log.param_version
+        return self._update_log.param_version
 
     @property
     def version(self) -> int:
@@ -77,12 +77,12 @@ class AsyncSynchronizer(Synchronizer):
         At ``--pace quorum``, waits until K workers, or all with data, have sent a gradient. At ``bounded``, waits while
         this worker is too many steps ahead. Raises Aborted if the run is stopped.
         """
-        memory, rank, log = self._memory, self._rank, self._log
-        self._slot.write_header(
+        memory, rank, log = self._memory, self._rank, self._update_log
+        self._worker_slot.write_header(
             memory.last_pushed_step[rank] + 1,
             push.weight,
             push.loss_sum_and_samples,
-            push.next_action,
+            push.action_after_step,
             push.num_local_steps,
             push.data_position,
         )
@@ -92,9 +92,9 @@ class AsyncSynchronizer(Synchronizer):
             if max(self._run_state.end_status):
                 return StepResult(log.param_version, (), 0.0, is_applied=False, is_finished=True)
             staleness = log.param_version - self._version
-            is_late = self._quorum > 0 and staleness > 0
+            is_late = self._quorum_size > 0 and staleness > 0
             entry = None
-            if self._quorum and not is_late:
+            if self._quorum_size and not is_late:
                 log.mark_ready(rank)
                 entry = self._append_if_quorum()
             elif not is_late:
@@ -111,7 +111,7 @@ class AsyncSynchronizer(Synchronizer):
             waited_s = time.monotonic() - start_s
             if entry is None:
                 return StepResult(log.param_version, (), waited_s, is_applied=False, is_finished=True)
-        self._apply_entry(entry)
+        self._apply_or_await_entry(entry)
         if is_ahead:
             waited_s += self.await_slower_workers()
         elif self._staleness_bound is not None:
@@ -121,25 +121,25 @@ class AsyncSynchronizer(Synchronizer):
     def push_nowait(self) -> None:
         """Appends this worker's gradient to the update log, and does not wait for parameter servers.
 
-        Call ``await_applied`` before writing the next gradient to shared memory.
+        Call ``await_last_push_applied`` before writing the next gradient to shared memory.
         """
-        self._slot.write_header(self._memory.last_pushed_step[self._rank] + 1, 1.0, (0.0, 0.0), ACTION_CONTINUE)
+        self._worker_slot.write_header(self._memory.last_pushed_step[self._rank] + 1, 1.0, (0.0, 0.0), ACTION_CONTINUE)
         self._memory.last_pushed_step[self._rank] += 1
         with self._lock:
-            self._pending_entry = self._append_entry(STEP, (self._rank,))
-        if self.applier is not None:
-            self.await_applied()
+            self._unapplied_push_entry = self._append_entry(STEP, (self._rank,))
+        if self.log_applier is not None:
+            self.await_last_push_applied()
 
-    def await_applied(self) -> None:
+    def await_last_push_applied(self) -> None:
         """Waits until the gradient of the last ``push_nowait`` is applied."""
-        if self._pending_entry is not None:
-            self._apply_entry(self._pending_entry)
-            self._pending_entry = None
+        if self._unapplied_push_entry is not None:
+            self._apply_or_await_entry(self._unapplied_push_entry)
+            self._unapplied_push_entry = None
 
     def refresh_parameters(self) -> None:
         with self._lock:
             entry = self._append_entry(COPY, (self._rank,))
-        self._apply_entry(entry)
+        self._apply_or_await_entry(entry)
 
     def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
         """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
@@ -149,7 +149,7 @@ class AsyncSynchronizer(Synchronizer):
             is_first = num_loads > shared_loads[0]
             entry = self._append_entry(LOAD if is_first else COPY, (self._rank,))
         if not is_first:
-            self._apply_entry(entry)
+            self._apply_or_await_entry(entry)
             return
 
         def write_unless_done() -> None:
@@ -162,7 +162,7 @@ class AsyncSynchronizer(Synchronizer):
         self.run_in_log_order(entry, write_unless_done)
         self.refresh_parameters()
 
-    def append_save_entry(self) -> LogEntry:
+    def append_checkpoint_entry(self) -> LogEntry:
         """Appends a request for a checkpoint of all earlier log entries. Call it under the run's lock."""
         return self._append_entry(SAVE, (self._rank,))
 
@@ -177,31 +177,31 @@ class AsyncSynchronizer(Synchronizer):
 
     def resume_at_step(self, step: int) -> None:
         """Resumes the step count at ``step``. Call it under the run's lock, before any gradient is sent."""
-        self._log.restore_version(step)
+        self._update_log.restore_param_version(step)
 
     def exclude_dead_worker(self, worker: int, num_deaths: int) -> None:
         """Called under the run's lock when a worker has died for the ``num_deaths``-th time. Lets other workers apply
         the dead worker's unfinished log entry."""
         if self._memory.attached_incarnation[worker] < num_deaths:
             self._memory.first_step[worker] = NEVER_STEP
-            self._log.unmark_ready(worker)
+            self._update_log.unmark_ready(worker)
 
     def register_as_replacement(self, num_deaths: int) -> None:
         """Registers this process as the worker's replacement after ``num_deaths`` deaths. Call it under the run's
         lock."""
-        self._memory.first_step[self._rank] = self._log.last_appended_seq + 1
+        self._memory.first_step[self._rank] = self._update_log.last_appended_seq + 1
         self._memory.attached_incarnation[self._rank] = num_deaths
 
     def join(self) -> None:
         self.refresh_parameters()
 
-    def align_clocks(self) -> None:
+    def align_worker_step_counts(self) -> None:
         clocks = self._memory.worker_clocks
         max_clock = max(clocks)
         for worker in range(len(clocks)):
             clocks[worker] = max_clock
 
-    def catch_up_clock(self) -> None:
+    def catch_up_step_count(self) -> None:
         clocks, run_state = self._memory.worker_clocks, self._run_state
         with self._lock:
             peer_clocks = [clocks[w] for w in range(len(clocks)) if w != self._rank and not is_excluded(w, run_state)]
@@ -209,11 +209,11 @@ class AsyncSynchronizer(Synchronizer):
         run_state.notify(self._rank)
 
     def _append_entry(self, kind: int, members: tuple[int, ...], staleness: int = 0) -> LogEntry:
-        entry = self._log.append(
+        entry = self._update_log.append(
             kind, self._rank, members, staleness, self._run_state.server_group if self._spec.max_servers else 0
         )
         if self._rank in members:
-            self._last_entry_seq = entry.seq
+            self._last_own_entry_seq = entry.seq
         if kind == STEP:
             self._on_step_entry(entry)
         return entry
@@ -221,11 +221,11 @@ class AsyncSynchronizer(Synchronizer):
     def _poll_quorum(self) -> LogEntry | Waiting | None:
         """Returns the log entry that includes this worker's gradient. Appends that entry if enough workers have sent
         gradients. Returns None if training has ended."""
-        run_state, log = self._run_state, self._log
+        run_state, log = self._run_state, self._update_log
         # An entry's ``step`` is written last, so a new number means that its other fields are complete.
-        if self._last_entry_seq < log.last_entry(self._rank).seq <= log.last_published_seq:
-            last_entry = log.last_entry(self._rank)
-            self._last_entry_seq = last_entry.seq
+        if self._last_own_entry_seq < log.last_entry_of_worker(self._rank).seq <= log.last_published_seq:
+            last_entry = log.last_entry_of_worker(self._rank)
+            self._last_own_entry_seq = last_entry.seq
             return LogEntry(
                 last_entry.seq,
                 STEP,
@@ -236,7 +236,7 @@ class AsyncSynchronizer(Synchronizer):
             )
         if max(run_state.end_status) or run_state.is_interrupted:
             return None
-        quorum = check_quorum(self._quorum, log.ready_workers, run_state)
+        quorum = check_quorum(self._quorum_size, log.ready_workers, run_state)
         if isinstance(quorum, Waiting):
             return Waiting(run_state.any_rank, quorum.reason)
         with self._lock:
@@ -246,61 +246,63 @@ class AsyncSynchronizer(Synchronizer):
 
     def _append_if_quorum(self) -> LogEntry | None:
         """Appends a log entry if enough gradients are waiting, else returns None. Call it under the run's lock."""
-        log = self._log
-        quorum = check_quorum(self._quorum, log.ready_workers, self._run_state)
+        log = self._update_log
+        quorum = check_quorum(self._quorum_size, log.ready_workers, self._run_state)
         if isinstance(quorum, Waiting):
             return None
         log.clear_ready()
         return self._append_entry(STEP, quorum.contributors)
 
-    def _apply_entry(self, entry: LogEntry) -> None:
+    def _apply_or_await_entry(self, entry: LogEntry) -> None:
         """Blocks until all parameters include the log entry. Without servers, each worker applies its own entries."""
         for shard_index in range(self._spec.num_async_shards):
-            if self.applier is not None and entry.author_rank == self._rank:
+            if self.log_applier is not None and entry.author_rank == self._rank:
                 self._await_earlier_entries(shard_index, entry.seq)
-                self.applier.apply_entry(shard_index, entry)
+                self.log_applier.apply_entry(shard_index, entry)
                 self._run_state.notify(self._rank)
             else:
-                self._run_state.wait_until(lambda shard_index=shard_index: self._is_applied(shard_index, entry))  # type: ignore[misc]
-        self._version, self.last_pulled_entry = entry.param_version, entry.seq
+                self._run_state.wait_until(lambda shard_index=shard_index: self._poll_entry_applied(shard_index, entry))  # type: ignore[misc]
+        self._version, self.last_pulled_log_entry_seq = entry.param_version, entry.seq
 
     def _await_earlier_entries(self, shard_index: int, seq: int) -> None:
         applied = self._memory.last_applied_entry
         if applied[shard_index] < seq - 1:
-            self._run_state.wait_until(lambda: applied[shard_index] >= seq - 1 or self._find_blocker(shard_index))
+            self._run_state.wait_until(
+                lambda: applied[shard_index] >= seq - 1 or self._find_blocker_or_recover(shard_index)
+            )
 
-    def _is_applied(self, shard_index: int, entry: LogEntry) -> bool | Waiting:
-        return self._memory.last_applied_entry[shard_index] >= entry.seq or self._find_blocker(shard_index)
+    def _poll_entry_applied(self, shard_index: int, entry: LogEntry) -> bool | Waiting:
+        return self._memory.last_applied_entry[shard_index] >= entry.seq or self._find_blocker_or_recover(shard_index)
 
-    def _find_blocker(self, shard_index: int) -> Waiting:
-        entry = self._log.read_entry(self._memory.last_applied_entry[shard_index] + 1)
-        if self._is_orphan(entry):
-            self._apply_orphan_entry(shard_index)
+    def _find_blocker_or_recover(self, shard_index: int) -> Waiting:
+        entry = self._update_log.read_entry(self._memory.last_applied_entry[shard_index] + 1)
+        if self._is_entry_of_dead_worker(entry):
+            self._apply_dead_workers_entry(shard_index)
             return Waiting(self._rank, f"entry {entry.seq} of worker {entry.author_rank}, which died, is being applied")
-        member = responsible_member(self._spec, entry, shard_index)
+        member = rank_that_applies_entry(self._spec, entry, shard_index)
         return Waiting(member, f"member {member} has not applied entry {entry.seq}")
 
-    def _is_orphan(self, entry: LogEntry) -> bool:
+    def _is_entry_of_dead_worker(self, entry: LogEntry) -> bool:
         """True if the worker that should apply this log entry has died."""
         by_worker = not entry.server_group or entry.kind in (LOAD, SAVE)
         return by_worker and self._memory.first_step[entry.author_rank] > entry.seq
 
-    def _apply_orphan_entry(self, shard_index: int) -> None:
+    def _apply_dead_workers_entry(self, shard_index: int) -> None:
         """Applies a dead worker's pending log entry to shard ``shard_index`` of the parameters. Takes the run's
         lock."""
         with self._lock:
             seq = self._memory.last_applied_entry[shard_index] + 1
-            if seq > self._log.last_appended_seq:
+            if seq > self._update_log.last_appended_seq:
                 return
-            entry = self._log.read_entry(seq)
-            if not self._is_orphan(entry):
+            entry = self._update_log.read_entry(seq)
+            if not self._is_entry_of_dead_worker(entry):
                 return
             # Skip an entry that loads or saves a checkpoint: only the dead worker could have done that.
             if entry.kind in (LOAD, SAVE):
                 self._memory.last_applied_entry[shard_index] = seq
             else:
-                assert self.applier is not None
-                self.applier.apply_entry(shard_index, entry)
+                assert self.log_applier is not None
+                self.log_applier.apply_entry(shard_index, entry)
         self._run_state.notify(self._rank)
 
     def await_slower_workers(self) -> float:
@@ -330,7 +332,7 @@ class AsyncSynchronizer(Synchronizer):
         )
 
 
-def responsible_member(spec: OptimizerSpec, entry: LogEntry, shard_index: int) -> int:
+def rank_that_applies_entry(spec: OptimizerSpec, entry: LogEntry, shard_index: int) -> int:
     """Returns which process applies ``entry`` to ``shard_index``: a worker's rank, or ``workers`` + a server's rank."""
     if not entry.server_group or entry.kind in (LOAD, SAVE):
         return entry.author_rank

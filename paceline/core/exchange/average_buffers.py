@@ -26,18 +26,18 @@ from paceline.system.segment import MappedMemory, round_up_to_page
 _COPIES_PER_WORKER = 2
 
 
-def buffer_memory_bytes(layout: FlatLayout, num_workers: int) -> int:
+def buffer_shared_memory_bytes(layout: FlatLayout, num_workers: int) -> int:
     return round_up_to_page(num_workers * _COPIES_PER_WORKER * 8) + num_workers * _COPIES_PER_WORKER * round_up_to_page(
-        max(layout.offsets_bytes()[""], 1)
+        max(layout.vector_byte_offsets()[""], 1)
     )
 
 
-def per_worker_regions(layout: FlatLayout, num_workers: int) -> tuple[tuple[int, int, int], ...]:
+def lazily_reserved_regions(layout: FlatLayout, num_workers: int) -> tuple[tuple[int, int, int], ...]:
     """Returns where the buffers are in shared memory: (start, bytes for each worker, number of workers)."""
     return (
         (
             round_up_to_page(num_workers * _COPIES_PER_WORKER * 8),
-            _COPIES_PER_WORKER * round_up_to_page(max(layout.offsets_bytes()[""], 1)),
+            _COPIES_PER_WORKER * round_up_to_page(max(layout.vector_byte_offsets()[""], 1)),
             num_workers,
         ),
     )
@@ -88,8 +88,8 @@ class BuffersWithCopyMask(ModelBuffers):
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]]) -> None:
         super().__init__(model, buffers, require_same_layout=True)
-        self._copy_mask = torch.zeros(len(buffers), dtype=torch.uint8)
-        self._detectors = {
+        self._copy_not_average_mask = torch.zeros(len(buffers), dtype=torch.uint8)
+        self._partial_update_detectors = {
             index: PartialUpdateDetector()
             for index, (name, buffer) in enumerate(buffers)
             if buffer.is_floating_point() and not has_running_stats(self._module_and_attribute(name)[0])
@@ -99,15 +99,19 @@ class BuffersWithCopyMask(ModelBuffers):
         return super().__len__() + 1
 
     def __getitem__(self, index: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]
-        return (COPY_MASK_NAME, self._copy_mask) if index == len(self._copy_mask) else super().__getitem__(index)
+        return (
+            (COPY_MASK_NAME, self._copy_not_average_mask)
+            if index == len(self._copy_not_average_mask)
+            else super().__getitem__(index)
+        )
 
     def detect_partial_updates(self) -> None:
         """Detects buffers of which a step overwrites only some values, such as a queue. Called after each step."""
-        for index, detector in list(self._detectors.items()):
-            if detector.detect(self[index][1]):
-                self._copy_mask[index] = 1
+        for index, detector in list(self._partial_update_detectors.items()):
+            if detector.detect_partial_update(self[index][1]):
+                self._copy_not_average_mask[index] = 1
             if detector.has_decided:
-                del self._detectors[index]
+                del self._partial_update_detectors[index]
 
 
 class BufferAverager:
@@ -123,15 +127,17 @@ class BufferAverager:
         num_workers: int,
     ) -> None:
         self._named_buffers, self._rank, self._num_workers = named_buffers, rank, num_workers
-        self._weights = memoryview(memory)[: num_workers * _COPIES_PER_WORKER * 8].cast("d")
+        self._averaging_weights = memoryview(memory)[: num_workers * _COPIES_PER_WORKER * 8].cast("d")
         start_bytes, stride_bytes = (
             round_up_to_page(num_workers * _COPIES_PER_WORKER * 8),
-            round_up_to_page(max(layout.offsets_bytes()[""], 1)),
+            round_up_to_page(max(layout.vector_byte_offsets()[""], 1)),
         )
-        self._shared_views = []
+        self._buffer_views_by_slot = []
         for slot in range(num_workers * _COPIES_PER_WORKER):
             vectors = vector_views(memory, start_bytes + slot * stride_bytes, layout.vector_sizes)
-            self._shared_views.append([layout.param_view(entry, vectors[entry.dtype]) for entry in layout.entries])
+            self._buffer_views_by_slot.append(
+                [layout.param_view(entry, vectors[entry.dtype]) for entry in layout.entries]
+            )
 
     def publish_buffers(self, step: int, weight: float, member: int | None = None) -> None:
         """Copies this worker's buffers to shared memory after epoch or step ``step``.
@@ -141,40 +147,40 @@ class BufferAverager:
         """
         slot = self._slot_index(step, self._rank if member is None else member)
         with torch.no_grad():
-            for view, (_, tensor) in zip(self._shared_views[slot], self._named_buffers, strict=True):
+            for view, (_, tensor) in zip(self._buffer_views_by_slot[slot], self._named_buffers, strict=True):
                 view.copy_(tensor)
         # Written last, so that half-copied buffers are not averaged if this process is killed.
-        self._weights[slot] = weight
+        self._averaging_weights[slot] = weight
 
-    def matches_published(self, step: int, member: int) -> bool:
+    def buffers_match_published(self, step: int, member: int) -> bool:
         """True if this worker's buffers are bitwise equal to those published for ``member`` after step ``step``."""
-        views = self._shared_views[self._slot_index(step, member)]
+        views = self._buffer_views_by_slot[self._slot_index(step, member)]
         return all(
             is_bitwise_equal(view, tensor.cpu()) for view, (_, tensor) in zip(views, self._named_buffers, strict=True)
         )
 
-    def discard_published(self) -> None:
+    def discard_published_buffers(self) -> None:
         """Discards the buffers that an earlier process with this rank has stored, so that they are not averaged."""
         for copy_index in range(_COPIES_PER_WORKER):
-            self._weights[self._slot_index(copy_index, self._rank)] = 0.0
+            self._averaging_weights[self._slot_index(copy_index, self._rank)] = 0.0
 
     def average(self, step: int, members: Sequence[int]) -> None:
         """Sets this worker's buffers to the average over ``members``. Each must have called ``publish_buffers``."""
         slots = [self._slot_index(step, member) for member in members]
-        slots = [slot for slot in slots if self._weights[slot] > 0]
-        total = sum(self._weights[slot] for slot in slots)
+        slots = [slot for slot in slots if self._averaging_weights[slot] > 0]
+        total = sum(self._averaging_weights[slot] for slot in slots)
         if not slots:
             return
-        unaveraged = self._unaveraged_indices(slots)
+        unaveraged = self._unaveraged_buffer_indices(slots)
         with torch.no_grad():
             for index, (_, tensor) in enumerate(self._named_buffers):
-                values = [self._shared_views[slot][index] for slot in slots]
+                values = [self._buffer_views_by_slot[slot][index] for slot in slots]
                 if index in unaveraged or all(is_bitwise_equal(values[0], value) for value in values[1:]):
                     tensor.copy_(values[0])  # a buffer that is equal on all workers, or a queue, is not averaged
                 elif tensor.is_floating_point() or tensor.is_complex():
                     weighted_sum = torch.zeros_like(values[0], dtype=torch.promote_types(tensor.dtype, torch.float32))
                     for slot, value in zip(slots, values, strict=True):
-                        weighted_sum.add_(value, alpha=self._weights[slot] / total)
+                        weighted_sum.add_(value, alpha=self._averaging_weights[slot] / total)
                     tensor.copy_(weighted_sum)
                 else:
                     maximum = values[0].clone()
@@ -182,11 +188,11 @@ class BufferAverager:
                         torch.maximum(maximum, value, out=maximum)
                     tensor.copy_(maximum)
 
-    def _unaveraged_indices(self, slots: Sequence[int]) -> set[int]:
+    def _unaveraged_buffer_indices(self, slots: Sequence[int]) -> set[int]:
         *names, last = [name for name, _ in self._named_buffers]
         if last != COPY_MASK_NAME:
             return set()
-        copy_mask = torch.stack([self._shared_views[slot][-1] for slot in slots]).amax(0)
+        copy_mask = torch.stack([self._buffer_views_by_slot[slot][-1] for slot in slots]).amax(0)
         return unaveraged_buffer_indices(names, copy_mask.tolist())
 
     def _slot_index(self, step: int, worker: int) -> int:

@@ -20,24 +20,24 @@ class ClipCoefTracker:
     """
 
     def __init__(self, is_scaled_by: Callable[[torch.Tensor | None], bool]) -> None:
-        self._is_scaled_by = is_scaled_by
-        self._was_sent_for_norm = False
+        self._are_grads_only_scaled_by = is_scaled_by
+        self._were_grads_sent_for_norm = False
         self._clip_coef: torch.Tensor | None = None
 
     def on_norm_computed(self, *, is_reusable: bool) -> None:
         """Called after the gradients were sent to compute their norm. ``is_reusable``: the optimizer step may reuse
         them."""
-        self._was_sent_for_norm, self._clip_coef = is_reusable, None
+        self._were_grads_sent_for_norm, self._clip_coef = is_reusable, None
 
-    def on_clipped(self, clip_coef: torch.Tensor) -> None:
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
         self._clip_coef = clip_coef
 
     def reusable_clip_coef(self) -> float | None:
         """Returns the clipping factor to apply to the gradients already sent, or None if they must be sent again."""
-        if not self._was_sent_for_norm:
+        if not self._were_grads_sent_for_norm:
             return None
         clip_coef = 1.0 if self._clip_coef is None else float(self._clip_coef)
-        return clip_coef if 0 < clip_coef < math.inf and self._is_scaled_by(self._clip_coef) else None
+        return clip_coef if 0 < clip_coef < math.inf and self._are_grads_only_scaled_by(self._clip_coef) else None
 
     def reset(self) -> None:
-        self._was_sent_for_norm, self._clip_coef = False, None
+        self._were_grads_sent_for_norm, self._clip_coef = False, None

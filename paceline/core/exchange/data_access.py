@@ -13,10 +13,11 @@ from torch import nn
 
 _original_data_property: Any = torch.Tensor.data
 _num_accesses = 0
-_ACCESSED_FLAG = "_paceline_data_is_used"  # name of a flag on a gradient tensor: True once its ``.data`` was accessed
+# Name of a flag on a gradient tensor: True once its ``.data`` was accessed.
+_DATA_ACCESSED_ATTRIBUTE = "_paceline_data_is_used"
 
 
-def watch_parameters() -> None:
+def count_parameter_data_accesses() -> None:
     """Begins to count how often ``data`` of any ``nn.Parameter`` is read or assigned."""
     if "data" not in vars(nn.Parameter):
         nn.Parameter.data = property(_get_parameter_data, _set_parameter_data)  # type: ignore[assignment]
@@ -27,11 +28,11 @@ def num_data_accesses() -> int:
     return _num_accesses
 
 
-def watch_gradient(gradient: torch.Tensor) -> None:
+def track_gradient_data_access(gradient: torch.Tensor) -> None:
     """Starts to record whether ``gradient.data`` is read or assigned."""
     if vars(torch.Tensor).get("data") is not _gradient_data_property:
         torch.Tensor.data = _gradient_data_property  # type: ignore[assignment]
-    setattr(gradient, _ACCESSED_FLAG, False)
+    setattr(gradient, _DATA_ACCESSED_ATTRIBUTE, False)
 
 
 class GradientVersion(NamedTuple):
@@ -42,20 +43,20 @@ class GradientVersion(NamedTuple):
 
     @staticmethod
     def capture(gradient: torch.Tensor) -> GradientVersion:
-        if not hasattr(gradient, _ACCESSED_FLAG):
-            watch_gradient(gradient)
+        if not hasattr(gradient, _DATA_ACCESSED_ATTRIBUTE):
+            track_gradient_data_access(gradient)
         return GradientVersion(gradient, gradient._version)
 
-    def matches(self, gradient: torch.Tensor | None, *, num_writes: int = 0) -> bool:
+    def is_same_and_unmodified(self, gradient: torch.Tensor | None, *, num_writes: int = 0) -> bool:
         """True if ``gradient`` is the remembered tensor and was modified in place exactly ``num_writes`` times since.
 
-        Always False if its ``.data`` was accessed since ``watch_gradient``.
+        Always False if its ``.data`` was accessed since ``track_gradient_data_access``.
         """
         captured = self.gradient
         return (
             gradient is captured
             and captured._version == self.version + num_writes
-            and not getattr(captured, _ACCESSED_FLAG)
+            and not getattr(captured, _DATA_ACCESSED_ATTRIBUTE)
         )
 
 
@@ -78,15 +79,15 @@ def _set_parameter_data(parameter: nn.Parameter, values: torch.Tensor) -> None:
 
 
 def _get_gradient_data(tensor: torch.Tensor) -> torch.Tensor:
-    if hasattr(tensor, _ACCESSED_FLAG):
-        setattr(tensor, _ACCESSED_FLAG, True)
+    if hasattr(tensor, _DATA_ACCESSED_ATTRIBUTE):
+        setattr(tensor, _DATA_ACCESSED_ATTRIBUTE, True)
     values: torch.Tensor = _original_data_property.__get__(tensor)
     return values
 
 
 def _set_gradient_data(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    if hasattr(tensor, _ACCESSED_FLAG):
-        setattr(tensor, _ACCESSED_FLAG, True)
+    if hasattr(tensor, _DATA_ACCESSED_ATTRIBUTE):
+        setattr(tensor, _DATA_ACCESSED_ATTRIBUTE, True)
     _original_data_property.__set__(tensor, values)
 
 

@@ -33,22 +33,22 @@ class DeviceGradients:
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` as it was before run.wrap
         self._parameters, self._optimizer, self._replica, self._memory = parameters, optimizer, replica, memory
         self._rank = rank
-        self.overlap = OverlappedAllReduce(parameters)
+        self.backward_overlap = OverlappedAllReduce(parameters)
         # Two masks with a byte per parameter. ``_has_grad_mask``: 1 if any worker has a gradient for the parameter.
-        # ``_norm_mask``: 1 if any worker includes it in the gradient norm.
-        self._has_grad_mask = self._norm_mask = b""
+        # ``_included_in_norm_mask``: 1 if any worker includes it in the gradient norm.
+        self._has_grad_mask = self._included_in_norm_mask = b""
         # True if no other worker is in this step: the average is this worker's gradient.
         self._is_only_contributor = False
         self._is_averaged_for_norm = False  # True if the gradients were averaged to compute their norm, before the step
-        self.clip_tracker = ClipCoefTracker(self._is_scaled_by)
+        self.clip_tracker = ClipCoefTracker(self._are_grads_only_scaled_by)
         # Each gradient and its ``_version`` when the norm was last computed.
-        self._gradient_versions: list[data_access.GradientVersion | None] = []
+        self._grad_versions_at_norm: list[data_access.GradientVersion | None] = []
         # Snapshot after the last step, to detect whether the script modifies parameters: (each parameter's
         # ``_version``, number of ``.data`` accesses, each parameter's norm).
-        self._state_after_step: tuple[list[int], int, list[float]] = [], 0, []
+        self._param_versions_after_step: tuple[list[int], int, list[float]] = [], 0, []
         self.num_checkpoint_loads = 0  # how many loaded checkpoints this worker's optimizer state includes
         # Parameter index -> new values, if a script has modified the parameter between two steps.
-        self._parameter_edits: dict[int, torch.Tensor] = {}
+        self._edited_values_by_index: dict[int, torch.Tensor] = {}
 
     # --- the script's gradients ---
 
@@ -63,12 +63,12 @@ class DeviceGradients:
     def on_norm_computed(self) -> None:
         """Called when the workers have averaged the gradients for their norm."""
         gradients = [parameter.grad for parameter in self._parameters]
-        self._gradient_versions = [
+        self._grad_versions_at_norm = [
             None if gradient is None else data_access.GradientVersion.capture(gradient) for gradient in gradients
         ]
         self.clip_tracker.on_norm_computed(is_reusable=self._is_averaged_for_norm)
 
-    def _is_scaled_by(self, clip_coef: torch.Tensor | None) -> bool:
+    def _are_grads_only_scaled_by(self, clip_coef: torch.Tensor | None) -> bool:
         """True if the gradients are unchanged since their norm was computed, except for clipping.
 
         No copy is kept to compare with, so this counts in-place writes: clipping writes each gradient once.
@@ -76,13 +76,13 @@ class DeviceGradients:
         return self._is_averaged_for_norm and all(
             parameter.grad is None
             if version is None
-            else version.matches(parameter.grad, num_writes=int(clip_coef is not None))
-            for parameter, version in zip(self._parameters, self._gradient_versions, strict=True)
+            else version.is_same_and_unmodified(parameter.grad, num_writes=int(clip_coef is not None))
+            for parameter, version in zip(self._parameters, self._grad_versions_at_norm, strict=True)
         )
 
     def pop_clip_coef(self) -> float | None:
         """Returns the clipping factor if the script has only clipped the gradients since the last norm, else None."""
-        clip_coef, self._gradient_versions = self.clip_tracker.reusable_clip_coef(), []
+        clip_coef, self._grad_versions_at_norm = self.clip_tracker.reusable_clip_coef(), []
         self.clip_tracker.reset()
         return clip_coef
 
@@ -90,7 +90,7 @@ class DeviceGradients:
 
     def flag_edited_parameters(self, step: int) -> None:
         """Flags in shared memory the parameters that the script may have modified before step ``step``."""
-        versions, num_accesses, norms = self._state_after_step
+        versions, num_accesses, norms = self._param_versions_after_step
         current_versions = [parameter._version for parameter in self._parameters]
         mask = bytes(new != old for new, old in zip(current_versions, versions, strict=True))
         if data_access.num_data_accesses() != num_accesses:  # changes through ``data`` do not raise ``_version``
@@ -98,20 +98,20 @@ class DeviceGradients:
             comparisons = zip(mask, self._replica.parameter_norms(), norms, strict=True)
             mask = bytes(is_changed or new != old for is_changed, new, old in comparisons)
         if any(mask):
-            edits = self._memory.worker_slots[self._rank].param_edits
+            edits = self._memory.worker_slots[self._rank].manual_param_edits
             edits.changed_mask[:] = mask
             edits.publish(step)
 
-    def _edit_broadcast_tensors(self, step: int, members: Sequence[int]) -> dict[int, torch.Tensor]:
+    def _tensors_to_broadcast_edits(self, step: int, members: Sequence[int]) -> dict[int, torch.Tensor]:
         """Returns the tensors to all-reduce, by parameter index, to broadcast parameters that a script has modified.
 
         The first worker in ``members`` that has modified any contributes its new values; the others contribute zeros.
         """
         slots = self._memory.worker_slots
-        first = next((worker for worker in members if slots[worker].has_edits(step)), None)
+        first = next((worker for worker in members if slots[worker].has_manual_param_edits(step)), None)
         if first is None:
             return {}
-        changed = [parameter for parameter, mask in enumerate(slots[first].param_edits.changed_mask) if mask]
+        changed = [parameter for parameter, mask in enumerate(slots[first].manual_param_edits.changed_mask) if mask]
         is_source = first == self._rank
         values = [self._parameters[index].detach().flatten() for index in changed]  # NCCL refuses transposed tensors
         return {
@@ -122,7 +122,7 @@ class DeviceGradients:
         """Remembers each parameter's ``_version`` and, with ``with_norms``, its norm, to detect changes by the
         script."""
         versions = [parameter._version for parameter in self._parameters]
-        self._state_after_step = (
+        self._param_versions_after_step = (
             versions,
             data_access.num_data_accesses(),
             self._replica.parameter_norms() if with_norms else [],
@@ -130,20 +130,24 @@ class DeviceGradients:
 
     # --- methods that ProcessGroupSynchronizer calls ---
 
-    def read_masks(self, step: int, members: tuple[int, ...]) -> None:
+    def read_gradient_masks(self, step: int, members: tuple[int, ...]) -> None:
         slots = [self._memory.worker_slots[worker] for worker in members]
-        self._norm_mask = _union_masks([slot.norm_mask for slot in slots])
+        self._included_in_norm_mask = _union_masks([slot.norm_mask for slot in slots])
         self._has_grad_mask = _union_masks([slot.gradient_mask for slot in slots if slot.averaging_weight(step) >= 0])
 
     def average(
         self, step: int, members: tuple[int, ...], weight: float | None, all_reduce: Callable[[Any], Any]
     ) -> None:
         """All-reduces the gradients, each multiplied by ``weight``, which is None if backward has averaged them."""
-        self._is_only_contributor, self._is_averaged_for_norm, self._parameter_edits = len(members) == 1, False, {}
+        self._is_only_contributor, self._is_averaged_for_norm, self._edited_values_by_index = (
+            len(members) == 1,
+            False,
+            {},
+        )
         if self._is_only_contributor:
             return
-        self._parameter_edits = self._edit_broadcast_tensors(step, members)
-        edits = list(self._parameter_edits.values())
+        self._edited_values_by_index = self._tensors_to_broadcast_edits(step, members)
+        edits = list(self._edited_values_by_index.values())
         if weight is None:
             all_reduce(edits)
             return
@@ -151,12 +155,12 @@ class DeviceGradients:
             self.buckets.fill(bucket, weight)
         all_reduce([*self.buckets.flat_tensors, *edits])
 
-    def arm_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
-        self.overlap.arm_next_backward(self.buckets, weight, start_all_reduce)
+    def enable_backward_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
+        self.backward_overlap.arm_next_backward(self.buckets, weight, start_all_reduce)
 
     def discard_buckets(self) -> None:
         """Discards the gradient buckets, since unfinished all-reduces may still write to them."""
-        self.overlap.reset_buckets()
+        self.backward_overlap.reset_buckets()
         vars(self).pop("buckets", None)
 
     @cached_property
@@ -167,17 +171,17 @@ class DeviceGradients:
         slots = [self._memory.worker_slots[worker] for worker in contributors]
         valid_slots = [slot for slot in slots if slot.averaging_weight(step) >= 0]
         with torch.no_grad():
-            for index, value in self._parameter_edits.items():
+            for index, value in self._edited_values_by_index.items():
                 self._parameters[index].copy_(value.view(self._parameters[index].shape))
             if valid_slots and not self._is_only_contributor:
                 self._copy_average_to_grads(valid_slots[0].clip_coef(step))
-        self._is_averaged_for_norm, self._parameter_edits = False, {}
+        self._is_averaged_for_norm, self._edited_values_by_index = False, {}
         # Only another worker's script has loaded the latest checkpoint.
         if self.num_checkpoint_loads < self._memory.num_checkpoint_loads[0]:
             self._load_optimizer_state()
         if valid_slots:
             self.original_step()
-        self.overlap.reset_buckets()
+        self.backward_overlap.reset_buckets()
         self._record_parameter_versions(with_norms=data_access.num_data_accesses() > 0)
 
     def _copy_average_to_grads(self, clip_coef: float) -> None:
@@ -185,7 +189,7 @@ class DeviceGradients:
         if self._is_averaged_for_norm and clip_coef != 1.0:
             torch._foreach_mul_(self.buckets.flat_tensors, clip_coef)
         existing_grads, averages, aliases_buckets = [], [], False
-        for index, (parameter, view) in enumerate(zip(self._parameters, self.buckets.parameter_views, strict=True)):
+        for index, (parameter, view) in enumerate(zip(self._parameters, self.buckets.grad_view_by_param, strict=True)):
             if not self._has_grad_mask[index]:
                 parameter.grad = None
             elif parameter.grad is None or parameter.grad.is_sparse or view.is_cpu:
@@ -205,9 +209,9 @@ class DeviceGradients:
         values = (
             [parameter.grad for parameter in self._parameters]
             if self._is_only_contributor
-            else self.buckets.parameter_views
+            else self.buckets.grad_view_by_param
         )
-        selected = [value for i, value in enumerate(values) if value is not None and self._norm_mask[i]]
+        selected = [value for i, value in enumerate(values) if value is not None and self._included_in_norm_mask[i]]
         return total_norm(selected, norm_type)
 
     def publish_to_shared_memory(self) -> None:
@@ -225,7 +229,7 @@ class DeviceGradients:
         states = (
             (parameter, self._memory.state.param_state(index)) for index, parameter in enumerate(self._parameters)
         )
-        optimizers.load_state(self._optimizer, ((parameter, state) for parameter, state in states if state))
+        optimizers.load_optimizer_state(self._optimizer, ((parameter, state) for parameter, state in states if state))
 
 
 def _union_masks(masks: Sequence[memoryview[int]]) -> bytes:

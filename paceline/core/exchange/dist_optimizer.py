@@ -16,10 +16,10 @@ from typing import Any
 import torch
 from torch import optim
 
-from paceline.core.exchange.async_synchronizer import AsyncSynchronizer, EntryCallback
+from paceline.core.exchange.async_synchronizer import AsyncSynchronizer, LogEntryCallback
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.gradient_push import GradientPusher
-from paceline.core.exchange.load_broadcast import LoadBroadcaster
+from paceline.core.exchange.load_broadcast import LoadedStateBroadcaster
 from paceline.core.exchange.local_sgd import make_inner_optimizer
 from paceline.core.exchange.mapped_parameters import can_map_parameters
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
@@ -40,8 +40,8 @@ from paceline.system.copy_on_write import CopyOnWriteMapping
 
 
 class DistOptimizer(DistOptimizerBase):
-    """A wrapped optimizer, and the memory in which workers share its parameters. ``attach_memory`` sets that memory
-    before the first step."""
+    """A wrapped optimizer, and the memory in which workers share its parameters. ``attach_shared_memory`` sets that
+    memory before the first step."""
 
     def __init__(
         self,
@@ -54,17 +54,22 @@ class DistOptimizer(DistOptimizerBase):
         pace: Pace,
         reduce_backend: ReduceBackend = ReduceBackend(),  # noqa: B008  a constant
     ) -> None:
-        optimizers.check_optimizer(optimizer, servers=context.job.servers)
+        optimizers.check_optimizer_supported(optimizer, servers=context.job.servers)
         super().__init__(optimizer, names, sparse_param_ids, context.job, pace, backend=reduce_backend.group_backend)
-        self._context, self._pace, self._use_shared_views, self.lock = context, pace, use_shared_views, context.lock
+        self._context, self._pace, self._should_use_shared_views, self.lock = (
+            context,
+            pace,
+            use_shared_views,
+            context.lock,
+        )
         self.reduce_backend = reduce_backend
         self.was_gradient_finite = True  # False if the last gradient had NaN or infinite values
         # Version of the shared parameters when this worker last copied them: (steps taken, checkpoints loaded).
         self._pulled_version: tuple[int, int] | None = None
         self._version_after_step = 0  # version of the shared parameters after this worker's last step
         # True if ``refresh_parameters`` has copied parameters that another worker's script modified between steps.
-        self.has_pulled_peer_edits = False
-        self._has_warned = False
+        self.has_pulled_peer_param_edits = False
+        self._has_warned_of_lost_edits = False
 
     @property
     def step(self) -> int:
@@ -79,22 +84,22 @@ class DistOptimizer(DistOptimizerBase):
     @property
     def has_unsent_local_steps(self) -> bool:
         """True if this worker has taken local steps and not sent their result yet."""
-        return self.inner_optimizer is not None and self.inner_optimizer.steps_in_period > 0
+        return self.inner_optimizer is not None and self.inner_optimizer.steps_since_sync > 0
 
-    def attach_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: EntryCallback) -> None:
+    def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         """Connects this optimizer to its shared memory.
 
         Afterwards worker 0 must write the initial parameters (``publish_initial_state``) before any worker reads them
         (``pull_initial_parameters``).
         """
         context, spec, pace = self._context, self.spec, self._pace
-        self.memory, self._slot = memory, memory.worker_slots[context.rank]
+        self.memory, self._worker_slot = memory, memory.worker_slots[context.rank]
         assert context.lock.journal is not None
         memory.attach_journal(context.lock.journal, segment_id)
-        pusher_class = context.pusher_class or GradientPusher
-        use_views = self._use_shared_views and not pace.averages_parameters
+        pusher_class = context.gradient_pusher_class or GradientPusher
+        use_views = self._should_use_shared_views and not pace.averages_parameters
         # With --batches-per-step, local and remote workers must encode a gradient in the same form.
-        is_sent_remotely = pusher_class.is_sent_remotely and not spec.batches_per_step
+        is_sent_remotely = pusher_class.is_gradient_sent_remotely and not spec.batches_per_step
         self.replica = ParameterReplica(
             self.optimizer,
             self.parameters,
@@ -105,16 +110,16 @@ class DistOptimizer(DistOptimizerBase):
             is_sent_remotely=is_sent_remotely,
         )
         if pusher_class is GradientPusher and pace.sends_gradients and not spec.process_group_backend:
-            self.replica.enable_zero_block_skipping(self._slot)
+            self.replica.enable_zero_block_skipping(self._worker_slot)
         self.pusher: GradientPusher = pusher_class(self.replica, memory, spec, context.run_state, context.rank)
         shards = ShardCache(spec, memory, type(self.global_optimizer), vars(self.global_optimizer))
-        self._shard_updater = ShardUpdater(shards, memory, sources=pusher_class.gradient_sources)
+        self._shard_updater = ShardUpdater(shards, memory, sources=pusher_class.select_gradients_to_average)
         if spec.num_async_shards:
             self._async_synchronizer = AsyncSynchronizer(
                 spec, memory, pace, context.run_state, context.lock, context.rank, on_step_entry
             )
             if not spec.max_servers:
-                self._async_synchronizer.applier = LogApplier(spec, shards, memory)
+                self._async_synchronizer.log_applier = LogApplier(spec, shards, memory)
             self.synchronizer: StepSynchronizer | AsyncSynchronizer = self._async_synchronizer
         else:
             synchronizer_class = ProcessGroupSynchronizer if spec.process_group_backend else StepSynchronizer
@@ -130,16 +135,16 @@ class DistOptimizer(DistOptimizerBase):
                     self.synchronizer.register_as_replacement(deaths[context.rank])
         self.inner_optimizer = make_inner_optimizer(self.replica, pace)
         if self.inner_optimizer is not None:
-            self.inner_optimizer.period_doublings = context.run_state.pace_doublings
-        is_one_host = not self._use_shared_views and context.pusher_class is None
-        self.load_broadcaster = LoadBroadcaster(
+            self.inner_optimizer.num_sync_period_doublings = context.run_state.pace_doublings
+        is_one_host = not self._should_use_shared_views and context.gradient_pusher_class is None
+        self.load_broadcaster = LoadedStateBroadcaster(
             self, sends_with_gradient=is_one_host and pace.averages_gradients and not self.replica.has_shared_views
         )
 
     def serve_parameter_requests(self) -> None:
         """Copies this worker's parameters to shared memory if another worker waits for them (NCCL or gloo only)."""
 
-    def mark_idle(self) -> None:
+    def unblock_peers_while_idle(self) -> None:
         """Keeps other workers from blocking on this one while it is idle (NCCL or gloo only).
 
         Joins any all-reduce that they may have started for the next step, and closes process groups with dead workers.
@@ -155,7 +160,7 @@ class DistOptimizer(DistOptimizerBase):
         if self.replica.mapped_parameters is not None:
             self.replica.mapped_parameters.make_pages_private()
 
-    def register_optimizers(self, dist_optimizers: Sequence[DistOptimizer]) -> None:
+    def register_sibling_optimizers(self, dist_optimizers: Sequence[DistOptimizer]) -> None:
         """Registers all wrapped optimizers of this worker, to detect deadlocks between their synchronous steps."""
         synchronizer = self.step_synchronizer
         if synchronizer is not None:
@@ -195,28 +200,28 @@ class DistOptimizer(DistOptimizerBase):
     def counters(self) -> dict[str, int]:
         """Returns the counts of steps and of checkpoint loads, in a form that suits any number of workers on resume."""
         return {
-            "number": self.step // self._steps_per_worker_cycle,
+            "number": self.step // self._updates_per_global_step,
             "loads": self.memory.num_checkpoint_loads[0],
             "steps": max(self.memory.worker_clocks, default=0),
-            "whole": self.step_synchronizer is None or self.step_synchronizer.had_all_workers,
+            "whole": self.step_synchronizer is None or self.step_synchronizer.last_step_had_all_workers,
         }
 
     @property
-    def _steps_per_worker_cycle(self) -> int:
+    def _updates_per_global_step(self) -> int:
         """Number of optimizer steps when each worker sends one gradient: 1 if averaged, else the worker count."""
         return self._context.job.workers if self._pace.applies_on_arrival else 1
 
-    def load_counters(self, counters: dict[str, int]) -> None:
+    def load_checkpoint_counters(self, counters: dict[str, int]) -> None:
         """Restores the counts of steps and of checkpoint loads on resume. Worker 0 calls it before the first step."""
         with self._context.lock:
             self.memory.num_checkpoint_loads[0] = counters["loads"]
             for worker in range(len(self.memory.worker_clocks)):
                 self.memory.worker_clocks[worker] = counters["steps"]
-            self.synchronizer.resume_at_step(counters["number"] * self._steps_per_worker_cycle)
+            self.synchronizer.resume_at_step(counters["number"] * self._updates_per_global_step)
             if self.step_synchronizer is not None and counters.get("whole", True):
                 self.step_synchronizer.mark_all_contributed()
 
-    def run_checkpoint_copy(self, entry: LogEntry | None, copy: Callable[[], None]) -> None:
+    def copy_while_updates_paused(self, entry: LogEntry | None, copy: Callable[[], None]) -> None:
         """Calls ``copy``, which copies the parameters for a checkpoint, while no process updates them.
 
         ``entry`` is the checkpoint's entry in the log of asynchronous updates. It is None with synchronous steps, where
@@ -234,9 +239,9 @@ class DistOptimizer(DistOptimizerBase):
         else:
             self._async_synchronizer.run_in_log_order(entry, fetch_and_copy)
 
-    def append_save_entry(self) -> LogEntry | None:
+    def append_checkpoint_entry(self) -> LogEntry | None:
         """Appends a request for a checkpoint to the log. Returns None if ``--pace`` uses no log."""
-        return self._async_synchronizer.append_save_entry() if self.spec.num_async_shards else None
+        return self._async_synchronizer.append_checkpoint_entry() if self.spec.num_async_shards else None
 
     def publish_initial_state(self) -> None:
         """Copies this worker's parameters and optimizer state to the shared memory. Only worker 0 calls it."""
@@ -263,7 +268,7 @@ class DistOptimizer(DistOptimizerBase):
         job, span = self._context.job, parameter_byte_range(self.spec)
         is_on_cpu = not self.spec.process_group_backend and all(parameter.is_cpu for parameter in self.parameters)
         if (
-            self.load_broadcaster.sends_with_gradient
+            self.load_broadcaster.sends_params_with_gradient
             and is_on_cpu
             and job.stages == 1
             and span[1] > span[0]
@@ -295,42 +300,42 @@ class DistOptimizer(DistOptimizerBase):
             result = self._sync_and_pull(push)
             self.pusher.reset_after_step()
             self._version_after_step = self.synchronizer.version
-            if result.staleness and self._slot.has_edits(push_seq):
-                self._warn_edits_lost("the change is lost if another worker's gradient is applied first")
+            if result.staleness and self._worker_slot.has_manual_param_edits(push_seq):
+                self._warn_param_edits_lost("the change is lost if another worker's gradient is applied first")
             return result
         self._pulled_version = None  # local steps change the script's parameters, so the next copy must not be skipped
         is_period_finished = self.inner_optimizer.step_locally(push)
-        if self.inner_optimizer.has_lost_edits:
-            self._warn_edits_lost("the change is lost when the workers next exchange their results")
-        return self._sync_and_pull(self.inner_optimizer.write_period_result()) if is_period_finished else None
+        if self.inner_optimizer.has_lost_param_edits:
+            self._warn_param_edits_lost("the change is lost when the workers next exchange their results")
+        return self._sync_and_pull(self.inner_optimizer.write_local_steps_result()) if is_period_finished else None
 
     def _write_parameter_edits(self, push_seq: int) -> None:
         """Stores the parameters that the script has modified, to be applied together with gradient ``push_seq``."""
         if self.step_synchronizer is None or self._pulled_version is None:
-            self.replica.write_parameter_edits(self._slot.param_edits, push_seq)
+            self.replica.write_parameter_edits(self._worker_slot.manual_param_edits, push_seq)
             return
         # Fetch the latest parameters first. Otherwise a checkpoint that another worker has loaded would look like
         # changes by this script.
         self._pull_if_outdated()
-        if self.replica.write_parameter_edits(self._slot.param_edits, push_seq):
+        if self.replica.write_parameter_edits(self._worker_slot.manual_param_edits, push_seq):
             with self.lock:
                 is_latest = self._latest_version == self._pulled_version
             # If another worker has just loaded a checkpoint, the script may have changed nothing: discard the changes.
             if not is_latest:
-                self._slot.param_edits.publish(0)
+                self._worker_slot.manual_param_edits.publish(0)
 
     def flush_local_steps(self) -> StepResult | None:
         """Sends the result of local steps early, at the end of the data. Returns None if there were no local steps."""
         if self.inner_optimizer is None or not self.has_unsent_local_steps:
             return None
         self.load_broadcaster.broadcast_pending_load()
-        return self._sync_and_pull(self.inner_optimizer.write_period_result())
+        return self._sync_and_pull(self.inner_optimizer.write_local_steps_result())
 
     def _sync_and_pull(self, push: PushMetadata) -> StepResult:
         self.replica.write_hyperparameters(self.global_optimizer)
         result = self.synchronizer.push_and_wait(push)
         if self.inner_optimizer is not None and self.step_synchronizer is not None:
-            self.inner_optimizer.period_doublings = self.step_synchronizer.period_doublings(result)
+            self.inner_optimizer.num_sync_period_doublings = self.step_synchronizer.num_sync_period_doublings(result)
         self._pull_if_outdated(has_stepped=True)
         return result
 
@@ -339,7 +344,7 @@ class DistOptimizer(DistOptimizerBase):
         """The version of the latest parameters: (optimizer steps taken, checkpoints loaded)."""
         return (
             self.synchronizer.version,
-            0 if self.load_broadcaster.sends_with_gradient else self.memory.num_checkpoint_loads[0],
+            0 if self.load_broadcaster.sends_params_with_gradient else self.memory.num_checkpoint_loads[0],
         )
 
     def _pull_if_outdated(self, *, has_stepped: bool = False) -> None:
@@ -351,25 +356,25 @@ class DistOptimizer(DistOptimizerBase):
             if self.inner_optimizer is not None:
                 self.inner_optimizer.record_parameter_norms()
 
-    def force_pull(self) -> None:
+    def force_pull_parameters(self) -> None:
         """Copies the latest parameters to the script's, and overwrites the script's own changes."""
         self._pulled_version = None
         self._pull_if_outdated()
 
-    def discard_script_changes(self) -> None:
+    def discard_script_param_changes(self) -> None:
         """Overwrites what a restarted script has loaded or changed with the run's values."""
         self.load_broadcaster.discard_pending_load()
-        self.force_pull()
+        self.force_pull_parameters()
 
-    def defer_to_shared_state(self) -> None:
+    def clear_local_optimizer_state(self) -> None:
         """Clears the state in the user's optimizer. ``optimizer.state_dict()`` fills it again from shared memory."""
         if self.inner_optimizer is None:
             self.optimizer.state.clear()
 
-    def _warn_edits_lost(self, consequence: str) -> None:
+    def _warn_param_edits_lost(self, consequence: str) -> None:
         """Warns once, on worker 0 only, that changes to parameters outside ``optimizer.step()`` are lost."""
-        if not (self._has_warned or self._context.rank):
-            self._has_warned = True
+        if not (self._has_warned_of_lost_edits or self._context.rank):
+            self._has_warned_of_lost_edits = True
             text = format_warning(
                 "the script changes parameters outside optimizer.step()",
                 why=f"with --pace {self._pace}, {consequence}",
@@ -388,16 +393,16 @@ class DistOptimizer(DistOptimizerBase):
         self.synchronizer.refresh_parameters()
         self._pull_if_outdated()
         if self._version_after_step != self.synchronizer.version:
-            peer_edits = (self.memory.worker_slots[worker].epoch_end_edits for worker in peer_ranks)
+            peer_edits = (self.memory.worker_slots[worker].epoch_end_param_edits for worker in peer_ranks)
             edits = next((edits for edits in peer_edits if edits.step == self.synchronizer.version), None)
             if edits is not None:
                 self.replica.apply_parameter_edits(edits)
-                self.has_pulled_peer_edits = True
+                self.has_pulled_peer_param_edits = True
 
-    def on_epoch_end(self) -> None:
+    def publish_epoch_end_edits(self) -> None:
         """At the end of an epoch, shares any parameters that the script has modified since the last step."""
         if self.inner_optimizer is None and self._version_after_step == self.synchronizer.version:
-            self.replica.write_parameter_edits(self._slot.epoch_end_edits, self._version_after_step)
+            self.replica.write_parameter_edits(self._worker_slot.epoch_end_param_edits, self._version_after_step)
 
     def join(self, *, keeps_changes: bool = False) -> None:
         """Lets a new worker take part from the next step, with the latest parameters. ``keeps_changes``: what the
@@ -415,27 +420,30 @@ class DistOptimizer(DistOptimizerBase):
             self._async_synchronizer.await_slower_workers()
             self._pull_if_outdated()
 
-    def store_remote_edits(self, mask: bytes, values: Sequence[torch.Tensor], *, at_epoch_end: bool = False) -> None:
+    def store_remote_param_edits(
+        self, mask: bytes, values: Sequence[torch.Tensor], *, at_epoch_end: bool = False
+    ) -> None:
         """Stores the parameters that a remote worker's script has modified, to apply them with the next gradient.
 
         ``mask`` has a 1 for each modified parameter. ``at_epoch_end``: they were modified after the epoch's last step.
         """
-        edits, push_seq = self._slot.param_edits, self.synchronizer.next_push_seq
+        edits, push_seq = self._worker_slot.manual_param_edits, self.synchronizer.next_push_seq
         if at_epoch_end:
-            edits, push_seq = self._slot.epoch_end_edits, self._version_after_step
+            edits, push_seq = self._worker_slot.epoch_end_param_edits, self._version_after_step
         if not at_epoch_end or push_seq == self.synchronizer.version:
             edits.write(mask, values)
             edits.publish(push_seq)
 
-    def on_clipped(self, clip_coef: torch.Tensor) -> None:
-        self.pusher.on_clipped(clip_coef)
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
+        self.pusher.record_clip_coef(clip_coef)
 
-    def reduce_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
-        """Returns the norm of the averaged gradient (``StepSynchronizer.reduce_norm``). Only for ``--pace sync``."""
+    def averaged_gradient_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
+        """Returns the norm of the averaged gradient (``StepSynchronizer.averaged_gradient_norm``). Only for ``--pace
+        sync``."""
         if self.spec.batches_per_step:
-            return self._shard_updater.batch_average_norm(self.step + 1, norm_type, norm_mask)
+            return self._shard_updater.averaged_batch_gradient_norm(self.step + 1, norm_type, norm_mask)
         synchronizer = self.step_synchronizer
         assert synchronizer is not None, "there is a norm of all only where all meet"
-        if not self.pusher.write_for_norm():
+        if not self.pusher.write_gradients_for_norm():
             weight = SKIP_GRADIENT_WEIGHT  # the gradient has NaN or infinite values, so the norm leaves it out
-        return synchronizer.reduce_norm(norm_mask, norm_type, weight)
+        return synchronizer.averaged_gradient_norm(norm_mask, norm_type, weight)

@@ -45,40 +45,40 @@ class DistOptimizerBase:
         self.parameters: list[nn.Parameter] = [parameter for _, parameter in trainable_parameters(optimizer)]
         active_rows = [p for group in optimizer.param_groups for p in group["params"] if is_active_rows_weight(p)]
         # The parameters, plus the local stand-ins for embedding tables that are kept on servers.
-        self.params_with_active_rows = self.parameters + active_rows
+        self.params_and_embedding_rows = self.parameters + active_rows
         self.spec, self.global_optimizer = build_optimizer_spec(
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
         # Takes local optimizer steps; None if every gradient is sent at once.
         self.inner_optimizer: InnerOptimizer | None = None
-        self._state_dict_hook: RemovableHandle | None = None
+        self._state_dict_hook_handle: RemovableHandle | None = None
 
     @property
-    def local_stepper(self) -> Any:
+    def original_step_caller(self) -> Any:
         """The object that calls the original ``optimizer.step`` on this worker's own parameters. None if the optimizer
         updates only the parameters in shared memory."""
         return self.inner_optimizer
 
     @property
-    def has_shared_state(self) -> bool:
+    def has_shared_optimizer_state(self) -> bool:
         """False at ``--pace local``, where each worker's optimizer has a state of its own."""
         return self.global_optimizer is self.optimizer
 
     def remove_hooks(self) -> None:
         """Removes the ``state_dict`` hook. Called when the optimizer is wrapped again because it has more
         parameters."""
-        if self._state_dict_hook is not None:
-            self._state_dict_hook.remove()
+        if self._state_dict_hook_handle is not None:
+            self._state_dict_hook_handle.remove()
 
     def _install_state_dict_hook(self, copy_state: Callable[[], None]) -> None:
         """From now on, all workers share the optimizer's state. ``copy_state`` copies it to ``optimizer.state`` before
         the script reads ``optimizer.state_dict()``. Does nothing if the worker takes local steps."""
-        if self.has_shared_state and self.inner_optimizer is None:
+        if self.has_shared_optimizer_state and self.inner_optimizer is None:
             self.optimizer.state.clear()
-            self._state_dict_hook = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
+            self._state_dict_hook_handle = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
 
     def clear_gradients(self) -> None:
-        for parameter in self.params_with_active_rows:
+        for parameter in self.params_and_embedding_rows:
             parameter.grad = None
 
     # --- for checkpoints ---
@@ -99,6 +99,6 @@ class DistOptimizerBase:
 
     def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
         if self.inner_optimizer is not None:
-            optimizers.load_state(
+            optimizers.load_optimizer_state(
                 self.optimizer, ((self.parameters[index], param_state) for index, param_state in state.items())
             )

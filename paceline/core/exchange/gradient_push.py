@@ -19,19 +19,19 @@ from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.core.params.average import LazyAverage, SlotGradient
 from paceline.protocol import sync_steps
 
-GradientSources: TypeAlias = tuple[Sequence[SlotGradient | LazyAverage], Sequence[float], Sequence[float]]
-GradientSourcesFn: TypeAlias = Callable[
-    [Sequence[WorkerSlot], Sequence[float], Sequence[float], Sequence[WorkerSlot], int], GradientSources
+GradientsToAverage: TypeAlias = tuple[Sequence[SlotGradient | LazyAverage], Sequence[float], Sequence[float]]
+GradientsToAverageFn: TypeAlias = Callable[
+    [Sequence[WorkerSlot], Sequence[float], Sequence[float], Sequence[WorkerSlot], int], GradientsToAverage
 ]
 
 
-def per_slot_sources(
+def gradients_from_worker_slots(
     valid_slots: Sequence[WorkerSlot],
     weights: Sequence[float],
     clip_coefs: Sequence[float],
     slots: Sequence[WorkerSlot],
     step: int,
-) -> GradientSources:
+) -> GradientsToAverage:
     """Returns the gradients to average, with their weights and clipping factors. On one host: the input, as is."""
     return valid_slots, weights, clip_coefs
 
@@ -39,16 +39,16 @@ def per_slot_sources(
 class GradientPusher:
     """Writes a worker's gradient to shared memory. In synchronous steps, also tells the other workers."""
 
-    gradient_sources: GradientSourcesFn = staticmethod(per_slot_sources)
-    is_sent_remotely = False  # True if this worker's gradient is sent to another host
-    is_mirrored = False  # True if this worker's host updates its own copy of the parameters
+    select_gradients_to_average: GradientsToAverageFn = staticmethod(gradients_from_worker_slots)
+    is_gradient_sent_remotely = False  # True if this worker's gradient is sent to another host
+    applies_step_to_host_replica = False  # True if this worker's host updates its own copy of the parameters
 
     def __init__(
         self, replica: ParameterReplica, memory: OptimizerMemory, spec: OptimizerSpec, run_state: RunState, rank: int
     ) -> None:
         self._replica, self._memory, self._spec, self._run_state, self._rank = replica, memory, spec, run_state, rank
         # With --batches-per-step: batch index -> function that writes that batch's gradient to shared memory.
-        self._batch_writers: dict[int, Callable[[], bool]] = {}
+        self._gradient_writer_by_batch: dict[int, Callable[[], bool]] = {}
 
     def fetch_from_servers(self, *, parameters: bool, state: bool) -> None:
         """Copies values from parameter servers on other hosts to this host's memory. Call it under the run's lock,
@@ -70,17 +70,17 @@ class GradientPusher:
         """Copies gradients to shared memory, unless they are there already. Returns True if all are finite."""
         return self._replica.write_gradients()
 
-    def write_for_norm(self) -> bool:
+    def write_gradients_for_norm(self) -> bool:
         """Copies gradients to shared memory to compute their global norm. Returns True if all are finite."""
         return self.copy_gradients_to_slot()
 
     def write_batch_gradient(self, batch: int) -> bool:
         """With ``--batches-per-step``, copies one batch's gradient to shared memory. Returns True if it is finite."""
-        if batch not in self._batch_writers:
-            self._batch_writers[batch] = self._replica.make_gradient_writer(self._memory.batch_slots[batch])
-        return self._batch_writers[batch]()
+        if batch not in self._gradient_writer_by_batch:
+            self._gradient_writer_by_batch[batch] = self._replica.make_gradient_writer(self._memory.batch_slots[batch])
+        return self._gradient_writer_by_batch[batch]()
 
-    def on_clipped(self, clip_coef: torch.Tensor) -> None:
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
         """Called after gradient clipping. Subclasses store ``clip_coef``, to send it instead of the clipped
         gradients."""
 
@@ -111,10 +111,10 @@ class GradientPusher:
         """Returns the number of the last gradient norm that this dead worker has requested."""
         return self._memory.last_norm_request[worker]
 
-    def is_blocking_worker(self, worker: int, step: int) -> bool:
+    def is_awaited_by_worker(self, worker: int, step: int) -> bool:
         """True if ``worker`` waits for this worker's gradient or norm request in synchronous step ``step``."""
         memory = self._memory
-        return sync_steps.is_peer_waiting(
+        return sync_steps.is_peer_waiting_for_rank(
             worker,
             self._rank,
             step,

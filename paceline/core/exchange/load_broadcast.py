@@ -20,8 +20,8 @@ from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.process_lock import InterProcessLock
 
 
-class LoadTarget(Protocol):
-    """The part of ``DistOptimizer`` that ``LoadBroadcaster`` uses."""
+class LoadBroadcastOptimizer(Protocol):
+    """The part of ``DistOptimizer`` that ``LoadedStateBroadcaster`` uses."""
 
     optimizer: optim.Optimizer
     spec: OptimizerSpec
@@ -32,56 +32,56 @@ class LoadTarget(Protocol):
     synchronizer: StepSynchronizer | AsyncSynchronizer
 
     @property
-    def has_shared_state(self) -> bool: ...
+    def has_shared_optimizer_state(self) -> bool: ...
 
-    def force_pull(self) -> None: ...
+    def force_pull_parameters(self) -> None: ...
 
-    def defer_to_shared_state(self) -> None: ...
+    def clear_local_optimizer_state(self) -> None: ...
 
 
-class LoadBroadcaster:
+class LoadedStateBroadcaster:
     """Sends to all workers the parameters and optimizer state that this worker's script loads from a checkpoint.
 
-    If ``sends_with_gradient`` is True, loaded parameters are sent with the next gradient. They are not written to
-    shared memory earlier, since slower workers may still be copying the last step's parameters from there.
+    If ``sends_params_with_gradient`` is True, loaded parameters are sent with the next gradient. They are not written
+    to shared memory earlier, since slower workers may still be copying the last step's parameters from there.
     """
 
-    def __init__(self, dist_optimizer: LoadTarget, *, sends_with_gradient: bool) -> None:
-        self._dist_optimizer, self.sends_with_gradient = dist_optimizer, sends_with_gradient
-        self.num_loads = 0  # how often the script has loaded parameters or optimizer state
-        # Value of ``num_loads`` at the load whose parameters are not shared yet; 0 if there is none.
-        self._pending_load = 0
+    def __init__(self, dist_optimizer: LoadBroadcastOptimizer, *, sends_with_gradient: bool) -> None:
+        self._dist_optimizer, self.sends_params_with_gradient = dist_optimizer, sends_with_gradient
+        self.num_checkpoints_loaded = 0  # how often the script has loaded parameters or optimizer state
+        # Value of ``num_checkpoints_loaded`` at the load whose parameters are not shared yet; 0 if there is none.
+        self._unbroadcast_load_number = 0
 
-    def _is_shared(self, *, is_optimizer_state: bool) -> bool:
+    def _should_broadcast_load(self, *, is_optimizer_state: bool) -> bool:
         """Returns False for optimizer state at ``--pace local``, where each worker has its own optimizer."""
-        return not is_optimizer_state or self._dist_optimizer.has_shared_state
+        return not is_optimizer_state or self._dist_optimizer.has_shared_optimizer_state
 
     def may_be_first_to_load(self, *, is_optimizer_state: bool) -> bool:
         """True if no other worker has shared the checkpoint that this worker's script is loading."""
         return (
-            self._is_shared(is_optimizer_state=is_optimizer_state)
-            and self.num_loads >= self._dist_optimizer.memory.num_checkpoint_loads[0]
+            self._should_broadcast_load(is_optimizer_state=is_optimizer_state)
+            and self.num_checkpoints_loaded >= self._dist_optimizer.memory.num_checkpoint_loads[0]
         )
 
-    def on_script_load(self, *, is_optimizer_state: bool) -> None:
+    def broadcast_or_queue_load(self, *, is_optimizer_state: bool) -> None:
         """Shares loaded values with all workers: optimizer state (``is_optimizer_state``) now, parameters before the
         next step."""
-        if not self._is_shared(is_optimizer_state=is_optimizer_state) or (
-            self.sends_with_gradient and not is_optimizer_state
+        if not self._should_broadcast_load(is_optimizer_state=is_optimizer_state) or (
+            self.sends_params_with_gradient and not is_optimizer_state
         ):
             return
         self.broadcast_pending_load()
-        self.num_loads += 1
+        self.num_checkpoints_loaded += 1
         if is_optimizer_state:
-            self._broadcast_load(self.num_loads, is_optimizer_state=True)
+            self._broadcast_load(self.num_checkpoints_loaded, is_optimizer_state=True)
         else:
-            self._pending_load = self.num_loads
+            self._unbroadcast_load_number = self.num_checkpoints_loaded
 
     def broadcast_pending_load(self) -> None:
         """Shares loaded parameters with all workers. Does nothing if the script has restored the old values since."""
-        load_seq, self._pending_load = self._pending_load, 0
+        load_seq, self._unbroadcast_load_number = self._unbroadcast_load_number, 0
         replica = self._dist_optimizer.replica
-        if load_seq and (replica.has_shared_views or replica.find_edited_mask()):
+        if load_seq and (replica.has_shared_views or replica.find_edited_params_mask()):
             self._broadcast_load(load_seq, is_optimizer_state=False)
 
     def _broadcast_load(self, load_seq: int, *, is_optimizer_state: bool) -> None:
@@ -98,34 +98,38 @@ class LoadBroadcaster:
                 dist_optimizer.replica.publish_parameters()
 
         dist_optimizer.synchronizer.share_loaded_checkpoint(load_seq, write)
-        if not self.sends_with_gradient:
-            dist_optimizer.force_pull()
+        if not self.sends_params_with_gradient:
+            dist_optimizer.force_pull_parameters()
         if is_optimizer_state:
-            dist_optimizer.defer_to_shared_state()
+            dist_optimizer.clear_local_optimizer_state()
 
     def revert_load(self, *, is_optimizer_state: bool) -> None:
         """Overwrites what the script has loaded with the run's current values, in a worker that joined mid-run."""
-        if not self._is_shared(is_optimizer_state=is_optimizer_state):
+        if not self._should_broadcast_load(is_optimizer_state=is_optimizer_state):
             return
-        if is_optimizer_state or not self.sends_with_gradient:
-            self.num_loads = min(self.num_loads + 1, self._dist_optimizer.memory.num_checkpoint_loads[0])
-        self._dist_optimizer.force_pull()
+        if is_optimizer_state or not self.sends_params_with_gradient:
+            self.num_checkpoints_loaded = min(
+                self.num_checkpoints_loaded + 1, self._dist_optimizer.memory.num_checkpoint_loads[0]
+            )
+        self._dist_optimizer.force_pull_parameters()
         if is_optimizer_state:
-            self._dist_optimizer.defer_to_shared_state()
+            self._dist_optimizer.clear_local_optimizer_state()
 
     def count_replayed_load(self, *, is_optimizer_state: bool) -> None:
         """Counts a load that a restarted script only repeats, and shares nothing: the run's values are newer."""
-        if self._is_shared(is_optimizer_state=is_optimizer_state) and (
-            is_optimizer_state or not self.sends_with_gradient
+        if self._should_broadcast_load(is_optimizer_state=is_optimizer_state) and (
+            is_optimizer_state or not self.sends_params_with_gradient
         ):
-            self.num_loads += 1
-        if is_optimizer_state and self._is_shared(is_optimizer_state=is_optimizer_state):
-            self._dist_optimizer.defer_to_shared_state()
+            self.num_checkpoints_loaded += 1
+        if is_optimizer_state and self._should_broadcast_load(is_optimizer_state=is_optimizer_state):
+            self._dist_optimizer.clear_local_optimizer_state()
 
     def catch_up_load_count(self) -> None:
         """Counts the loads that the run has shared, but a restarted script has left out."""
-        self.num_loads = max(self.num_loads, self._dist_optimizer.memory.num_checkpoint_loads[0])
+        self.num_checkpoints_loaded = max(
+            self.num_checkpoints_loaded, self._dist_optimizer.memory.num_checkpoint_loads[0]
+        )
 
     def discard_pending_load(self) -> None:
         """Discards loaded parameters that are not shared yet: this worker now copies the run's parameters."""
-        self._pending_load = 0
+        self._unbroadcast_load_number = 0

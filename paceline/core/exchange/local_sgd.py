@@ -13,72 +13,79 @@ from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata
 from paceline.paces import Pace
 
-_NUM_EDIT_CHECKS = 100  # number of initial local steps in which the script is checked for modifying parameters
+# Number of initial local steps in which the script is checked for modifying parameters.
+_NUM_PARAM_EDIT_CHECK_STEPS = 100
 
 
 class InnerOptimizer:
     """Takes local optimizer steps, and writes their result for the other workers after each ``period_steps`` steps.
 
     If ``sums_gradients`` is True, the result is the sum of the gradients; otherwise it is the shared parameters minus
-    the worker's own. Each increment of the attribute ``period_doublings`` doubles the interval.
+    the worker's own. Each increment of the attribute ``num_sync_period_doublings`` doubles the interval.
     """
 
     def __init__(self, replica: ParameterReplica, period_steps: int, *, sums_gradients: bool) -> None:
-        self._replica, self._period_steps, self._sums_gradients = replica, period_steps, sums_gradients
+        self._replica, self._local_steps_per_sync, self._sums_gradients = replica, period_steps, sums_gradients
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
-        self.period_doublings = 0
+        self.num_sync_period_doublings = 0
         self._has_no_valid_gradient = True
-        self._total_weight, self._loss, self._next_action, self._data_position = (
+        self._total_sample_weight, self._loss_sum_and_samples, self._action_after_step, self._data_position = (
             0.0,
             (0.0, 0.0),
             ACTION_CONTINUE,
             (0, 0),
         )
-        self.steps_in_period = 0
+        self.steps_since_sync = 0
         # Steps left in which to check whether the script changes parameters.
-        self._remaining_edit_checks = _NUM_EDIT_CHECKS if sums_gradients else 0
+        self._param_edit_checks_left = _NUM_PARAM_EDIT_CHECK_STEPS if sums_gradients else 0
         self._parameter_norms: list[float] | None = None  # norms of the parameters after the last local step
         # True if the script has modified parameters between steps; such changes are never sent.
-        self.has_lost_edits = False
+        self.has_lost_param_edits = False
 
     def step_locally(self, push: PushMetadata) -> bool:
         """Takes one local step. Returns True if the result must be sent now. A negative ``push.weight`` means that the
         gradient was not finite: the parameters stay unchanged."""
-        if self._remaining_edit_checks:
-            self._remaining_edit_checks -= 1
-            self.has_lost_edits = self._parameter_norms not in (None, self._replica.parameter_norms())
+        if self._param_edit_checks_left:
+            self._param_edit_checks_left -= 1
+            self.has_lost_param_edits = self._parameter_norms not in (None, self._replica.parameter_norms())
         if push.weight >= 0:
             if self._sums_gradients:
                 self._replica.accumulate_gradients(is_first=self._has_no_valid_gradient)
             self.original_step()
             self._has_no_valid_gradient = False
         self.record_parameter_norms()
-        self.steps_in_period += 1
-        self._total_weight += max(push.weight, 0.0)
-        self._loss, self._data_position = push.loss_sum_and_samples, push.data_position
-        self._next_action = max(self._next_action, push.next_action)
-        return self.steps_in_period >= self._period_steps << self.period_doublings
+        self.steps_since_sync += 1
+        self._total_sample_weight += max(push.weight, 0.0)
+        self._loss_sum_and_samples, self._data_position = push.loss_sum_and_samples, push.data_position
+        self._action_after_step = max(self._action_after_step, push.action_after_step)
+        return self.steps_since_sync >= self._local_steps_per_sync << self.num_sync_period_doublings
 
     def record_parameter_norms(self) -> None:
         """Stores the parameters' norms, to notice changes by the script."""
-        self._parameter_norms = self._replica.parameter_norms() if self._remaining_edit_checks else None
+        self._parameter_norms = self._replica.parameter_norms() if self._param_edit_checks_left else None
 
-    def write_period_result(self) -> PushMetadata:
+    def write_local_steps_result(self) -> PushMetadata:
         """Writes the result of the local steps to shared memory, and returns its metadata (weight, loss, steps)."""
         if not self._sums_gradients:
             self._replica.write_outer_gradient()
         push = PushMetadata(
-            -1.0 if self._has_no_valid_gradient else self._total_weight,
-            self._loss,
-            self._next_action,
-            self.steps_in_period,
+            -1.0 if self._has_no_valid_gradient else self._total_sample_weight,
+            self._loss_sum_and_samples,
+            self._action_after_step,
+            self.steps_since_sync,
             self._data_position,
         )
-        self.start_period()
+        self.reset_for_next_sync_period()
         return push
 
-    def start_period(self) -> None:
-        self._has_no_valid_gradient, self._total_weight, self._loss, self._next_action, self.steps_in_period = (
+    def reset_for_next_sync_period(self) -> None:
+        (
+            self._has_no_valid_gradient,
+            self._total_sample_weight,
+            self._loss_sum_and_samples,
+            self._action_after_step,
+            self.steps_since_sync,
+        ) = (
             True,
             0.0,
             (0.0, 0.0),

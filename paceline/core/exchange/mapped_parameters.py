@@ -34,46 +34,49 @@ class MappedParameters:
     def __init__(
         self, pages: CopyOnWriteMapping, shared: MappedMemory, layout: FlatLayout, parameters: Sequence[nn.Parameter]
     ) -> None:
-        self._pages, self._parameters = pages, parameters
-        self._private_address, self._shared_address = mapped_address(pages.memory), mapped_address(shared)
-        self._byte_ranges: dict[int, ByteRange] = {}  # index of a mapped parameter -> its bytes in the mapping
+        self._copy_on_write_mapping, self._parameters = pages, parameters
+        self._private_base_address, self._shared_base_address = mapped_address(pages.memory), mapped_address(shared)
+        self._byte_range_by_param: dict[int, ByteRange] = {}  # index of a mapped parameter -> its bytes in the mapping
         # Indices of the parameters that the script has modified; None if they must be compared again.
-        self._edited_indices: list[int] | None = None
-        starts = layout.offsets_bytes()
+        self._edited_param_indices: list[int] | None = None
+        starts = layout.vector_byte_offsets()
         for index, (entry, parameter) in enumerate(zip(layout.entries, parameters, strict=True)):
             if entry.numel and _is_sole_storage_owner(parameter):
                 dtype = DTYPES_BY_NAME[entry.dtype]
                 start = starts[entry.vector_name] + entry.offset * dtype.itemsize
                 values = tensor_view(pages.memory, dtype, start, entry.numel)
                 data_access.set_data_untracked(parameter, values.as_strided(entry.shape, entry.stride))
-                self._byte_ranges[index] = start, start + entry.numel * dtype.itemsize
+                self._byte_range_by_param[index] = start, start + entry.numel * dtype.itemsize
         self.make_pages_private()
         _mappings_by_id[id(self)] = self
 
     def __contains__(self, index: int) -> bool:
-        return index in self._byte_ranges
+        return index in self._byte_range_by_param
 
     def untrack_moved_parameters(self) -> list[int]:
         """Returns the indices of parameters whose storage the script has replaced, and stops tracking them."""
-        base_address, parameters = self._private_address, self._parameters
+        base_address, parameters = self._private_base_address, self._parameters
         moved = [
-            index for index, span in self._byte_ranges.items() if parameters[index].data_ptr() != base_address + span[0]
+            index
+            for index, span in self._byte_range_by_param.items()
+            if parameters[index].data_ptr() != base_address + span[0]
         ]
         for index in moved:
-            del self._byte_ranges[index]
+            del self._byte_range_by_param[index]
         return moved
 
     def find_edited_indices(self) -> list[int]:
         """Returns the indices of mapped parameters that differ from the shared ones. Compares only written pages."""
-        written = self._pages.dirty_ranges()
-        spans = self._byte_ranges.items() if written else ()
-        self._edited_indices = [index for index, span in spans if self._differs_from_shared(span, written)]
-        return self._edited_indices
+        written = self._copy_on_write_mapping.dirty_ranges()
+        spans = self._byte_range_by_param.items() if written else ()
+        self._edited_param_indices = [index for index, span in spans if self._differs_from_shared(span, written)]
+        return self._edited_param_indices
 
     def _differs_from_shared(self, span: ByteRange, written: Sequence[ByteRange]) -> bool:
         common = ((max(span[0], start), min(span[1], stop)) for start, stop in written)
         return any(
-            start < stop and load_memcmp()(self._private_address + start, self._shared_address + start, stop - start)
+            start < stop
+            and load_memcmp()(self._private_base_address + start, self._shared_base_address + start, stop - start)
             for start, stop in common
         )
 
@@ -84,20 +87,24 @@ class MappedParameters:
         the shared memory again. Parameters that the script has modified keep their copies: the script will probably
         modify them again, and a page fault takes several times as long as a copy.
         """
-        if has_stepped and self._edited_indices is not None and (written := self._pages.dirty_ranges()):
-            self._pages.discard_writes(
-                self._pages.subtract_pages(
-                    written, (self._byte_ranges[index] for index in self._edited_indices if index in self)
+        if (
+            has_stepped
+            and self._edited_param_indices is not None
+            and (written := self._copy_on_write_mapping.dirty_ranges())
+        ):
+            self._copy_on_write_mapping.discard_writes(
+                self._copy_on_write_mapping.ranges_minus_excluded_pages(
+                    written, (self._byte_range_by_param[index] for index in self._edited_param_indices if index in self)
                 )
             )
-        self._edited_indices = None
-        for start, stop in self._pages.dirty_ranges():
-            ctypes.memmove(self._private_address + start, self._shared_address + start, stop - start)
+        self._edited_param_indices = None
+        for start, stop in self._copy_on_write_mapping.dirty_ranges():
+            ctypes.memmove(self._private_base_address + start, self._shared_base_address + start, stop - start)
         # Bump ``_version`` as an in-place optimizer step would, so that autograd notices the change.
-        increment_version([self._parameters[index] for index in self._byte_ranges])
+        increment_version([self._parameters[index] for index in self._byte_range_by_param])
 
     def make_pages_private(self) -> None:
-        self._pages.copy_all_pages()
+        self._copy_on_write_mapping.make_all_pages_private()
 
 
 def can_map_parameters() -> bool:
@@ -114,13 +121,16 @@ def _is_sole_storage_owner(parameter: nn.Parameter) -> bool:
     # A storage that cannot be resized belongs to a file or to numpy. The use count is 2 if only the parameter and the
     # variable ``storage`` refer to it.
     return (
-        use_count == 2 and fills_storage and (storage.resizable() or _is_mapped(parameter)) and not storage.is_shared()
+        use_count == 2
+        and fills_storage
+        and (storage.resizable() or _is_parameter_mapped(parameter))
+        and not storage.is_shared()
     )
 
 
-def _is_mapped(parameter: nn.Parameter) -> bool:
+def _is_parameter_mapped(parameter: nn.Parameter) -> bool:
     return any(
-        0 <= parameter.data_ptr() - mapping._private_address < len(mapping._pages.memory)
+        0 <= parameter.data_ptr() - mapping._private_base_address < len(mapping._copy_on_write_mapping.memory)
         for mapping in _live_mappings()
     )
 
@@ -133,11 +143,11 @@ def _live_mappings() -> list[MappedParameters]:
     return [mapping for reference in _mappings_by_id.valuerefs() if (mapping := reference()) is not None]
 
 
-def _make_all_private() -> None:
+def _make_all_mappings_private() -> None:
     """Makes all mapped parameters private copies before a fork, so that later steps do not change the child's."""
     for mapping in _live_mappings():
         mapping.make_pages_private()
 
 
 if hasattr(os, "register_at_fork"):  # not available on Windows
-    os.register_at_fork(before=_make_all_private)
+    os.register_at_fork(before=_make_all_mappings_private)

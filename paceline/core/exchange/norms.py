@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 
-def stored_values(gradient: Any) -> torch.Tensor:
+def dense_or_sparse_values(gradient: Any) -> torch.Tensor:
     values: torch.Tensor = gradient._values() if gradient.is_sparse else gradient
     return values.detach()
 

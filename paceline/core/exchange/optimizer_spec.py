@@ -20,7 +20,7 @@ from paceline.core.params.flat_layout import (
 from paceline.errors import ConfigError
 from paceline.paces import Pace
 
-_UNNAMED_PREFIX = "parameter "  # precedes the position of a parameter that belongs to no wrapped model
+_UNNAMED_PARAM_PREFIX = "parameter "  # precedes the position of a parameter that belongs to no wrapped model
 _SHARDS_PER_SERVER = 2
 _MIN_SHARD_NUMEL = 1 << 16  # fewest parameter values in a shard; below this, synchronization costs more than it gains
 
@@ -65,14 +65,14 @@ def build_optimizer_spec(
         and sends_gradients
         and optimizer_probe.supports_sparse_update(global_optimizer, p, settings[g])
     }
-    named = ((names.get(id(p), f"{_UNNAMED_PREFIX}{i}"), g, p) for i, (g, p) in enumerate(numbered))
+    named = ((names.get(id(p), f"{_UNNAMED_PARAM_PREFIX}{i}"), g, p) for i, (g, p) in enumerate(numbered))
     table = build_layout(named, row_wise_ids)
-    optimizers.check_sparse_adam(global_optimizer, table)
+    optimizers.reject_sparse_adam_dense_params(global_optimizer, table)
     for group, group_settings in zip(groups, settings, strict=True):
         if any(id(p) in row_wise_ids for p in group["params"]):
             continue  # the fused kernels take dense gradients only
         if "fused" in group_settings:
-            group_settings["fused"] = optimizers.choose_fused(
+            group_settings["fused"] = optimizers.should_use_fused(
                 optimizer_class, group_settings, [p.dtype for p in group["params"]], torch.device("cpu")
             )
     encoded = optimizers.encode_hyperparameters(settings)
@@ -82,11 +82,11 @@ def build_optimizer_spec(
     )
     existing = [global_optimizer.state.get(p) or {} for _, p in numbered]
     if is_unsharded:
-        state_items = unsharded_step.describe_state(
+        state_items = unsharded_step.describe_custom_optimizer_state(
             table, optimizers.decode_hyperparameters(encoded), vars(global_optimizer), optimizer_class, existing
         )
     else:
-        state_items = optimizer_probe.describe_state(
+        state_items = optimizer_probe.describe_optimizer_state(
             table,
             optimizers.decode_hyperparameters(encoded),
             lambda probe_groups: optimizers.clone_optimizer(vars(global_optimizer), optimizer_class, probe_groups),
@@ -117,7 +117,9 @@ def build_optimizer_spec(
         needs_unsharded_step=is_unsharded,
         process_group_backend=backend,
         batches_per_step=batches,
-        custom_attributes=optimizers.encode_hyperparameters([optimizers.serializable_attributes(global_optimizer)])
+        custom_attributes=optimizers.encode_hyperparameters(
+            [optimizers.serializable_custom_attributes(global_optimizer)]
+        )
         if job.server_limit
         else b"",
     )
@@ -150,7 +152,7 @@ def check_spec_matches(spec: OptimizerSpec, encoded_reference: bytes, rank: int,
         return
     reference = msgspec.msgpack.decode(encoded_reference, type=OptimizerSpec)
     mismatch = describe_mismatch(spec.param_layout, reference.param_layout, f"worker {rank}", "worker 0")
-    if _is_reordered(spec.param_layout, reference.param_layout):
+    if _has_same_params_reordered(spec.param_layout, reference.param_layout):
         raise ConfigError(
             f"the optimizer has its parameters in another order on each worker: {mismatch}",
             why="workers match parameters by their position, and the order of a set differs between processes",
@@ -187,11 +189,11 @@ def check_spec_matches(spec: OptimizerSpec, encoded_reference: bytes, rank: int,
     )
 
 
-def _is_reordered(layout: FlatLayout, other: FlatLayout) -> bool:
+def _has_same_params_reordered(layout: FlatLayout, other: FlatLayout) -> bool:
     """True if both tables have the same parameters in different orders."""
     entries, other_entries = (
         [
-            ("" if entry.name.startswith(_UNNAMED_PREFIX) else entry.name, entry.shape, entry.dtype)
+            ("" if entry.name.startswith(_UNNAMED_PARAM_PREFIX) else entry.name, entry.shape, entry.dtype)
             for entry in table.entries
         ]
         for table in (layout, other)

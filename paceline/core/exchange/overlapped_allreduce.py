@@ -25,24 +25,26 @@ class GradientBuckets:
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
         self.flat_tensors: list[torch.Tensor] = []
-        self.parameter_indices: list[list[int]] = []  # for each bucket, the indices of its parameters
+        self.param_indices_by_bucket: list[list[int]] = []  # for each bucket, the indices of its parameters
         # Each parameter's part of its bucket.
-        self.parameter_views: list[torch.Tensor] = [torch.empty(0)] * len(parameters)
+        self.grad_view_by_param: list[torch.Tensor] = [torch.empty(0)] * len(parameters)
         kind, size_bytes = None, 0
         for index in reversed(range(len(parameters))):
             parameter = parameters[index]
-            max_bytes = _BUCKET_BYTES if len(self.parameter_indices) > 1 else _FIRST_BUCKET_BYTES
+            max_bytes = _BUCKET_BYTES if len(self.param_indices_by_bucket) > 1 else _FIRST_BUCKET_BYTES
             if (parameter.dtype, parameter.device) != kind or size_bytes >= max_bytes:
-                self.parameter_indices.append([])
+                self.param_indices_by_bucket.append([])
                 kind, size_bytes = (parameter.dtype, parameter.device), 0
-            self.parameter_indices[-1].append(index)
+            self.param_indices_by_bucket[-1].append(index)
             size_bytes += parameter.numel() * parameter.element_size()
-        for indices in self.parameter_indices:
+        for indices in self.param_indices_by_bucket:
             sizes = [parameters[index].numel() for index in indices]
             flat = torch.empty(sum(sizes), dtype=parameters[indices[0]].dtype, device=parameters[indices[0]].device)
             self.flat_tensors.append(flat)
             for index, view in zip(indices, flat.split(sizes), strict=True):
-                self.parameter_views[index] = view.as_strided(parameters[index].shape, dense_stride(parameters[index]))
+                self.grad_view_by_param[index] = view.as_strided(
+                    parameters[index].shape, dense_stride(parameters[index])
+                )
 
     def fill(self, bucket: int, weight: float) -> None:
         """Copies gradients into the bucket, multiplied by ``weight``, this worker's fraction of the global batch.
@@ -50,12 +52,12 @@ class GradientBuckets:
         A parameter without a gradient gets zeros. If ``weight`` is 0, the whole bucket gets zeros.
         """
         with torch.no_grad():
-            indices = self.parameter_indices[bucket]
+            indices = self.param_indices_by_bucket[bucket]
             gradients = {i: densify(gradient) for i in indices if (gradient := self._parameters[i].grad) is not None}
             if not weight or len(gradients) < len(indices):
                 self.flat_tensors[bucket].zero_()
             if weight and gradients:
-                torch._foreach_copy_([self.parameter_views[i] for i in gradients], list(gradients.values()))
+                torch._foreach_copy_([self.grad_view_by_param[i] for i in gradients], list(gradients.values()))
                 self.flat_tensors[bucket].mul_(weight)
 
 
@@ -68,14 +70,16 @@ class OverlappedAllReduce:
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
         # Parameter index -> its gradient and the gradient's ``_version`` right after backward.
-        self._ready_gradients: dict[int, data_access.GradientVersion] = {}
+        self._ready_grad_version_by_param: dict[int, data_access.GradientVersion] = {}
         # False if a parameter got gradients from several backward passes since the last step.
         self._is_single_backward = True
-        self._expected_indices: set[int] = set()  # parameters that had a gradient in the last step
+        self._expected_grad_param_indices: set[int] = set()  # parameters that had a gradient in the last step
         self._buckets: GradientBuckets | None = None
         self._num_started_buckets = 0  # the number of buckets whose all-reduce was started
         self._hooks = [
-            parameter.register_post_accumulate_grad_hook(lambda _, index=index: self._on_grad_accumulated(index))
+            parameter.register_post_accumulate_grad_hook(
+                lambda _, index=index: self._mark_ready_and_start_buckets(index)
+            )
             for index, parameter in enumerate(parameters)
             if parameter.requires_grad and parameter.is_leaf
         ]
@@ -84,15 +88,15 @@ class OverlappedAllReduce:
         while self._hooks:
             self._hooks.pop().remove()
 
-    def _on_grad_accumulated(self, index: int) -> None:
+    def _mark_ready_and_start_buckets(self, index: int) -> None:
         gradient = self._parameters[index].grad
-        if index in self._ready_gradients or gradient is None:
+        if index in self._ready_grad_version_by_param or gradient is None:
             self._is_single_backward = False
             return
-        data_access.watch_gradient(gradient)
-        self._ready_gradients[index] = data_access.GradientVersion.capture(gradient)
-        if self._buckets is not None and self._is_single_backward and index in self._expected_indices:
-            indices = self._buckets.parameter_indices
+        data_access.track_gradient_data_access(gradient)
+        self._ready_grad_version_by_param[index] = data_access.GradientVersion.capture(gradient)
+        if self._buckets is not None and self._is_single_backward and index in self._expected_grad_param_indices:
+            indices = self._buckets.param_indices_by_bucket
             while self._num_started_buckets < len(indices) and self._is_bucket_ready(
                 indices[self._num_started_buckets]
             ):
@@ -100,7 +104,10 @@ class OverlappedAllReduce:
                 self._start_next_bucket()
 
     def _is_bucket_ready(self, indices: Sequence[int]) -> bool:
-        return all(index in self._ready_gradients or index not in self._expected_indices for index in indices)
+        return all(
+            index in self._ready_grad_version_by_param or index not in self._expected_grad_param_indices
+            for index in indices
+        )
 
     def _start_next_bucket(self) -> None:
         assert self._buckets is not None
@@ -111,29 +118,34 @@ class OverlappedAllReduce:
         """True if each gradient comes from a single backward pass and was not modified since."""
         return self._is_single_backward and all(
             parameter.grad is None
-            if (version := self._ready_gradients.get(index)) is None
-            else version.matches(parameter.grad)
+            if (version := self._ready_grad_version_by_param.get(index)) is None
+            else version.is_same_and_unmodified(parameter.grad)
             for index, parameter in enumerate(self._parameters)
         )
 
-    def has_started_all(self) -> bool:
+    def has_started_all_buckets(self) -> bool:
         """True if every bucket's all-reduce has started, and exactly the expected parameters got gradients."""
         return (
             self._buckets is not None
-            and self._num_started_buckets == len(self._buckets.parameter_indices)
-            and self._ready_gradients.keys() == self._expected_indices
+            and self._num_started_buckets == len(self._buckets.param_indices_by_bucket)
+            and self._ready_grad_version_by_param.keys() == self._expected_grad_param_indices
         )
 
-    def start_remaining(self) -> None:
+    def start_remaining_all_reduces(self) -> None:
         """Starts the all-reduce of the remaining buckets, filled or not, to match calls by the other workers."""
-        while self._buckets is not None and self._num_started_buckets < len(self._buckets.parameter_indices):
+        while self._buckets is not None and self._num_started_buckets < len(self._buckets.param_indices_by_bucket):
             self._start_next_bucket()
         self._buckets = None  # keeps backward from writing to buckets that are being all-reduced
 
     def reset_buckets(self) -> None:
         """Prepares for the next step. Backward starts no all-reduce before the next ``arm_next_backward``."""
-        self._expected_indices = set(self._ready_gradients)
-        self._ready_gradients, self._is_single_backward, self._buckets, self._num_started_buckets = {}, True, None, 0
+        self._expected_grad_param_indices = set(self._ready_grad_version_by_param)
+        self._ready_grad_version_by_param, self._is_single_backward, self._buckets, self._num_started_buckets = (
+            {},
+            True,
+            None,
+            0,
+        )
 
     def arm_next_backward(
         self, buckets: GradientBuckets, weight: float, start_all_reduce: Callable[[torch.Tensor], None]

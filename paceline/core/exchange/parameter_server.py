@@ -9,8 +9,8 @@ from typing import TypeAlias
 
 import msgspec
 
-from paceline.core.exchange.async_synchronizer import responsible_member
-from paceline.core.exchange.gradient_push import GradientSourcesFn, per_slot_sources
+from paceline.core.exchange.async_synchronizer import rank_that_applies_entry
+from paceline.core.exchange.gradient_push import GradientsToAverageFn, gradients_from_worker_slots
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
 from paceline.core.exchange.shards import ShardCache
 from paceline.core.memory.optimizer_layout import OptimizerSpec
@@ -36,7 +36,7 @@ class ServerShard:
         shard_updater: ShardUpdater,
         log_applier: LogApplier,
     ) -> None:
-        self.spec, self.memory, self.publish_seq = spec, memory, publish_seq
+        self.spec, self.memory, self.init_collective_id = spec, memory, publish_seq
         self.shard_updater, self.log_applier = shard_updater, log_applier
         # Number of the last synchronous step that the other servers took without this server.
         self.last_skipped_step = 0
@@ -53,7 +53,7 @@ class ServerShard:
         """Returns the number of the last log entry applied to shard ``shard_index``, or sent to its remote server."""
         return self.memory.last_applied_entry[shard_index]
 
-    def has_pending_transfer(self) -> bool:
+    def needs_remote_server_sync(self) -> bool:
         """True if a remote server must first get the weights that the script has loaded, or send its own parameters."""
         return False
 
@@ -94,14 +94,16 @@ class ServerShard:
 
     def _has_pending_entries(self, log_length: int, member: int) -> bool:
         return any(
-            responsible_member(self.spec, self.memory.update_log.read_entry(seq), shard_index) == member
+            rank_that_applies_entry(self.spec, self.memory.update_log.read_entry(seq), shard_index) == member
             for shard_index in range(self.spec.num_async_shards)
             for seq in range(self.memory.last_applied_entry[shard_index] + 1, log_length + 1)
         )
 
 
 def attach_server_shard(
-    message: messages.MemoryGranted, descriptors: tuple[int, ...], sources: GradientSourcesFn = per_slot_sources
+    message: messages.MemoryGranted,
+    descriptors: tuple[int, ...],
+    sources: GradientsToAverageFn = gradients_from_worker_slots,
 ) -> ServerShard:
     """Maps the shared memory that the launcher has sent for one wrapped optimizer. ``sources``: returns the gradients
     to average. Raises ConfigError for an unknown optimizer class."""
@@ -131,7 +133,7 @@ def run_parameter_server(
     # Wakes workers, since the server that this one replaces may have died.
     run_state.notify(run_state.max_workers + context.rank)
     while True:
-        if not shards or _has_message(channel.fileno()):
+        if not shards or _has_launcher_message(channel.fileno()):
             with run_state.report_waiting():
                 message, descriptors = channel.receive()
             if not isinstance(message, messages.MemoryGranted):
@@ -168,10 +170,10 @@ def next_server_task(
     and are not replaced, their unfinished steps are dropped.
     """
     # Check for messages before reading the shared status.
-    member, has_message = run_state.max_workers + rank, _has_message(channel)
+    member, has_message = run_state.max_workers + rank, _has_launcher_message(channel)
     waiting: Waiting | None = None
     for shard in shards:
-        if shard.has_pending_transfer():
+        if shard.needs_remote_server_sync():
             return shard
         task = (
             _next_log_entry_task(shard, member)
@@ -183,9 +185,9 @@ def next_server_task(
         elif task is not None:
             return task
     awaited = next_awaited_worker(run_state)
-    if has_message or ((waiting is None or awaited is None) and _has_message(channel)):
+    if has_message or ((waiting is None or awaited is None) and _has_launcher_message(channel)):
         return "message"
-    is_needed = run_state.desired_servers > rank or _has_message(channel)
+    is_needed = run_state.desired_servers > rank or _has_launcher_message(channel)
     if not is_needed and all(shard.may_server_exit(run_state.server_group, member) for shard in shards):
         return "leave"
     if awaited is None:
@@ -201,7 +203,7 @@ def _next_sync_step_task(run_state: RunState, shard: ServerShard, rank: int) -> 
     step = max(memory.last_pushed_step)
     if step <= max(shard.last_step(run_state.max_workers + rank), shard.last_skipped_step):
         return None
-    if run_state.num_published_collectives < shard.publish_seq:
+    if run_state.num_published_collectives < shard.init_collective_id:
         return Waiting(run_state.any_rank, "nobody has shared the model")
     quorum = find_contributors(step, memory.last_pushed_step, run_state, memory.first_step, memory.last_norm_request)
     if not isinstance(quorum, WaitDone):
@@ -219,7 +221,7 @@ def _next_log_entry_task(shard: ServerShard, member: int) -> _LogEntryTask | Wai
     log, waiting = shard.memory.update_log, None
     log_length = log.last_published_seq
     # Read the log's length first: the set of servers read afterwards then covers all entries up to ``log_length``.
-    since, server_group = log.server_group
+    since, server_group = log.server_group_start_and_size
     for shard_index in range(shard.spec.num_async_shards):
         next_seq = shard.last_applied_entry(shard_index) + 1
         if next_seq > log_length or (
@@ -227,19 +229,19 @@ def _next_log_entry_task(shard: ServerShard, member: int) -> _LogEntryTask | Wai
         ):
             continue
         entry = log.read_entry(next_seq)
-        responsible = responsible_member(shard.spec, entry, shard_index)
+        responsible = rank_that_applies_entry(shard.spec, entry, shard_index)
         if responsible == member:
             return shard, shard_index, entry
         # Another process must apply this log entry. Wait for that process only if a later entry is for this server.
         if any(
-            responsible_member(shard.spec, log.read_entry(seq), shard_index) == member
+            rank_that_applies_entry(shard.spec, log.read_entry(seq), shard_index) == member
             for seq in range(next_seq + 1, log_length + 1)
         ):
             waiting = Waiting(responsible, f"member {responsible} has not applied entry {next_seq}")
     return waiting
 
 
-def _has_message(channel: int) -> bool:
+def _has_launcher_message(channel: int) -> bool:
     poll = select.poll()
     poll.register(channel, select.POLLIN)
     return bool(poll.poll(0))

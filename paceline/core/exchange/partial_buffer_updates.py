@@ -28,7 +28,7 @@ class PartialUpdateDetector:
         self._changed_mask: torch.Tensor | None = None  # True for each value that the last change has written
         self.has_decided = False
 
-    def detect(self, buffer: torch.Tensor) -> bool:
+    def detect_partial_update(self, buffer: torch.Tensor) -> bool:
         """Returns True once, when it finds that steps overwrite only part of the buffer. Called after each step."""
         version = (id(buffer), buffer._version)
         if self.has_decided or version == self._version:

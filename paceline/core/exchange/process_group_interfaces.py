@@ -11,10 +11,10 @@ class GradientAverager(Protocol):
     """Interface to a worker's gradients, parameters and optimizer state, which may be on a GPU."""
 
     @property
-    def overlap(self) -> BackwardOverlap:
+    def backward_overlap(self) -> BackwardOverlap:
         """The object that starts all-reduces during backward."""
 
-    def read_masks(self, step: int, members: tuple[int, ...]) -> None:
+    def read_gradient_masks(self, step: int, members: tuple[int, ...]) -> None:
         """Reads which parameters have a gradient on any worker in ``members``, before the next step overwrites this."""
 
     def average(
@@ -26,7 +26,7 @@ class GradientAverager(Protocol):
         ``all_reduce`` all-reduces a list of tensors in place.
         """
 
-    def arm_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
+    def enable_backward_overlap(self, weight: float, start_all_reduce: Callable[[Any], None]) -> None:
         """Makes the next backward pass multiply gradients by ``weight`` and call ``start_all_reduce`` on each full
         bucket."""
 
@@ -52,10 +52,10 @@ class BackwardOverlap(Protocol):
     def are_gradients_final(self) -> bool:
         """True if each gradient comes from a single backward pass and was not modified since."""
 
-    def has_started_all(self) -> bool:
+    def has_started_all_buckets(self) -> bool:
         """True if the all-reduce of every gradient bucket has started."""
 
-    def start_remaining(self) -> None:
+    def start_remaining_all_reduces(self) -> None:
         """Starts the all-reduce of the remaining buckets, filled or not, to match calls by the other workers."""
 
 
@@ -64,7 +64,7 @@ class GroupCollectives(Protocol):
 
     def has_group(self, name: str) -> bool: ...
 
-    def get_or_create(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> Any:
+    def get_or_create_group(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> Any:
         """Returns the process group ``name``, and creates it if needed.
 
         ``barrier`` is a barrier for all ``members`` before the creation; it returns False if one of them has died.

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import optim
 
-from paceline.core.exchange.async_synchronizer import EntryCallback
+from paceline.core.exchange.async_synchronizer import LogEntryCallback
 from paceline.core.exchange.device_gradients import DeviceGradients
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
@@ -25,7 +25,7 @@ from paceline.core.exchange.synchronizer import PushMetadata, StepResult
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params.flat_layout import trainable_parameters
 from paceline.core.process.entrypoint import GROUP_FILE_PREFIX
-from paceline.core.process.gpu_assignment import uses_in_process_layout
+from paceline.core.process.gpu_assignment import splits_model_within_process
 from paceline.core.process.process_context import ProcessContext
 from paceline.paces import Pace
 from paceline.protocol.update_log import LogEntry
@@ -48,9 +48,9 @@ def backend_for_optimizer(
     parameters, job = [parameter for _, parameter in trainable_parameters(optimizer)], context.job
     # With --layout, workers may spread the layers over their GPUs differently. Their gradient buckets would then not
     # match, so process groups are used only if there is a single worker.
-    is_single_worker = job.workers == 1 and uses_in_process_layout(parameter.device for parameter in parameters)
+    is_single_worker = job.workers == 1 and splits_model_within_process(parameter.device for parameter in parameters)
     conflicts = {
-        "workers on several machines": context.pusher_class is not None,
+        "workers on several machines": context.gradient_pusher_class is not None,
         "--batches-per-step": job.batches_per_step is not None,
         "parameter servers": job.servers > 0,
         f"--layout {job.layout}": job.layout != "none" and not is_single_worker,
@@ -64,34 +64,34 @@ def backend_for_optimizer(
 class ProcessGroupOptimizer(DistOptimizer):
     """A wrapped optimizer whose gradients NCCL or gloo averages. Each worker has its own parameters and state."""
 
-    def attach_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: EntryCallback) -> None:
-        super().attach_memory(memory, segment_id, on_step_entry)
+    def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
+        super().attach_shared_memory(memory, segment_id, on_step_entry)
         assert isinstance(self.synchronizer, ProcessGroupSynchronizer)
         self.group_synchronizer, context = self.synchronizer, self._context
         groups = ProcessGroups(
             self.spec.process_group_backend, context.directory / f"{GROUP_FILE_PREFIX}{segment_id}", context.rank
         )
         self.device_gradients = DeviceGradients(self.parameters, self.optimizer, self.replica, memory, context.rank)
-        self.group_synchronizer.set_backend(self.device_gradients, groups)
+        self.group_synchronizer.set_averager_and_groups(self.device_gradients, groups)
 
     def remove_hooks(self) -> None:
         super().remove_hooks()
         self.group_synchronizer.close_all_groups()
-        self.device_gradients.overlap.remove_hooks()
+        self.device_gradients.backward_overlap.remove_hooks()
 
     @property
-    def local_stepper(self) -> Any:
+    def original_step_caller(self) -> Any:
         return self.device_gradients
 
     def publish_initial_state(self) -> None:
         super().publish_initial_state()
-        self.group_synchronizer.on_initial_state_published()
+        self.group_synchronizer.mark_initial_state_published()
 
     def pull_initial_parameters(self, fd: int | None = None) -> None:
         """Copies worker 0's parameters and optimizer state from shared memory. Every worker calls it."""
         self.replica.bind_to_shared_parameters()
         self.device_gradients.load_from_shared_memory()
-        self.group_synchronizer.on_initial_state_pulled()
+        self.group_synchronizer.mark_initial_state_pulled()
 
     def push_and_pull(self, push: PushMetadata) -> StepResult:
         """All-reduces the gradients and steps the optimizer. Afterwards ``.grad`` holds the averaged gradient."""
@@ -99,31 +99,32 @@ class ProcessGroupOptimizer(DistOptimizer):
         # Call this before ``is_finite``, which waits for the GPU.
         self.device_gradients.flag_edited_parameters(self.group_synchronizer.next_push_seq)
         clip_coef = self.device_gradients.pop_clip_coef()
-        if clip_coef is None:  # with a clipping factor, ``reduce_norm`` has already checked for NaN and infinity
-            self._is_finite = self.device_gradients.is_finite()
-        self.was_gradient_finite = push.weight < 0 or self._is_finite
+        # With a clipping factor, ``averaged_gradient_norm`` has already checked for NaN and infinity.
+        if clip_coef is None:
+            self._are_gradients_finite = self.device_gradients.is_finite()
+        self.was_gradient_finite = push.weight < 0 or self._are_gradients_finite
         if not self.was_gradient_finite:
             push = replace(push, weight=SKIP_GRADIENT_WEIGHT)
         return self.group_synchronizer.push_and_wait(replace(push, clip_coef=clip_coef))
 
-    def reduce_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
-        self._is_finite = self.device_gradients.is_finite()
-        norm = self.group_synchronizer.reduce_norm(
-            norm_mask, norm_type, weight if self._is_finite else SKIP_GRADIENT_WEIGHT
+    def averaged_gradient_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
+        self._are_gradients_finite = self.device_gradients.is_finite()
+        norm = self.group_synchronizer.averaged_gradient_norm(
+            norm_mask, norm_type, weight if self._are_gradients_finite else SKIP_GRADIENT_WEIGHT
         )
         self.device_gradients.on_norm_computed()
         return norm
 
-    def on_clipped(self, clip_coef: torch.Tensor) -> None:
-        self.device_gradients.clip_tracker.on_clipped(clip_coef)
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
+        self.device_gradients.clip_tracker.record_clip_coef(clip_coef)
 
     # --- versions of the parameters ---
 
     def serve_parameter_requests(self) -> None:
         self.group_synchronizer.serve_parameter_requests()
 
-    def mark_idle(self) -> None:
-        self.device_gradients.overlap.start_remaining()
+    def unblock_peers_while_idle(self) -> None:
+        self.device_gradients.backward_overlap.start_remaining_all_reduces()
         self.group_synchronizer.close_broken_groups()
 
     def prepare_to_leave(self) -> None:
@@ -136,21 +137,21 @@ class ProcessGroupOptimizer(DistOptimizer):
         self.load_broadcaster.discard_pending_load()
         self.group_synchronizer.join()
 
-    def on_epoch_end(self) -> None:
+    def publish_epoch_end_edits(self) -> None:
         """Does nothing: parameters that the script has modified are broadcast in the next step."""
 
-    def force_pull(self) -> None:
+    def force_pull_parameters(self) -> None:
         """Does nothing: with process groups, a worker copies the latest parameters when it joins the run."""
 
-    def discard_script_changes(self) -> None:
+    def discard_script_param_changes(self) -> None:
         self.load_broadcaster.discard_pending_load()
         self.group_synchronizer.reload_parameters()
 
-    def defer_to_shared_state(self) -> None:
+    def clear_local_optimizer_state(self) -> None:
         """Records that the user's optimizer already has the state from the last loaded checkpoint."""
-        self.device_gradients.num_checkpoint_loads = self.load_broadcaster.num_loads
+        self.device_gradients.num_checkpoint_loads = self.load_broadcaster.num_checkpoints_loaded
 
-    def run_checkpoint_copy(self, entry: LogEntry | None, copy: Callable[[], None]) -> None:
+    def copy_while_updates_paused(self, entry: LogEntry | None, copy: Callable[[], None]) -> None:
         self.replica.wait_for_device()
         copy()
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from paceline.core.exchange.process_group_interfaces import GradientAverager, GroupCollectives
 from paceline.core.exchange.process_groups import PeerLostError
-from paceline.core.exchange.shards import effective_weights
+from paceline.core.exchange.shards import effective_averaging_weights
 from paceline.core.exchange.step_synchronizer import StepSynchronizer
 from paceline.core.exchange.synchronizer import PushMetadata, StepResult
 from paceline.errors import HostError, format_warning
@@ -27,55 +27,56 @@ from paceline.protocol.allreduce_commit import (
     READY,
     AllReduceAttempt,
     are_latest_params_lost,
-    can_form_group,
+    check_can_form_group,
     has_succeeded,
     step_allreduce_id,
 )
 from paceline.protocol.overlap_rules import (
     ExpectedStep,
     can_overlap_next_step,
-    encode_status,
+    encode_overlap_status,
     is_overlap_valid,
     is_status_current,
 )
 from paceline.protocol.step_completion import AbandonedStep
 from paceline.protocol.sync_steps import EXITED, NORM_IDS_PER_STEP, WaitDone, Waiting
 
-_MAX_ATTEMPTS = 10  # the run ends if an all-reduce fails this many times in a row although no worker has died
+# The run ends if an all-reduce fails this many times in a row although no worker has died.
+_MAX_ALL_REDUCE_ATTEMPTS = 10
 
 
 class ProcessGroupSynchronizer(StepSynchronizer):
     """Runs one worker's side of an optimizer's synchronous steps, with an NCCL or gloo all-reduce."""
 
-    _may_skip_other_steps = False
+    _may_skip_other_optimizers = False
 
-    def set_backend(self, gradients: GradientAverager, groups: GroupCollectives) -> None:
+    def set_averager_and_groups(self, gradients: GradientAverager, groups: GroupCollectives) -> None:
         """Sets the objects that average gradients. Call it once, before all other methods."""
-        self._gradients, self._groups = gradients, groups
+        self._gradient_averager, self._process_groups = gradients, groups
         # (step, ranks) for which the gradients were last averaged to compute their norm.
-        self._averaged_for_norm: tuple[int, tuple[int, ...]] | None = None
+        self._norm_step_and_ranks: tuple[int, tuple[int, ...]] | None = None
         # The run's count of failed all-reduces when this worker's process groups were created.
         self._failures_at_group_creation = 0
         # For the all-reduce that backward has started or may start: its process group, and how much each worker's
         # gradient counts.
-        self._armed_overlap: ExpectedStep | None = None
+        self._current_overlap_prediction: ExpectedStep | None = None
         # Prediction for the next step: (its process group and how much each worker's gradient counts, this worker's
         # fraction of the global batch).
-        self._next_overlap: tuple[ExpectedStep, float] | None = None
+        self._next_overlap_prediction: tuple[ExpectedStep, float] | None = None
         # Process group name -> {rank: how often that rank had died when the group was created}.
-        self._incarnations_by_group: dict[str, dict[int, int]] = {}
+        self._death_counts_by_group: dict[str, dict[int, int]] = {}
 
     # --- one synchronous step ---
 
     def push_and_wait(self, push: PushMetadata) -> StepResult:
-        memory, run_state, slot = self._memory, self._run_state, self._slot
+        memory, run_state, slot = self._memory, self._run_state, self._worker_slot
         step = self.step + 1
         self._publish_overlap_status(step)
         slot.write_header(
             step,
             push.weight,
             push.loss_sum_and_samples,
-            push.next_action,
+            push.action_after_step,
             push.num_local_steps,
             push.data_position,
             run_state.server_group,
@@ -88,10 +89,10 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         contributors = self._average_with_retries(step_allreduce_id(step), step, lambda: self._poll_contributors(step))
         for worker in contributors:
             memory.last_applied_step[worker] = max(memory.last_applied_step[worker], step)
-        self._gradients.step_with_average(step, contributors)
-        self._averaged_for_norm = None
-        self._arm_next_overlap()
-        self._announce_held_version(step)
+        self._gradient_averager.step_with_average(step, contributors)
+        self._norm_step_and_ranks = None
+        self._enable_next_backward_overlap()
+        self._publish_own_param_version(step)
         self.serve_parameter_requests()  # another worker may already wait for the new parameters
         return StepResult(step, contributors, complete_s - pushed_s)
 
@@ -103,14 +104,14 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         workers, and a slower worker might count those as part of this step and wait for them.
         """
         slots = [self._memory.worker_slots[worker] for worker in contributors]
-        if any(slot.has_edits(step) for slot in slots):
+        if any(slot.has_manual_param_edits(step) for slot in slots):
             return True
         if not any(slot.averaging_weight(step) >= 0 for slot in slots):
             return False
         have_norms = all(slot.was_norm_computed(step) for slot in slots)
         return not (
             have_norms
-            and self._averaged_for_norm == (step, contributors)
+            and self._norm_step_and_ranks == (step, contributors)
             and len({slot.clip_coef(step) for slot in slots}) == 1
         )
 
@@ -155,25 +156,28 @@ class ProcessGroupSynchronizer(StepSynchronizer):
             # One failure is no reason to warn: a worker may have died without the launcher having noticed yet.
             if num_tries == 2:
                 sys.stderr.write(f"paceline: {format_warning(f'{what}, and tries again', why=reason)}\n")
-            if num_tries == _MAX_ATTEMPTS:
+            if num_tries == _MAX_ALL_REDUCE_ATTEMPTS:
                 raise HostError(
                     what,
-                    why=f"torch's process group failed {_MAX_ATTEMPTS} times, and no worker has died: {reason}",
+                    why=f"torch's process group failed {_MAX_ALL_REDUCE_ATTEMPTS} times, and no worker has died: "
+                    f"{reason}",
                     fix="set PACELINE_GROUPS=off to average the gradients in shared memory",
                 )
 
     def _attempt_average(self, attempt: AllReduceAttempt, step: int) -> None:
         """Averages the gradients of the attempt's members. Raises RuntimeError if a collective fails."""
-        memory, gradients, members = self._memory, self._gradients, attempt.members
+        memory, gradients, members = self._memory, self._gradient_averager, attempt.members
         # An all-reduce has failed since the groups were created.
-        if self._failures_at_group_creation != attempt.num_failures:
+        if self._failures_at_group_creation != attempt.num_earlier_failures:
             self._reset_groups_and_buckets()
-            self._failures_at_group_creation = attempt.num_failures
+            self._failures_at_group_creation = attempt.num_earlier_failures
         self.close_broken_groups()
         incarnations = {worker: memory.attached_incarnation[worker] for worker in members}
-        name = f"{attempt.num_failures}/{incarnations}"  # a failure or a replaced worker leads to a new group
-        self._incarnations_by_group[name] = incarnations
-        weights = effective_weights([memory.worker_slots[worker].averaging_weight(step) for worker in members])
+        name = f"{attempt.num_earlier_failures}/{incarnations}"  # a failure or a replaced worker leads to a new group
+        self._death_counts_by_group[name] = incarnations
+        weights = effective_averaging_weights(
+            [memory.worker_slots[worker].averaging_weight(step) for worker in members]
+        )
         actual, overlap_flags = (
             ExpectedStep(name, tuple(weights)),
             [memory.overlap_status[worker] for worker in members],
@@ -181,14 +185,14 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         all_reduce = partial(self._all_reduce, attempt, step, name)
         weight = (weights[members.index(self._rank)] or 0.0) / (sum(weight or 0.0 for weight in weights) or 1.0)
 
-        gradients.read_masks(step, members)
-        expected, self._armed_overlap = self._armed_overlap, None
+        gradients.read_gradient_masks(step, members)
+        expected, self._current_overlap_prediction = self._current_overlap_prediction, None
         is_averaged = expected is not None and is_overlap_valid(expected, actual, step, overlap_flags)
         # The all-reduces started during backward are of no use, but must finish. All members have started them.
         if expected is not None and not is_averaged:
             started_group = expected.group_name
-            group = self._groups.get_or_create((), started_group, lambda: False)
-            self._groups.all_reduce(
+            group = self._process_groups.get_or_create_group((), started_group, lambda: False)
+            self._process_groups.all_reduce(
                 group, [], lambda: self._has_lost_member(started_group) or self._has_attempt_failed(attempt, step)
             )
         is_step = attempt.allreduce_id == step_allreduce_id(step)
@@ -199,23 +203,25 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         may_overlap = (
             is_step
             and None not in weights
-            and self._groups.has_group(name)
+            and self._process_groups.has_group(name)
             and can_overlap_next_step(step, overlap_flags)
         )
-        self._next_overlap = (actual, weight) if may_overlap else None
+        self._next_overlap_prediction = (actual, weight) if may_overlap else None
 
     def _all_reduce(self, attempt: AllReduceAttempt, step: int, name: str, values: Any) -> Any:
         """All-reduces (sums) ``values`` over the attempt's workers. Raises RuntimeError if that fails."""
-        group = self._groups.get_or_create(attempt.members, name, lambda: self._rendezvous_barrier(attempt, step))
-        return self._groups.all_reduce(group, values, lambda: self._has_attempt_failed(attempt, step))
+        group = self._process_groups.get_or_create_group(
+            attempt.members, name, lambda: self._rendezvous_barrier(attempt, step)
+        )
+        return self._process_groups.all_reduce(group, values, lambda: self._has_attempt_failed(attempt, step))
 
     def _has_attempt_failed(self, attempt: AllReduceAttempt, step: int) -> bool:
         return has_succeeded(attempt, self._memory.all_reduce_status, self._lost_worker_predicate(step)) is False
 
     def close_all_groups(self) -> None:
         """Closes all process groups. Called when the optimizer is wrapped again because it has more parameters."""
-        self._gradients.overlap.start_remaining()
-        self._groups.close_groups()
+        self._gradient_averager.backward_overlap.start_remaining_all_reduces()
+        self._process_groups.close_groups()
 
     def close_broken_groups(self) -> None:
         """Closes the process groups that include a worker that has died or left the run.
@@ -223,46 +229,48 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         Call it before each all-reduce, and while waiting between two steps: when NCCL closes a group on one worker, it
         may block until the other members close it, too.
         """
-        for name in [name for name in self._incarnations_by_group if self._has_lost_member(name)]:
-            del self._incarnations_by_group[name]
-            self._groups.close_groups(name)
-            if self._armed_overlap is not None and self._armed_overlap.group_name == name:
-                self._gradients.discard_buckets()
-                self._armed_overlap = None
+        for name in [name for name in self._death_counts_by_group if self._has_lost_member(name)]:
+            del self._death_counts_by_group[name]
+            self._process_groups.close_groups(name)
+            if self._current_overlap_prediction is not None and self._current_overlap_prediction.group_name == name:
+                self._gradient_averager.discard_buckets()
+                self._current_overlap_prediction = None
 
     def _has_lost_member(self, name: str) -> bool:
         """True if a worker of this process group has died or left the run."""
-        run_state, incarnations = self._run_state, self._incarnations_by_group[name]
+        run_state, incarnations = self._run_state, self._death_counts_by_group[name]
         return any(
             run_state.num_deaths[worker] > deaths or run_state.worker_state[worker] == EXITED
             for worker, deaths in incarnations.items()
         )
 
     def _reset_groups_and_buckets(self) -> None:
-        self._groups.close_groups()
-        self._incarnations_by_group.clear()
-        self._gradients.discard_buckets()
-        self._averaged_for_norm = self._armed_overlap = None
+        self._process_groups.close_groups()
+        self._death_counts_by_group.clear()
+        self._gradient_averager.discard_buckets()
+        self._norm_step_and_ranks = self._current_overlap_prediction = None
 
     def _publish_overlap_status(self, step: int) -> None:
         """Tells the other workers whether backward has started all all-reduces here, with the final gradients.
 
         Call it before this worker announces its gradient for a norm or a step.
         """
-        overlap, overlap_flags = self._gradients.overlap, self._memory.overlap_status
+        overlap, overlap_flags = self._gradient_averager.backward_overlap, self._memory.overlap_status
         if not is_status_current(overlap_flags[self._rank], step):
-            overlap_flags[self._rank] = encode_status(
-                step, is_final=overlap.are_gradients_final(), has_started=overlap.has_started_all()
+            overlap_flags[self._rank] = encode_overlap_status(
+                step, is_final=overlap.are_gradients_final(), has_started=overlap.has_started_all_buckets()
             )
             # Start the remaining all-reduces now. Otherwise another worker's GPU may block on them while this worker
             # waits for that worker.
-            overlap.start_remaining()
+            overlap.start_remaining_all_reduces()
 
-    def _arm_next_overlap(self) -> None:
+    def _enable_next_backward_overlap(self) -> None:
         """Lets the next backward pass start all-reduces, if the next step is expected to have the same workers."""
-        if self._next_overlap is not None:
-            self._armed_overlap, weight = self._next_overlap
-            self._gradients.arm_overlap(weight, partial(self._groups.start_all_reduce, self._armed_overlap.group_name))
+        if self._next_overlap_prediction is not None:
+            self._current_overlap_prediction, weight = self._next_overlap_prediction
+            self._gradient_averager.enable_backward_overlap(
+                weight, partial(self._process_groups.start_all_reduce, self._current_overlap_prediction.group_name)
+            )
 
     def _lost_worker_predicate(self, step: int) -> Callable[[int], bool]:
         """Returns a function that tells whether the process that a rank had in step ``step`` has died.
@@ -279,19 +287,19 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         self._memory.all_reduce_status[self._rank] = attempt.encode_stage(READY)
         self._run_state.notify(self._rank)
         return self._run_state.wait_until(
-            lambda: can_form_group(attempt, self._memory.all_reduce_status, self._lost_worker_predicate(step))
+            lambda: check_can_form_group(attempt, self._memory.all_reduce_status, self._lost_worker_predicate(step))
         )
 
     def _record_failed_attempt(self, attempt: AllReduceAttempt, step: int) -> None:
         """Counts a failed all-reduce and withdraws dead workers' gradients, unless another worker has done so."""
         is_lost = self._lost_worker_predicate(step)
         with self._lock:
-            if self._memory.device_sync_counters[0] == attempt.num_failures:
+            if self._memory.device_sync_counters[0] == attempt.num_earlier_failures:
                 for worker in attempt.members:
                     if is_lost(worker):
                         self._withdraw_gradient(worker, step)
-                self._memory.device_sync_counters[0] = attempt.num_failures + 1
-                self._run_state.notify_all()  # wakes the workers, which may now clean up after the dead ones
+                self._memory.device_sync_counters[0] = attempt.num_earlier_failures + 1
+                self._run_state.request_state_recheck()  # wakes the workers, which may now clean up after the dead ones
 
     def _withdraw_gradient(self, worker: int, step: int) -> None:
         """Withdraws a dead worker's gradient and norm request from step ``step``: the gradient died with it."""
@@ -304,7 +312,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         """Returns True as soon as any worker has recorded that the gradients of step ``step`` are averaged."""
         return True if self.step >= step else super()._poll_step_finished(step)
 
-    def _recover_abandoned_step(self, step: int, contributors: tuple[int, ...]) -> None:
+    def _recover_dead_workers_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Cancels a step whose workers have all died, since their gradients are lost. Call it under the run's lock."""
         is_lost = self._lost_worker_predicate(step)
         for worker in range(self._run_state.rank_limit):
@@ -315,21 +323,21 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     # --- clipping ---
 
-    def reduce_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
+    def averaged_gradient_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
         """Returns the norm of the averaged gradient. The next step reuses that average, unless a worker dies."""
         memory, rank = self._memory, self._rank
         step = self.step + 1
         request_seq = max(memory.last_norm_request[rank], step * NORM_IDS_PER_STEP) + 1
         self._publish_overlap_status(step)
-        self._slot.norm_mask[:] = norm_mask
-        self._slot.write_weight(step, weight)
+        self._worker_slot.norm_mask[:] = norm_mask
+        self._worker_slot.write_weight(step, weight)
         self._pusher.request_norm(step, weight, request_seq)
         members = self._average_with_retries(request_seq, step, lambda: self._poll_norm_requests(request_seq, step))
         for worker in members:
             memory.last_norm_response[worker] = max(memory.last_norm_response[worker], request_seq)
-        self._averaged_for_norm = step, members
-        self.weights_at_last_norm = self.gradient_weights(step, members)
-        return self._gradients.norm_of_average(norm_type)
+        self._norm_step_and_ranks = step, members
+        self.grad_weights_at_last_norm = self.gradient_weight_by_rank(step, members)
+        return self._gradient_averager.norm_of_average(norm_type)
 
     # --- versions of the parameters ---
 
@@ -337,7 +345,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
     def version(self) -> int:
         return self._memory.replica_versions[self._rank] - 1
 
-    def _announce_held_version(self, version: int) -> None:
+    def _publish_own_param_version(self, version: int) -> None:
         """Tells the other workers which version of the parameters this process holds."""
         self._memory.replica_versions[self._rank] = version + 1
         self._run_state.notify(self._rank)
@@ -358,21 +366,22 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         with self._lock:
             if self._memory.device_sync_counters[1] <= self.version:
                 self._memory.device_sync_counters[1] = 0  # marks the copy as incomplete, in case this process is killed
-                self._gradients.publish_to_shared_memory()
+                self._gradient_averager.publish_to_shared_memory()
                 self._memory.device_sync_counters[1] = self.version + 1
                 self._run_state.notify(self._run_state.any_rank)
 
     def prepare_to_leave(self) -> None:
         """Copies the parameters to shared memory if a worker lacks them. Call it before this worker leaves the run."""
         memory, version = self._memory, self.version
-        self._gradients.overlap.start_remaining()  # other workers may have started these all-reduces and would hang
+        # Other workers may have started these all-reduces and would hang.
+        self._gradient_averager.backward_overlap.start_remaining_all_reduces()
         if any(
             memory.replica_versions[worker] <= version > memory.last_pushed_step[worker]
-            for worker in self._remaining_peers()
+            for worker in self._unexited_peer_ranks()
         ):
             self.publish_parameters()
 
-    def _remaining_peers(self) -> list[int]:
+    def _unexited_peer_ranks(self) -> list[int]:
         run_state = self._run_state
         return [
             worker
@@ -389,7 +398,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         """Copies this worker's version of the parameters and the optimizer state again, if shared memory has it."""
         with self._lock:
             if self._memory.device_sync_counters[1] == self.version + 1:
-                self._gradients.load_from_shared_memory()
+                self._gradient_averager.load_from_shared_memory()
 
     def _fetch_latest_parameters(self) -> None:
         """Copies the latest parameters from another worker. Raises HostError if no process has them any more."""
@@ -398,19 +407,20 @@ class ProcessGroupSynchronizer(StepSynchronizer):
             with self._lock:
                 required = self.step + 1
                 if memory.device_sync_counters[1] >= required:
-                    self._gradients.load_from_shared_memory()
-                    self._announce_held_version(memory.device_sync_counters[1] - 1)
+                    self._gradient_averager.load_from_shared_memory()
+                    self._publish_own_param_version(memory.device_sync_counters[1] - 1)
                     return
                 memory.device_sync_counters[2] = max(memory.device_sync_counters[2], required)
-                run_state.notify_all()
-            run_state.notify(self._rank)  # also wakes a worker that was just going to sleep and missed ``notify_all()``
-            if not run_state.wait_until(lambda: self._is_version_published(self.step + 1)):
+                run_state.request_state_recheck()
+            # Also wakes a worker that was just going to sleep and missed ``request_state_recheck()``.
+            run_state.notify(self._rank)
+            if not run_state.wait_until(lambda: self._poll_version_published(self.step + 1)):
                 raise HostError(
                     "the newest parameters are lost",
                     why="all processes that had the newest parameters have died at the same time",
                 )
 
-    def _is_version_published(self, required: int) -> bool | Waiting:
+    def _poll_version_published(self, required: int) -> bool | Waiting:
         run_state, memory = self._run_state, self._memory
         if memory.device_sync_counters[1] >= required:
             return True
@@ -426,7 +436,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         return Waiting(run_state.any_rank, "no worker has stored the newest parameters yet")
 
     def join(self) -> None:
-        self._slot.drop_later_positions(self._memory.last_pushed_step[self._rank])
+        self._worker_slot.drop_later_data_positions(self._memory.last_pushed_step[self._rank])
         super().join()
         self._fetch_latest_parameters()
 
@@ -436,7 +446,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         First waits until all workers have finished the last step: they may still have to read an earlier checkpoint
         from shared memory.
         """
-        self._run_state.wait_until(lambda: self._all_hold_version(self.step))
+        self._run_state.wait_until(lambda: self._poll_all_have_param_version(self.step))
 
         def invalidate_and_write() -> None:
             # Marks the shared copy as incomplete: ``write`` replaces only the parameters or only the optimizer state.
@@ -445,9 +455,9 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
         super().share_loaded_checkpoint(num_loads, invalidate_and_write)
 
-    def _all_hold_version(self, version: int) -> bool | Waiting:
+    def _poll_all_have_param_version(self, version: int) -> bool | Waiting:
         memory, is_lost = self._memory, self._lost_worker_predicate(version)
-        for worker in self._remaining_peers():
+        for worker in self._unexited_peer_ranks():
             if (
                 memory.last_pushed_step[worker] == version
                 and memory.replica_versions[worker] <= version
@@ -460,13 +470,13 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         super().resume_at_step(step)
         self._memory.device_sync_counters[1] = step + 1
 
-    def on_initial_state_published(self) -> None:
+    def mark_initial_state_published(self) -> None:
         """Records that shared memory now has the initial parameters."""
         self._memory.device_sync_counters[1] = 1
 
-    def on_initial_state_pulled(self) -> None:
+    def mark_initial_state_pulled(self) -> None:
         """Records that this process has copied the parameters from shared memory."""
-        self._announce_held_version(self._memory.device_sync_counters[1] - 1)
+        self._publish_own_param_version(self._memory.device_sync_counters[1] - 1)
 
 
 def _shorten_error(error: RuntimeError) -> str:

@@ -129,29 +129,29 @@ class ProcessGroups:
     """This worker's process groups, by name. ``path``: prefix of the files through which a group's members connect."""
 
     def __init__(self, backend: str, path: Path, rank: int) -> None:
-        self._backend, self._rendezvous_prefix, self._rank = backend, path, rank
-        self._groups: dict[str, _GroupHandle] = {}
+        self._backend, self._rendezvous_path_prefix, self._rank = backend, path, rank
+        self._group_by_name: dict[str, _GroupHandle] = {}
         self._gloo_device: Any = None
         self._rendezvous_files: dict[str, Path] = {}  # group name -> its rendezvous file (``FileStore``)
 
     def has_group(self, name: str) -> bool:
-        return name in self._groups
+        return name in self._group_by_name
 
-    def get_or_create(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> _GroupHandle:
+    def get_or_create_group(self, members: tuple[int, ...], name: str, barrier: Callable[[], bool]) -> _GroupHandle:
         """Returns the process group ``name``, and creates it if needed. Raises RuntimeError.
 
         ``barrier`` is a barrier for all ``members`` before the creation; it returns False if one of them has died.
         """
-        if name not in self._groups:
+        if name not in self._group_by_name:
             if not barrier():
                 raise PeerLostError("a worker has died before the process group was formed")
-            path = self._rendezvous_prefix.with_name(f"{self._rendezvous_prefix.name}-{crc32(name.encode())}")
+            path = self._rendezvous_path_prefix.with_name(f"{self._rendezvous_path_prefix.name}-{crc32(name.encode())}")
             self._rendezvous_files[name] = path
             store = distributed.FileStore(str(path), len(members))
             store.set_timeout(timedelta(seconds=_NCCL_CONNECT_TIMEOUT_S))
             create = self._create_nccl_group if self._backend == "nccl" else self._create_gloo_group
-            self._groups[name] = _GroupHandle(create(store, members.index(self._rank), len(members)))
-        return self._groups[name]
+            self._group_by_name[name] = _GroupHandle(create(store, members.index(self._rank), len(members)))
+        return self._group_by_name[name]
 
     def _create_gloo_group(self, store: Any, rank: int, size: int) -> Any:
         self._gloo_device = self._gloo_device or distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")
@@ -175,7 +175,7 @@ class ProcessGroups:
     def start_all_reduce(self, name: str, tensor: torch.Tensor) -> None:
         """Begins to replace a tensor by its sum over the group. Returns at once; ``all_reduce`` waits for the
         result."""
-        self._groups[name].start_all_reduce([tensor])
+        self._group_by_name[name].start_all_reduce([tensor])
 
     def all_reduce(self, group: _GroupHandle, tensors: Sequence[torch.Tensor], has_failed: Callable[[], bool]) -> None:
         """All-reduces (sums) the tensors in place, and also waits for those of ``start_all_reduce``. Raises
@@ -202,12 +202,12 @@ class ProcessGroups:
             del group.pending_works[0]
         # Keep NCCL's rendezvous files: without them, closing a group hangs if TORCH_NCCL_DUMP_ON_TIMEOUT is set.
         if self._backend != "nccl":
-            self._remove_files(list(self._rendezvous_files))
+            self._remove_rendezvous_files(list(self._rendezvous_files))
 
     def close_groups(self, name: str = "") -> None:
         """Leaves the group of this name, or all, so that collectives still running in other workers fail."""
-        names = [group_name for group_name in self._rendezvous_files | self._groups if name in ("", group_name)]
-        groups = [self._groups.pop(group_name) for group_name in names if group_name in self._groups]
+        names = [group_name for group_name in self._rendezvous_files | self._group_by_name if name in ("", group_name)]
+        groups = [self._group_by_name.pop(group_name) for group_name in names if group_name in self._group_by_name]
         if self._backend == "nccl":
             with self._nccl_hang_watchdog("closed"):
                 while groups:
@@ -217,7 +217,7 @@ class ProcessGroups:
             _closed_busy_groups.extend(groups)
         # Keep busy gloo groups alive: when torch deletes one, it waits for its collectives while holding the GIL.
         _closed_busy_groups[:] = [group for group in _closed_busy_groups if group.is_busy]
-        self._remove_files(names)
+        self._remove_rendezvous_files(names)
 
     @contextmanager
     def _nccl_hang_watchdog(self, action: str) -> Iterator[None]:
@@ -238,7 +238,7 @@ class ProcessGroups:
         finally:
             timer.cancel()
 
-    def _remove_files(self, names: Sequence[str]) -> None:
+    def _remove_rendezvous_files(self, names: Sequence[str]) -> None:
         for name in names:
             if path := self._rendezvous_files.pop(name, None):
                 path.unlink(missing_ok=True)

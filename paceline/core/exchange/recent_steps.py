@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.shards import effective_weights
+from paceline.core.exchange.shards import effective_averaging_weights
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps
 from paceline.protocol.update_log import RING_SIZE, STEP, LogEntry
 
@@ -29,15 +29,16 @@ def read_recent_steps(
     if dist_optimizer.step_synchronizer is None:
         with dist_optimizer.lock:
             return RecentSteps(
-                step, _steps_from_log(dist_optimizer, max(after_step, step - dist_optimizer.spec.max_workers), step)
+                step,
+                _applied_steps_from_log(dist_optimizer, max(after_step, step - dist_optimizer.spec.max_workers), step),
             )
     memory = dist_optimizer.memory
     pushed = {w: memory.worker_slots[w] for w, last in enumerate(memory.last_pushed_step) if last >= step}
-    weights = {worker: slot.averaging_weight(step) for worker, slot in pushed.items() if slot.has_pushed(step)}
+    weights = {worker: slot.averaging_weight(step) for worker, slot in pushed.items() if slot.has_pushed_gradient(step)}
     return RecentSteps(step, (_make_applied_step(step, weights),))
 
 
-def _steps_from_log(dist_optimizer: DistOptimizer, after_step: int, last: int) -> tuple[AppliedStep, ...]:
+def _applied_steps_from_log(dist_optimizer: DistOptimizer, after_step: int, last: int) -> tuple[AppliedStep, ...]:
     memory, steps = dist_optimizer.memory, list[AppliedStep]()
     for seq in range(memory.update_log.last_appended_seq, max(memory.update_log.last_appended_seq - RING_SIZE, 0), -1):
         entry = memory.update_log.read_entry(seq)
@@ -54,5 +55,5 @@ def _steps_from_log(dist_optimizer: DistOptimizer, after_step: int, last: int) -
 
 
 def _make_applied_step(step: int, weights: Mapping[int, float]) -> AppliedStep:
-    effective = zip(weights, effective_weights([*weights.values()]), strict=True)
+    effective = zip(weights, effective_averaging_weights([*weights.values()]), strict=True)
     return AppliedStep(step, {worker: weight for worker, weight in effective if weight is not None})

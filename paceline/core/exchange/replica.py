@@ -21,13 +21,13 @@ from torch import nn, optim
 
 from paceline.core.exchange import data_access
 from paceline.core.exchange.mapped_parameters import MappedParameters
-from paceline.core.exchange.norms import densify, is_finite, per_tensor_norms, stored_values, total_norm
+from paceline.core.exchange.norms import dense_or_sparse_values, densify, is_finite, per_tensor_norms, total_norm
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.memory.worker_slot import GradientSlot, ParamEdits
+from paceline.core.memory.worker_slot import GradientSlot, ManualParamEdits
 from paceline.core.params import compiled, optimizers, sparse_gradients
 from paceline.core.params.flat_layout import FlatLayout, is_bitwise_equal, vector_dtype
-from paceline.core.params.gradient_writer import VECTOR_NAME, GradientWriter
+from paceline.core.params.gradient_writer import FLOAT32_VECTOR_NAME, GradientWriter
 from paceline.errors import ConfigError
 from paceline.system.copy_on_write import CopyOnWriteMapping
 
@@ -81,54 +81,60 @@ class ParameterReplica:
         self.parameter_names = [entry.name for entry in spec.param_layout.entries]
         self.parameters = parameters
         # Names of the server-side embedding tables whose gradient is NaN or infinite.
-        self.nonfinite_tables: list[str] = []
-        self.slot = memory.worker_slots[rank]
+        self.nonfinite_embedding_names: list[str] = []
+        self.worker_slot = memory.worker_slots[rank]
         entries, view = spec.param_layout.entries, spec.param_layout.param_view
         self._record_devices()
         may_be_view = [use_views or entry.sparse_row_length > 0 for entry in entries]
-        self._is_shared_view = [
+        self._is_shared_view_by_param = [
             is_allowed and device.type == "cpu"
             for is_allowed, device in zip(may_be_view, self._parameter_devices, strict=True)
         ]
         self._layout = spec.param_layout
         self.mapped_parameters: MappedParameters | None = None
         # Native code that copies gradients and skips blocks of zeros; None: torch copies them.
-        self._native_writer: GradientWriter | None = None
-        self.slot.zero_block_flags.zero_()  # clears "this block is all zeros" flags that a dead worker may have left
-        self._set_gradient_buffer(self.slot if private_buffer is None else private_buffer, self.slot.gradient_mask)
+        self._native_gradient_writer: GradientWriter | None = None
+        # Clears "this block is all zeros" flags that a dead worker may have left.
+        self.worker_slot.zero_block_flags.zero_()
+        self._set_gradient_buffer(
+            self.worker_slot if private_buffer is None else private_buffer, self.worker_slot.gradient_mask
+        )
         self._dense_vector_names = sorted({entry.vector_name for entry in entries if not entry.sparse_row_length})
-        self._uncoalesced_indices = {
+        self._uncoalesced_param_indices = {
             i for i in self._sparse_grad_views if optimizers.is_additive_update(optimizer, self.parameters[i].dtype)
         }
-        self._is_sent_remotely = is_sent_remotely
-        self._shapes = [p.shape for p in self.parameters]
+        self._is_gradient_sent_remotely = is_sent_remotely
+        self._parameter_shapes = [p.shape for p in self.parameters]
         self.shared_parameters = [view(entry, memory.params[entry.vector_name]) for entry in entries]
-        sources = memory.params | self.slot.param_copy
-        self._pull_sources = [view(entry, sources[entry.vector_name]) for entry in entries]
-        self._private_indices = [index for index, is_view in enumerate(self._is_shared_view) if not is_view]
+        sources = memory.params | self.worker_slot.param_copy
+        self._shared_tensors_to_pull = [view(entry, sources[entry.vector_name]) for entry in entries]
+        self._copied_param_indices = [
+            index for index, is_view in enumerate(self._is_shared_view_by_param) if not is_view
+        ]
         # True if some of the script's parameters are views of shared memory. Changes to these cannot be detected.
-        self.has_shared_views = any(self._is_shared_view)
+        self.has_shared_views = any(self._is_shared_view_by_param)
         self._versions_at_pull = [0] * len(entries)  # ``_version`` of each parameter when it was last copied
         # Number of ``.data`` accesses by the script when the parameters were last copied.
         self._data_accesses_at_pull = 0
-        self._view_addresses: list[tuple[nn.Parameter, int]] = []
+        self._shared_view_data_ptrs: list[tuple[nn.Parameter, int]] = []
         self._hyperparameter_tracker: optimizers.HyperparameterWatcher | None = None
         # Number of the optimizer's ``param_groups`` at ``run.wrap``; hyper-parameters of later groups are not shared.
         self._num_param_groups = len(optimizer.param_groups)
         # In the proxy of a remote worker: the parameter values that its script has loaded. They are kept apart from
         # ``parameters``, which are views of shared memory and may hold newer values from other workers.
-        self.received_parameters: Sequence[torch.Tensor] | None = None
+        self.remote_loaded_parameters: Sequence[torch.Tensor] | None = None
         # A byte per parameter: 1 if its gradient is in shared memory; empty before the first write.
         self._has_grad_mask = b""
         self._all_ones_mask = bytes([1]) * len(entries)
         # Indices of parameters whose gradients ``write_gradients_early`` has copied.
-        self.early_written_indices: set[int] = set()
-        self.written_indices: set[int] = set()  # indices of parameters whose gradients ``write_gradients`` has copied
+        self.early_written_grad_indices: set[int] = set()
+        # Indices of parameters whose gradients ``write_gradients`` has copied.
+        self.written_grad_indices: set[int] = set()
         self._before_gradient_rewrite = before_gradient_rewrite
 
     def _set_gradient_buffer(self, buffer: GradientSlot | PrivateGradientBuffer, mask: memoryview[int]) -> None:
         entries = self._layout.entries
-        self.gradient_buffer, self.flat_gradients, self._shared_mask = buffer, buffer.gradient, mask
+        self.gradient_buffer, self.flat_gradients, self._shared_has_grad_mask = buffer, buffer.gradient, mask
         gradients = [self._layout.param_view(entry, self.flat_gradients[entry.vector_name]) for entry in entries]
         self._dense_grad_views = {i: gradients[i] for i, entry in enumerate(entries) if not entry.sparse_row_length}
         self._sparse_grad_views = {
@@ -140,9 +146,9 @@ class ParameterReplica:
 
         Only ``write_gradients`` may write there afterwards.
         """
-        if compiled.c_library is not None and VECTOR_NAME in slot.gradient:
-            self._native_writer, self._zero_block_flags = (
-                GradientWriter(self._layout, slot.gradient[VECTOR_NAME], slot.zero_block_flags),
+        if compiled.c_library is not None and FLOAT32_VECTOR_NAME in slot.gradient:
+            self._native_gradient_writer, self._zero_block_flags = (
+                GradientWriter(self._layout, slot.gradient[FLOAT32_VECTOR_NAME], slot.zero_block_flags),
                 slot.zero_block_flags,
             )
 
@@ -160,9 +166,11 @@ class ParameterReplica:
 
     def _record_devices(self) -> None:
         self._parameter_devices = [p.device for p in self.parameters]
-        self._accelerators = sorted({device for device in self._parameter_devices if device.type != "cpu"}, key=str)
+        self._accelerator_devices = sorted(
+            {device for device in self._parameter_devices if device.type != "cpu"}, key=str
+        )
 
-    def on_parameters_moved(self) -> None:
+    def move_state_to_param_devices(self) -> None:
         """Call it if parameters have been moved to other GPUs. Moves their state in the script's optimizer, too."""
         for parameter, before in zip(self.parameters, self._parameter_devices, strict=True):
             state = self._optimizer.state.get(parameter, {})
@@ -174,7 +182,7 @@ class ParameterReplica:
     @property
     def loaded_parameters(self) -> Sequence[torch.Tensor]:
         """The parameters with the values that the script has loaded."""
-        return self.parameters if self.received_parameters is None else self.received_parameters
+        return self.parameters if self.remote_loaded_parameters is None else self.remote_loaded_parameters
 
     def publish_parameters(self) -> None:
         with torch.no_grad():
@@ -192,7 +200,7 @@ class ParameterReplica:
             state.clear()
             for index, values in enumerate(states):
                 if values:
-                    state.load_param_state(index, values)
+                    state.write_param_state(index, values)
 
     def bind_to_shared_parameters(self, pages: CopyOnWriteMapping | None = None) -> None:
         """Points the script's parameters at the shared ones, or copies the shared values into them.
@@ -205,47 +213,53 @@ class ParameterReplica:
             self.mapped_parameters = MappedParameters(
                 pages, self._memory.parameter_bytes(), self._layout, self.parameters
             )
-            self._private_indices = [index for index in self._private_indices if index not in self.mapped_parameters]
-        if self._accelerators and self._accelerators[0].type == "cuda":
+            self._copied_param_indices = [
+                index for index in self._copied_param_indices if index not in self.mapped_parameters
+            ]
+        if self._accelerator_devices and self._accelerator_devices[0].type == "cuda":
             # Pin only after the memory is filled: pinned pages cannot become huge pages.
-            self._memory.pin_memory(self._rank, self._accelerators[0])
-        for source, parameter, is_view in zip(self._pull_sources, self.parameters, self._is_shared_view, strict=True):
+            self._memory.pin_memory(self._rank, self._accelerator_devices[0])
+        for source, parameter, is_view in zip(
+            self._shared_tensors_to_pull, self.parameters, self._is_shared_view_by_param, strict=True
+        ):
             if is_view:
                 data_access.set_data_untracked(parameter, source)
-                self._view_addresses.append((parameter, source.data_ptr()))
-        data_access.watch_parameters()
+                self._shared_view_data_ptrs.append((parameter, source.data_ptr()))
+        data_access.count_parameter_data_accesses()
         self.pull_parameters()
 
     def pull_parameters(self, *, has_stepped: bool = False) -> None:
         """Copies the latest shared parameters to the script's. ``has_stepped``: this worker has just taken a step."""
         if self.mapped_parameters is not None:
-            self._private_indices += self.mapped_parameters.untrack_moved_parameters()
+            self._copied_param_indices += self.mapped_parameters.untrack_moved_parameters()
             self.mapped_parameters.pull(has_stepped=has_stepped)
-        if self._private_indices:
+        if self._copied_param_indices:
             with torch.no_grad():
-                private: list[torch.Tensor] = [self.parameters[index] for index in self._private_indices]
+                private: list[torch.Tensor] = [self.parameters[index] for index in self._copied_param_indices]
                 torch._foreach_copy_(
-                    private, [self._pull_sources[index] for index in self._private_indices], non_blocking=True
+                    private,
+                    [self._shared_tensors_to_pull[index] for index in self._copied_param_indices],
+                    non_blocking=True,
                 )
-            for index in self._private_indices:
+            for index in self._copied_param_indices:
                 self._versions_at_pull[index] = self.parameters[index]._version
             self._data_accesses_at_pull = data_access.num_data_accesses()
 
-    def find_edited_mask(self) -> bytes:
+    def find_edited_params_mask(self) -> bytes:
         """Returns a byte for each parameter: 1 if the script has changed it since the last copy; b"" if none."""
         edited: set[int] = set()
         if self.mapped_parameters is not None:
-            self._private_indices += self.mapped_parameters.untrack_moved_parameters()
+            self._copied_param_indices += self.mapped_parameters.untrack_moved_parameters()
             edited.update(self.mapped_parameters.find_edited_indices())
-        edited.update(index for index in self._private_indices if self._is_edited(index))
+        edited.update(index for index in self._copied_param_indices if self._is_parameter_edited(index))
         return bytes(index in edited for index in range(len(self.parameters))) if edited else b""
 
-    def write_parameter_edits(self, edits: ParamEdits, push_seq: int) -> bool:
+    def write_parameter_edits(self, edits: ManualParamEdits, push_seq: int) -> bool:
         """Stores the parameters that the script has modified, to be applied together with gradient ``push_seq``.
 
         Returns False if the script has modified none.
         """
-        mask = self.find_edited_mask()
+        mask = self.find_edited_params_mask()
         if mask:
             edits.write(mask, self.parameters)
             edits.publish(push_seq)
@@ -255,14 +269,14 @@ class ParameterReplica:
         with torch.no_grad():
             return per_tensor_norms(self.parameters, 2.0).cpu().tolist()
 
-    def apply_parameter_edits(self, edits: ParamEdits) -> None:
+    def apply_parameter_edits(self, edits: ManualParamEdits) -> None:
         """Overwrites this worker's parameters with those that another worker's script has changed."""
         with torch.no_grad():
             for index, value in edits.read():
                 self.parameters[index].copy_(value)
 
-    def _is_edited(self, index: int) -> bool:
-        parameter, source = self.parameters[index], self._pull_sources[index]
+    def _is_parameter_edited(self, index: int) -> bool:
+        parameter, source = self.parameters[index], self._shared_tensors_to_pull[index]
         has_new_version = parameter._version != self._versions_at_pull[index]
         if parameter.device.type == "cpu":  # the script may write through a ``.data`` tensor that it got earlier
             return (has_new_version or data_access.num_data_accesses() > 0) and not is_bitwise_equal(parameter, source)
@@ -274,7 +288,7 @@ class ParameterReplica:
         """Copies the shared optimizer state to the user's optimizer, for ``optimizer.state_dict()``. Leaves out
         parameters that the script has removed from the optimizer."""
         trained = optimizers.parameter_set(self._optimizer)
-        for index, (parameter, is_view) in enumerate(zip(self.parameters, self._is_shared_view, strict=True)):
+        for index, (parameter, is_view) in enumerate(zip(self.parameters, self._is_shared_view_by_param, strict=True)):
             state = self._memory.state.param_state(index) if parameter in trained else {}
             if state and not is_view:
                 state = {k: v.clone() if isinstance(v, torch.Tensor) else v for k, v in state.items()}
@@ -283,7 +297,9 @@ class ParameterReplica:
 
     def check_parameters_not_moved(self) -> None:
         """Raises ConfigError if the script has moved, converted or replaced parameters since ``run.wrap``."""
-        for parameter, source, device in zip(self.parameters, self._pull_sources, self._parameter_devices, strict=True):
+        for parameter, source, device in zip(
+            self.parameters, self._shared_tensors_to_pull, self._parameter_devices, strict=True
+        ):
             if parameter.dtype is not source.dtype or parameter.device != device:
                 raise ConfigError(
                     f"parameter {self._parameter_name(parameter)} was changed after run.wrap: from {source.dtype} on "
@@ -291,7 +307,7 @@ class ParameterReplica:
                     f"{parameter.dtype} on {parameter.device}",
                     fix="call model.to(...), model.half() or model.bfloat16() before run.wrap",
                 )
-        for parameter, address in self._view_addresses:
+        for parameter, address in self._shared_view_data_ptrs:
             if parameter.data_ptr() != address:
                 raise ConfigError(
                     f"the tensor of parameter {self._parameter_name(parameter)} was replaced after run.wrap",
@@ -315,32 +331,37 @@ class ParameterReplica:
         gradients = self._checked_gradients()
         with torch.no_grad():
             written = [
-                sparse_gradients.write_gradient(
+                sparse_gradients.write_sparse_gradient(
                     self.gradient_buffer.sparse_indices[param],
                     values,
                     gradients[param],
-                    allow_duplicates=param in self._uncoalesced_indices,
-                    is_sent_remotely=self._is_sent_remotely,
+                    allow_duplicates=param in self._uncoalesced_param_indices,
+                    is_sent_remotely=self._is_gradient_sent_remotely,
                 )
                 for param, values in self._sparse_grad_views.items()
             ]
             params, vectors, are_finite = list(self._dense_grad_views), self._dense_vector_names, True
-            if self._native_writer is not None:
-                if (is_vector_finite := self._native_writer.write(gradients)) is None:
+            if self._native_gradient_writer is not None:
+                if (is_vector_finite := self._native_gradient_writer.write(gradients)) is None:
                     self._zero_block_flags.zero_()
                 else:
-                    params = [param for param in params if self._layout.entries[param].vector_name != VECTOR_NAME]
-                    vectors, are_finite = [vector for vector in vectors if vector != VECTOR_NAME], is_vector_finite
+                    params = [
+                        param for param in params if self._layout.entries[param].vector_name != FLOAT32_VECTOR_NAME
+                    ]
+                    vectors, are_finite = (
+                        [vector for vector in vectors if vector != FLOAT32_VECTOR_NAME],
+                        is_vector_finite,
+                    )
             self._copy_dense_gradients({param: densify(gradients[param]) for param in params})
             self.write_has_grad_mask(bytes(gradient is not None for gradient in gradients))
             self.wait_for_device()
             written += [self.flat_gradients[key] for key in vectors]
-            return are_finite and not self.nonfinite_tables and all(is_finite(values) for values in written)
+            return are_finite and not self.nonfinite_embedding_names and all(is_finite(values) for values in written)
 
     def _copy_dense_gradients(self, gradients: dict[int, torch.Tensor | None]) -> None:
         unwritten = {param: value for param, value in gradients.items() if not self._is_gradient_written(param, value)}
-        self.written_indices = set(unwritten)
-        if not self.early_written_indices.isdisjoint(self.written_indices):
+        self.written_grad_indices = set(unwritten)
+        if not self.early_written_grad_indices.isdisjoint(self.written_grad_indices):
             self._before_gradient_rewrite()
         copied = {param: gradient for param, gradient in unwritten.items() if gradient is not None}
         if copied:
@@ -353,19 +374,21 @@ class ParameterReplica:
     def write_gradients_early(self, params: Iterable[int]) -> None:
         """Copies dense gradients to shared memory before the step. The step copies again those that change later."""
         gradients = {param: densify(self.parameters[param].grad) for param in params}
-        fitting = {p: g for p, g in gradients.items() if g is not None and g.shape == self._shapes[p]}
+        fitting = {p: g for p, g in gradients.items() if g is not None and g.shape == self._parameter_shapes[p]}
         if fitting:
             with torch.no_grad():
                 torch._foreach_copy_([self._dense_grad_views[param] for param in fitting], list(fitting.values()))
-            self.early_written_indices.update(fitting)
+            self.early_written_grad_indices.update(fitting)
 
     def _is_gradient_written(self, param: int, gradient: torch.Tensor | None) -> bool:
         # Before the first write, shared memory may still hold a dead worker's gradient, so it must be zeroed.
         if gradient is None:
-            return bool(self._has_grad_mask) and not (self._has_grad_mask[param] or param in self.early_written_indices)
+            return bool(self._has_grad_mask) and not (
+                self._has_grad_mask[param] or param in self.early_written_grad_indices
+            )
         view = self._dense_grad_views[param]
         return gradient.data_ptr() == view.data_ptr() or (
-            param in self.early_written_indices and is_bitwise_equal(view, gradient)
+            param in self.early_written_grad_indices and is_bitwise_equal(view, gradient)
         )
 
     def matches_written_gradients(self, clip_coef: torch.Tensor | None) -> bool:
@@ -390,8 +413,8 @@ class ParameterReplica:
             )
 
     def has_finite_gradients(self) -> bool:
-        values = [stored_values(gradient) for gradient in self._checked_gradients() if gradient is not None]
-        if self._accelerators:
+        values = [dense_or_sparse_values(gradient) for gradient in self._checked_gradients() if gradient is not None]
+        if self._accelerator_devices:
             return math.isfinite(total_norm(values, math.inf))  # waits for the device only once
         return all(map(is_finite, values))
 
@@ -399,19 +422,19 @@ class ParameterReplica:
         """Returns each parameter's gradient. Raises ConfigError for a gradient that does not fit its parameter."""
         gradients = [parameter.grad for parameter in self.parameters]
         for index, gradient in enumerate(gradients):
-            if gradient is not None and (gradient.shape != self._shapes[index] or gradient.is_sparse):
-                sparse_gradients.check_gradient(
-                    gradient, self._shapes[index], f"the gradient of {self.parameter_names[index]}"
+            if gradient is not None and (gradient.shape != self._parameter_shapes[index] or gradient.is_sparse):
+                sparse_gradients.check_gradient_shape_and_indices(
+                    gradient, self._parameter_shapes[index], f"the gradient of {self.parameter_names[index]}"
                 )
         return gradients
 
-    def describe_nonfinite(self) -> str:
+    def describe_nonfinite_gradients(self) -> str:
         """Names the parameters with NaN or infinite gradients, for a message. Returns "" if all are finite."""
         named_gradients = [
             (name, p.grad) for name, p in zip(self.parameter_names, self.parameters, strict=True) if p.grad is not None
         ]
-        bad = self.nonfinite_tables or [
-            name for name, gradient in named_gradients if not is_finite(stored_values(gradient))
+        bad = self.nonfinite_embedding_names or [
+            name for name, gradient in named_gradients if not is_finite(dense_or_sparse_values(gradient))
         ]
         if not bad:
             return ""
@@ -453,12 +476,12 @@ class ParameterReplica:
             return
         # Drop the options ``fused`` and ``foreach``: the choice of kernels cannot change during training.
         groups = [{k: v for k, v in group.items() if k not in ("fused", "foreach")} for group in settings]
-        self.slot.write_hyperparameters(optimizers.encode_hyperparameters(groups[: self._num_param_groups]))
+        self.worker_slot.write_hyperparameters(optimizers.encode_hyperparameters(groups[: self._num_param_groups]))
 
     def write_has_grad_mask(self, mask: bytes) -> None:
         if mask != self._has_grad_mask:
             self._has_grad_mask = mask
-            self._shared_mask[:] = mask
+            self._shared_has_grad_mask[:] = mask
 
     def _copy_to_cpu(self, tensors: Sequence[torch.Tensor | None]) -> list[Any]:
         copies = [None if tensor is None else tensor.to("cpu", non_blocking=True) for tensor in tensors]
@@ -467,7 +490,7 @@ class ParameterReplica:
 
     def wait_for_device(self) -> None:
         """Waits until queued copies to and from the GPU are done. Only then may other workers read the gradient."""
-        for device in self._accelerators:
+        for device in self._accelerator_devices:
             if device.type == "cuda":
                 torch.cuda.current_stream(device).synchronize()
             else:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from paceline.core.exchange.gradient_push import GradientSourcesFn, per_slot_sources
+from paceline.core.exchange.gradient_push import GradientsToAverageFn, gradients_from_worker_slots
 from paceline.core.exchange.shards import ShardCache
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
@@ -34,26 +34,31 @@ class ShardUpdater:
         memory: OptimizerMemory,
         *,
         keeps_undo: bool = True,
-        sources: GradientSourcesFn = per_slot_sources,
+        sources: GradientsToAverageFn = gradients_from_worker_slots,
     ) -> None:
-        self._shards, self._memory, self._keeps_undo, self._gradient_sources = shards, memory, keeps_undo, sources
+        self._shard_cache, self._memory, self._should_keep_undo_copy, self._select_gradients_to_average = (
+            shards,
+            memory,
+            keeps_undo,
+            sources,
+        )
         # shard -> (its last synchronous step, number of checkpoints loaded before this step)
         self._last_update_by_shard: dict[ParamShard, tuple[int, int]] = {}
 
     def average_and_update(self, step: int, contributors: tuple[int, ...], shard_index: int, num_shards: int) -> None:
         """Averages the gradients and updates shard ``shard_index`` of ``num_shards``; resumes if a dead process had
         begun it."""
-        shard = self._shards.get_shard(shard_index, num_shards)
+        shard = self._shard_cache.get_shard(shard_index, num_shards)
         num_loads = self._memory.num_checkpoint_loads[0]  # number of loaded checkpoints: cannot change during a step
         if self._last_update_by_shard.get(shard) != (step - 1, num_loads):
             shard.drop_state()
             shard.reload_state()
         self._last_update_by_shard[shard] = step, num_loads
-        undo = self._memory.undo_buffers[shard_index] if self._keeps_undo else None
+        undo = self._memory.undo_buffers[shard_index] if self._should_keep_undo_copy else None
         self._apply_parameter_edits(shard, step, contributors, undo)
         if slots := self._average_gradients(shard, step, contributors):
-            settings = self._shards.changed_hyperparameters(shard, contributors[0])
-            mask = self._shards.union_masks([slot.gradient_mask for slot in slots])
+            settings = self._shard_cache.changed_hyperparameters(shard, contributors[0])
+            mask = self._shard_cache.union_masks([slot.gradient_mask for slot in slots])
             shard.update_shard(settings, mask, undo=undo, step=step)
 
     def _average_gradients(self, shard: ParamShard, step: int, contributors: tuple[int, ...]) -> Sequence[GradientSlot]:
@@ -66,27 +71,29 @@ class ShardUpdater:
         if slots:
             clip_coefs = [slot.clip_coef(step) for slot in slots]
             shard.set_gradient_average(
-                *self._gradient_sources(slots, weights, clip_coefs, self._memory.worker_slots, step)
+                *self._select_gradients_to_average(slots, weights, clip_coefs, self._memory.worker_slots, step)
             )
         return slots
 
     def _average_batch_gradients(self, shard: ParamShard, step: int, clip_coef: float) -> list[GradientSlot]:
-        slots = self._memory.batch_slots[: self._memory.batch_claims.num_completed_batches]
-        slots, weights = self._shards.valid_slots_and_weights(slots, [slot.averaging_weight(step) for slot in slots])
+        slots = self._memory.batch_slots[: self._memory.batch_claims.num_batches_in_last_step]
+        slots, weights = self._shard_cache.valid_slots_and_weights(
+            slots, [slot.averaging_weight(step) for slot in slots]
+        )
         if slots:
             shard.set_gradient_average(slots, weights, [clip_coef] * len(slots))
         return slots
 
-    def batch_average_norm(self, step: int, norm_type: float, norm_mask: bytes) -> float:
+    def averaged_batch_gradient_norm(self, step: int, norm_type: float, norm_mask: bytes) -> float:
         """Returns the norm of the averaged gradient with ``--batches-per-step``, over the ``norm_mask`` parameters.
 
         Each worker computes the whole norm alone, so its rounding does not depend on the number of workers.
         """
-        shard = self._shards.get_shard(0, 1)
+        shard = self._shard_cache.get_shard(0, 1)
         slots = self._average_batch_gradients(shard, step, 1.0)
         if not slots:
             return 0.0
-        has_grad_mask = self._shards.union_masks([slot.gradient_mask for slot in slots]) or norm_mask
+        has_grad_mask = self._shard_cache.union_masks([slot.gradient_mask for slot in slots]) or norm_mask
         total = shard.partial_grad_norm(bytes(a & b for a, b in zip(norm_mask, has_grad_mask, strict=True)), norm_type)
         return total if norm_type == math.inf else float(total ** (1.0 / norm_type))
 
@@ -99,28 +106,28 @@ class ShardUpdater:
         begun already.
         """
         slots = [self._memory.worker_slots[worker] for worker in contributors]
-        edits = next((slot.param_edits for slot in slots if slot.has_edits(step)), None)
-        if edits is not None and (undo is None or undo.start_update(step) == 0):
-            shard.set_parameters(edits.changed_mask, edits.new_values)
+        edits = next((slot.manual_param_edits for slot in slots if slot.has_manual_param_edits(step)), None)
+        if edits is not None and (undo is None or undo.start_or_resume_update(step) == 0):
+            shard.overwrite_masked_params(edits.changed_mask, edits.new_values)
 
-    def partial_norm(self, step: int, contributors: tuple[int, ...], rank: int, norm_type: float) -> float:
+    def shard_gradient_norm_term(self, step: int, contributors: tuple[int, ...], rank: int, norm_type: float) -> float:
         """Returns worker ``rank``'s term of the gradient norm: the sum of |g|^order over this worker's shard, or the
         maximum if ``norm_type`` is infinity. Includes all parameters that any worker has chosen."""
         slots, weights = self._valid_slots_and_weights(step, contributors)
         if not slots:
             return 0.0
-        shard = self._shards.get_shard(contributors.index(rank), len(contributors))
+        shard = self._shard_cache.get_shard(contributors.index(rank), len(contributors))
         shard.set_gradient_average(
-            *self._gradient_sources(slots, weights, [1.0] * len(slots), self._memory.worker_slots, step)
+            *self._select_gradients_to_average(slots, weights, [1.0] * len(slots), self._memory.worker_slots, step)
         )
-        return shard.partial_grad_norm(self._shards.union_masks([slot.norm_mask for slot in slots]), norm_type)
+        return shard.partial_grad_norm(self._shard_cache.union_masks([slot.norm_mask for slot in slots]), norm_type)
 
     def _valid_slots_and_weights(
         self, step: int, contributors: tuple[int, ...]
     ) -> tuple[list[WorkerSlot], list[float]]:
         """Returns the shared gradient buffers of the workers that count in step ``step``, and their weights."""
         slots = [self._memory.worker_slots[worker] for worker in contributors]
-        return self._shards.valid_slots_and_weights(slots, [slot.averaging_weight(step) for slot in slots])
+        return self._shard_cache.valid_slots_and_weights(slots, [slot.averaging_weight(step) for slot in slots])
 
 
 class LogApplier:
@@ -132,13 +139,13 @@ class LogApplier:
     """
 
     def __init__(self, spec: OptimizerSpec, shards: ShardCache, memory: OptimizerMemory) -> None:
-        self._shards, self._memory, self._spec = shards, memory, spec
+        self._shard_cache, self._memory, self._spec = shards, memory, spec
         # Shard -> log position of the last checkpoint load for which the shard has reread its optimizer state.
         self._last_load_by_shard: dict[ParamShard, int] = {}
 
     def apply_entry(self, shard_index: int, entry: LogEntry) -> None:
         """Applies a log entry to ``shard_index`` of the parameters, after all earlier entries."""
-        shard = self._shards.get_shard(shard_index, self._spec.num_async_shards)
+        shard = self._shard_cache.get_shard(shard_index, self._spec.num_async_shards)
         if entry.kind == STEP:
             self._apply_step_entry(shard, shard_index, entry)
         for worker in {entry.author_rank, *entry.members}:
@@ -149,18 +156,18 @@ class LogApplier:
         memory, undo = self._memory, self._memory.undo_buffers[shard_index]
         slots = [memory.worker_slots[worker] for worker in entry.members]
         edited = (
-            slot.param_edits
+            slot.manual_param_edits
             for slot, w in zip(slots, entry.members, strict=True)
-            if slot.has_edits(memory.last_pushed_step[w])
+            if slot.has_manual_param_edits(memory.last_pushed_step[w])
         )
         edits = next(edited, None)
-        if edits is not None and not entry.staleness and undo.start_update(entry.seq) == 0:
+        if edits is not None and not entry.staleness and undo.start_or_resume_update(entry.seq) == 0:
             # Apply the script's own changes to the parameters, unless they were made to outdated values.
-            shard.set_parameters(edits.changed_mask, edits.new_values)
+            shard.overwrite_masked_params(edits.changed_mask, edits.new_values)
         weights = [
             memory.worker_slots[worker].averaging_weight(memory.last_pushed_step[worker]) for worker in entry.members
         ]
-        slots, weights = self._shards.valid_slots_and_weights(slots, weights)
+        slots, weights = self._shard_cache.valid_slots_and_weights(slots, weights)
         if not slots:
             return
         last_load_seq = memory.update_log.last_load_seq
@@ -170,10 +177,10 @@ class LogApplier:
             shard.drop_state()
         shard.reload_state()
         if self._spec.delay_compensation:
-            shard.set_compensated_gradient(slots[0], slots[0].param_copy, self._spec.delay_compensation)
+            shard.set_delay_compensated_gradient(slots[0], slots[0].param_copy, self._spec.delay_compensation)
         else:
             shard.set_gradient_average(slots, weights)
-        settings = self._shards.changed_hyperparameters(shard, entry.members[0])
+        settings = self._shard_cache.changed_hyperparameters(shard, entry.members[0])
         lr_scale = 1.0 / max(1, entry.staleness) if self._spec.staleness_damping else 1.0
-        mask = self._shards.union_masks([slot.gradient_mask for slot in slots])
+        mask = self._shard_cache.union_masks([slot.gradient_mask for slot in slots])
         shard.update_shard(settings, mask, lr_scale=lr_scale, undo=undo, step=entry.seq)

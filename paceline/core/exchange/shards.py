@@ -10,7 +10,7 @@ from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import GradientSlot
 from paceline.core.params import unsharded_step
-from paceline.core.params.dense_chunk import UpdateTarget
+from paceline.core.params.dense_chunk import OptimizerStepTarget
 from paceline.core.params.optimizers import ParamGroup, clone_optimizer, decode_hyperparameters
 from paceline.core.params.param_shard import ParamShard
 from paceline.core.params.undo_buffer import CHUNK_BYTES
@@ -34,13 +34,13 @@ class ShardCache:
         if not optimizer_attributes and spec.custom_attributes:
             (optimizer_attributes,) = decode_hyperparameters(spec.custom_attributes)
         make = unsharded_step.clone_unsharded if spec.needs_unsharded_step else clone_optimizer
-        self._update_target = UpdateTarget(
+        self._update_target = OptimizerStepTarget(
             spec.param_layout,
             memory.params,
             memory.state,
             lambda groups: make(optimizer_attributes, optimizer_class, groups),
             decode_hyperparameters(spec.hyperparameters),
-            keep_shapes=spec.keep_params_whole,
+            keeps_param_shapes=spec.keep_params_whole,
             row_versions=memory.row_versions,
         )
         self._all_ones_mask = bytes([1]) * len(spec.param_layout.entries)
@@ -80,7 +80,9 @@ class ShardCache:
     def valid_slots_and_weights(self, slots: Sequence[S], weights: Sequence[float]) -> tuple[list[S], list[float]]:
         """Returns the gradient buffers that count in the average, and their weights; empty if none is finite."""
         pairs = [
-            (slot, weight) for slot, weight in zip(slots, effective_weights(weights), strict=True) if weight is not None
+            (slot, weight)
+            for slot, weight in zip(slots, effective_averaging_weights(weights), strict=True)
+            if weight is not None
         ]
         return [slot for slot, _ in pairs], [weight for _, weight in pairs]
 
@@ -91,7 +93,7 @@ class ShardCache:
         return bytes(max(column) for column in zip(*masks, strict=True))
 
 
-def effective_weights(weights: Sequence[float]) -> list[float | None]:
+def effective_averaging_weights(weights: Sequence[float]) -> list[float | None]:
     """Returns each gradient's weight in the average; None for a gradient that is not applied."""
     if any(weight > 0 for weight in weights):
         return [weight if weight > 0 else None for weight in weights]

@@ -23,17 +23,17 @@ from paceline.protocol.step_completion import (
     AbandonedStep,
     TakeOverUpdate,
     active_servers,
-    check_all_reached,
+    check_all_reached_step,
     check_shards_updated,
+    check_step_applied,
     choose_updaters,
-    is_step_complete,
 )
 from paceline.protocol.sync_steps import NEVER_STEP, NORM_IDS_PER_STEP, WaitDone, Waiting, find_contributors
 
 T = TypeVar("T")
 
 
-class MirrorFeed(Protocol):
+class RemoteStepForwarder(Protocol):
     """Repeats synchronous steps on another host's copy of the parameters (``hosts/allreduce/mirror_proxy.py``)."""
 
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
@@ -52,7 +52,7 @@ class StepSynchronizer(Synchronizer):
 
     # True if a newly joined worker may skip another optimizer's step to avoid a deadlock (see
     # ``_wait_avoiding_deadlock``).
-    _may_skip_other_steps = True
+    _may_skip_other_optimizers = True
 
     def __init__(
         self,
@@ -67,10 +67,10 @@ class StepSynchronizer(Synchronizer):
         super().__init__(memory, run_state, lock, rank)
         self._pusher, self._shard_updater = pusher, shard_updater
         # Forwards each step to a remote worker's host that keeps its own copy of the parameters; else None.
-        self.mirror_feed: MirrorFeed | None = None
-        self._server_members = tuple(range(spec.max_workers, spec.max_workers + spec.max_servers))
+        self.remote_step_forwarder: RemoteStepForwarder | None = None
+        self._server_member_ids = tuple(range(spec.max_workers, spec.max_workers + spec.max_servers))
         # Rank -> weight of the worker's gradient when the last norm was computed.
-        self.weights_at_last_norm: dict[int, float] = {}
+        self.grad_weights_at_last_norm: dict[int, float] = {}
         # All optimizers of this worker, to find deadlocks between their steps.
         self.dist_optimizers: Sequence[SynchronizedOptimizer] = ()
 
@@ -101,30 +101,32 @@ class StepSynchronizer(Synchronizer):
         """
         run_state, memory = self._run_state, self._memory
         step = self.step + 1
-        self._slot.write_header(
+        self._worker_slot.write_header(
             step,
             push.weight,
             push.loss_sum_and_samples,
-            push.next_action,
+            push.action_after_step,
             push.num_local_steps,
             push.data_position,
             run_state.server_group,
             push.clip_coef,
             pace_doublings=run_state.pace_doublings,
-            mirrored=self._pusher.is_mirrored,
+            mirrored=self._pusher.applies_step_to_host_replica,
             num_checkpoint_loads=memory.num_checkpoint_loads[0],
         )
         self._pusher.announce_gradient(step, push.weight)
         pushed_s = time.monotonic()
-        if self._server_members:
+        if self._server_member_ids:
             self._wait_avoiding_deadlock(lambda: self._poll_servers_done(step))
-            contributors = tuple(w for w in range(run_state.rank_limit) if memory.worker_slots[w].has_pushed(step))
+            contributors = tuple(
+                w for w in range(run_state.rank_limit) if memory.worker_slots[w].has_pushed_gradient(step)
+            )
             complete_s = updated_s = pushed_s  # the whole time until the servers are done counts as waiting
         else:
             contributors = self._wait_avoiding_deadlock(lambda: self._poll_contributors(step)).contributors
             complete_s = time.monotonic()
-            if self.mirror_feed is not None:
-                self.mirror_feed.forward_step(step, contributors)
+            if self.remote_step_forwarder is not None:
+                self.remote_step_forwarder.forward_step(step, contributors)
             self._update_shard_and_notify(self._rank, step, contributors)
             updated_s = time.monotonic()
             self._await_shard_updates(step, contributors)
@@ -137,26 +139,28 @@ class StepSynchronizer(Synchronizer):
         for it in B's step, while it waits for them in A's next step. So the new worker skips that step of B.
         """
         while True:
-            outcome = cast("T | StepSynchronizer", self._run_state.wait_until(lambda: self._find_step_to_skip(poll())))
+            outcome = cast(
+                "T | StepSynchronizer", self._run_state.wait_until(lambda: self._find_optimizer_to_skip(poll()))
+            )
             if not isinstance(outcome, StepSynchronizer):
                 return outcome
             outcome.join()
 
-    def _find_step_to_skip(self, outcome: T | Waiting) -> T | Waiting | StepSynchronizer:
+    def _find_optimizer_to_skip(self, outcome: T | Waiting) -> T | Waiting | StepSynchronizer:
         """Returns another optimizer if this newly joined worker must skip its current step; otherwise ``outcome``.
 
         The step must be skipped if this worker is waiting here while an older worker waits for it in that step.
         """
-        if isinstance(outcome, Waiting) and self._memory.first_step[self._rank] and self._may_skip_other_steps:
+        if isinstance(outcome, Waiting) and self._memory.first_step[self._rank] and self._may_skip_other_optimizers:
             for other in self._other_synchronizers:
                 if any(
-                    other.is_blocking_worker(worker) and other.is_newer_than_worker(worker)
+                    other.is_awaited_by_worker(worker) and other.joined_after_worker(worker)
                     for worker in range(self._run_state.rank_limit)
                 ):
                     return other
         return outcome
 
-    def is_newer_than_worker(self, worker: int) -> bool:
+    def joined_after_worker(self, worker: int) -> bool:
         """True if this worker has joined the run after ``worker``."""
         return self._memory.first_step[self._rank] > self._memory.first_step[worker]
 
@@ -185,7 +189,9 @@ class StepSynchronizer(Synchronizer):
 
     def _update_shard(self, worker: int, step: int, contributors: tuple[int, ...]) -> None:
         slots = self._memory.worker_slots
-        updaters = choose_updaters(contributors, [slots[rank].is_mirrored(step) for rank in contributors])
+        updaters = choose_updaters(
+            contributors, [slots[rank].applies_step_to_host_replica(step) for rank in contributors]
+        )
         if worker in updaters:
             self._shard_updater.average_and_update(step, contributors, updaters.index(worker), len(updaters))
 
@@ -203,10 +209,10 @@ class StepSynchronizer(Synchronizer):
                     counters[worker] = value
             memory.first_step[worker] = NEVER_STEP
 
-    def finish_abandoned_step(self) -> None:
+    def finish_dead_workers_step(self) -> None:
         outcome = self._poll_step_finished(self._latest_started_step())
         if isinstance(outcome, AbandonedStep):
-            self._recover_abandoned_step(self._latest_started_step(), outcome.contributors)
+            self._recover_dead_workers_step(self._latest_started_step(), outcome.contributors)
 
     def has_unfinished_step(self, worker: int) -> bool:
         step = self._last_step_of_worker(worker)
@@ -220,7 +226,7 @@ class StepSynchronizer(Synchronizer):
         outcome = self._poll_step_finished(self._latest_started_step())
         return False if isinstance(outcome, AbandonedStep) else outcome
 
-    def are_dead_workers_steps_done(self) -> bool | Waiting:
+    def poll_dead_workers_steps_done(self) -> bool | Waiting:
         for worker, since in enumerate(self._memory.first_step):
             step = self._last_step_of_worker(worker) if since == NEVER_STEP else 0
             if step:
@@ -229,7 +235,7 @@ class StepSynchronizer(Synchronizer):
                     return outcome
         return True
 
-    def _recover_abandoned_step(self, step: int, contributors: tuple[int, ...]) -> None:
+    def _recover_dead_workers_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Completes synchronous step ``step``, whose workers have all died. Call it under the run's lock."""
         memory = self._memory
         for worker in contributors:
@@ -260,7 +266,7 @@ class StepSynchronizer(Synchronizer):
             )
             if isinstance(outcome, AbandonedStep):
                 with self._lock:
-                    self.finish_abandoned_step()
+                    self.finish_dead_workers_step()
                 run_state.notify(rank)
             elif self._latest_started_step() >= first - 1:
                 return  # otherwise step ``first - 1`` was undone, since all its workers died: join again
@@ -270,22 +276,22 @@ class StepSynchronizer(Synchronizer):
 
         Call it only after sending a gradient for this step: the next step may have another number of servers.
         """
-        outcome = check_all_reached(step, self._memory.last_applied_step, self._server_members[:1])
+        outcome = check_all_reached_step(step, self._memory.last_applied_step, self._server_member_ids[:1])
         return (
             outcome
             if isinstance(outcome, Waiting)
-            else check_all_reached(step, self._memory.last_applied_step, self._active_servers(step))
+            else check_all_reached_step(step, self._memory.last_applied_step, self._active_servers(step))
         )
 
     def _active_servers(self, step: int) -> Sequence[int]:
         return active_servers(
-            step, self._memory.last_applied_step, self._server_members, self._memory.last_server_group
+            step, self._memory.last_applied_step, self._server_member_ids, self._memory.last_server_group
         )
 
     def _poll_step_finished(self, step: int) -> bool | AbandonedStep | Waiting:
         memory, servers = self._memory, self._active_servers(step)
         while True:
-            outcome = is_step_complete(
+            outcome = check_step_applied(
                 step,
                 memory.last_pushed_step,
                 memory.last_applied_step,
@@ -314,15 +320,15 @@ class StepSynchronizer(Synchronizer):
             memory.last_applied_step[member] = step
 
     @property
-    def had_all_workers(self) -> bool:
+    def last_step_had_all_workers(self) -> bool:
         """True if all workers sent a gradient for the last step."""
         slots = self._memory.worker_slots
-        return all(slots[worker].has_pushed(self.step) for worker in range(self._run_state.rank_limit))
+        return all(slots[worker].has_pushed_gradient(self.step) for worker in range(self._run_state.rank_limit))
 
     def mark_all_contributed(self) -> None:
         """Records that all workers took part in the last step before a resume. Call it after ``resume_at_step``."""
         for worker in range(self._run_state.rank_limit):
-            self._memory.worker_slots[worker].mark_pushed(self.step)
+            self._memory.worker_slots[worker].mark_gradient_pushed(self.step)
 
     def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
         """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
@@ -332,7 +338,7 @@ class StepSynchronizer(Synchronizer):
                 write()
                 self._memory.num_checkpoint_loads[0] = num_loads
 
-    def reduce_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
+    def averaged_gradient_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
         """Returns the norm of the averaged gradient, over the parameters that any worker has ``norm_mask``.
 
         Every worker must call it equally often before it sends its gradient. Raises ConfigError if one has not.
@@ -340,9 +346,9 @@ class StepSynchronizer(Synchronizer):
         run_state, memory = self._run_state, self._memory
         step = self.step + 1
         request_seq = max(memory.last_norm_request[self._rank], step * NORM_IDS_PER_STEP) + 1
-        self._slot.norm_mask[:] = norm_mask
-        self._slot.write_weight(step, weight)
-        self._slot.write_aggregator_rank(step, None)
+        self._worker_slot.norm_mask[:] = norm_mask
+        self._worker_slot.write_weight(step, weight)
+        self._worker_slot.write_aggregator_rank(step, None)
         self._pusher.request_norm(step, weight, request_seq)
         contributors = self._wait_avoiding_deadlock(lambda: self._poll_norm_requests(request_seq, step)).contributors
         self._write_partial_norm(request_seq, step, contributors, self._rank, norm_type)
@@ -355,21 +361,21 @@ class StepSynchronizer(Synchronizer):
             TakeOverUpdate,
         ):
             self._write_partial_norm(request_seq, step, contributors, outcome.dead_worker, norm_type)
-        self.weights_at_last_norm = self.gradient_weights(step, contributors)
+        self.grad_weights_at_last_norm = self.gradient_weight_by_rank(step, contributors)
         terms = [memory.worker_slots[worker].partial_grad_norm for worker in contributors]
         return max(terms) if norm_type == math.inf else sum(terms) ** (1.0 / norm_type)
 
-    def gradient_weights(self, step: int, contributors: tuple[int, ...]) -> dict[int, float]:
+    def gradient_weight_by_rank(self, step: int, contributors: tuple[int, ...]) -> dict[int, float]:
         """Returns the weight of each worker's gradient in the average of step ``step``, by rank. The step must be the
         last or the next one."""
         weights = {worker: self._memory.worker_slots[worker].averaging_weight(step) for worker in contributors}
         return {worker: weight for worker, weight in weights.items() if weight > 0}
 
-    def last_gradient_weights(self) -> dict[int, float]:
+    def last_gradient_weight_by_rank(self) -> dict[int, float]:
         """Returns the weight of each worker's gradient in the average of the last synchronous step, by rank."""
         step, slots = self.step, self._memory.worker_slots
-        contributors = tuple(w for w in range(self._run_state.rank_limit) if slots[w].has_pushed(step))
-        return self.gradient_weights(step, contributors) if step else {}
+        contributors = tuple(w for w in range(self._run_state.rank_limit) if slots[w].has_pushed_gradient(step))
+        return self.gradient_weight_by_rank(step, contributors) if step else {}
 
     def _write_partial_norm(
         self, request_seq: int, step: int, contributors: tuple[int, ...], worker: int, norm_type: float
@@ -377,7 +383,7 @@ class StepSynchronizer(Synchronizer):
         """Stores ``worker``'s term of the gradient norm in shared memory. ``worker`` may be a dead worker."""
         memory = self._memory
         memory.worker_slots[worker].write_partial_norm(
-            self._shard_updater.partial_norm(step, contributors, worker, norm_type)
+            self._shard_updater.shard_gradient_norm_term(step, contributors, worker, norm_type)
         )
         memory.last_norm_response[worker] = request_seq
         self._run_state.notify(self._rank)
@@ -403,20 +409,20 @@ class StepSynchronizer(Synchronizer):
         which waits for the first in ``step()`` or ``clip_grad_norm_`` of a different optimizer."""
         if isinstance(outcome, Waiting) and outcome.awaited_rank < len(self._memory.last_pushed_step):
             # Workers that joined at different steps are not deadlocked: the newer one skips a step
-            # (``_find_step_to_skip``).
+            # (``_find_optimizer_to_skip``).
             since = self._memory.first_step
             for other in (
                 self._other_synchronizers
-                if not self._may_skip_other_steps or since[self._rank] == since[outcome.awaited_rank]
+                if not self._may_skip_other_optimizers or since[self._rank] == since[outcome.awaited_rank]
                 else ()
             ):
-                if other.is_blocking_worker(outcome.awaited_rank):
+                if other.is_awaited_by_worker(outcome.awaited_rank):
                     raise _clip_mismatch_error(self._rank, outcome.awaited_rank)
         return outcome
 
-    def is_blocking_worker(self, worker: int) -> bool:
+    def is_awaited_by_worker(self, worker: int) -> bool:
         """True if rank ``worker`` waits for this process to send its next gradient, or to request a gradient norm."""
-        return self._pusher.is_blocking_worker(worker, self.step + 1)
+        return self._pusher.is_awaited_by_worker(worker, self.step + 1)
 
     def total_loss_and_samples(self, step: int, contributors: tuple[int, ...]) -> tuple[float, float]:
         """Returns (sum of loss x samples, samples) over all workers in the last synchronous step."""
@@ -429,18 +435,18 @@ class StepSynchronizer(Synchronizer):
         self._memory.worker_clocks[self._rank] = steps
         return steps
 
-    def period_doublings(self, result: StepResult) -> int:
+    def num_sync_period_doublings(self, result: StepResult) -> int:
         """Returns how often H of ``local:H`` has been doubled (``--adapt pace``). All workers get the same answer."""
         return self._memory.worker_slots[result.contributors[0]].pace_doublings(result.step)
 
-    def is_participating(self, worker: int, step: int) -> bool:
+    def may_take_part_in_step(self, worker: int, step: int) -> bool:
         """True if the worker's current process may take part in synchronous step ``step``."""
         return self._memory.first_step[worker] <= step
 
-    def next_action(self, step: int, contributors: tuple[int, ...]) -> int:
+    def action_after_step(self, step: int, contributors: tuple[int, ...]) -> int:
         """Returns what to do after step ``step``: ACTION_CONTINUE, ACTION_SAVE or ACTION_STOP. The strongest request of
         any worker wins."""
-        return max(self._memory.worker_slots[worker].next_action(step) for worker in contributors)
+        return max(self._memory.worker_slots[worker].action_after_step(step) for worker in contributors)
 
 
 def missing_clip_call_error(rank: int, other: int, step: int) -> ConfigError:

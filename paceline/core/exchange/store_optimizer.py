@@ -18,4 +18,4 @@ class StoreOptimizer(DistOptimizer):
         self.refresh_parameters()  # copies all tensors of the store, not only the requested one
 
     def wait_until_applied(self) -> None:
-        self._async_synchronizer.await_applied()
+        self._async_synchronizer.await_last_push_applied()

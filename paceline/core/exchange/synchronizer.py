@@ -18,14 +18,14 @@ class PushMetadata:
     """Metadata that a worker sends with its gradient.
 
     ``weight``: the number of samples; negative if the gradient must not be applied. ``loss_sum_and_samples``: (sum of
-    loss x samples, samples) that were not sent before. ``next_action``: what to do after the step: ACTION_CONTINUE,
-    ACTION_SAVE (a checkpoint) or ACTION_STOP (after a checkpoint). ``num_local_steps``: number of local steps.
-    ``data_position``: position in the data. ``clip_coef``: the clipping factor.
+    loss x samples, samples) that were not sent before. ``action_after_step``: what to do after the step:
+    ACTION_CONTINUE, ACTION_SAVE (a checkpoint) or ACTION_STOP (after a checkpoint). ``num_local_steps``: number of
+    local steps. ``data_position``: position in the data. ``clip_coef``: the clipping factor.
     """
 
     weight: float
     loss_sum_and_samples: tuple[float, float]
-    next_action: int
+    action_after_step: int
     num_local_steps: int = 1
     data_position: tuple[int, int] = (0, 0)
     clip_coef: float | None = None
@@ -56,16 +56,16 @@ class Synchronizer:
     """
 
     # Number of the last log entry that this worker's copy of the parameters includes; 0 without a log.
-    last_pulled_entry = 0
+    last_pulled_log_entry_seq = 0
 
     def __init__(self, memory: OptimizerMemory, run_state: RunState, lock: InterProcessLock, rank: int) -> None:
         self._memory, self._run_state, self._lock, self._rank = memory, run_state, lock, rank
-        self._slot = memory.worker_slots[rank]
+        self._worker_slot = memory.worker_slots[rank]
 
     def refresh_parameters(self) -> None:
         """Copies the latest parameters for this worker. Synchronous steps need no copy: all read the same memory."""
 
-    def finish_abandoned_step(self) -> None:
+    def finish_dead_workers_step(self) -> None:
         """Completes the last synchronous step if all its workers have died. Call it under the run's lock."""
 
     def has_unfinished_step(self, worker: int) -> bool:
@@ -77,13 +77,13 @@ class Synchronizer:
         complete it."""
         return True
 
-    def are_dead_workers_steps_done(self) -> bool | Waiting:
+    def poll_dead_workers_steps_done(self) -> bool | Waiting:
         """Returns Waiting while living workers finish a synchronous step that a dead worker had begun, else True."""
         return True
 
-    def align_clocks(self) -> None:
+    def align_worker_step_counts(self) -> None:
         """Raises all workers' step counts to the highest, so that none is ahead. Call it under the run's lock."""
 
-    def catch_up_clock(self) -> None:
+    def catch_up_step_count(self) -> None:
         """Raises this worker's count of steps to the lowest count of the other workers. Call it after a wait in which
         other workers have trained."""

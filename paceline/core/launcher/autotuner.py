@@ -13,7 +13,7 @@ from typing import Any
 
 from paceline.config import Job
 from paceline.core.launcher.reporter import RunReporter
-from paceline.core.launcher.scale_handler import format_count
+from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.memory.run_state import RunState
 from paceline.core.steps.metrics import TimeBreakdown
 from paceline.protocol.autotune_policy import (
@@ -40,12 +40,12 @@ class Autotuner:
         self._job, self._run_state, self._reporter = job, run_state, reporter
         # With GPUs, idle CPU cores are no sign that more workers would help.
         self._has_gpus = bool(job.adapts) and count_gpus() > 0
-        self._policy = AutotunePolicy(self._setting_ranges())
-        self._window_start_usage = CpuUsage.measure() if job.adapts else None
+        self._policy = AutotunePolicy(self._tunable_setting_ranges())
+        self._window_start_cpu_usage = CpuUsage.measure() if job.adapts else None
         # Worker -> its time and step totals when the measurement window began.
-        self._window_start_times: dict[int, TimeBreakdown] = {}
+        self._worker_times_at_window_start: dict[int, TimeBreakdown] = {}
 
-    def _setting_ranges(self) -> dict[str, tuple[int, int]]:
+    def _tunable_setting_ranges(self) -> dict[str, tuple[int, int]]:
         job, ranges = self._job, dict[str, tuple[int, int]]()
         for name, max_value in job.adapts.items():
             if name == "workers":
@@ -55,16 +55,16 @@ class Autotuner:
             elif name == "servers":
                 ranges[SERVERS] = 1, max(min(max_value or job.server_limit, job.server_limit), job.servers)
             else:
-                max_value = max_value or self._initial_sync_interval << _MAX_DOUBLINGS
-                doublings = max((max_value // self._initial_sync_interval).bit_length() - 1, 0)
+                max_value = max_value or self._initial_bound_or_local_steps << _MAX_DOUBLINGS
+                doublings = max((max_value // self._initial_bound_or_local_steps).bit_length() - 1, 0)
                 ranges[LOCAL_STEPS if job.pace.bound is None else STALENESS_BOUND] = (
-                    self._initial_sync_interval,
-                    self._initial_sync_interval << doublings,
+                    self._initial_bound_or_local_steps,
+                    self._initial_bound_or_local_steps << doublings,
                 )
         return ranges
 
     @property
-    def _initial_sync_interval(self) -> int:
+    def _initial_bound_or_local_steps(self) -> int:
         """The initial staleness bound (S of ``bounded:S``) or number of local steps (H of ``local:H``)."""
         return self._job.pace.bound or self._job.pace.local_steps
 
@@ -72,9 +72,12 @@ class Autotuner:
         """At the end of each measurement window, adapts the run if the measurements call for it. Otherwise returns at
         once. ``scale``: requests a new number of workers or servers, and returns the launcher's answer.
         """
-        if self._window_start_usage is None or time.monotonic() < self._window_start_usage.timestamp_s + WINDOW_S:
+        if (
+            self._window_start_cpu_usage is None
+            or time.monotonic() < self._window_start_cpu_usage.timestamp_s + WINDOW_S
+        ):
             return
-        window = self.measure_window(self._window_start_usage)
+        window = self.measure_window(self._window_start_cpu_usage)
         if window is not None and (change := self._policy.next_change(window)) is not None:
             self._apply_change(change, scale)
 
@@ -82,15 +85,18 @@ class Autotuner:
         """Returns the measurements of the current time window, and begins the next window. Returns None if worker 0 has
         taken too few steps so far (the window then continues), or if some worker has not trained in the window.
         """
-        totals = {worker: replace(total) for worker, total in self._reporter.metrics_merger.time_by_worker.items()}
+        totals = {
+            worker: replace(total) for worker, total in self._reporter.metrics_merger.time_breakdown_by_worker.items()
+        }
         trained = {
-            worker: total - self._window_start_times.get(worker, TimeBreakdown()) for worker, total in totals.items()
+            worker: total - self._worker_times_at_window_start.get(worker, TimeBreakdown())
+            for worker, total in totals.items()
         }
         trained = {worker: times for worker, times in trained.items() if times.steps}
         if 0 in trained and trained[0].steps < _MIN_WINDOW_STEPS:
             return None
-        usage = self._window_start_usage = CpuUsage.measure()
-        self._window_start_times = totals
+        usage = self._window_start_cpu_usage = CpuUsage.measure()
+        self._worker_times_at_window_start = totals
         if trained.keys() != set(range(self._run_state.desired_workers)):
             return None
         return MeasuredWindow(
@@ -105,7 +111,10 @@ class Autotuner:
         )
 
     def _current_settings(self) -> dict[str, int]:
-        info, sync_interval = self._reporter.run_info, self._initial_sync_interval << self._run_state.pace_doublings
+        info, sync_interval = (
+            self._reporter.run_info,
+            self._initial_bound_or_local_steps << self._run_state.pace_doublings,
+        )
         return {
             WORKERS: info.workers,
             SERVERS: info.servers,
@@ -119,14 +128,15 @@ class Autotuner:
             description = f"{str(pace).partition(':')[0]}:{value}"
         elif change.setting == WORKERS and pace.averages_gradients and not self._job.batches_per_step:
             description = (
-                f"{format_count(value, 'worker')}, and each step trains on {format_count(value, 'batch', 'es')}"
+                f"{format_count_with_noun(value, 'worker')}, and each step trains on "
+                f"{format_count_with_noun(value, 'batch', 'es')}"
             )
         else:
-            description = format_count(value, change.setting.removesuffix("s"))
+            description = format_count_with_noun(value, change.setting.removesuffix("s"))
         self._reporter.show_notice("adapt", f"{change.reason}, so the run continues with {description}")
         if change.setting not in (WORKERS, SERVERS):
-            self._run_state.pace_doublings = (value // self._initial_sync_interval).bit_length() - 1
-            self._run_state.wake_all()
+            self._run_state.pace_doublings = (value // self._initial_bound_or_local_steps).bit_length() - 1
+            self._run_state.wake_all_futex_waiters()
             return
         response = scale(ScaleRequest(**{change.setting: value}))
         if response.error_class:

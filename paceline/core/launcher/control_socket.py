@@ -27,7 +27,7 @@ class ControlSocket:
     """The launcher's end of the socket for ``paceline scale``. Raises HostError if the socket cannot be created."""
 
     def __init__(self, directory: Path) -> None:
-        self._path, self._clients = directory / SOCKET_FILE_NAME, set[Channel]()
+        self._path, self._client_channels = directory / SOCKET_FILE_NAME, set[Channel]()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._listener.setblocking(False)
         try:
@@ -44,16 +44,16 @@ class ControlSocket:
     def serve_pending_requests(self, handle_request: Callable[[messages.AnyMessage], messages.AnyMessage]) -> None:
         """Answers the requests of ``paceline scale`` that have arrived since the last call."""
         with contextlib.suppress(BlockingIOError, ConnectionError):
-            self._accept(self._listener.accept()[0])
-        for client in list(self._clients):
+            self._add_client_if_authorized(self._listener.accept()[0])
+        for client in list(self._client_channels):
             try:
                 for message, _ in client.receive_available():
                     client.send(handle_request(message))
             except (ChannelClosedError, FrameError, OSError):
-                self._clients.remove(client)
+                self._client_channels.remove(client)
                 client.close()
 
-    def _accept(self, client: socket.socket) -> None:
+    def _add_client_if_authorized(self, client: socket.socket) -> None:
         _, uid, _ = _UCRED_STRUCT.unpack(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED_STRUCT.size))
         if uid not in (os.getuid(), 0):
             client.close()
@@ -61,10 +61,10 @@ class ControlSocket:
         # Gives up sending if ``paceline scale`` does not read the answer. ``settimeout`` would also delay receiving.
         client.setblocking(True)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL_STRUCT.pack(_TIMEOUT_S, 0))
-        self._clients.add(Channel(client))
+        self._client_channels.add(Channel(client))
 
     def close(self) -> None:
-        for client in self._clients:
+        for client in self._client_channels:
             client.close()
         self._listener.close()
         with contextlib.suppress(OSError):

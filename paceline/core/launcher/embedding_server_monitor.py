@@ -27,21 +27,24 @@ class EmbeddingServerMonitor:
     """
 
     def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
-        self._checkpoint_writer, self._resume_path = checkpoint_writer, Path(resume_path) if resume_path else None
+        self._checkpoint_writer, self._resume_checkpoint_path = (
+            checkpoint_writer,
+            Path(resume_path) if resume_path else None,
+        )
         self._server_manager: EmbeddingServerHandle | None = None
-        self._pending_messages = SimpleQueue[messages.UserNotice | messages.ProcessFailed]()
+        self._pending_warnings_and_failures = SimpleQueue[messages.UserNotice | messages.ProcessFailed]()
 
-    def handle_worker_message(self, payload: bytes) -> None:
+    def register_embedding_tables(self, payload: bytes) -> None:
         if self._server_manager is None:
             self._server_manager = self._checkpoint_writer.embedding_servers = importlib.import_module(
                 _SERVER_MANAGER_MODULE
-            ).EmbeddingHostMonitor(self._resume_path, self._pending_messages.put)
+            ).EmbeddingHostMonitor(self._resume_checkpoint_path, self._pending_warnings_and_failures.put)
         self._server_manager.register_tables(payload)
 
     def __iter__(self) -> Iterator[messages.UserNotice | messages.ProcessFailed]:
         """Yields the embedding servers' warnings and fatal errors that have arrived since the last call."""
-        while not self._pending_messages.empty():
-            yield self._pending_messages.get()
+        while not self._pending_warnings_and_failures.empty():
+            yield self._pending_warnings_and_failures.get()
 
     def close(self) -> None:
         if self._server_manager is not None:
@@ -57,7 +60,7 @@ def unsaved_embeddings_warning(job: Job, directory: Path, trained_s: float) -> s
     if not has_unsaved or job.leave is not None or job.keeps_checkpoints:
         return ""
     what, call = "the script has not saved the rows of its paceline.Embedding", "paceline.export_model(model, path)"
-    if CheckpointStore(directory).list_paths():
+    if CheckpointStore(directory).list_checkpoint_paths():
         return format_warning(
             f"{what}, so the run keeps its last checkpoint",
             why=f"the rows of later steps are lost; to have them, end the script with {call}",

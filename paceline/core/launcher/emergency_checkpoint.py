@@ -29,7 +29,7 @@ class EmergencyCheckpoint:
         self._job, self._run_state, self._processes = job, run_state, processes
         self._is_saving = False  # True while workers save the checkpoint
 
-    def try_start(self, role: str, failure: messages.ProcessFailed, trained_s: float) -> bool:
+    def try_start_after_worker_loss(self, role: str, failure: messages.ProcessFailed, trained_s: float) -> bool:
         """Makes the other workers finish their step, save a checkpoint and end, as after SIGTERM. Returns False if the
         run must end at once: no other worker is alive, or none can continue after this failure."""
         is_lost = issubclass(errors.error_class_by_name(failure.error_class), errors.WorkersLost | errors.Poisoned)
@@ -52,7 +52,7 @@ class EmergencyCheckpoint:
 
     @property
     def _has_live_workers(self) -> bool:
-        return any(role == "worker" for role, _ in self._processes.live_pids)
+        return any(role == "worker" for role, _ in self._processes.live_pid_by_process)
 
 
 def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
@@ -73,6 +73,6 @@ def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
         return
     with suppress(RunAbortedError, ChannelClosedError):
         runtime.checkpointer.schedule_checkpoint(
-            runtime.progress.num_updates, runtime.step_number, with_shared_state=True
+            runtime.progress.num_global_updates, runtime.step_number, with_shared_state=True
         )
         runtime.checkpointer.save_if_due()

@@ -28,17 +28,17 @@ class _JouleCounter:
 
     read_joules: Callable[[], float]
     wraparound_j: float
-    last_j: float = field(init=False)
+    last_reading_j: float = field(init=False)
 
     def __post_init__(self) -> None:
-        self.last_j = self.read_joules()
+        self.last_reading_j = self.read_joules()
 
     def read_increase_j(self) -> float:
-        previous_j, self.last_j = self.last_j, self.read_joules()
-        return (self.last_j - previous_j) % self.wraparound_j
+        previous_j, self.last_reading_j = self.last_reading_j, self.read_joules()
+        return (self.last_reading_j - previous_j) % self.wraparound_j
 
 
-class ResourceUsageMeter:
+class EnergyAndCpuMeter:
     """Measures the machine's energy use, and the CPU time of this process tree, since this object was created."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class ResourceUsageMeter:
 
     def summary_fields(self, samples: int) -> dict[str, Any]:
         """Returns the CPU time and energy fields of the run's summary, in total and per 1000 of ``samples``."""
-        cpu_s, energy_j = self._process_tree_cpu_s() - self._start_cpu_s, self.energy_meter.total_joules()
+        cpu_s, energy_j = self._process_tree_cpu_s() - self._start_cpu_s, self.energy_meter.read_total_joules()
         return {
             "cpu_s": round(cpu_s, 3),
             "cpu_s_per_1000": _per_1000_samples(cpu_s, samples),
@@ -74,7 +74,7 @@ class EnergyMeter:
         self._total_j, self._last_poll_s = 0.0, time.monotonic()
         packages, gpus, why = list[_JouleCounter](), list[_JouleCounter](), "this machine does not count it"
         try:
-            packages = list(_cpu_package_counters(sys / "class/powercap"))
+            packages = list(_cpu_energy_counters(sys / "class/powercap"))
         except PermissionError:
             why = f"only root can read it; {_CHMOD_COMMAND}"
         except FileNotFoundError:  # Docker, Podman and Kubernetes hide the counters, but not the links to them
@@ -82,31 +82,31 @@ class EnergyMeter:
         except (OSError, ValueError) as error:
             why = f"its counter cannot be read: {error}"
         with suppress(ImportError):
-            gpus = list(_gpu_counters(importlib.import_module("pynvml")))
+            gpus = list(_gpu_energy_counters(importlib.import_module("pynvml")))
         if not packages and _is_virtual_machine(proc):
             why = "a virtual machine does not count it"
         counts = ((len(packages), "processor"), (len(gpus), "GPU"))
         labels = [f"{count} {name}{'s' * (count > 1)}" for count, name in counts if count]
-        self._counters, self.source_description = [*packages, *gpus], " and ".join(labels) or why
+        self._joule_counters, self.source_description = [*packages, *gpus], " and ".join(labels) or why
 
     def poll_if_due(self) -> None:
         """Reads the energy counters if a minute has passed since the last reading. Call it at least once a minute, so
         that no counter wraps around unnoticed.
         """
-        if self._counters and time.monotonic() > self._last_poll_s + _POLL_INTERVAL_S:
-            self.total_joules()
+        if self._joule_counters and time.monotonic() > self._last_poll_s + _POLL_INTERVAL_S:
+            self.read_total_joules()
 
-    def total_joules(self) -> float | None:
+    def read_total_joules(self) -> float | None:
         """Returns the energy since the meter was created; None if unknown."""
         self._last_poll_s = time.monotonic()
         try:
-            self._total_j += sum(counter.read_increase_j() for counter in self._counters)
+            self._total_j += sum(counter.read_increase_j() for counter in self._joule_counters)
         except (OSError, ValueError) as error:
-            self._counters, self.source_description = [], f"its counter cannot be read any more: {error}"
-        return self._total_j if self._counters else None
+            self._joule_counters, self.source_description = [], f"its counter cannot be read any more: {error}"
+        return self._total_j if self._joule_counters else None
 
 
-def _cpu_package_counters(directory: Path) -> Iterator[_JouleCounter]:
+def _cpu_energy_counters(directory: Path) -> Iterator[_JouleCounter]:
     """Yields an energy counter for each processor package. Skips other RAPL zones, such as the whole machine, which
     would count the same energy twice.
     """
@@ -120,7 +120,7 @@ def _read_rapl_joules(file: Path) -> float:
     return int(file.read_text()) / 1e6
 
 
-def _gpu_counters(nvml: Any) -> Iterator[_JouleCounter]:
+def _gpu_energy_counters(nvml: Any) -> Iterator[_JouleCounter]:
     """Yields an energy counter for each GPU that has one. ``nvml``: the ``pynvml`` module (package nvidia-ml-py)."""
     with suppress(nvml.NVMLError, OSError):  # no driver, or a GPU older than Volta
         nvml.nvmlInit()

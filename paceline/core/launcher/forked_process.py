@@ -35,11 +35,11 @@ from paceline.core.process.gpu_assignment import assign_gpu
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.process_config import ProcessConfig
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.process.script_signals import SigtermHandler, defer_script_handlers
+from paceline.core.process.script_signals import SigtermHandler, patch_signal_to_defer_handlers
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.process.user_traceback import format_user_traceback
 from paceline.core.variables.script_files import install_file_tracker
-from paceline.core.worker.file_write_tracker import guard_file_writes
+from paceline.core.worker.file_write_tracker import install_file_write_guards
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.script_errors import explain_failure
 from paceline.core.worker.worker import Worker
@@ -76,7 +76,7 @@ def main(
     status, original_exit = 1, os._exit
     try:
         die_with_parent(parent_pid)
-        _redirect_output(descriptors[2])
+        _redirect_output_to_log(descriptors[2])
         config = msgspec.msgpack.decode(encoded_config, type=ProcessConfig)
         set_process_name(f"paceline:{role[0]}{rank}", config.command)
         torch.set_num_threads(config.num_threads)
@@ -91,7 +91,7 @@ def main(
             run_state.register_process(rank if role == "worker" else run_state.max_workers + rank)
         contexts.current_context = context
         table_scalings.set_saved_scalings(config.scalings)
-        stdin.install_in_worker(rank, lambda: run_state.is_interrupted, partial(_warn_waiting_for_input, context))
+        stdin.install_in_worker(rank, lambda: run_state.is_interrupted, partial(_warn_waiting_for_stdin, context))
         payload_fd = descriptors[3] if len(descriptors) > 3 else None
         status = _run_and_report_errors(ForkArguments(context, config, encoded_config, descriptors[:3], payload_fd))
     except BaseException:  # noqa: BLE001  the outermost line
@@ -103,7 +103,7 @@ def main(
         original_exit(status)
 
 
-def _run_role(forked: ForkArguments) -> None:
+def _run_worker_or_server(forked: ForkArguments) -> None:
     context = forked.context
     install_snapshot_reads(
         forked.config.file_snapshot,
@@ -119,17 +119,17 @@ def _run_role(forked: ForkArguments) -> None:
         use_worker_sys_path(forked.config)
         run_parameter_server(context)
     else:
-        _run_worker(forked)
+        _run_worker_script(forked)
 
 
-def _run_worker(forked: ForkArguments) -> None:
+def _run_worker_script(forked: ForkArguments) -> None:
     context, config = forked.context, forked.config
     seed_all(context.job.seed)  # so scripts without seeds start with the same model on all workers
-    _patch_os_exit(context)
+    _make_os_exit_notify_launcher(context)
     assign_gpu(context.rank * context.job.stages, config.script, config.args)
-    guard_file_writes(context)
+    install_file_write_guards(context)
     install_file_tracker(context)
-    defer_script_handlers()
+    patch_signal_to_defer_handlers()
     shield_loaders_from_sigterm()
     if context.rank == 0:
         warn_if_script_never_wraps(config.file_snapshot, lambda text: context.channel.send(messages.UserNotice(text)))
@@ -140,7 +140,7 @@ def _run_worker(forked: ForkArguments) -> None:
             if isinstance(exit_request.code, str):
                 sys.stderr.write(exit_request.code + "\n")
             _checkpoint_after_error(exit_request)
-            report_script_exit(context, exit_request.code)
+            report_script_error_exit(context, exit_request.code)
             raise
     run_exit_handlers()
     _report_script_finished(context)
@@ -159,10 +159,10 @@ def run_user_program(forked: ForkArguments) -> None:
             main_module.run_as_main(config.script, config.args)
     finally:
         if os.getpid() != worker_pid:
-            _exit_forked_child(sys.exception())
+            _exit_child_forked_by_script(sys.exception())
 
 
-def _exit_forked_child(error: BaseException | None) -> NoReturn:
+def _exit_child_forked_by_script(error: BaseException | None) -> NoReturn:
     """Ends a process that the script has forked, with the exit status that Python would give it."""
     code = error.code if isinstance(error, SystemExit) else None if error is None else 1
     try:
@@ -179,14 +179,14 @@ def _exit_forked_child(error: BaseException | None) -> NoReturn:
         os._exit(0 if code is None else code & 0xFF if isinstance(code, int) else 1)
 
 
-def report_script_exit(context: ProcessContext, code: object) -> None:
+def report_script_error_exit(context: ProcessContext, code: object) -> None:
     """Reports to the launcher that the script has exited with an error code."""
     what = f"worker {context.rank}: the script exited with {code!r}"
     status = code & 0xFF if isinstance(code, int) else 1  # the exit status that ``python`` would have
     context.channel.send(messages.ProcessFailed("ScriptError", what, exit_code=status))
 
 
-def _patch_os_exit(context: ProcessContext) -> None:
+def _make_os_exit_notify_launcher(context: ProcessContext) -> None:
     """Makes ``os._exit`` report the script's end to the launcher, which would otherwise see a crash. Some scripts call
     ``os._exit`` because their threads hang."""
     original_exit, worker_pid = os._exit, os.getpid()
@@ -194,7 +194,7 @@ def _patch_os_exit(context: ProcessContext) -> None:
     def report_and_exit(status: int) -> NoReturn:
         if os.getpid() == worker_pid and threading.current_thread() is threading.main_thread():
             with contextlib.suppress(RunAbortedError, ChannelClosedError):
-                report_script_exit(context, status) if status else _report_script_finished(context)
+                report_script_error_exit(context, status) if status else _report_script_finished(context)
         original_exit(status)
 
     os._exit = report_and_exit
@@ -237,7 +237,7 @@ def _run_and_report_errors(forked: ForkArguments) -> int:
     """Runs the code of this process's role. Reports an error to the launcher. Returns the process's exit status."""
     context = forked.context
     try:
-        _run_role(forked)
+        _run_worker_or_server(forked)
         return 0
     except (RunAbortedError, ChannelClosedError):
         _flush_metrics()
@@ -286,14 +286,14 @@ def _flush_metrics() -> None:
             contexts.current_worker.flush_metrics()
 
 
-def _warn_waiting_for_input(context: ProcessContext) -> None:
+def _warn_waiting_for_stdin(context: ProcessContext) -> None:
     worker_name = f"worker {context.rank}"
     log = f"logs/worker-{context.rank}.log"
     text = f"{worker_name} waits for input from the terminal; its question is at the end of {log}"
     context.channel.send(messages.UserNotice(text))
 
 
-class WorkerLogFile(io.FileIO):
+class DiskFullTolerantLogFile(io.FileIO):
     """A worker's log file. Drops output while the disk is full, so that a failed ``print`` does not end the script."""
 
     def write(self, data: ReadableBuffer) -> int:
@@ -305,7 +305,7 @@ class WorkerLogFile(io.FileIO):
             return memoryview(data).nbytes
 
 
-def _redirect_output(log_fd: int) -> None:
+def _redirect_output_to_log(log_fd: int) -> None:
     """Redirects stdout and stderr to the file descriptor ``log``. The old stream objects stay alive in
     ``sys.__stdout__`` and ``sys.__stderr__``, so they do not close the descriptors.
     """
@@ -313,6 +313,6 @@ def _redirect_output(log_fd: int) -> None:
     os.dup2(log_fd, 2)
     for name, descriptor in (("stdout", 1), ("stderr", 2)):
         old = getattr(sys, name)
-        raw = WorkerLogFile(descriptor, "w", closefd=False)
+        raw = DiskFullTolerantLogFile(descriptor, "w", closefd=False)
         new = io.TextIOWrapper(io.BufferedWriter(raw), old.encoding, old.errors, line_buffering=True)
         setattr(sys, name, new)

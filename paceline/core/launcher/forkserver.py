@@ -50,7 +50,7 @@ def main(descriptor: int, parent_pid: int) -> None:
             ready = {fd for fd, _ in poll.poll()}
             if wakeup_fd in ready:
                 os.read(wakeup_fd, 4096)
-                _report_exits(channel, children)
+                _reap_and_report_child_exits(channel, children)
             if channel.fileno() in ready:
                 for message, descriptors in channel.receive_available():
                     if isinstance(message, messages.ForkProcess):
@@ -97,7 +97,7 @@ def _open_child_exit_pipe() -> int:
     return readable
 
 
-def _report_exits(channel: Channel, children: dict[int, tuple[str, int]]) -> None:
+def _reap_and_report_child_exits(channel: Channel, children: dict[int, tuple[str, int]]) -> None:
     while children:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:

@@ -28,7 +28,7 @@ from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
 from paceline.core.launcher.resume_progress import first_checkpoint_notice
 from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
-from paceline.core.launcher.scale_handler import ScaleHandler
+from paceline.core.launcher.scale_handler import ScaleRequestValidator
 from paceline.core.launcher.shared_segments import SharedSegments
 from paceline.core.launcher.watchdog import DeadlockCheck, HangDetector, LongWaitDetector, ProcessKey
 from paceline.core.memory.channel import Channel
@@ -67,21 +67,21 @@ class Launcher:
         interrupts: InterruptCounter,
     ) -> None:
         job = self._job = decode_job(config.job)
-        self._reporter, self._forkserver, self._interrupts = reporter, forkserver, interrupts
+        self._reporter, self._forkserver_process, self._interrupt_counter = reporter, forkserver, interrupts
         # Dead workers are not replaced if worker 0 reads all workers' data, or if pipeline stages are remote processes.
         restarts = 0 if job.data == "served" or job.has_remote_stages else job.restarts
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
         coordinator.party_names = tuple(job.parties)
         coordinator.should_warn_unwrapped = "--help" not in config.args
-        self._coordinator, self._scale_handler = coordinator, ScaleHandler(job, coordinator)
+        self._coordinator, self._scale_handler = coordinator, ScaleRequestValidator(job, coordinator)
         self._checkpoint_writer = AsyncCheckpointWriter(
             CheckpointStore(reporter.directory, job.keep),
             job.workers,
             reporter.show_notice,
             first_checkpoint_notice(job),
         )
-        self._checkpoint_writer.launcher_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
+        self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks, self._embedding_monitor = (
             CrossWorkerChecks(),
             EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint),
@@ -89,10 +89,10 @@ class Launcher:
         # True until worker 0 has said whether the first step is that of one process
         self._awaits_first_step_check = should_check_first_step(job, job.workers) and not config.resume_checkpoint
         self._num_handled_interrupts = 0
-        self._abort_reason = ""  # why another thread has asked to end the run as failed; "" if none has
+        self._pending_abort_reason = ""  # why another thread has asked to end the run as failed; "" if none has
         self._first_failure: ProcessFailure | None = None
         self._all_workers_finished = False
-        self._last_hang_check_s = 0.0
+        self._last_hang_check_time_s = 0.0
         self._watchdog_clock_s = 0.0  # the clock for hang detection, in seconds; leaves out the launcher's pauses
         self._pending_forkserver_messages: deque[tuple[messages.AnyMessage, tuple[int, ...]]] = (
             deque()
@@ -116,14 +116,14 @@ class Launcher:
         """Blocks until all processes have ended. Returns the run's failure, or None if the run has succeeded. Raises
         HostError if the launcher itself has failed."""
         try:
-            while self._processes.live_pids or self._processes.num_pending_forks:
-                self._poll_once()
+            while self._processes.live_pid_by_process or self._processes.num_pending_forks:
+                self._run_event_loop_once()
             self._checkpoint_writer.close(keep_only_last=not self._job.keeps_checkpoints)
             if self._coordinator.was_interrupted:
-                self._record_failure("launcher", 0, _INTERRUPTED_FAILURE)
+                self._record_first_failure("launcher", 0, _INTERRUPTED_FAILURE)
             failure = self._first_failure
             if failure is not None and failure[0] == "worker":
-                failure = (*failure[:2], self._cross_worker_checks.explain_failure(*failure[1:]))
+                failure = (*failure[:2], self._cross_worker_checks.explain_file_conflict_failure(*failure[1:]))
             if failure is None:
                 self._warn_of_unsaved_embeddings()
             self._reporter.report_run_end(self._coordinator.stop_reason, failure, self._run_state.trained_samples)
@@ -139,7 +139,7 @@ class Launcher:
 
     def request_abort(self, reason: str) -> None:
         """Ends the run as failed. Called by the thread that prints progress, if printing raises an error."""
-        self._abort_reason = reason
+        self._pending_abort_reason = reason
 
     def _warn_of_unsaved_embeddings(self) -> None:
         if text := unsaved_embeddings_warning(self._job, self._reporter.directory, self._reporter.trained_s):
@@ -148,7 +148,7 @@ class Launcher:
 
     # --- the loop ---
 
-    def _poll_once(self) -> None:
+    def _run_event_loop_once(self) -> None:
         for process_key in self._processes.wait_for_readable(
             _RETRY_INTERVAL_S if self._pending_forkserver_messages else _POLL_INTERVAL_S
         ):
@@ -159,13 +159,13 @@ class Launcher:
         self._handle_forkserver_messages()
         for report in self._embedding_monitor:
             self._handle_message("launcher", 0, report)
-        self._reporter.show_step_metrics()
-        self._checkpoint_writer.poll(is_diverging=self._reporter.is_loss_nonfinite)
+        self._reporter.write_and_show_ready_metrics()
+        self._checkpoint_writer.poll(is_diverging=self._reporter.is_latest_loss_nonfinite)
         if self._control_socket is not None:
             self._control_socket.serve_pending_requests(self._handle_control_request)
         self._autotuner.tune_if_due(self._handle_control_request)
-        self._reporter.show_worker_output()
-        self._check_for_hangs()
+        self._reporter.show_new_rank0_output()
+        self._handle_hangs_and_deadlocks()
         self._handle_stop_requests()
         if self._processes.is_past_kill_deadline:
             self._kill_all_processes()
@@ -184,22 +184,24 @@ class Launcher:
             message, descriptors = self._pending_forkserver_messages[0]
             if isinstance(message, messages.ProcessExited):
                 self._handle_process_messages((message.role, message.rank))
-                if not self._shared_segments.try_recover_journal():
+                if not self._shared_segments.try_undo_unfinished_writes():
                     return  # another process holds the lock: tries again later
             self._pending_forkserver_messages.popleft()
             self._handle_message(*FORKSERVER_KEY, message, descriptors)
         if not self._processes.is_forkserver_connected:
-            self._on_forkserver_exited(self._forkserver.wait())
+            self._fail_run_on_forkserver_exit(self._forkserver_process.wait())
 
     def _handle_message(
         self, role: str, rank: int, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()
     ) -> None:
         if role == "worker":
             self._deadlock_check.record_call_site(rank, message)
-            if not self._run_state.leaving[rank] and (text := self._cross_worker_checks.check_message(rank, message)):
+            if not self._run_state.leaving[rank] and (
+                text := self._cross_worker_checks.warning_for_message(rank, message)
+            ):
                 self._reporter.warn(text)
             if isinstance(message, messages.ProcessJoined):
-                self._checkpoint_writer.on_worker_joined(rank)
+                self._checkpoint_writer.expect_parts_from_worker(rank)
         match message:
             case (
                 messages.WorkerBlocked()
@@ -208,12 +210,12 @@ class Launcher:
                 | messages.WeightsLoaded()
             ):
                 pass
-            case messages.GradientFingerprint() | messages.SharedSampleGradient() | messages.PlateauRateSet():
+            case messages.GradientFingerprint() | messages.SharedSampleGradient() | messages.PlateauLearningRateSet():
                 pass
             case messages.CheckpointPart():
-                self._checkpoint_writer.add_part(rank, message, descriptors[0])
+                self._checkpoint_writer.add_worker_part(rank, message, descriptors[0])
             case messages.EmbeddingServersStarted(encoded_tables=payload):
-                self._embedding_monitor.handle_worker_message(payload)
+                self._embedding_monitor.register_embedding_tables(payload)
             case messages.ScriptStateSent(rank=joiner):
                 self._processes.send(("worker", joiner), message, descriptors)
                 for fd in descriptors:
@@ -229,9 +231,9 @@ class Launcher:
                 self._reporter.run_info.versions = versions
                 self._processes.fork_initial_processes(self._job.servers, self._job.workers, self._job.parties_here)
             case messages.ProcessForked(role=forked_role, rank=forked_rank, pid=pid):
-                self._on_process_forked(forked_role, forked_rank, pid, descriptors[0])
+                self._register_forked_process(forked_role, forked_rank, pid, descriptors[0])
             case messages.ProcessExited():
-                self._on_process_exited(message)
+                self._handle_process_exit(message)
             case messages.StepMetrics(packed_metrics=rows):
                 self._reporter.metrics_merger.add_rows(rows, rank)
                 self._hang_detector.record_step_times(compute_times_per_step(rows))
@@ -245,28 +247,28 @@ class Launcher:
             case messages.EpochStarted(epoch=epoch_index, num_batches=steps):
                 self._scale_handler.current_epoch = epoch_index + 1
                 self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps))
-            case messages.Interrupt(num_presses=num_requests):
-                self._on_interrupt(num_requests)
+            case messages.Interrupt(num_ctrl_c_presses=num_requests):
+                self._stop_workers_on_interrupt(num_requests)
             case _:
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
 
-    def _on_process_forked(self, role: str, rank: int, pid: int, fd: int) -> None:
-        self._processes.on_forked(role, rank, pid, fd)
+    def _register_forked_process(self, role: str, rank: int, pid: int, fd: int) -> None:
+        self._processes.register_forked_process(role, rank, pid, fd)
         if role == "server":
             for memory, memory_fd in self._shared_segments.optimizer_segments():
                 self._processes.send((role, rank), memory, (memory_fd,))
             if self._all_workers_finished:  # training ended while this server was starting
                 self._processes.send((role, rank), _STOP_SERVERS_MESSAGE)
-        self._reporter.add_process(role, pid, rank)
+        self._reporter.add_process_to_run_info(role, pid, rank)
         if self._processes.num_pending_forks:
             return
         is_first = self._reporter.run_info.status != "running"
         self._reporter.run_info.status = "running"
         self._reporter.write_run_info()
         if is_first:
-            self._reporter.report_started()
+            self._reporter.report_run_started()
 
-    def _on_process_exited(self, exited: messages.ProcessExited) -> None:
+    def _handle_process_exit(self, exited: messages.ProcessExited) -> None:
         role, rank = exited.role, exited.rank
         # Status LEFT normally means that a worker is done, but a new worker also has it until it joins the run.
         has_finished = (
@@ -274,15 +276,15 @@ class Launcher:
             and self._run_state.worker_state[rank] == EXITED
             and rank not in self._coordinator.joining_workers
         )
-        self._processes.on_exited(role, rank)
+        self._processes.unregister_exited_process(role, rank)
         if role == "worker":
-            self._checkpoint_writer.on_worker_exited(rank, finished=exited.status == 0)
-            self._reporter.metrics_merger.on_worker_exited(rank)
+            self._checkpoint_writer.stop_waiting_for_worker(rank, finished=exited.status == 0)
+            self._reporter.metrics_merger.stop_waiting_for_worker(rank)
             if self._first_failure is None:
-                self._cross_worker_checks.on_worker_exit(rank)
+                self._cross_worker_checks.remember_dead_worker_files(rank)
         if has_finished:  # report "finished" on the worker's behalf: it may have died before it could
             self._dispatch_to_coordinator(effects.MessageReceived(role, rank, messages.ScriptFinished()))
-            self._run_state.wake_all()
+            self._run_state.wake_all_futex_waiters()
         self._dispatch_to_coordinator(exited)
         if (
             (role, rank) == ("worker", 0)
@@ -304,11 +306,11 @@ class Launcher:
             return messages.ScaleResponse()
         if isinstance(request, messages.Interrupt):
             # Count only one stop request: a second would end the run without a checkpoint.
-            if not self._interrupts.num_stop_requests:
-                self._interrupts.record_signal(signal.SIGINT)
+            if not self._interrupt_counter.num_stop_requests:
+                self._interrupt_counter.record_stop_signal(signal.SIGINT)
             return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
-            return self._on_host_changed(request)
+            return self._add_or_drop_remote_worker(request)
         if not isinstance(request, messages.ScaleRequest):
             return messages.ScaleResponse(
                 error_class="UsageError", what=f"a run does not answer {type(request).__name__}"
@@ -321,14 +323,14 @@ class Launcher:
         if response.error_class or (request.workers is None and request.servers is None):
             return response
         try:
-            for rank in range(self._coordinator.desired_workers, request.workers or 0):
-                self._shared_segments.reserve_for_worker(rank)
+            for rank in range(self._coordinator.desired_num_workers, request.workers or 0):
+                self._shared_segments.reserve_memory_for_worker(rank)
         except errors.HostError as error:
             return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
         self._handle_message("launcher", 0, request)
         return response
 
-    def _on_host_changed(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
+    def _add_or_drop_remote_worker(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
         """Adds a remote host's worker when the host reconnects, or drops it at once when the host is lost."""
         rank, process_key = change.rank, ("worker", change.rank)
         if self._coordinator.has_worker(rank) == change.is_reconnected:
@@ -337,12 +339,12 @@ class Launcher:
             return messages.ScaleResponse(error_class="UsageError", what="the run is starting or ending")
         if change.is_reconnected:
             try:
-                self._shared_segments.reserve_for_worker(rank)
+                self._shared_segments.reserve_memory_for_worker(rank)
             except errors.HostError as error:
                 return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
             self._dispatch_to_coordinator(change)
-            self._run_state.desired_workers = self._coordinator.desired_workers
-        elif process_key in self._processes.live_pids:
+            self._run_state.desired_workers = self._coordinator.desired_num_workers
+        elif process_key in self._processes.live_pid_by_process:
             self._handle_message(
                 *process_key, messages.ProcessFailed("NotBack", f"worker {rank} on {change.host} is lost")
             )
@@ -355,13 +357,15 @@ class Launcher:
             self._reporter.show_notice("scale", text)
         if request.workers is not None:
             threads = self._job.threads_at_home(usable_cores(), request.workers)
-            config = msgspec.msgpack.decode(self._processes.encoded_config, type=ProcessConfig)
-            self._processes.encoded_config = msgspec.msgpack.encode(
+            config = msgspec.msgpack.decode(self._processes.encoded_process_config, type=ProcessConfig)
+            self._processes.encoded_process_config = msgspec.msgpack.encode(
                 msgspec.structs.replace(config, num_threads=threads)
             )
             self._run_state.desired_workers = request.workers
         self._dispatch_to_coordinator(request)
-        self._reporter.write_process_counts(self._coordinator.desired_workers, self._coordinator.desired_servers)
+        self._reporter.save_worker_and_server_counts(
+            self._coordinator.desired_num_workers, self._coordinator.desired_num_servers
+        )
 
     # --- the coordinator's decisions ---
 
@@ -370,9 +374,9 @@ class Launcher:
         run_state = self._run_state
         for effect in self._coordinator.handle(event):
             match effect:
-                case effects.AllocateMemory():
+                case effects.AllocateSharedMemory():
                     self._allocate_shared_memory(effect)
-                case effects.SendMemory(rank=rank, collective_id=seq):
+                case effects.SendSharedMemory(rank=rank, collective_id=seq):
                     memory, fd = self._shared_segments[seq]
                     self._processes.send(("worker", rank), memory, (fd,))
                 case effects.AddProcess(role="server") | effects.ReplaceProcess(role="server" | "party"):
@@ -385,37 +389,37 @@ class Launcher:
                     self._processes.fork("worker", rank)
                 case effects.SetServerGroup(server_group=server_group, server_rank_limit=kept_servers):
                     run_state.server_group, run_state.desired_servers = server_group, kept_servers
-                    run_state.wake_all()
-                    if self._reporter.run_info.servers != self._coordinator.desired_servers:
-                        self._reporter.write_process_counts(
-                            self._coordinator.desired_workers, self._coordinator.desired_servers
+                    run_state.wake_all_futex_waiters()
+                    if self._reporter.run_info.servers != self._coordinator.desired_num_servers:
+                        self._reporter.save_worker_and_server_counts(
+                            self._coordinator.desired_num_workers, self._coordinator.desired_num_servers
                         )
                 case effects.RemoveWorker(rank=rank):
                     run_state.leaving[rank] = 1
                 case effects.DropDeadWorker(rank=rank):
-                    self._drop_worker(rank)
-                    run_state.desired_workers = self._coordinator.desired_workers
-                case effects.ShowMessage(kind="interrupt", text=text) if self._interrupts.has_ctrl_c:
+                    self._drop_worker_permanently(rank)
+                    run_state.desired_workers = self._coordinator.desired_num_workers
+                case effects.ShowMessage(kind="interrupt", text=text) if self._interrupt_counter.has_received_ctrl_c:
                     self._reporter.show_notice("interrupt", f"{text}; press Ctrl-C again to quit immediately")
                 case effects.ShowMessage(kind=kind, text=text, role=role, rank=subject_rank, ends_run=ends_run):
                     self._reporter.show_notice(kind, text, role, subject_rank, ends_run=ends_run)
                 case effects.AbortRun(role=role, rank=rank, failure=failure):
                     # Record the failure before workers stop, since only the first failure is reported.
-                    self._record_failure(role, rank, failure)
-                    if self._emergency_checkpoint.try_start(role, failure, self._reporter.trained_s):
-                        self._drop_worker(rank)
-                        self._processes.set_kill_deadline(self._hang_detector.stop_timeout_s)
+                    self._record_first_failure(role, rank, failure)
+                    if self._emergency_checkpoint.try_start_after_worker_loss(role, failure, self._reporter.trained_s):
+                        self._drop_worker_permanently(rank)
+                        self._processes.set_kill_deadline(self._hang_detector.graceful_stop_timeout_s)
                     else:
                         self._abort_run(failure)
                 case effects.StopServers():
                     self._all_workers_finished = True
                     self._processes.send_to_roles(("server",), _STOP_SERVERS_MESSAGE)
-                    run_state.wake_all()
-                    for role, rank in self._processes.live_pids:
+                    run_state.wake_all_futex_waiters()
+                    for role, rank in self._processes.live_pid_by_process:
                         if role == "party":  # a process of another data owner would not exit by itself
                             self._processes.kill(role, rank)
 
-    def _allocate_shared_memory(self, effect: effects.AllocateMemory) -> None:
+    def _allocate_shared_memory(self, effect: effects.AllocateSharedMemory) -> None:
         request = effect.request
         try:
             self._shared_segments.create_segment(request)
@@ -435,16 +439,17 @@ class Launcher:
             )
             self._scale_handler.process_group_backend = backend or self._scale_handler.process_group_backend
 
-    def _drop_worker(self, rank: int) -> None:
-        self._checkpoint_writer.on_worker_exited(rank, finished=True)  # checkpoints no longer wait for this worker
+    def _drop_worker_permanently(self, rank: int) -> None:
+        # Checkpoints no longer wait for this worker.
+        self._checkpoint_writer.stop_waiting_for_worker(rank, finished=True)
         self._mark_worker_dead(rank, permanent=True)
 
     def _mark_worker_dead(self, rank: int, *, permanent: bool) -> None:
-        self._shared_segments.try_recover_journal()
-        self._reporter.metrics_merger.on_worker_died(rank, self._run_state.trained_samples[rank])
+        self._shared_segments.try_undo_unfinished_writes()
+        self._reporter.metrics_merger.record_worker_death(rank, self._run_state.trained_samples[rank])
         self._run_state.mark_dead(rank, permanent=permanent)
 
-    def _record_failure(self, role: str, rank: int, failure: messages.ProcessFailed) -> None:
+    def _record_first_failure(self, role: str, rank: int, failure: messages.ProcessFailed) -> None:
         self._first_failure = self._first_failure or (role, rank, failure)
 
     # --- stopping ---
@@ -454,15 +459,15 @@ class Launcher:
         self._processes.send_to_roles(("server", "worker"), messages.StopProcess(failure.what))
         self._processes.set_kill_deadline(_ABORT_GRACE_S)
 
-    def _check_for_hangs(self) -> None:
+    def _handle_hangs_and_deadlocks(self) -> None:
         """Kills stuck processes. The launcher then replaces them as after a crash."""
         now_s = time.monotonic()
-        if now_s < self._last_hang_check_s + _POLL_INTERVAL_S:
+        if now_s < self._last_hang_check_time_s + _POLL_INTERVAL_S:
             return
-        self._watchdog_clock_s += min(now_s - self._last_hang_check_s, _MAX_POLL_GAP_S)
-        self._last_hang_check_s = now_s
-        self._shared_segments.try_recover_journal()  # undoes a dead worker's unfinished writes to shared memory
-        alive = self._processes.live_pids
+        self._watchdog_clock_s += min(now_s - self._last_hang_check_time_s, _MAX_POLL_GAP_S)
+        self._last_hang_check_time_s = now_s
+        self._shared_segments.try_undo_unfinished_writes()  # undoes a dead worker's unfinished writes to shared memory
+        alive = self._processes.live_pid_by_process
         if (waiting := self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)) is not None:
             self._reporter.write(waiting)
         if self._first_failure is not None or self._num_handled_interrupts:
@@ -477,42 +482,43 @@ class Launcher:
     def _handle_stop_requests(self) -> None:
         if self._emergency_checkpoint.has_just_finished() and self._first_failure is not None:
             self._abort_run(self._first_failure[2])  # ends the parameter servers
-        while self._interrupts.signals_to_forward:
-            signum = self._interrupts.signals_to_forward.popleft()
+        while self._interrupt_counter.pending_preemption_signals:
+            signum = self._interrupt_counter.pending_preemption_signals.popleft()
             if not self._processes.forward_signal_to_scripts(signum):
-                self._interrupts.record_signal(signum)
-        if self._interrupts.num_stop_requests > self._num_handled_interrupts:
-            self._on_interrupt(self._interrupts.num_stop_requests)
-        if self._abort_reason:
-            self._handle_message("launcher", 0, messages.ProcessFailed("PacelineError", self._abort_reason))
-            self._abort_reason = ""
+                self._interrupt_counter.record_stop_signal(signum)
+        if self._interrupt_counter.num_stop_requests > self._num_handled_interrupts:
+            self._stop_workers_on_interrupt(self._interrupt_counter.num_stop_requests)
+        if self._pending_abort_reason:
+            self._handle_message("launcher", 0, messages.ProcessFailed("PacelineError", self._pending_abort_reason))
+            self._pending_abort_reason = ""
             self._processes.set_kill_deadline(0.0)
 
-    def _on_interrupt(self, num_requests: int) -> None:
+    def _stop_workers_on_interrupt(self, num_requests: int) -> None:
         """Handles Ctrl-C or SIGTERM. After the first, workers finish their step. After the second, they are killed."""
-        self._num_handled_interrupts, self._checkpoint_writer.is_automatic = (
+        self._num_handled_interrupts, self._checkpoint_writer.are_checkpoints_automatic = (
             max(num_requests, self._num_handled_interrupts),
             False,
         )
-        self._run_state.set_interrupt(self._interrupts.first_signal or signal.SIGTERM)
+        self._run_state.set_interrupt(self._interrupt_counter.first_stop_signal or signal.SIGTERM)
         self._dispatch_to_coordinator(messages.Interrupt(num_requests))
-        self._processes.set_kill_deadline(self._hang_detector.stop_timeout_s if num_requests == 1 else 0.0)
+        self._processes.set_kill_deadline(self._hang_detector.graceful_stop_timeout_s if num_requests == 1 else 0.0)
 
     def _kill_all_processes(self) -> None:
         if self._num_handled_interrupts == 1:
             self._reporter.show_notice(
-                "interrupt", f"workers have not stopped within {self._hang_detector.stop_timeout_s:.0f} s; ending them"
+                "interrupt",
+                f"workers have not stopped within {self._hang_detector.graceful_stop_timeout_s:.0f} s; ending them",
             )
         if self._num_handled_interrupts:
             why = "the workers did not stop in time"
             if self._num_handled_interrupts > 1:
                 why = "a second Ctrl-C or signal ended the workers immediately"
-            self._record_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
+            self._record_first_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
         self._processes.kill_all()
 
-    def _on_forkserver_exited(self, status: int) -> None:
-        what = f"the process that starts workers (pid {self._forkserver.pid}) {describe_exit_status(status)}"
-        self._record_failure(
+    def _fail_run_on_forkserver_exit(self, status: int) -> None:
+        what = f"the process that starts workers (pid {self._forkserver_process.pid}) {describe_exit_status(status)}"
+        self._record_first_failure(
             "zygote", 0, messages.ProcessFailed("HostError", what, likely_exit_cause(status), "dmesg | tail")
         )
         self._processes.forget_all()

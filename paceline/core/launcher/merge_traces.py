@@ -29,14 +29,16 @@ def merge_traces(directory: Path) -> None:
             trace = msgspec.json.decode(path.read_bytes())
             base_ns = trace.get("baseTimeNanoseconds", 0)  # the trace's timestamps are relative to this time
             origin_ns = base_ns if origin_ns is None else origin_ns
-            for event in relabel_events(trace["traceEvents"], rank, (base_ns - origin_ns) / 1000):
+            for event in remap_trace_pids_and_times(trace["traceEvents"], rank, (base_ns - origin_ns) / 1000):
                 file.write(prefix + msgspec.json.encode(event))
                 prefix = b",\n"
             path.unlink()
         file.write(b"\n]}\n")
 
 
-def relabel_events(raw_events: list[dict[str, Any]], rank: int, shift_us: float) -> Iterator[dict[str, Any]]:
+def remap_trace_pids_and_times(
+    raw_events: list[dict[str, Any]], rank: int, shift_us: float
+) -> Iterator[dict[str, Any]]:
     """Yields the events of one worker's trace, with unique process IDs, and with times shifted by ``shift_us``.
 
     Torch's traces use the worker's process ID for CPU threads, but the IDs 0, 1, ... for GPUs in every worker.

@@ -19,9 +19,9 @@ import msgspec
 
 from paceline import events
 from paceline.config import Job
-from paceline.core.launcher.energy import ResourceUsageMeter
+from paceline.core.launcher.energy import EnergyAndCpuMeter
 from paceline.core.launcher.run_files import (
-    LineWriter,
+    RetryingLineWriter,
     replace_file_atomically,
     replace_or_overwrite,
     truncate_partial_line,
@@ -36,8 +36,8 @@ _MAX_NAME_BYTES = 200  # limit on the script's name within the run directory's n
 class RunRecorder:
     """Writes each record to a file in ``directory``, then calls ``show``, which displays the record to the user.
 
-    ``resume_step``: the step from which a run is resumed; metrics of later steps are removed. ``resume_offset_s``: for
-    how many seconds the run had trained before the resume.
+    ``resume_step``: the step from which a run is resumed; metrics of later steps are removed.
+    ``elapsed_before_resume_s``: for how many seconds the run had trained before the resume.
     """
 
     def __init__(
@@ -48,23 +48,23 @@ class RunRecorder:
         argv: Sequence[str],
         resume_step: int | None = None,
     ) -> None:
-        self._job, self._show_record, self.directory = job, show, directory
+        self._job, self._display_callback, self.directory = job, show, directory
         for name in ("logs", "plots"):
             (self.directory / name).mkdir(exist_ok=True)
-        self._encoder = msgspec.json.Encoder()
+        self._json_encoder = msgspec.json.Encoder()
         metrics_path, events_path = self.directory / "metrics.jsonl", self.directory / "events.jsonl"
         old_metrics = events.read_records(metrics_path, events.Metric)
         retained = (metric for metric in old_metrics if resume_step is not None and metric.step <= resume_step)
-        replace_file_atomically(metrics_path, (self._encoder.encode(metric) + b"\n" for metric in retained))
+        replace_file_atomically(metrics_path, (self._json_encoder.encode(metric) + b"\n" for metric in retained))
         truncate_partial_line(events_path)
-        self._metrics_writer, self._events_writer = LineWriter(metrics_path), LineWriter(events_path)
+        self._metrics_writer, self._events_writer = RetryingLineWriter(metrics_path), RetryingLineWriter(events_path)
         self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
-        self._losses = array("d")  # the loss of each step; 10 million steps take 80 MB
-        self._phase_totals_s = [0.0, 0.0, 0.0]
+        self._loss_history = array("d")  # the loss of each step; 10 million steps take 80 MB
+        self._compute_wait_exchange_totals_s = [0.0, 0.0, 0.0]
         self._num_samples = self._num_steps = self._num_epochs = self._bytes_sent = 0
         self._last_metric_time_s = self._staleness_sum = 0.0
         self._latest_logged_values: dict[str, float | None] = {}
-        self._num_step_metrics = self._num_dropped_gradients = 0
+        self._num_step_records = self._num_dropped_gradients = 0
         self.straggler_advice = ""
         self.summary: events.Summary | None = None  # set by ``close``
         first_s: float | None = None  # ``time_s`` of the first metric from before the resume, if there is one
@@ -75,10 +75,10 @@ class RunRecorder:
             first_s = metric.time_s if first_s is None else first_s
         self._samples_before_resume, self._usage_meter = (
             self._num_samples,
-            ResourceUsageMeter() if job.engine == "local" else None,
+            EnergyAndCpuMeter() if job.engine == "local" else None,
         )
-        self.resume_offset_s = self._last_metric_time_s
-        self._trained_before_resume_s = self.resume_offset_s - (first_s or 0.0)
+        self.elapsed_before_resume_s = self._last_metric_time_s
+        self._trained_before_resume_s = self.elapsed_before_resume_s - (first_s or 0.0)
         self.run_info = events.RunInfo(
             run=self.directory.name,
             status="starting",
@@ -95,13 +95,13 @@ class RunRecorder:
         self.write_run_info()
 
     @property
-    def is_loss_nonfinite(self) -> bool:
+    def is_latest_loss_nonfinite(self) -> bool:
         """True if the latest loss is NaN or infinite."""
-        return bool(self._losses) and not math.isfinite(self._losses[-1])
+        return bool(self._loss_history) and not math.isfinite(self._loss_history[-1])
 
     def write_run_info(self) -> None:
         with contextlib.suppress(OSError):
-            replace_or_overwrite(self.directory / "run.json", self._encoder.encode(self.run_info))
+            replace_or_overwrite(self.directory / "run.json", self._json_encoder.encode(self.run_info))
 
     @property
     def write_error(self) -> OSError | None:
@@ -111,7 +111,7 @@ class RunRecorder:
     def write(self, record: events.Record) -> None:
         """Writes a record to its file and shows it. Metrics wait for ``flush``, which writes many at once."""
         if isinstance(record, events.Metric):
-            self._buffered_metrics.append((self._encoder.encode(record) + b"\n", record))
+            self._buffered_metrics.append((self._json_encoder.encode(record) + b"\n", record))
             self._add_metric_to_totals(record)
             if len(self._buffered_metrics) >= _MAX_BUFFERED_METRICS:
                 self.flush()
@@ -120,8 +120,8 @@ class RunRecorder:
         if isinstance(record, events.Epoch):
             record = msgspec.structs.replace(record, samples_done=self._resumed_samples_by_epoch.pop(record.epoch, 0))
         if isinstance(record, events.Notice | events.Wrapped | events.Epoch):
-            self._events_writer.write(self._encoder.encode(record) + b"\n")
-        self._show_record(record)
+            self._events_writer.write(self._json_encoder.encode(record) + b"\n")
+        self._display_callback(record)
 
     def flush(self) -> None:
         if self._usage_meter is not None:
@@ -130,7 +130,7 @@ class RunRecorder:
             unwritten, self._buffered_metrics = self._buffered_metrics, []
             self._metrics_writer.write(b"".join(line for line, _ in unwritten))
             for _, metric in unwritten:
-                self._show_record(metric)
+                self._display_callback(metric)
 
     def close(self, status: str, reason: str, exit_code: int, first_batch_s: float) -> events.Summary:
         """Writes summary.json, and the run's status to run.json. ``first_batch_s``: seconds until the first batch
@@ -140,7 +140,10 @@ class RunRecorder:
             if self._num_steps
             else 0.0
         )
-        total_s, last_losses = sum(self._phase_totals_s), self._losses[-max(1, len(self._losses) // 20) :]
+        total_s, last_losses = (
+            sum(self._compute_wait_exchange_totals_s),
+            self._loss_history[-max(1, len(self._loss_history) // 20) :],
+        )
         summary = events.Summary(
             run=str(self.directory),
             status=status,
@@ -152,12 +155,12 @@ class RunRecorder:
             seconds=round(seconds, 6),
             samples_per_s=round(self._num_samples / seconds, 3) if seconds else 0.0,
             loss=sum(last_losses) / len(last_losses) if last_losses else None,
-            waiting=round(self._phase_totals_s[1] / total_s, 4) if total_s else 0.0,
+            waiting=round(self._compute_wait_exchange_totals_s[1] / total_s, 4) if total_s else 0.0,
             bytes_sent=self._bytes_sent,
             epochs=self._num_epochs,
             reason=reason,
             exit_code=exit_code,
-            staleness=round(self._staleness_sum / self._num_step_metrics, 3) if self._num_step_metrics else 0.0,
+            staleness=round(self._staleness_sum / self._num_step_records, 3) if self._num_step_records else 0.0,
             dropped=self._num_dropped_gradients,
             values=self._latest_logged_values,
             **(
@@ -170,17 +173,17 @@ class RunRecorder:
         self.flush()
         self._metrics_writer.close()
         with contextlib.suppress(OSError):
-            replace_file_atomically(self.directory / "summary.json", [self._encoder.encode(summary)])
+            replace_file_atomically(self.directory / "summary.json", [self._json_encoder.encode(summary)])
         self.summary = summary
         self.run_info.status, self.run_info.exit_code = status, exit_code
         self.write_run_info()
-        self._show_record(summary)
+        self._display_callback(summary)
         self._events_writer.close()
         return summary
 
     def _add_metric_to_totals(self, metric: events.Metric) -> None:
         self._num_steps = metric.step
-        self._num_step_metrics += not events.is_after_epoch(metric)
+        self._num_step_records += not events.is_after_epoch(metric)
         self._latest_logged_values |= metric.values
         self._staleness_sum += metric.staleness
         self._num_dropped_gradients += metric.dropped
@@ -189,9 +192,9 @@ class RunRecorder:
         self._bytes_sent += metric.bytes_sent
         self._last_metric_time_s = max(self._last_metric_time_s, metric.time_s)
         if metric.loss is not None:
-            self._losses.append(metric.loss)
+            self._loss_history.append(metric.loss)
         for index, value in enumerate((metric.computing_s, metric.waiting_s, metric.exchanging_s)):
-            self._phase_totals_s[index] += value
+            self._compute_wait_exchange_totals_s[index] += value
 
 
 def create_run_directory(job: Job) -> Path:

@@ -53,25 +53,25 @@ class RunReporter(RunRecorder):
             after, steps = last_recorded_step(documents["state"], job), documents["state"]["step"]
             reduce_history.truncate_after_step(directory, steps)
         super().__init__(job, directory, records.put, argv, resume_step=steps)
-        self._config, self._print_queue = config, records
-        self._started_s = time.monotonic() - self.resume_offset_s
-        self.metrics_merger = MetricsMerger(self._started_s, last_step=after, steps=steps or 0)
-        self._worker_log_path = directory / "logs" / "worker-0.log"
+        self._process_config, self._print_queue = config, records
+        self._start_time_s = time.monotonic() - self.elapsed_before_resume_s
+        self.metrics_merger = MetricsMerger(self._start_time_s, last_step=after, steps=steps or 0)
+        self._rank0_log_path = directory / "logs" / "worker-0.log"
         # Bytes of log already shown.
-        self._log_start_offset = self._worker_log_path.stat().st_size if self._worker_log_path.exists() else 0
-        self._worker_log: IO[bytes] | None = None
+        self._rank0_log_start_offset = self._rank0_log_path.stat().st_size if self._rank0_log_path.exists() else 0
+        self._rank0_log_file: IO[bytes] | None = None
         # Recent gradient norms, by layer.
         self._recent_gradient_norms: deque[Mapping[str, float | None]] = deque(maxlen=_NORM_HISTORY_LENGTH)
         self._has_warned_of_full_disk = False
         self._shown_warnings = set[str]()
         self._warned_gradient_problems = set[str]()
         self._utf8_decoder = getincrementaldecoder("utf-8")("replace")
-        self.add_process("front", os.getpid())
+        self.add_process_to_run_info("front", os.getpid())
         if steps is not None:
             self.show_notice("resume", f"continues from the checkpoint of step {steps:,}")
 
     def elapsed_s(self) -> float:
-        return round(time.monotonic() - self._started_s, 6)
+        return round(time.monotonic() - self._start_time_s, 6)
 
     # --- during the run ---
 
@@ -88,21 +88,21 @@ class RunReporter(RunRecorder):
             self._shown_warnings.add(text)
             self.warn(text)
 
-    def add_process(self, role: str, pid: int, rank: int = 0) -> None:
+    def add_process_to_run_info(self, role: str, pid: int, rank: int = 0) -> None:
         self.run_info.processes.append(events.Process(role, rank, pid, platform.node()))
 
-    def write_process_counts(self, workers: int, servers: int) -> None:
+    def save_worker_and_server_counts(self, workers: int, servers: int) -> None:
         """Writes the new numbers of workers and servers to run.json and config.toml, for ``paceline resume``."""
         self.run_info.workers, self.run_info.servers = workers, servers
         self.write_run_info()
         job = replace(self._job, workers=workers, servers=servers)
-        text = config_file.dump_config(job, self._config.script or None, self._config.args)
+        text = config_file.dump_config(job, self._process_config.script or None, self._process_config.args)
         with suppress(OSError):
             replace_or_overwrite(self.directory / "config.toml", text.encode())
 
-    def report_started(self) -> None:
-        self._worker_log = self._worker_log_path.open("rb")
-        self._worker_log.seek(self._log_start_offset)
+    def report_run_started(self) -> None:
+        self._rank0_log_file = self._rank0_log_path.open("rb")
+        self._rank0_log_file.seek(self._rank0_log_start_offset)
         self.write(events.Started(str(self.directory), list(self.run_info.processes)))
 
     def report_optimizer_wrapped(self, what: str, size_bytes: int) -> str:
@@ -114,12 +114,12 @@ class RunReporter(RunRecorder):
         self.write(events.Wrapped(self.elapsed_s(), int(parameters), size_bytes, optimizer, backend, reason))
         return backend
 
-    def show_step_metrics(self) -> None:
+    def write_and_show_ready_metrics(self) -> None:
         """Prints the metrics of the steps that all workers have reported."""
         for metric in self.metrics_merger.pop_ready_metrics():
             self.write(metric)
             if metric.gradients:
-                self._warn_of_gradients(metric)
+                self._warn_if_gradients_unstable(metric)
         self.flush()
         if self.write_error is not None and not self._has_warned_of_full_disk:
             self._has_warned_of_full_disk = True
@@ -128,7 +128,7 @@ class RunReporter(RunRecorder):
             fix = f"free some space: df -h {shlex.quote(str(self.directory))}"
             self.warn(errors.format_warning(what, why=why, fix=fix))
 
-    def _warn_of_gradients(self, metric: events.Metric) -> None:
+    def _warn_if_gradients_unstable(self, metric: events.Metric) -> None:
         """Warns if a layer's gradient is about to vanish or explode; at most once for each of the two."""
         self._recent_gradient_norms.append(metric.gradients)
         problem = find_unstable_layer(self._recent_gradient_norms)
@@ -143,14 +143,14 @@ class RunReporter(RunRecorder):
             fix = "a normalisation layer, a residual connection, or ReLU instead of sigmoid or tanh"
         self.warn(errors.format_warning(what, why=why, fix=fix))
 
-    def show_worker_output(self, *, is_final: bool = False) -> None:
+    def show_new_rank0_output(self, *, is_final: bool = False) -> None:
         """Shows what worker 0 has printed since the last call, also unfinished lines, such as a progress bar. Does
         nothing while many metrics and messages wait to be printed, unless this is the ``is_final`` call."""
         may_show = is_final or self._print_queue.qsize() < _MAX_QUEUED_RECORDS
         if (
-            self._worker_log is not None
+            self._rank0_log_file is not None
             and may_show
-            and (text := self._utf8_decoder.decode(self._worker_log.read(), is_final))
+            and (text := self._utf8_decoder.decode(self._rank0_log_file.read(), is_final))
         ):
             self.write(events.Output(text))
 
@@ -181,17 +181,17 @@ class RunReporter(RunRecorder):
             self.metrics_merger.add_unreported_samples(worker, samples)
         for metric in self.metrics_merger.pop_ready_metrics(include_incomplete=True):
             self.write(metric)
-        for worker, dropped in sorted(self.metrics_merger.dropped_by_worker.items()):
+        for worker, dropped in sorted(self.metrics_merger.dropped_gradients_by_worker.items()):
             steps = "1 step" if dropped == 1 else f"{dropped} steps"
             text = f"worker {worker} was too late for {steps}; its samples were trained on again"
             self.show_notice("late", text, "worker", worker)
         if not (self._job.balance or self._job.batches_per_step) and balance_conflict(self._job) is None:
             option = "PACELINE_BALANCE=1" if self._job.engine == "torchrun" else "--balance"
-            self.straggler_advice = straggler_advice(self.metrics_merger.time_by_worker, option)
-        if self._worker_log is not None:
-            self.show_worker_output(is_final=True)
-            self._worker_log.close()
-        first_batch_s = (self.metrics_merger.first_step_start_s or self._started_s) - self._started_s
+            self.straggler_advice = straggler_advice(self.metrics_merger.time_breakdown_by_worker, option)
+        if self._rank0_log_file is not None:
+            self.show_new_rank0_output(is_final=True)
+            self._rank0_log_file.close()
+        first_batch_s = (self.metrics_merger.first_step_start_s or self._start_time_s) - self._start_time_s
         if failure is None:
             self.close("done", reason, 0, first_batch_s)
             return

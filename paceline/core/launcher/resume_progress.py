@@ -48,17 +48,17 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
                 run_state.data_positions[2 * worker] = make_epoch_id(loader_id, epoch)
                 run_state.data_positions[2 * worker + 1] = saved_batch_counts(loader_state)[worker]
         if is_same_sharding and any(loader_state["done"]):  # the epoch was interrupted: divides its remaining batches
-            run_state.sharding_state.assign_epoch(loader_id, epoch, range(job.workers))
-        run_state.last_stop_check_epoch[loader_id] = min(loader_state["decided"], epoch)
+            run_state.sharding_state.assign_epoch_to_workers(loader_id, epoch, range(job.workers))
+        run_state.last_stop_check_epoch_by_loader[loader_id] = min(loader_state["decided"], epoch)
         run_state.loader_evaluated[loader_id] = loader_state["evaluated"]
         run_state.loader_trained[loader_id] = loader_state["trained"]
         run_state.drained_epochs[loader_id] = epoch
-    run_state.stop_stats.restore(state["accounts"])
-    run_state.stop_stats.total_steps = float(state["step"] * job.workers)
+    run_state.early_stopping_stats.restore(state["accounts"])
+    run_state.early_stopping_stats.total_steps = float(state["step"] * job.workers)
     run_state.journal.commit()
 
 
-def rewind_script_variables(directory: Path, checkpoint: LoadedCheckpoint | None) -> None:
+def rewind_variable_snapshots(directory: Path, checkpoint: LoadedCheckpoint | None) -> None:
     """Makes the snapshots of the scripts' variables in the run's directory those of the checkpoint. Raises OSError."""
     if checkpoint is None:
         shutil.rmtree(directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
@@ -69,4 +69,4 @@ def rewind_script_variables(directory: Path, checkpoint: LoadedCheckpoint | None
         if (rank := path.stem.removeprefix(variable_files.CHECKPOINT_FILE_PREFIX)).isdecimal()
         for tensor in safetensors.parse_tensors(path.name, memoryview(path.read_bytes())).values()
     }
-    variable_files.rewind_to_checkpoint(directory, checkpoint.json_documents["state"], saved)
+    variable_files.rewind_snapshots_to_checkpoint(directory, checkpoint.json_documents["state"], saved)

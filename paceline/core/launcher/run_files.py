@@ -12,21 +12,21 @@ from paceline.errors import HostError
 _MAX_BUFFERED_BYTES = 64_000_000
 
 
-class LineWriter:
+class RetryingLineWriter:
     """Appends lines to a file. Keeps lines that cannot be written, up to 64 MB, and tries again with the next line."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)
-        self._unwritten = bytearray()
+        self._unwritten_bytes = bytearray()
         self.last_error: OSError | None = None  # why the last write has failed
 
     def write(self, lines: bytes) -> None:
-        if len(self._unwritten) < _MAX_BUFFERED_BYTES:
-            self._unwritten += lines
+        if len(self._unwritten_bytes) < _MAX_BUFFERED_BYTES:
+            self._unwritten_bytes += lines
         self.last_error = None
         try:
-            while self._unwritten:  # on a nearly full disk, a write may be partial; the next one then raises
-                del self._unwritten[: self._file.write(self._unwritten)]
+            while self._unwritten_bytes:  # on a nearly full disk, a write may be partial; the next one then raises
+                del self._unwritten_bytes[: self._file.write(self._unwritten_bytes)]
         except OSError as error:
             self.last_error = error
 
@@ -71,7 +71,7 @@ def truncate_partial_line(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def translate_write_errors(directory: Path) -> Iterator[None]:
+def write_errors_as_host_error(directory: Path) -> Iterator[None]:
     """Turns an OSError into a HostError. Wraps the first writes to the run's directory, without which no run starts."""
     try:
         yield

@@ -23,7 +23,7 @@ from typing import TypeAlias
 from paceline import config_file, errors, events
 from paceline.config import NEVER, Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
-from paceline.core.checkpoint.saved_scalings import initial_scalings
+from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.epochs.data_position import load_trained_batches
 from paceline.core.launcher import resume_progress
@@ -33,7 +33,7 @@ from paceline.core.launcher.launcher import Launcher
 from paceline.core.launcher.merge_traces import merge_traces
 from paceline.core.launcher.recorder import create_run_directory
 from paceline.core.launcher.reporter import RecordQueue, RunReporter
-from paceline.core.launcher.run_files import replace_or_overwrite, translate_write_errors
+from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_as_host_error
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.entrypoint import (
@@ -51,14 +51,14 @@ from paceline.protocol import messages
 from paceline.run_lock import lock_run_directory
 from paceline.system import allocator, segment
 from paceline.system.host_limits import usable_cores
-from paceline.system.spawn import python_command
+from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import memfd_create
 
 _FORKSERVER_EXIT_TIMEOUT_S = 2.0
 
 
 # Returns the functions that workers or servers run instead of the default ones. The ExitStack is closed after the run.
-RoleFactory: TypeAlias = Callable[[Job, contextlib.ExitStack], Mapping[str, RoleOverride]]
+RoleOverrideFactory: TypeAlias = Callable[[Job, contextlib.ExitStack], Mapping[str, RoleOverride]]
 
 
 def run_local(
@@ -69,7 +69,7 @@ def run_local(
     argv: Sequence[str] = (),
     resume: LoadedCheckpoint | None = None,
     requested_job: Job | None = None,
-    roles: RoleFactory = lambda job, exit_stack: {},
+    roles: RoleOverrideFactory = lambda job, exit_stack: {},
     report_fd: int | None = None,
     directory: Path | None = None,
     files: FileSnapshot | None = None,
@@ -95,7 +95,7 @@ def run_local(
     interrupts, initial_mtime_ns, records = InterruptCounter(), _mtime_ns(job.leave), SimpleQueue()
     # Ctrl-C stops the workers, and raises nothing here.
     with interrupts.catch_signals(), contextlib.ExitStack() as exit_stack:
-        with translate_write_errors(directory):
+        with write_errors_as_host_error(directory):
             exit_stack.enter_context(lock_run_directory(directory))
             # Directories left by the run that is resumed.
             for stale_name in (SERVERS_DIRECTORY, PARTIES_DIRECTORY, EMBEDDINGS_DIRECTORY):
@@ -104,7 +104,7 @@ def run_local(
             # Else process groups would read addresses of dead workers.
             for address in directory.glob(f"{GROUP_FILE_PREFIX}*"):
                 address.unlink()
-            resume_progress.rewind_script_variables(directory, resume)
+            resume_progress.rewind_variable_snapshots(directory, resume)
             (directory / "logs").mkdir(exist_ok=True)
             # If this run is killed, the old summary would make it look finished.
             (directory / "summary.json").unlink(missing_ok=True)
@@ -124,10 +124,10 @@ def run_local(
             resume_checkpoint=str(resume.path.resolve()) if resume is not None else "",
             trained_batches=load_trained_batches(documents["state"], job) if documents is not None else (),
             role_overrides=dict(roles(job, exit_stack)),
-            scalings=initial_scalings(job.begin_with, documents),
+            scalings=load_initial_feature_scalings(job.begin_with, documents),
             file_snapshot=files or take_file_snapshot(program),
         )
-        payload = _write_payload_to_memfd(program) if isinstance(program, LaunchedFunction) else report_fd
+        payload = _write_pickled_call_to_memfd(program) if isinstance(program, LaunchedFunction) else report_fd
         if payload is not None:
             exit_stack.callback(os.close, payload)
         run_state = RunState.create(job.workers, job.servers, capacity=(job.worker_limit, job.server_limit))
@@ -138,7 +138,7 @@ def run_local(
         exit_stack.callback(_wait_or_kill, forkserver)
         exit_stack.callback(channel.close)
         exit_stack.enter_context(forward_ctrl_z(forkserver.pid))
-        with translate_write_errors(directory):
+        with write_errors_as_host_error(directory):
             # Set up the run's files now, while the process that forks workers is still importing torch.
             reporter = RunReporter(job, config, directory, argv, records, documents)
         descriptors = (run_state,) if payload is None else (run_state, payload)
@@ -147,7 +147,7 @@ def run_local(
     if job.profile:
         merge_traces(directory)
     if failure is not None:
-        raise _failure_to_error(failure, interrupts.first_signal_name, directory)
+        raise _failure_to_error(failure, interrupts.first_stop_signal_name, directory)
     if job.leave is not None and _mtime_ns(job.leave) == initial_mtime_ns:
         raise errors.HostError(
             f"no worker has written the trained weights to {job.leave}",
@@ -155,7 +155,7 @@ def run_local(
         )
     shutil.rmtree(directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
     if not job.keeps_checkpoints:
-        CheckpointStore(directory).clear_unless_protected()
+        CheckpointStore(directory).delete_all_unless_protected()
     assert reporter.summary is not None
     return reporter.summary
 
@@ -191,7 +191,7 @@ def _next_record(records: RecordQueue) -> events.Record | None:
             return records.get(timeout=0.25)
 
 
-def _write_payload_to_memfd(program: LaunchedFunction) -> int:
+def _write_pickled_call_to_memfd(program: LaunchedFunction) -> int:
     """Returns a file descriptor of memory that contains the pickled function and its arguments."""
     fd = memfd_create("paceline-call")
     with os.fdopen(os.dup(fd), "wb") as file:
@@ -215,7 +215,7 @@ def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[by
     env |= allocator.malloc_environment(os.environ)
     with child_socket:
         process = subprocess.Popen(
-            python_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
+            python_call_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
             pass_fds=(child_socket.fileno(),),
             stdin=None if sys.__stdin__ is not None else subprocess.DEVNULL,
             start_new_session=True,

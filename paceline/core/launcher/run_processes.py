@@ -21,8 +21,8 @@ FORKSERVER_KEY: ProcessKey = ("zygote", 0)
 
 class RunProcesses:
     """The workers, servers and other processes of a run. ``forkserver``: the socket to the process that forks them.
-    ``encoded_config``, ``descriptors``: settings and open files for each process. ``num_pending_forks``: how many start
-    at first."""
+    ``encoded_process_config``, ``descriptors``: settings and open files for each process. ``num_pending_forks``: how
+    many start at first."""
 
     def __init__(
         self,
@@ -32,11 +32,15 @@ class RunProcesses:
         descriptors: tuple[int, ...],
         num_pending_forks: int,
     ) -> None:
-        self._log_directory, self._inherited_fds, self.encoded_config = log_directory, descriptors, encoded_config
+        self._log_directory, self._inherited_fds, self.encoded_process_config = (
+            log_directory,
+            descriptors,
+            encoded_config,
+        )
         self.num_pending_forks = num_pending_forks
-        self.live_pids: dict[ProcessKey, int] = {}  # (role, rank) -> process ID
+        self.live_pid_by_process: dict[ProcessKey, int] = {}  # (role, rank) -> process ID
         self._kill_deadline_s: float | None = None
-        self._channels: dict[ProcessKey, Channel] = {}
+        self._channel_by_process: dict[ProcessKey, Channel] = {}
         self._selector = selectors.DefaultSelector()
         self._register_channel(FORKSERVER_KEY, forkserver)
 
@@ -52,55 +56,58 @@ class RunProcesses:
             self._log_directory / f"{role}-{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666
         )
         run_state, *payload = self._inherited_fds
-        self.send(FORKSERVER_KEY, messages.ForkProcess(role, rank, self.encoded_config), (run_state, log, *payload))
+        self.send(
+            FORKSERVER_KEY, messages.ForkProcess(role, rank, self.encoded_process_config), (run_state, log, *payload)
+        )
         os.close(log)
 
-    def on_forked(self, role: str, rank: int, pid: int, fd: int) -> None:
-        """Registers a new process. ``fd``: the launcher's end of the socket to this process; ``on_exited`` closes
-        it."""
+    def register_forked_process(self, role: str, rank: int, pid: int, fd: int) -> None:
+        """Registers a new process. ``fd``: the launcher's end of the socket to this process;
+        ``unregister_exited_process`` closes it."""
         self._register_channel((role, rank), Channel(socket.socket(fileno=fd)))
-        self.live_pids[role, rank] = pid
+        self.live_pid_by_process[role, rank] = pid
         self.num_pending_forks -= 1
 
-    def on_exited(self, role: str, rank: int) -> None:
+    def unregister_exited_process(self, role: str, rank: int) -> None:
         self._close_channel((role, rank))
-        self.live_pids.pop((role, rank), None)
+        self.live_pid_by_process.pop((role, rank), None)
 
     def forget_all(self) -> None:
         """Forgets all processes, because the process that forked them has ended, and they end with it."""
-        self.live_pids.clear()
+        self.live_pid_by_process.clear()
         self.num_pending_forks = 0
 
     # --- messages ---
 
     def _register_channel(self, process_key: ProcessKey, channel: Channel) -> None:
-        self._channels[process_key] = channel
+        self._channel_by_process[process_key] = channel
         self._selector.register(channel, selectors.EVENT_READ, process_key)
 
     def _close_channel(self, process_key: ProcessKey) -> None:
-        if channel := self._channels.pop(process_key, None):
+        if channel := self._channel_by_process.pop(process_key, None):
             self._selector.unregister(channel)
             channel.close()
 
     def close(self) -> None:
-        for process_key in list(self._channels):
+        for process_key in list(self._channel_by_process):
             self._close_channel(process_key)
         self._selector.close()
 
     @property
     def is_forkserver_connected(self) -> bool:
-        return FORKSERVER_KEY in self._channels
+        return FORKSERVER_KEY in self._channel_by_process
 
     def wait_for_readable(self, timeout_s: float) -> Iterator[ProcessKey]:
         """Waits for messages for at most ``timeout_s``. Yields (role, rank) of each process that has sent a message."""
         for key, _ in self._selector.select(timeout_s):
-            if self._channels.get(key.data) is key.fileobj:  # False if the caller has closed the socket meanwhile
+            # False if the caller has closed the socket meanwhile.
+            if self._channel_by_process.get(key.data) is key.fileobj:
                 yield key.data
 
     def read_messages(self, process_key: ProcessKey) -> list[tuple[messages.AnyMessage, tuple[int, ...]]]:
         """Returns a process's new messages, each with its file descriptors. Never blocks."""
         received: list[tuple[messages.AnyMessage, tuple[int, ...]]] = []
-        channel = self._channels.get(process_key)
+        channel = self._channel_by_process.get(process_key)
         try:
             while channel is not None and (arrived := channel.receive_available()):
                 received += arrived
@@ -110,14 +117,14 @@ class RunProcesses:
 
     def send(self, process_key: ProcessKey, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None:
         """Sends a message and file descriptors to a process. Does nothing if the process has ended."""
-        if channel := self._channels.get(process_key):
+        if channel := self._channel_by_process.get(process_key):
             with contextlib.suppress(ChannelClosedError):
                 channel.send(message, descriptors)
 
     def send_to_roles(
         self, roles: Sequence[str], message: messages.AnyMessage, descriptors: tuple[int, ...] = ()
     ) -> None:
-        for process_key in self._channels:
+        for process_key in self._channel_by_process:
             if process_key[0] in roles:
                 self.send(process_key, message, descriptors)
 
@@ -125,7 +132,7 @@ class RunProcesses:
 
     def forward_signal_to_scripts(self, signum: int) -> bool:
         """Sends a signal to the workers whose scripts handle the signal. Returns False if no script does."""
-        workers = [pid for (role, _), pid in self.live_pids.items() if role == "worker"]
+        workers = [pid for (role, _), pid in self.live_pid_by_process.items() if role == "worker"]
         pids = [pid for pid in workers if has_signal_handler(pid, signum)]
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
@@ -144,13 +151,13 @@ class RunProcesses:
         self._kill_deadline_s = None
         if self.num_pending_forks:
             self.forget_all()  # some processes are still being forked; the forkserver kills them when the launcher ends
-        for role, rank in self.live_pids:
+        for role, rank in self.live_pid_by_process:
             self.kill(role, rank)
 
     def kill(self, role: str, rank: int) -> None:
         """Kills a process. Sends SIGCONT to its child processes, since a stopped child process could not notice the
         death of its parent and exit."""
-        pid = self.live_pids[role, rank]
+        pid = self.live_pid_by_process[role, rank]
         for target_pid, signum in [(pid, signal.SIGKILL), *((child, signal.SIGCONT) for child in descendant_pids(pid))]:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(target_pid, signum)

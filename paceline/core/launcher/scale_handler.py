@@ -8,7 +8,7 @@ from paceline.protocol.messages import ProcessFailed, ScaleRequest, ScaleRespons
 from paceline.system.host_load import count_gpus
 
 
-class ScaleHandler:
+class ScaleRequestValidator:
     """Decides on requests to change the number of workers or servers. ``current_epoch``: worker 0's current epoch."""
 
     def __init__(self, job: Job, coordinator: Coordinator) -> None:
@@ -21,26 +21,36 @@ class ScaleHandler:
         """Returns what the request would change, or why the run refuses the request. Does not carry out the change."""
         coordinator = self._coordinator
         if request.workers is None and request.servers is None:
-            servers = [format_count(coordinator.desired_servers, "server")] if coordinator.desired_servers else []
+            servers = (
+                [format_count_with_noun(coordinator.desired_num_servers, "server")]
+                if coordinator.desired_num_servers
+                else []
+            )
             return ScaleResponse(
-                (f"the run has {' and '.join([format_count(coordinator.desired_workers, 'worker'), *servers])}",)
+                (
+                    f"the run has "
+                    f"{' and '.join([format_count_with_noun(coordinator.desired_num_workers, 'worker'), *servers])}",
+                )
             )
         if refused := self._find_refusal_reason(request):
             return ScaleResponse.from_failure(refused)
-        workers = _describe_changes(
-            "worker", coordinator.desired_workers, request.workers, *self._join_and_leave_phrases()
+        workers = _describe_count_change(
+            "worker", coordinator.desired_num_workers, request.workers, *self._join_and_leave_timing_texts()
         )
-        if (batches := self._job.batches_per_step) and request.workers not in (None, coordinator.desired_workers):
-            idle = f"; more than {format_count(batches, 'worker')} gain nothing" * ((request.workers or 0) > batches)
+        if (batches := self._job.batches_per_step) and request.workers not in (None, coordinator.desired_num_workers):
+            idle = f"; more than {format_count_with_noun(batches, 'worker')} gain nothing" * (
+                (request.workers or 0) > batches
+            )
             workers.append(
-                f"each step still has {format_count(batches, 'batch', 'es')}, so the result stays the same{idle}"
+                f"each step still has {format_count_with_noun(batches, 'batch', 'es')}, so the result stays the "
+                f"same{idle}"
             )
         leave_phrase = "as soon as the other servers have taken over"
         return ScaleResponse(
             (
                 *workers,
-                *_describe_changes(
-                    "server", coordinator.desired_servers, request.servers, "as soon as started", leave_phrase
+                *_describe_count_change(
+                    "server", coordinator.desired_num_servers, request.servers, "as soon as started", leave_phrase
                 ),
             )
         )
@@ -95,7 +105,7 @@ class ScaleHandler:
             return None
         return ProcessFailed("UsageError", what, why, fix)
 
-    def _join_and_leave_phrases(self) -> tuple[str, str]:
+    def _join_and_leave_timing_texts(self) -> tuple[str, str]:
         """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
         if self._job.assign == "lease" or self._job.batches_per_step:
             return "after catching up with the others", "after the step in progress"
@@ -103,16 +113,18 @@ class ScaleHandler:
         return f"after catching up with the others{shard_phrase}", f"at the end of epoch {self.current_epoch}"
 
 
-def _describe_changes(noun: str, current: int, desired: int | None, join_phrase: str, leave_phrase: str) -> list[str]:
+def _describe_count_change(
+    noun: str, current: int, desired: int | None, join_phrase: str, leave_phrase: str
+) -> list[str]:
     if desired is None:
         return []
     if desired == current:
-        return [f"the run has {format_count(desired, noun)}"]
+        return [f"the run has {format_count_with_noun(desired, noun)}"]
     first, last = min(current, desired), max(current, desired) - 1
     names = f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"
     change = f"joining: {names}, {join_phrase}" if desired > current else f"leaving: {names}, {leave_phrase}"
-    return [f"{format_count(desired, noun)} instead of {current}", change]
+    return [f"{format_count_with_noun(desired, noun)} instead of {current}", change]
 
 
-def format_count(count: int, noun: str, plural_suffix: str = "s") -> str:
+def format_count_with_noun(count: int, noun: str, plural_suffix: str = "s") -> str:
     return f"{count} {noun}{'' if count == 1 else plural_suffix}"

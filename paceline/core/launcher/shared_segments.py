@@ -16,48 +16,48 @@ class SharedSegments:
 
     def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
         self._run_state, self._lock = run_state, lock
-        self._segments: dict[int, tuple[messages.MemoryGranted, int]] = {}
-        self._barrier_fd = -1  # file descriptor of the memory that all calls of run.barrier share; -1: none yet
+        self._segment_by_collective_id: dict[int, tuple[messages.MemoryGranted, int]] = {}
+        self._barrier_segment_fd = -1  # file descriptor of the memory that all calls of run.barrier share; -1: none yet
 
     def __getitem__(self, seq: int) -> tuple[messages.MemoryGranted, int]:
-        return self._segments[seq]
+        return self._segment_by_collective_id[seq]
 
     def optimizer_segments(self) -> Iterator[tuple[messages.MemoryGranted, int]]:
-        return (entry for entry in self._segments.values() if entry[0].kind == "exchange")
+        return (entry for entry in self._segment_by_collective_id.values() if entry[0].kind == "exchange")
 
     def create_segment(self, request: messages.RequestMemory) -> None:
         """Creates the shared memory that a collective call needs. Raises HostError."""
         memory = messages.MemoryGranted(
             request.collective_id, request.size_bytes, request.kind, request.spec, request.per_worker_regions
         )
-        if request.kind == "barrier" and self._barrier_fd >= 0:
-            self._segments[memory.collective_id] = memory, self._barrier_fd
+        if request.kind == "barrier" and self._barrier_segment_fd >= 0:
+            self._segment_by_collective_id[memory.collective_id] = memory, self._barrier_segment_fd
             return
         fd = segment.create(
             request.description, request.size_bytes, request.per_worker_regions, self._run_state.rank_limit
         )
-        self._segments[memory.collective_id] = memory, fd
+        self._segment_by_collective_id[memory.collective_id] = memory, fd
         if request.kind == "barrier":
-            self._barrier_fd = fd
+            self._barrier_segment_fd = fd
         self._run_state.journal.register_segment(memory.collective_id, memoryview(segment.attach(fd)).cast("Q"))
 
-    def try_recover_journal(self) -> bool:
+    def try_undo_unfinished_writes(self) -> bool:
         """Undoes unfinished writes to shared memory by a process that died while it held the run's lock. Returns False
         if another process holds the lock now."""
         if not self._run_state.journal.is_empty:
             self._lock.try_recover()
         return self._run_state.journal.is_empty
 
-    def reserve_for_worker(self, rank: int) -> None:
+    def reserve_memory_for_worker(self, rank: int) -> None:
         """Reserves memory for an additional worker. Raises HostError."""
-        for memory, fd in self._segments.values():
+        for memory, fd in self._segment_by_collective_id.values():
             segment.reserve_worker_memory(fd, f"worker {rank}", memory.per_worker_regions, rank)
 
     def size_bytes(self, seq: int) -> int:
         """Returns how much shared memory is allocated now for collective call ``seq``."""
-        return os.fstat(self._segments[seq][1]).st_blocks * 512
+        return os.fstat(self._segment_by_collective_id[seq][1]).st_blocks * 512
 
     def close(self) -> None:
-        for fd in {fd for _, fd in self._segments.values()}:
+        for fd in {fd for _, fd in self._segment_by_collective_id.values()}:
             os.close(fd)
-        self._segments.clear()
+        self._segment_by_collective_id.clear()

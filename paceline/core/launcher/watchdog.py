@@ -31,14 +31,14 @@ ProcessKey = tuple[str, int]  # role and rank of a process
 
 @dataclass
 class _IdleProcess:
-    """Tracks a process that has been idle since ``idle_since_s``. ``last_activity``: its CPU time and I/O as measured
-    at ``last_poll_s``.
+    """Tracks a process that has been idle since ``idle_since_s``. ``last_cpu_and_io_reading``: its CPU time and I/O as
+    measured at ``last_poll_s``.
     """
 
     pid: int
     idle_since_s: float
     last_poll_s: float
-    last_activity: ProcessActivity
+    last_cpu_and_io_reading: ProcessActivity
 
 
 class HangDetector:
@@ -57,9 +57,14 @@ class HangDetector:
         warn: Callable[[str, str, int], None] = lambda text, role, rank: None,
         proc: Path = Path("/proc"),
     ) -> None:
-        self._run_state, self._hang_timeout_s, self._warn, self._procfs_path = run_state, hang_timeout_s, warn, proc
+        self._run_state, self._hang_timeout_s, self._warn_callback, self._procfs_path = (
+            run_state,
+            hang_timeout_s,
+            warn,
+            proc,
+        )
         self._recent_step_times_s: deque[float] = deque(maxlen=101)  # durations of the last steps of all workers
-        self._unchanged_since: dict[tuple[ProcessKey, str], tuple[object, float]] = {}
+        self._value_and_since_by_condition: dict[tuple[ProcessKey, str], tuple[object, float]] = {}
         self._idle_processes: dict[ProcessKey, _IdleProcess] = {}
         self._warned_processes: set[tuple[ProcessKey, int]] = set()
 
@@ -71,10 +76,10 @@ class HangDetector:
         for process_key, pid in alive.items():
             if process_key[0] == "worker":
                 # The worker itself, if torchrun or Ray started it.
-                pid = self._run_state.adopted_pids[process_key[1]] or pid
+                pid = self._run_state.externally_started_pids[process_key[1]] or pid
             if reason := self._stuck_reason(process_key, pid, now_s):
                 for condition in ("stopped", "busy"):
-                    self._unchanged_since.pop((process_key, condition), None)
+                    self._value_and_since_by_condition.pop((process_key, condition), None)
                 self._idle_processes.pop(process_key, None)
                 yield process_key, f"(pid {pid}) {reason}"
 
@@ -87,7 +92,7 @@ class HangDetector:
         is_awaited = self._is_blocking_others(role, rank)
         is_sleeping = is_awaited and kernel_state != "R"
         # A worker may take any time for a batch while no other worker waits for it.
-        is_blocking_worker = role == "worker" and is_awaited and self._run_state.is_awaited(rank)
+        is_blocking_worker = role == "worker" and is_awaited and self._run_state.is_blocking_other_workers(rank)
         batch = self._run_state.current_batch[rank] if is_blocking_worker else 0
         child = stopped_child_name(self._procfs_path, pid) if is_sleeping and kernel_state != "T" else ""
         stopped_s = self._unchanged_duration_s(
@@ -99,7 +104,7 @@ class HangDetector:
             return f"waits for its child process {child}, which {description}" if child else description
         if not is_sleeping:
             self._idle_processes.pop(process_key, None)
-        elif idle := self._check_idle_process(process_key, pid, now_s):
+        elif idle := self._idle_hang_reason(process_key, pid, now_s):
             return idle
         if busy_s >= self._step_timeout_s():
             return f"has not finished a step for {busy_s:.0f} s while others wait for it"
@@ -112,7 +117,7 @@ class HangDetector:
             return AWAITS_PARTY in self._run_state.wait_reasons
         member = rank if role == "worker" else self._run_state.max_workers + rank
         awaits = self._run_state.wait_reasons[member]
-        return awaits == AWAITS_STAGES or (not awaits and self._run_state.is_awaited(member))
+        return awaits == AWAITS_STAGES or (not awaits and self._run_state.is_blocking_other_workers(member))
 
     def _step_timeout_s(self) -> float:
         """Returns how many seconds a worker may spend on one batch before it counts as stuck.
@@ -127,13 +132,13 @@ class HangDetector:
         )
 
     @property
-    def stop_timeout_s(self) -> float:
+    def graceful_stop_timeout_s(self) -> float:
         """Seconds that workers may take to finish their step and save a checkpoint after Ctrl-C, before they are
         killed. Grows with the longest step so far, including the script's work before that step, such as an evaluation.
         """
         return max(_MIN_STOP_TIMEOUT_S, _LONGEST_STEP_FACTOR * max(self._run_state.longest_step_ns) / 1e9)
 
-    def _check_idle_process(self, process_key: ProcessKey, pid: int, now_s: float) -> str:
+    def _idle_hang_reason(self, process_key: ProcessKey, pid: int, now_s: float) -> str:
         """Returns why the process is stuck if it has been idle for ``hang_timeout_s``, else "". Warns the user
         earlier."""
         idle = self._idle_processes.get(process_key)
@@ -149,9 +154,9 @@ class HangDetector:
         ):
             return ""
         observed = measure_activity(self._procfs_path, pid)
-        if observed.was_active_since(idle.last_activity, span_s):
+        if observed.was_active_since(idle.last_cpu_and_io_reading, span_s):
             idle.idle_since_s = now_s
-        idle.last_activity, idle.last_poll_s = observed, now_s
+        idle.last_cpu_and_io_reading, idle.last_poll_s = observed, now_s
         idle_s = now_s - idle.idle_since_s
         children = (
             f", nor have its child processes ({', '.join(sorted(set(observed.child_names)))})"
@@ -168,17 +173,17 @@ class HangDetector:
                 f"{role} {rank} (pid {pid}) {description}; after {self._hang_timeout_s:g} s it is replaced "
                 f"(--hang-timeout)"
             )
-            self._warn(text, role, rank)
+            self._warn_callback(text, role, rank)
         return ""
 
     def _unchanged_duration_s(self, key: tuple[ProcessKey, str], value: object, now_s: float) -> float:
         """Returns for how many seconds ``value`` has been unchanged; 0 if it is None. ``key``: the key under which the
         value is tracked, as (process, name).
         """
-        observed, since_s = self._unchanged_since.get(key, (None, now_s))
+        observed, since_s = self._value_and_since_by_condition.get(key, (None, now_s))
         if value is None or observed != value:
             since_s = now_s
-        self._unchanged_since[key] = value, since_s
+        self._value_and_since_by_condition[key] = value, since_s
         return now_s - since_s
 
 
@@ -187,19 +192,19 @@ class LongWaitDetector:
 
     def __init__(self, run_state: RunState) -> None:
         self._run_state, self._is_wait_shown = run_state, False
-        self._waiting_since_s, self._last_sample_count = 0.0, 0
+        self._waiting_since_s, self._last_total_trained_samples = 0.0, 0
 
     def poll_long_wait(self, alive: Collection[ProcessKey], now_s: float) -> LongWait | None:
         """Returns what the progress line should say, or None if there is no long wait and none has just ended."""
         run_state, samples = self._run_state, sum(self._run_state.trained_samples)
         workers = [rank for role, rank in alive if role == "worker" and run_state.worker_state[rank] != EXITED]
-        awaited = [f"worker {rank}" for rank in sorted(workers) if run_state.is_awaited(rank)]
+        awaited = [f"worker {rank}" for rank in sorted(workers) if run_state.is_blocking_other_workers(rank)]
         servers = sorted(rank for role, rank in alive if role == "server")
         awaited = awaited or [
-            f"server {rank}" for rank in servers if run_state.is_awaited(run_state.max_workers + rank)
+            f"server {rank}" for rank in servers if run_state.is_blocking_other_workers(run_state.max_workers + rank)
         ]
-        if not awaited or samples != self._last_sample_count:
-            self._waiting_since_s, self._last_sample_count = now_s, samples
+        if not awaited or samples != self._last_total_trained_samples:
+            self._waiting_since_s, self._last_total_trained_samples = now_s, samples
         was_shown, self._is_wait_shown = self._is_wait_shown, now_s >= self._waiting_since_s + _LONG_WAIT_S
         if self._is_wait_shown:
             return LongWait(tuple(awaited), now_s - self._waiting_since_s)
@@ -213,7 +218,7 @@ class DeadlockCheck:
     def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
         self._run_state, self._lock = run_state, lock
         # The time at which all workers began to wait, and the time at which the launcher last asked them to confirm it.
-        self._all_waiting_since_s, self._confirm_requested_s = math.inf, -math.inf
+        self._all_waiting_since_s, self._confirm_wakeup_time_s = math.inf, -math.inf
         self._call_site_by_rank: dict[int, str] = {}  # worker -> the script line at which it waits
 
     def record_call_site(self, rank: int, message: messages.AnyMessage) -> None:
@@ -224,18 +229,18 @@ class DeadlockCheck:
         """Returns an error if all workers are in a deadlock, else None. Call this method several times a second."""
         if not self._are_all_waiting(alive):
             # Ignores the brief wake-up that the launcher's own query causes.
-            if now_s > self._confirm_requested_s + _CONFIRM_TIMEOUT_S:
+            if now_s > self._confirm_wakeup_time_s + _CONFIRM_TIMEOUT_S:
                 self._all_waiting_since_s = math.inf
             return None
         self._all_waiting_since_s = min(self._all_waiting_since_s, now_s)
         if now_s < self._all_waiting_since_s + _DEADLOCK_SUSPICION_S:
             return None
-        if self._confirm_requested_s < self._all_waiting_since_s:
-            self._confirm_requested_s = now_s
+        if self._confirm_wakeup_time_s < self._all_waiting_since_s:
+            self._confirm_wakeup_time_s = now_s
             with self._lock:
                 # Each worker checks again whether it must wait, and reports its script's line.
-                self._run_state.notify_all()
-        return self._deadlock_failure() if now_s > self._confirm_requested_s + _CONFIRM_TIMEOUT_S else None
+                self._run_state.request_state_recheck()
+        return self._build_deadlock_error() if now_s > self._confirm_wakeup_time_s + _CONFIRM_TIMEOUT_S else None
 
     def _are_all_waiting(self, alive: Collection[ProcessKey]) -> bool:
         run_state = self._run_state
@@ -252,7 +257,7 @@ class DeadlockCheck:
             and all(run_state.wait_reasons[member] == AWAITS_PEERS for member in members)
         )
 
-    def _deadlock_failure(self) -> messages.ProcessFailed:
+    def _build_deadlock_error(self) -> messages.ProcessFailed:
         run_state, descriptions = self._run_state, []
         for rank in range(run_state.rank_limit):
             if run_state.worker_state[rank] != EXITED:

@@ -1,7 +1,7 @@
 """Sends messages and file descriptors over a Unix socket.
 
-A message of more than 32 KB is written to a memfd, whose descriptor is sent in a ``LongMessage``. So a sender does not
-have to wait for a slow reader.
+A message of more than 32 KB is written to a memfd, whose descriptor is sent in a ``OversizedMessageStub``. So a sender
+does not have to wait for a slow reader.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Channel:
             memfd.write(data)
             memfd.flush()
             self._send_bytes(
-                encode(messages.LongMessage(len(data)), 1 + len(descriptors)), (memfd.fileno(), *descriptors)
+                encode(messages.OversizedMessageStub(len(data)), 1 + len(descriptors)), (memfd.fileno(), *descriptors)
             )
 
     def _send_bytes(self, data: bytes, descriptors: tuple[int, ...]) -> None:
@@ -92,7 +92,7 @@ class Channel:
         if count > len(self._received_fds):
             raise FrameError(f"{type(message).__name__} claims {count} descriptors, {len(self._received_fds)} came")
         descriptors = tuple(self._received_fds.popleft() for _ in range(count))
-        if isinstance(message, messages.LongMessage):
+        if isinstance(message, messages.OversizedMessageStub):
             return _read_long_message(message, descriptors), descriptors[1:]
         return message, descriptors
 
@@ -110,7 +110,7 @@ class Channel:
         self._received_messages.extend(self._decoder.feed(data))
 
 
-def _read_long_message(header: messages.LongMessage, descriptors: tuple[int, ...]) -> messages.AnyMessage:
+def _read_long_message(header: messages.OversizedMessageStub, descriptors: tuple[int, ...]) -> messages.AnyMessage:
     """Reads a long message from the memfd in ``descriptors[0]``, and closes the memfd."""
     if not descriptors or header.size_bytes > 2 * MAX_BODY_BYTES:
         raise FrameError(f"a letter of {header.size_bytes} bytes, with {len(descriptors)} descriptors")

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.system.segment import map_file
+from paceline.system.segment import reserve_and_map_file
 
 _MIN_FILE_BYTES = 1 << 20  # smaller tensors stay in memory
 _IN_FILE_ATTRIBUTE = "_paceline_in_file"
@@ -29,7 +29,7 @@ def file_backed_zeros(shape: torch.Size, dtype: torch.dtype) -> Tensor:
         return torch.zeros(shape, dtype=dtype)
     directory = disk_temp_directory()
     with tempfile.TemporaryFile(dir=directory) as file:
-        memory = map_file(file.fileno(), size, directory)
+        memory = reserve_and_map_file(file.fileno(), size, directory)
         return torch.frombuffer(memory, dtype=dtype).view(shape)
 
 
@@ -40,7 +40,7 @@ def disk_temp_directory() -> str:
     return "/var/tmp" if is_usable and not os.environ.get("TMPDIR") else tempfile.gettempdir()
 
 
-def move_to_file(tensor: Tensor) -> Tensor:
+def move_to_file_if_large(tensor: Tensor) -> Tensor:
     """Returns the tensor, or a copy in a file if it is large."""
     return file_backed_zeros(tensor.shape, tensor.dtype).copy_(tensor) if tensor.nbytes >= _MIN_FILE_BYTES else tensor
 
@@ -55,7 +55,7 @@ def file_backed_parameters() -> Iterator[None]:
         if param is None or hasattr(param, _IN_FILE_ATTRIBUTE) or param.device.type != "cpu":
             return
         if param.nbytes >= _MIN_FILE_BYTES and param.is_contiguous():
-            _original_data_property.__set__(param, move_to_file(param.detach()))
+            _original_data_property.__set__(param, move_to_file_if_large(param.detach()))
             setattr(param, _IN_FILE_ATTRIBUTE, True)  # modules with tied weights register a parameter twice
 
     nn.Module.register_parameter = register  # type: ignore[method-assign]

@@ -25,16 +25,16 @@ class UndoJournal:
 
     def __init__(self, words: memoryview[int]) -> None:
         self._words = words
-        self._segments: dict[int, memoryview[int]] = {}
-        self.release_callbacks: list[Callable[[], None]] = []  # functions to call before the lock is released
+        self._segments_by_id: dict[int, memoryview[int]] = {}
+        self.lock_release_callbacks: list[Callable[[], None]] = []  # functions to call before the lock is released
 
     def register_segment(self, segment: int, words: memoryview[int]) -> None:
         """Registers shared memory whose changes can be undone. ``segment``: its ID, the same in every process."""
-        self._segments[segment] = words
+        self._segments_by_id[segment] = words
 
     def journaled_view(self, segment: int, start: int, stop: int) -> JournaledArray:
         """Returns a view of the 64-bit words ``[start, stop)`` of a segment. Writes through the view can be undone."""
-        return JournaledArray(self, segment << _OFFSET_BITS | start, self._segments[segment][start:stop])
+        return JournaledArray(self, segment << _OFFSET_BITS | start, self._segments_by_id[segment][start:stop])
 
     def record_old_value(self, position: int, old: int) -> None:
         words = self._words
@@ -51,7 +51,7 @@ class UndoJournal:
     def can_roll_back(self) -> bool:
         """True if this process has mapped all memory that ``roll_back`` would restore."""
         words = self._words
-        return all(words[1 + 2 * index] >> _OFFSET_BITS in self._segments for index in range(words[0]))
+        return all(words[1 + 2 * index] >> _OFFSET_BITS in self._segments_by_id for index in range(words[0]))
 
     def roll_back(self) -> None:
         """Undoes unfinished changes, made by this process or by a dead holder of the lock."""
@@ -59,16 +59,16 @@ class UndoJournal:
         while words[0]:
             last = words[0] - 1
             position = words[1 + 2 * last]
-            memory = self._segments.get(position >> _OFFSET_BITS)
+            memory = self._segments_by_id.get(position >> _OFFSET_BITS)
             assert memory is not None, "the journal names memory that this process does not map"
             memory[position & (1 << _OFFSET_BITS) - 1] = words[2 + 2 * last]
             words[0] = last
-        for callback in self.release_callbacks:
+        for callback in self.lock_release_callbacks:
             callback()
 
     def commit(self) -> None:
         self._words[0] = 0
-        for callback in self.release_callbacks:
+        for callback in self.lock_release_callbacks:
             callback()
 
 

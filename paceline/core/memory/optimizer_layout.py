@@ -42,13 +42,16 @@ class OptimizerSpec(msgspec.Struct, frozen=True):
     batches_per_step: int = 0  # ``--batches-per-step``; 0 without it
 
     @property
-    def num_updaters(self) -> int:
+    def num_updating_processes(self) -> int:
         return self.num_async_shards or self.max_servers or self.max_workers
 
     @property
     def param_blocks(self) -> tuple[ParamSlice, ...]:
-        entries, num_shards = self.param_layout.entries, self.num_async_shards or self.max_shards or self.num_updaters
-        sizes, alignments = [entry.numel for entry in entries], [entry.alignment for entry in entries]
+        entries, num_shards = (
+            self.param_layout.entries,
+            self.num_async_shards or self.max_shards or self.num_updating_processes,
+        )
+        sizes, alignments = [entry.numel for entry in entries], [entry.split_alignment for entry in entries]
         tables = {param for param, entry in enumerate(entries) if entry.sparse_row_length}
         return split_into_blocks(
             sizes,
@@ -69,29 +72,31 @@ class OptimizerSpec(msgspec.Struct, frozen=True):
         )
 
 
-class Layout:
+class OptimizerMemoryLayout:
     """The offset of each area in the shared memory of one optimizer, in bytes."""
 
     def __init__(self, spec: OptimizerSpec) -> None:
         num_params = len(spec.param_layout.entries)
-        vector_offsets = spec.param_layout.offsets_bytes()
+        vector_offsets = spec.param_layout.vector_byte_offsets()
         self.state_layout = OptimizerStateLayout(spec.param_layout, spec.state_items, spec.param_blocks)
-        self.undo_headers_word = (12 * spec.max_workers + 2 * spec.max_servers + 6 + 7) // 8 * 8
-        self.claims_word = self.undo_headers_word + spec.num_updaters * HEADER_WORDS
-        claims = batch_claims.words_needed(spec.max_workers, spec.batches_per_step) if spec.batches_per_step else 0
-        self.log_offset = round_up_to_page((self.claims_word + claims) * _WORD)
-        self.log_words = update_log.words_needed(spec.max_workers) if spec.num_async_shards else 0
-        self.state_offset = round_up_to_page(
-            self.log_offset + (self.log_words + spec.num_async_shards + spec.max_workers) * _WORD
+        self.undo_headers_word_offset = (12 * spec.max_workers + 2 * spec.max_servers + 6 + 7) // 8 * 8
+        self.batch_claims_word_offset = self.undo_headers_word_offset + spec.num_updating_processes * HEADER_WORDS
+        claims = (
+            batch_claims.claim_table_num_words(spec.max_workers, spec.batches_per_step) if spec.batches_per_step else 0
         )
-        self.undo_offset = round_up_to_page(self.state_offset + self.state_layout.size_bytes)
+        self.update_log_offset = round_up_to_page((self.batch_claims_word_offset + claims) * _WORD)
+        self.num_update_log_words = update_log.update_log_num_words(spec.max_workers) if spec.num_async_shards else 0
+        self.optimizer_state_offset = round_up_to_page(
+            self.update_log_offset + (self.num_update_log_words + spec.num_async_shards + spec.max_workers) * _WORD
+        )
+        self.undo_offset = round_up_to_page(self.optimizer_state_offset + self.state_layout.size_bytes)
         unsharded_bytes = (
-            sum(map(self.state_layout.block_bytes, self.state_layout.blocks)) if spec.needs_unsharded_step else 0
+            sum(map(self.state_layout.block_backup_bytes, self.state_layout.blocks)) if spec.needs_unsharded_step else 0
         )
-        self.undo_bytes = round_up_to_page(
+        self.undo_bytes_per_updater = round_up_to_page(
             backup_size_bytes(spec.param_layout, self.state_layout, max(CHUNK_BYTES, unsharded_bytes))
         )
-        self.params_offset = self.undo_offset + spec.num_updaters * self.undo_bytes
+        self.params_offset = self.undo_offset + spec.num_updating_processes * self.undo_bytes_per_updater
         self.row_version_offsets: dict[int, int] = {}
         offset = self.params_offset + vector_offsets[""]
         for param, entry in enumerate(spec.param_layout.entries):
@@ -110,7 +115,7 @@ class Layout:
                 offset += (entry.num_sparse_rows + 1) * _WORD
         self.zero_flags_offset, self.num_zero_flags = (
             offset,
-            spec.param_layout.vector_sizes.get(gradient_writer.VECTOR_NAME, 0) // ALIGN,
+            spec.param_layout.vector_sizes.get(gradient_writer.FLOAT32_VECTOR_NAME, 0) // ALIGN,
         )
         self.gradient_offset = round_up_to_page(offset + self.num_zero_flags)
         self.param_copy_offset = round_up_to_page(self.gradient_offset + vector_offsets[""])
@@ -118,8 +123,8 @@ class Layout:
         self.slot_bytes = (
             round_up_to_page(self.param_copy_offset + dense_bytes) if spec.num_async_shards else self.param_copy_offset
         )
-        self.edits_offset = self.slots_offset + (spec.max_workers + spec.batches_per_step) * self.slot_bytes
-        # Offset of ``ParamEdits.new_values``, which follow ``ParamEdits.changed_mask``.
+        self.param_edits_offset = self.slots_offset + (spec.max_workers + spec.batches_per_step) * self.slot_bytes
+        # Offset of ``ManualParamEdits.new_values``, which follow ``ManualParamEdits.changed_mask``.
         self.edit_values_offset = -(-num_params // 64) * 64
-        self.edits_bytes = round_up_to_page(self.edit_values_offset + dense_bytes)
-        self.total_bytes = self.edits_offset + 2 * spec.max_workers * self.edits_bytes
+        self.bytes_per_param_edits_area = round_up_to_page(self.edit_values_offset + dense_bytes)
+        self.total_bytes = self.param_edits_offset + 2 * spec.max_workers * self.bytes_per_param_edits_area

@@ -31,7 +31,7 @@ import torch
 
 from paceline.core.memory.atomics import atomic_view
 from paceline.core.memory.journal import UndoJournal
-from paceline.core.memory.optimizer_layout import Layout, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerMemoryLayout, OptimizerSpec
 from paceline.core.memory.worker_slot import GradientSlot, WorkerSlot, tensor_view, vector_views
 from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
@@ -45,29 +45,33 @@ _COUNT_BITS = 16
 
 
 def size_bytes(spec: OptimizerSpec) -> int:
-    return max(Layout(spec).total_bytes, PAGE_BYTES)
+    return max(OptimizerMemoryLayout(spec).total_bytes, PAGE_BYTES)
 
 
 def parameter_byte_range(spec: OptimizerSpec) -> tuple[int, int]:
     """Returns the byte range [start, stop) of the parameters in an optimizer's shared memory."""
-    start = Layout(spec).params_offset
-    return start, start + spec.param_layout.offsets_bytes()[""]
+    start = OptimizerMemoryLayout(spec).params_offset
+    return start, start + spec.param_layout.vector_byte_offsets()[""]
 
 
-def per_worker_regions(spec: OptimizerSpec) -> tuple[tuple[int, int, int], ...]:
+def lazily_reserved_regions(spec: OptimizerSpec) -> tuple[tuple[int, int, int], ...]:
     """Returns the ranges of this shared memory that are not fully reserved when it is created
     (``segment.PerWorkerRegions``)."""
-    layout = Layout(spec)
+    layout = OptimizerMemoryLayout(spec)
     slots = (layout.slots_offset, layout.slot_bytes, spec.max_workers)
-    edits = (layout.edits_offset, layout.total_bytes - layout.edits_offset, 0)
-    undo = (layout.undo_offset, layout.undo_bytes, spec.max_workers)
+    edits = (layout.param_edits_offset, layout.total_bytes - layout.param_edits_offset, 0)
+    undo = (layout.undo_offset, layout.undo_bytes_per_updater, spec.max_workers)
     if spec.process_group_backend:  # gradients stay on the devices, so no memory is reserved for them
         return (
             (layout.undo_offset, layout.params_offset - layout.undo_offset, 0),
             (layout.slots_offset, layout.total_bytes - layout.slots_offset, 0),
         )
     if spec.needs_unsharded_step:  # one process updates all parameters, so the others need no undo memory
-        undo = (layout.undo_offset + layout.undo_bytes, (spec.num_updaters - 1) * layout.undo_bytes, 0)
+        undo = (
+            layout.undo_offset + layout.undo_bytes_per_updater,
+            (spec.num_updating_processes - 1) * layout.undo_bytes_per_updater,
+            0,
+        )
         return (slots, edits, undo)
     return (slots, edits) if spec.num_async_shards or spec.max_servers else (slots, edits, undo)
 
@@ -76,11 +80,11 @@ class OptimizerMemory:
     """The shared memory of one optimizer, mapped into this process. The layout depends only on ``spec``."""
 
     def __init__(self, memory: MappedMemory, spec: OptimizerSpec) -> None:
-        layout = Layout(spec)
+        layout = OptimizerMemoryLayout(spec)
         assert len(memory) >= layout.total_bytes, "the segment is smaller than its spec"
         self._memory, self._layout = memory, layout
         self._may_pin = not spec.process_group_backend  # with process groups, the worker's slot is not used
-        raw = memoryview(memory)[: layout.log_offset].cast("Q")
+        raw = memoryview(memory)[: layout.update_log_offset].cast("Q")
         words, offset = atomic_view(raw), 0
 
         def next_array(count: int = spec.max_workers) -> memoryview[int]:
@@ -95,7 +99,7 @@ class OptimizerMemory:
         self.last_norm_request = next_array()
         # for each worker, the last gradient norm request for which it has computed its shard's partial norm
         self.last_norm_response = next_array()
-        self._load_count_word = offset
+        self._checkpoint_load_count_offset = offset
         # Number of checkpoints loaded into this memory.
         self.num_checkpoint_loads: update_log.SharedInts = next_array(1)
         self.first_step = next_array()  # the first step or log entry that includes each worker's current process
@@ -103,7 +107,7 @@ class OptimizerMemory:
         self.attached_incarnation = next_array()
         self.last_server_group = next_array(1)  # number of servers that applied the last step
         # How many buckets of each worker's next gradient are in shared memory already.
-        self.ready_buckets = next_array()
+        self.ready_bucket_counts = next_array()
         # Used if a host's workers send one averaged gradient (protocol/hosts/host_aggregation_rules.py). For each
         # worker, ``ready_for_aggregation`` says whether its gradient is ready to be averaged, and
         # ``host_param_version`` which parameter version was sent to its host.
@@ -121,12 +125,14 @@ class OptimizerMemory:
         # Three values: the number of failed all-reduces; 1 + the step of the parameters in shared memory; 1 + the step
         # whose parameters a worker waits for.
         self.device_sync_counters = next_array(3)
-        entries = atomic_view(memoryview(memory)[layout.log_offset : layout.state_offset].cast("Q"))
-        self.update_log = update_log.UpdateLog(entries[: layout.log_words], spec.max_workers)
-        self._log_start_word = layout.log_offset // _WORD_BYTES
+        entries = atomic_view(memoryview(memory)[layout.update_log_offset : layout.optimizer_state_offset].cast("Q"))
+        self.update_log = update_log.UpdateLog(entries[: layout.num_update_log_words], spec.max_workers)
+        self._update_log_word_offset = layout.update_log_offset // _WORD_BYTES
         # For each shard of the parameters: the last log entry that was applied to it.
-        self.last_applied_entry = entries[layout.log_words : layout.log_words + spec.num_async_shards]
-        clocks = layout.log_words + spec.num_async_shards
+        self.last_applied_entry = entries[
+            layout.num_update_log_words : layout.num_update_log_words + spec.num_async_shards
+        ]
+        clocks = layout.num_update_log_words + spec.num_async_shards
         # Number of steps that each worker has finished.
         self.worker_clocks = entries[clocks : clocks + spec.max_workers]
         self.params = vector_views(memory, layout.params_offset, spec.param_layout.vector_sizes)
@@ -137,23 +143,28 @@ class OptimizerMemory:
         self.state = SharedOptimizerState(
             spec.param_layout,
             layout.state_layout,
-            lambda dtype, offset, count: tensor_view(memory, dtype, layout.state_offset + offset, count),
+            lambda dtype, offset, count: tensor_view(memory, dtype, layout.optimizer_state_offset + offset, count),
         )
         self.undo_buffers = [
             UndoBuffer(
                 raw[
-                    layout.undo_headers_word + updater * HEADER_WORDS : layout.undo_headers_word
+                    layout.undo_headers_word_offset + updater * HEADER_WORDS : layout.undo_headers_word_offset
                     + (updater + 1) * HEADER_WORDS
                 ],
-                tensor_view(memory, torch.uint8, layout.undo_offset + updater * layout.undo_bytes, layout.undo_bytes),
+                tensor_view(
+                    memory,
+                    torch.uint8,
+                    layout.undo_offset + updater * layout.undo_bytes_per_updater,
+                    layout.undo_bytes_per_updater,
+                ),
             )
-            for updater in range(spec.num_updaters)
+            for updater in range(spec.num_updating_processes)
         ]
         self.worker_slots = [WorkerSlot(memory, worker, layout, spec) for worker in range(spec.max_workers)]
         self.batch_slots = [
             GradientSlot(memory, spec.max_workers + batch, layout, spec) for batch in range(spec.batches_per_step)
         ]
-        self.batch_claims = batch_claims.BatchClaims(words[layout.claims_word :], spec.max_workers)
+        self.batch_claims = batch_claims.BatchClaims(words[layout.batch_claims_word_offset :], spec.max_workers)
 
     # --- what workers have sent with their last gradients ---
 
@@ -175,7 +186,7 @@ class OptimizerMemory:
     def requested_action(self, workers: Sequence[int]) -> int:
         """Each worker's gradient carries a request: continue, save a checkpoint, or stop. Returns the one with the
         highest priority among these workers."""
-        return max(self.worker_slots[w].next_action(self.last_pushed_step[w]) for w in workers)
+        return max(self.worker_slots[w].action_after_step(self.last_pushed_step[w]) for w in workers)
 
     @staticmethod
     def create_private(spec: OptimizerSpec) -> OptimizerMemory:
@@ -185,17 +196,19 @@ class OptimizerMemory:
     def parameter_bytes(self) -> memoryview[int]:
         return memoryview(self._memory)[self._layout.params_offset :]
 
-    def state_bytes(self) -> torch.Tensor:
+    def optimizer_state_byte_view(self) -> torch.Tensor:
         """Returns the optimizer's state as raw bytes, a view of the shared memory."""
-        return tensor_view(self._memory, torch.uint8, self._layout.state_offset, self._layout.state_layout.size_bytes)
+        return tensor_view(
+            self._memory, torch.uint8, self._layout.optimizer_state_offset, self._layout.state_layout.size_bytes
+        )
 
     def publish_ready_buckets(self, worker: int, step: int, count: int) -> None:
         """Announces that the first ``count`` buckets of the worker's gradient for step ``step`` are written."""
-        self.write_word_and_wake(self.ready_buckets, worker, step << _COUNT_BITS | count)
+        self.write_word_and_wake(self.ready_bucket_counts, worker, step << _COUNT_BITS | count)
 
     def num_ready_buckets(self, worker: int, step: int) -> int:
         """Returns how many buckets of its gradient for step ``step`` the worker has announced as written."""
-        word = self.ready_buckets[worker]
+        word = self.ready_bucket_counts[worker]
         return word & (1 << _COUNT_BITS) - 1 if word >> _COUNT_BITS == step else 0
 
     def wait_for_word_change(self, words: memoryview[int], index: int, old_value: int, timeout_s: float) -> None:
@@ -212,10 +225,14 @@ class OptimizerMemory:
     def attach_journal(self, journal: UndoJournal, segment: int) -> None:
         """Lets ``journal`` undo a dead process's changes to ``log``. ``segment``: this memory's ID in the journal."""
         journal.register_segment(segment, memoryview(self._memory).cast("Q"))
-        self.num_checkpoint_loads = journal.journaled_view(segment, self._load_count_word, self._load_count_word + 1)
+        self.num_checkpoint_loads = journal.journaled_view(
+            segment, self._checkpoint_load_count_offset, self._checkpoint_load_count_offset + 1
+        )
         size = len(self.update_log.words)
         if size:
-            journaled = journal.journaled_view(segment, self._log_start_word, self._log_start_word + size)
+            journaled = journal.journaled_view(
+                segment, self._update_log_word_offset, self._update_log_word_offset + size
+            )
             self.update_log = update_log.UpdateLog(self.update_log.words, len(self.worker_slots), journaled)
 
     def pin_memory(self, rank: int, device: torch.device) -> None:

@@ -13,7 +13,7 @@ from typing import Protocol
 from weakref import WeakMethod, proxy
 
 from paceline.core.memory.journal import UndoJournal
-from paceline.protocol.exclusion import excluded_workers
+from paceline.protocol.exclusion import excluded_flag_per_worker
 from paceline.protocol.sync_steps import NOT_WAITING, RunStateView, is_at_barrier
 
 
@@ -36,11 +36,11 @@ class ParticipantTracker:
     def __init__(self, run_state: TrackedRunState) -> None:
         # Weak references: a cycle would keep the run's shared memory after ``paceline.launch`` has returned.
         self._run_state: TrackedRunState = proxy(run_state)
-        update = WeakMethod(self._recompute_excluded)
+        update = WeakMethod(self._recompute_excluded_workers)
         state_range = run_state.layout["worker_state"]
         self._worker_state = run_state.journal.journaled_view(0, state_range.start, state_range.stop)
         # Update ``RunState.excluded`` only after the journal has committed, since workers read it without the lock.
-        run_state.journal.release_callbacks.append(lambda: callback() if (callback := update()) else None)
+        run_state.journal.lock_release_callbacks.append(lambda: callback() if (callback := update()) else None)
 
     def enter_barrier(self, worker: int, barrier_id: int) -> None:
         """Records that the worker waits for other workers; ``barrier_id`` says where, as a value of
@@ -65,14 +65,14 @@ class ParticipantTracker:
         self._run_state.exclusions_outdated[0] = 1
         self._run_state.excluded[worker] = 0
 
-    def _recompute_excluded(self) -> None:
+    def _recompute_excluded_workers(self) -> None:
         run_state = self._run_state
         if not run_state.exclusions_outdated[0]:
             return
         # Check for waiting workers before recomputing ``excluded``. The launcher may clear a dead worker's barrier at
         # any time without the lock, and the next holder of the lock must then recompute ``out`` again.
         is_any_at_barrier = any(is_at_barrier(run_state.wait_state[worker]) for worker in range(run_state.rank_limit))
-        excluded = excluded_workers(run_state)
+        excluded = excluded_flag_per_worker(run_state)
         changed = [
             worker for worker, is_excluded in enumerate(excluded) if is_excluded != bool(run_state.excluded[worker])
         ]

@@ -29,28 +29,28 @@ class InterProcessLock:
         import fcntl  # imported late, since Windows does not have it
 
         self._fcntl = fcntl.fcntl
-        self._mutex = threading.Lock()
+        self._thread_mutex = threading.Lock()
         self.journal = journal
         self._blocking_command, self._nonblocking_command = fcntl.F_OFD_SETLKW, fcntl.F_OFD_SETLK
         self._fd = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
-        self._lock_request = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
-        self._unlock_request = _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 1, 0)
+        self._lock_flock_struct = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
+        self._unlock_flock_struct = _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 1, 0)
         _open_locks.add(self)
 
     def __enter__(self) -> None:
-        self._mutex.acquire()
+        self._thread_mutex.acquire()
         if not any(self._try_acquire() for _ in range(_NUM_SPIN_ATTEMPTS)):
-            self._fcntl(self._fd, self._blocking_command, self._lock_request)
+            self._fcntl(self._fd, self._blocking_command, self._lock_flock_struct)
         if self.journal is not None:
             while not self.journal.can_roll_back:  # waits until the launcher has undone a dead process's changes
-                self._fcntl(self._fd, self._blocking_command, self._unlock_request)
+                self._fcntl(self._fd, self._blocking_command, self._unlock_flock_struct)
                 time.sleep(_RETRY_INTERVAL_S)
-                self._fcntl(self._fd, self._blocking_command, self._lock_request)
+                self._fcntl(self._fd, self._blocking_command, self._lock_flock_struct)
             self.journal.roll_back()
 
     def _try_acquire(self) -> bool:
         try:
-            self._fcntl(self._fd, self._nonblocking_command, self._lock_request)
+            self._fcntl(self._fd, self._nonblocking_command, self._lock_flock_struct)
         except (BlockingIOError, PermissionError):
             return False
         return True
@@ -61,7 +61,7 @@ class InterProcessLock:
             return
         if self.journal is not None:
             self.journal.roll_back()
-        self._fcntl(self._fd, self._blocking_command, self._unlock_request)
+        self._fcntl(self._fd, self._blocking_command, self._unlock_flock_struct)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -70,8 +70,8 @@ class InterProcessLock:
             if kind is not None:
                 self.journal.roll_back()
             self.journal.commit()
-        self._fcntl(self._fd, self._blocking_command, self._unlock_request)
-        self._mutex.release()
+        self._fcntl(self._fd, self._blocking_command, self._unlock_flock_struct)
+        self._thread_mutex.release()
 
     def close_after_fork(self) -> None:
         """Closes the lock's descriptor in a forked child. The child's copy would keep the lock if the parent died."""

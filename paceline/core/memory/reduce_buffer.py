@@ -92,7 +92,7 @@ class ReduceBuffer:
         ]
 
     @property
-    def num_completed(self) -> int:
+    def num_completed_reductions(self) -> int:
         return self._header[0]
 
     def init_results_file_size(self, size_bytes: int) -> None:
@@ -101,11 +101,11 @@ class ReduceBuffer:
 
     @property
     def results_file_size(self) -> int:
-        return self._latest_result[0][0] if self.num_completed else self._header[1] - 1
+        return self._latest_result_buffer[0][0] if self.num_completed_reductions else self._header[1] - 1
 
     @property
-    def _latest_result(self) -> tuple[memoryview[int], memoryview]:
-        return self._result_buffers[self.num_completed % 2]
+    def _latest_result_buffer(self) -> tuple[memoryview[int], memoryview]:
+        return self._result_buffers[self.num_completed_reductions % 2]
 
     # --- a worker's call ---
 
@@ -123,14 +123,14 @@ class ReduceBuffer:
     def pending_call(self, worker: int) -> ReduceCall | None:
         """Returns the call of ``run.sum`` whose result the worker waits for, or None."""
         call_site, epoch, is_training = self._call_records[worker][_CALL_SITE : _CALL_SITE + 3]
-        return ReduceCall(call_site, epoch, bool(is_training)) if self.is_waiting(worker) else None
+        return ReduceCall(call_site, epoch, bool(is_training)) if self.is_waiting_for_result(worker) else None
 
-    def is_waiting(self, worker: int) -> bool:
-        return self._call_records[worker][_NUM_CALLS] > self._latest_result[0][1 + worker]
+    def is_waiting_for_result(self, worker: int) -> bool:
+        return self._call_records[worker][_NUM_CALLS] > self._latest_result_buffer[0][1 + worker]
 
     def cancel_call(self, worker: int) -> None:
         """Removes a dead worker's unfinished call of ``run.sum``. Call this method under the run's lock."""
-        self._call_records[worker][_NUM_CALLS] = self._latest_result[0][1 + worker]
+        self._call_records[worker][_NUM_CALLS] = self._latest_result_buffer[0][1 + worker]
 
     def call_description(self, worker: int) -> str:
         return bytes(self._call_descriptions[worker][: self._call_records[worker][_TEXT_LENGTH]]).decode(
@@ -142,12 +142,12 @@ class ReduceBuffer:
 
     # --- workers that join a running job ---
 
-    def first_epoch(self, worker: int, deaths: int) -> int | None:
+    def first_included_epoch(self, worker: int, deaths: int) -> int | None:
         """Returns the first epoch whose ``run.sum`` calls include the worker; None if not set since its last death."""
         record = self._call_records[worker]
         return record[_FIRST_EPOCH] if record[_DEATHS] == deaths else None
 
-    def set_first_epoch(self, worker: int, deaths: int, epoch: int) -> None:
+    def set_first_included_epoch(self, worker: int, deaths: int, epoch: int) -> None:
         """Sets the first epoch whose ``run.sum`` calls include the worker, valid until the worker dies again. Call this
         method under the run's lock."""
         self._call_records[worker][_FIRST_EPOCH], self._call_records[worker][_DEATHS] = epoch, deaths
@@ -156,7 +156,10 @@ class ReduceBuffer:
 
     def publish_result(self, members: tuple[int, ...], total: ReduceValues, file_size: int) -> None:
         """Sends the result ``total`` to the workers ``members``. Call this method under the run's lock."""
-        before, (words, data) = self._latest_result[0], self._result_buffers[(self.num_completed + 1) % 2]
+        before, (words, data) = (
+            self._latest_result_buffer[0],
+            self._result_buffers[(self.num_completed_reductions + 1) % 2],
+        )
         for worker, record in enumerate(self._call_records):
             words[1 + worker] = record[_NUM_CALLS] if worker in members else before[1 + worker]
         words[0] = file_size
@@ -164,7 +167,7 @@ class ReduceBuffer:
         self._header[0] += 1
 
     def read_result(self, worker: int) -> ReduceValues:
-        return self._read_values(self._latest_result[1], worker)
+        return self._read_values(self._latest_result_buffer[1], worker)
 
     def _read_values(self, data: memoryview, worker: int) -> ReduceValues:
         """Reads as many numbers from ``data`` as the worker added in its last call of ``run.sum``."""

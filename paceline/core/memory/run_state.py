@@ -19,9 +19,9 @@ from paceline.core.data.load_balancing import BatchSizeTable
 from paceline.core.memory.atomics import atomic_view
 from paceline.core.memory.journal import JOURNAL_WORDS, JournaledArray, UndoJournal
 from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
-from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, shard_owner_words
+from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_shard_owner_words
 from paceline.core.memory.stop_stats import STOP_STATS_WORDS as ACCOUNTS_WORDS
-from paceline.core.memory.stop_stats import StopStats
+from paceline.core.memory.stop_stats import EarlyStoppingStats
 from paceline.core.memory.worker_records import WorkerRecords, words_needed
 from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import EXITED, NEVER_STEP, NOT_WAITING, RESTARTING, Waiting
@@ -48,7 +48,7 @@ class RunAbortedError(BaseException):
     """The launcher is stopping the run. A BaseException, so that ``except Exception`` in a script does not catch it."""
 
 
-def _shared_int(index: int) -> int:
+def _shared_int_property(index: int) -> int:
     """Returns a property that reads and writes the 64-bit integer at index ``index`` of the shared run state."""
 
     def read(self: RunState) -> int:
@@ -88,11 +88,11 @@ class _SharedArrayField:
         return self._size if isinstance(self._size, int) else self._size(workers, servers)
 
 
-def _shared_array(size: _ArraySize = lambda workers, _: workers) -> memoryview[int]:
+def _shared_array_field(size: _ArraySize = lambda workers, _: workers) -> memoryview[int]:
     return cast("memoryview[int]", _SharedArrayField(size, is_journaled=False))
 
 
-def _journaled_array(size: _ArraySize = lambda workers, _: workers) -> JournaledArray:
+def _journaled_array_field(size: _ArraySize = lambda workers, _: workers) -> JournaledArray:
     return cast(JournaledArray, _SharedArrayField(size, is_journaled=True))
 
 
@@ -110,79 +110,85 @@ class RunState(TrackedRunState):
     """The shared memory in which a host's processes publish their state, mapped into this process. ``RunStateView`` in
     ``protocol/sync_steps.py`` explains the attributes that have no comment here."""
 
-    abort_flag = _shared_int(3)
-    interrupt_signal = _shared_int(4)  # number of the signal that asked the workers to stop, or 0
+    abort_flag = _shared_int_property(3)
+    interrupt_signal = _shared_int_property(4)  # number of the signal that asked the workers to stop, or 0
     # Number of collective calls (run.wrap, ...) whose shared memory is ready.
-    num_published_collectives = _shared_int(5)
-    launcher_wakeups = _shared_int(6)
-    checkpoint_step = _shared_int(7)  # step of the last checkpoint, counted by the script's first optimizer
-    is_recovery_pending = _shared_int(8)  # 1 while other workers must still finish a dead worker's last step
-    worker_wakeups = _shared_int(9)
-    desired_workers = _shared_int(10)  # number of workers that the run should have
-    num_joins = _shared_int(11)
-    server_group = _shared_int(12)  # encodes which parameter servers apply gradients now (protocol/server_group.py)
-    rank_limit = _shared_int(13)
-    desired_servers = _shared_int(14)  # number of servers that stay; servers with higher ranks should leave
+    num_published_collectives = _shared_int_property(5)
+    num_wakeups_by_launcher = _shared_int_property(6)
+    # Step of the last checkpoint, counted by the script's first optimizer.
+    requested_checkpoint_step = _shared_int_property(7)
+    is_recovery_pending = _shared_int_property(8)  # 1 while other workers must still finish a dead worker's last step
+    num_wakeups_by_workers = _shared_int_property(9)
+    desired_workers = _shared_int_property(10)  # number of workers that the run should have
+    num_joins = _shared_int_property(11)
+    # Encodes which parameter servers apply gradients now (protocol/server_group.py).
+    server_group = _shared_int_property(12)
+    rank_limit = _shared_int_property(13)
+    desired_servers = _shared_int_property(14)  # number of servers that stay; servers with higher ranks should leave
     # how many times ``--adapt pace`` has doubled the staleness bound or the number of local steps
-    pace_doublings = _shared_int(15)
+    pace_doublings = _shared_int_property(15)
 
     # Each array below has a value for each worker.
-    worker_state = _shared_array()
-    num_deaths = _shared_array()
-    permanently_lost = _shared_array()
-    leaving = _shared_array()
-    joining = _journaled_array()
-    reconciled_deaths = _journaled_array()
+    worker_state = _shared_array_field()
+    num_deaths = _shared_array_field()
+    permanently_lost = _shared_array_field()
+    leaving = _shared_array_field()
+    joining = _journaled_array_field()
+    reconciled_deaths = _journaled_array_field()
     # two values for each worker, its position in the data: ID of the epoch, number of batches read
-    data_positions = _journaled_array(lambda workers, _: 2 * workers)
-    wait_state = _shared_array()
-    excluded = _shared_array()
-    end_status = _shared_array()
-    state_requests = _shared_array()
-    state_responses = _journaled_array()
+    data_positions = _journaled_array_field(lambda workers, _: 2 * workers)
+    wait_state = _shared_array_field()
+    excluded = _shared_array_field()
+    end_status = _shared_array_field()
+    state_requests = _shared_array_field()
+    state_responses = _journaled_array_field()
     # A bit for each of the worker's last gradients: 1 if NaN or infinite (protocol/nonfinite_policy.py).
-    nonfinite_history = _shared_array()
+    nonfinite_history = _shared_array_field()
     # number of the worker's current batch; 0 if it has none, or its process has not finished a step yet
-    current_batch = _shared_array()
-    longest_step_ns = _shared_array()  # the longest time that the worker has computed for one step, in nanoseconds
-    last_gradient_samples = _shared_array()  # number of samples in the worker's last gradient
+    current_batch = _shared_array_field()
+    # The longest time that the worker has computed for one step, in nanoseconds.
+    longest_step_ns = _shared_array_field()
+    last_gradient_samples = _shared_array_field()  # number of samples in the worker's last gradient
     # In asynchronous training: the total number of samples in the worker's gradients that were applied.
-    trained_samples = _journaled_array()
+    trained_samples = _journaled_array_field()
     # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
-    record_headers = _shared_array()
-    adopted_pids = _shared_array()  # process ID of a worker that torchrun or Ray has started on this host, else 0
+    worker_record_headers = _shared_array_field()
+    # Process ID of a worker that torchrun or Ray has started on this host, else 0.
+    externally_started_pids = _shared_array_field()
 
-    num_exclusions = _shared_array(1)
+    num_exclusions = _shared_array_field(1)
     # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.
     # Stays 1 while any worker waits at the end of an epoch.
-    exclusions_outdated = _shared_array(1)
+    exclusions_outdated = _shared_array_field(1)
 
     # Each array below has one or more values for each DataLoader.
-    loader_evaluated = _shared_array(MAX_LOADERS)
-    loader_trained = _shared_array(MAX_LOADERS)
+    loader_evaluated = _shared_array_field(MAX_LOADERS)
+    loader_trained = _shared_array_field(MAX_LOADERS)
     # The last epoch after which workers checked whether training is over.
-    last_stop_check_epoch = _journaled_array(MAX_LOADERS)
-    returned_batches = _journaled_array(MAX_LOADERS)
-    drained_epochs = _journaled_array(MAX_LOADERS)
-    sharding_ids = _journaled_array(MAX_LOADERS * NUM_STORED_EPOCHS)
-    needs_reshard = _journaled_array(MAX_LOADERS * NUM_STORED_EPOCHS)
+    last_stop_check_epoch_by_loader = _journaled_array_field(MAX_LOADERS)
+    returned_batches = _journaled_array_field(MAX_LOADERS)
+    drained_epochs = _journaled_array_field(MAX_LOADERS)
+    sharding_ids = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
+    needs_reshard = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
     # each worker's batch size, as adjusted to its speed by ``--balance``
-    batch_size_table = _journaled_array(lambda workers, _: BatchSizeTable.words_needed(workers))
-    _shard_owners = _journaled_array(lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * shard_owner_words(workers))
-    _lost_worker_progress = _journaled_array(lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * workers)
-    _finished_epochs = _shared_array(lambda workers, _: MAX_LOADERS * workers)
-    _epoch_stats = _shared_array(lambda workers, _: MAX_LOADERS * 2 * workers * 3)
+    batch_size_table = _journaled_array_field(lambda workers, _: BatchSizeTable.words_needed(workers))
+    _shard_owners = _journaled_array_field(
+        lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * num_shard_owner_words(workers)
+    )
+    _lost_worker_progress = _journaled_array_field(lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * workers)
+    _finished_epochs = _shared_array_field(lambda workers, _: MAX_LOADERS * workers)
+    _epoch_stats = _shared_array_field(lambda workers, _: MAX_LOADERS * 2 * workers * 3)
 
     # For each worker, then for each server: what the process waits for (AWAITS_...), or 0 if it does not wait.
-    wait_reasons = _shared_array(lambda workers, servers: workers + servers)
+    wait_reasons = _shared_array_field(lambda workers, servers: workers + servers)
     # dummy target: processes that are neither worker nor server write here instead of to ``wait_reasons``
-    _scratch_word = _shared_array(1)
+    _dummy_wait_reason_word = _shared_array_field(1)
     # a futex counter for each process: it is incremented to wake the processes that wait for that one
-    _futex_counters = _shared_array(lambda workers, servers: (workers + servers + 1) * _CACHE_LINE_WORDS)
+    _futex_counters = _shared_array_field(lambda workers, servers: (workers + servers + 1) * _CACHE_LINE_WORDS)
 
-    _record_words = _shared_array(lambda workers, _: words_needed(workers))
-    _stop_stats_words = _journaled_array(ACCOUNTS_WORDS)
-    _journal_words = _shared_array(JOURNAL_WORDS)
+    _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
+    _early_stopping_words = _journaled_array_field(ACCOUNTS_WORDS)
+    _journal_words = _shared_array_field(JOURNAL_WORDS)
 
     def __init__(self, memory: segment.MappedMemory) -> None:
         words = atomic_view(memoryview(memory).cast("Q"))
@@ -196,27 +202,27 @@ class RunState(TrackedRunState):
         self, words: memoryview[int], floats: memoryview[float], address: int, workers: int, servers: int
     ) -> None:
         self._words, self._floats, self._address = words, floats, address
-        self.max_workers, self.max_servers, self.max_members = workers, servers, workers + servers
+        self.max_workers, self.max_servers, self.max_workers_and_servers = workers, servers, workers + servers
         self.layout = array_layout(workers, servers)
-        self.any_rank = self.max_members
+        self.any_rank = self.max_workers_and_servers
         self._futex_counters_start = self.layout["_futex_counters"].start
         self.journal = UndoJournal(self._journal_words)
         self.journal.register_segment(0, words)
-        self.participants = ParticipantTracker(self)
-        self.stop_stats = StopStats(self._stop_stats_words)
-        self.worker_records = WorkerRecords(self.record_headers, self._record_words)
+        self.participant_tracker = ParticipantTracker(self)
+        self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
+        self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
         self.sharding_state = ShardingState(
             self.sharding_ids, self.needs_reshard, self._shard_owners, self._lost_worker_progress, workers
         )
         # The shared integer in which this process publishes what it waits for.
-        self._local_wait_reason = self._scratch_word
-        # Callbacks of ``wait_until``. ``on_wakeup`` runs when another process has called ``notify_all``.
+        self._local_wait_reason = self._dummy_wait_reason_word
+        # Callbacks of ``wait_until``. ``on_wakeup`` runs when another process has called ``request_state_recheck``.
         # ``get_wait_reason`` returns what this process waits for, which is published while it sleeps.
         self.on_wakeup: Callable[[Callable[[], object]], None] = lambda check: None
         self.get_wait_reason: Callable[[], int] = lambda: AWAITS_PEERS
-        self.waited_s = 0.0  # how long this process has waited in ``wait_until``
-        # The count of wake-up requests (``notify_all``) that this process has already handled.
-        self._handled_wakeups = 0
+        self.total_wait_s = 0.0  # how long this process has waited in ``wait_until``
+        # The count of wake-up requests (``request_state_recheck``) that this process has already handled.
+        self._num_handled_wakeups = 0
 
     @staticmethod
     def create(workers: int, servers: int, *, capacity: tuple[int, int] | None = None) -> int:
@@ -245,17 +251,17 @@ class RunState(TrackedRunState):
 
     def request_checkpoint(self, step: int) -> None:
         """Asks all workers for a checkpoint at step ``step``. Call this method under the run's lock."""
-        self.checkpoint_step = step
-        self.notify_all()
+        self.requested_checkpoint_step = step
+        self.request_state_recheck()
 
-    def notify_all(self) -> None:
+    def request_state_recheck(self) -> None:
         """Makes all workers, also sleeping ones, read the run state again. Call this method under the run's lock."""
-        self.worker_wakeups += 1
-        self.wake_all()
+        self.num_wakeups_by_workers += 1
+        self.wake_all_futex_waiters()
 
     @property
     def num_wakeups(self) -> int:
-        return self.launcher_wakeups + self.worker_wakeups
+        return self.num_wakeups_by_launcher + self.num_wakeups_by_workers
 
     def register_process(self, member: int, adopted_pid: int = 0) -> None:
         """Registers this process as worker or server ``member``. ``adopted_pid``: the process ID, if torchrun or
@@ -264,7 +270,7 @@ class RunState(TrackedRunState):
         self._local_wait_reason[0] = 0
         if member < self.max_workers:
             self.current_batch[member] = self.nonfinite_history[member] = 0
-            self.adopted_pids[member] = adopted_pid
+            self.externally_started_pids[member] = adopted_pid
 
     @contextmanager
     def report_waiting(self, reason: int = AWAITS_PEERS) -> Iterator[None]:
@@ -275,13 +281,13 @@ class RunState(TrackedRunState):
         finally:
             self._local_wait_reason[0] = 0
 
-    def is_awaited(self, member: int) -> bool:
+    def is_blocking_other_workers(self, member: int) -> bool:
         """True if some worker waits for other workers or servers, and the process ``member`` is not in such a wait."""
         return self.wait_reasons[member] != AWAITS_PEERS and any(
             word == AWAITS_PEERS for word in self.wait_reasons[: self.rank_limit]
         )
 
-    def publish_collective(self, collective_id: int) -> None:
+    def publish_collective_memory(self, collective_id: int) -> None:
         """Announces that the shared memory of collective call ``collective_id`` is ready. Call this under the run's
         lock."""
         self.num_published_collectives = collective_id
@@ -291,7 +297,7 @@ class RunState(TrackedRunState):
         start = range(MAX_LOADERS)[loader] * self.max_workers
         return self._finished_epochs[start : start + self.max_workers]
 
-    def epoch_stats(self, loader: int, epoch: int, worker: int) -> memoryview[float]:
+    def epoch_loss_sums(self, loader: int, epoch: int, worker: int) -> memoryview[float]:
         """Returns a worker's sums over epoch ``epoch``: [loss x samples, samples, steps]. Two epochs are stored."""
         start = self.layout["_epoch_stats"].start + ((loader * 2 + epoch % 2) * self.max_workers + worker) * 3
         return self._floats[start : start + 3]
@@ -316,7 +322,7 @@ class RunState(TrackedRunState):
 
     def set_abort(self) -> None:
         self.abort_flag = 1
-        self.wake_all()
+        self.wake_all_futex_waiters()
 
     def mark_dead(self, worker: int, *, permanent: bool) -> None:
         """Announces that a worker has died. ``permanent``: no replacement follows. Only the launcher calls this."""
@@ -328,9 +334,9 @@ class RunState(TrackedRunState):
                 self.wait_state[worker] = NOT_WAITING
             self.finished_epochs(COLLECTIVES_LOADER_ID)[worker] = NEVER_STEP
         self.permanently_lost[worker] = self.permanently_lost[worker] or permanent
-        self.launcher_wakeups += 1
+        self.num_wakeups_by_launcher += 1
         self.notify(worker)  # wakes processes that wait for the dead worker
-        self.wake_all()
+        self.wake_all_futex_waiters()
 
     def mark_joining(self, worker: int, collectives: int) -> None:
         """Announces that an additional worker is about to start. Only the launcher calls this.
@@ -345,15 +351,15 @@ class RunState(TrackedRunState):
         self.permanently_lost[worker] = 0
         self.num_deaths[worker] += 1
         self.rank_limit = max(self.rank_limit, worker + 1)
-        self.launcher_wakeups += 1
-        self.wake_all()
+        self.num_wakeups_by_launcher += 1
+        self.wake_all_futex_waiters()
 
     def set_interrupt(self, signum: int = signal.SIGINT) -> None:
         """Asks all workers to stop after the current step, because the user has sent signal ``signum``."""
         self.interrupt_signal = self.interrupt_signal or signum
 
-    def wake_all(self) -> None:
-        for member in range(self.max_members + 1):
+    def wake_all_futex_waiters(self) -> None:
+        for member in range(self.max_workers_and_servers + 1):
             futex.wake(self._address + (self._futex_counters_start + member * _CACHE_LINE_WORDS) * 8)
 
     def wait_until(self, check: Callable[[], T | Waiting]) -> T:
@@ -367,8 +373,8 @@ class RunState(TrackedRunState):
         while isinstance(result, Waiting):
             if self.is_aborting:
                 raise RunAbortedError(result.reason)
-            if self.num_wakeups != self._handled_wakeups:
-                self._handled_wakeups = self.num_wakeups
+            if self.num_wakeups != self._num_handled_wakeups:
+                self._num_handled_wakeups = self.num_wakeups
                 self.on_wakeup(check)
                 result = check()
                 continue
@@ -386,5 +392,5 @@ class RunState(TrackedRunState):
                 recheck = check()
             result = recheck
         if start_s is not None:
-            self.waited_s += time.monotonic() - start_s
+            self.total_wait_s += time.monotonic() - start_s
         return result

@@ -18,7 +18,7 @@ NUM_STORED_EPOCHS = 2  # how many epochs of each loader the run state stores
 _COUNT_BITS = 41
 
 
-def shard_owner_words(workers: int) -> int:
+def num_shard_owner_words(workers: int) -> int:
     """Returns how many 64-bit words are needed to record which workers share an epoch's batches: two for counters, then
     a bit for each worker."""
     return 2 + -(-workers // 64)
@@ -39,14 +39,20 @@ class ShardingState:
         lost_worker_progress: JournaledArray,
         max_workers: int,
     ) -> None:
-        self._sharding_ids, self._needs_reshard, self._shard_owners, self._lost_worker_progress, self._max_workers = (
+        (
+            self._sharding_ids,
+            self._needs_reshard_flags,
+            self._shard_owners,
+            self._lost_worker_progress,
+            self._max_workers,
+        ) = (
             sharding_ids,
             needs_reshard,
             shard_owners,
             lost_worker_progress,
             max_workers,
         )
-        self._words_per_epoch = shard_owner_words(max_workers)
+        self._words_per_epoch = num_shard_owner_words(max_workers)
 
     def sharding_history(self, loader: int, epoch: int) -> ShardingHistory | None:
         """Returns how the batches of epoch ``epoch`` (from 0) are divided, or None if they are not divided yet."""
@@ -62,14 +68,14 @@ class ShardingState:
         }
         return ShardingHistory(first, self._sharding_ids[slot], shard_owners, progress_by_worker)
 
-    def assign_epoch(self, loader: int, epoch: int, workers: Sequence[int]) -> None:
+    def assign_epoch_to_workers(self, loader: int, epoch: int, workers: Sequence[int]) -> None:
         """Divides epoch ``epoch`` among ``workers``. Overwrites epoch ``epoch - 2``, which must be over."""
         slot, masks = epoch_slot(loader, epoch), ranks_to_masks(workers, self._words_per_epoch - 2)
         for word, value in enumerate((epoch + 1, self._sharding_ids[slot], *masks)):
             self._shard_owners[slot * self._words_per_epoch + word] = value
         for worker in range(self._max_workers):
             self._lost_worker_progress[slot * self._max_workers + worker] = 0
-        self._needs_reshard[slot] = 0
+        self._needs_reshard_flags[slot] = 0
 
     def stored_epochs(self) -> list[tuple[int, int]]:
         """Returns (loader, number of the epoch) for each stored epoch."""
@@ -85,9 +91,9 @@ class ShardingState:
     def request_reshard(self, loader: int, epoch: int) -> None:
         """Records that a worker has died and is not replaced, so that the epoch's remaining batches are divided
         again."""
-        self._needs_reshard[epoch_slot(loader, epoch)] = 1
+        self._needs_reshard_flags[epoch_slot(loader, epoch)] = 1
 
-    def reshard(self, loader: int, epoch: int) -> None:
+    def advance_sharding_id(self, loader: int, epoch: int) -> None:
         slot = epoch_slot(loader, epoch)
-        self._needs_reshard[slot] = 0
+        self._needs_reshard_flags[slot] = 0
         self._sharding_ids[slot] += 1

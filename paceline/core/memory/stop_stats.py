@@ -9,28 +9,29 @@ from paceline.core.memory.journal import JournaledArray
 STOP_STATS_WORDS = 8
 
 
-def _shared_float(index: int) -> property:
-    def read(self: StopStats) -> float:
+def _shared_float_property(index: int) -> property:
+    def read(self: EarlyStoppingStats) -> float:
         return self._words.get_float(index)
 
-    def write(self: StopStats, value: float) -> None:
+    def write(self: EarlyStoppingStats, value: float) -> None:
         self._words.set_float(index, value)
 
     return property(read, write)
 
 
-class StopStats:
+class EarlyStoppingStats:
     """Sums over all workers for early stopping. Write under the run's lock."""
 
     def __init__(self, words: JournaledArray) -> None:
         self._words = words
 
-    loss_sum = _shared_float(0)  # sum of loss x samples since the last check of the loss
-    num_samples = _shared_float(1)
-    total_steps = _shared_float(2)  # sum of all workers' steps since the start of training
-    num_bad_checks = _shared_float(3)
-    last_check_position = _shared_float(6)  # when the loss was last checked, encoded as epoch << 32 | step
-    should_stop = _shared_float(7)  # 1 if the last check of the loss ends training
+    loss_sum = _shared_float_property(0)  # sum of loss x samples since the last check of the loss
+    num_samples = _shared_float_property(1)
+    total_steps = _shared_float_property(2)  # sum of all workers' steps since the start of training
+    num_checks_without_improvement = _shared_float_property(3)
+    # When the loss was last checked, encoded as epoch << 32 | step.
+    last_check_epoch_and_step = _shared_float_property(6)
+    should_stop = _shared_float_property(7)  # 1 if the last check of the loss ends training
 
     def to_words(self) -> list[int]:
         return list(self._words)

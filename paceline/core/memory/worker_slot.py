@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from paceline.core.memory.atomics import atomic_view
-from paceline.core.memory.optimizer_layout import Layout, OptimizerSpec
+from paceline.core.memory.optimizer_layout import OptimizerMemoryLayout, OptimizerSpec
 from paceline.core.params.flat_layout import vector_dtype, vector_offsets_bytes
 from paceline.system.segment import MappedMemory
 
@@ -37,7 +37,9 @@ class GradientSlot:
     """A gradient and its factor in the weighted average, stored in area ``slot_index`` of an optimizer's shared
     memory."""
 
-    def __init__(self, memory: MappedMemory, slot_index: int, layout: Layout, spec: OptimizerSpec) -> None:
+    def __init__(
+        self, memory: MappedMemory, slot_index: int, layout: OptimizerMemoryLayout, spec: OptimizerSpec
+    ) -> None:
         count, self._param_layout = len(spec.param_layout.entries), spec.param_layout
         self._buffer = buffer = memoryview(memory)[layout.slots_offset + slot_index * layout.slot_bytes :][
             : layout.slot_bytes
@@ -80,7 +82,7 @@ class GradientSlot:
 class WorkerSlot(GradientSlot):
     """One worker's part of an optimizer's shared memory: its gradient, loss, hyper-parameters, position in the data."""
 
-    def __init__(self, memory: MappedMemory, worker: int, layout: Layout, spec: OptimizerSpec) -> None:
+    def __init__(self, memory: MappedMemory, worker: int, layout: OptimizerMemoryLayout, spec: OptimizerSpec) -> None:
         super().__init__(memory, worker, layout, spec)
         count, buffer = len(spec.param_layout.entries), self._buffer
         # A byte for each parameter: 1 if the gradient norm includes it.
@@ -92,23 +94,27 @@ class WorkerSlot(GradientSlot):
             if spec.num_async_shards
             else {}
         )
-        # Parameters that the script itself changed: ``param_edits`` between steps, ``epoch_end_edits`` at an epoch's
-        # end.
-        self.param_edits, self.epoch_end_edits = (
-            ParamEdits(
-                memory, layout.edits_offset + index * layout.edits_bytes, self._words[word : word + 1], layout, spec
+        # Parameters that the script itself changed: ``manual_param_edits`` between steps, ``epoch_end_param_edits`` at
+        # an epoch's end.
+        self.manual_param_edits, self.epoch_end_param_edits = (
+            ManualParamEdits(
+                memory,
+                layout.param_edits_offset + index * layout.bytes_per_param_edits_area,
+                self._words[word : word + 1],
+                layout,
+                spec,
             )
             for index, word in ((2 * worker, _EDITS), (2 * worker + 1, _EDITS + 1))
         )
 
-    def has_edits(self, step: int) -> bool:
+    def has_manual_param_edits(self, step: int) -> bool:
         """True if the script itself changed parameters, as by ``clamp_``, before the worker's step ``step``."""
         return 0 < step == self._words[_EDITS]
 
     # --- the header of the gradient for ``step``, the worker's last or second to last ---
 
     # The worker's request to continue, save a checkpoint or stop after the step.
-    next_action = _header_getter(_NEXT_ACTION)
+    action_after_step = _header_getter(_NEXT_ACTION)
     # Encodes which servers apply the step (protocol/server_group.py). Only the value from the step's lowest-ranked
     # worker counts.
     server_group = _header_getter(_SERVER_GROUP)
@@ -125,19 +131,19 @@ class WorkerSlot(GradientSlot):
     def withdraw_gradient(self, step: int) -> int:
         """Removes the worker's gradient from step ``step``, its last step. Returns the step of its previous gradient,
         or 0."""
-        if self.has_pushed(step):
+        if self.has_pushed_gradient(step):
             self._words[_header_offset(step) + _STEP] = 0
         steps = self._words[_POSITIONS], self._words[_POSITIONS + 3]
         return max((stored_step for stored_step in steps if stored_step < step), default=0)
 
-    def drop_later_positions(self, step: int) -> None:
+    def drop_later_data_positions(self, step: int) -> None:
         """Forgets the worker's data positions for steps after ``step``, whose gradients were never applied. Otherwise
         their batches could later count as trained on."""
         for start in (_POSITIONS, _POSITIONS + 3):
             if self._words[start] > step:
                 self._words[start] = 0
 
-    def is_mirrored(self, step: int) -> bool:
+    def applies_step_to_host_replica(self, step: int) -> bool:
         """True if this worker's host applies the step to its own replica of the parameters."""
         return self._words[_header_offset(step) + _MIRRORED] % 2 == 1
 
@@ -145,10 +151,10 @@ class WorkerSlot(GradientSlot):
         """Returns how many checkpoints were loaded into the shared memory before the worker sent this gradient."""
         return self._words[_header_offset(step) + _MIRRORED] // 2
 
-    def has_pushed(self, step: int) -> bool:
+    def has_pushed_gradient(self, step: int) -> bool:
         return self._words[_header_offset(step) + _STEP] == step
 
-    def mark_pushed(self, step: int) -> None:
+    def mark_gradient_pushed(self, step: int) -> None:
         """Records that this worker contributed a gradient to step ``step``, the step of the checkpoint that the run
         resumes from."""
         self._words[_header_offset(step) + _STEP] = step
@@ -243,13 +249,18 @@ class WorkerSlot(GradientSlot):
         self._words[_HYPERPARAMETERS] += 1
 
 
-class ParamEdits:
+class ManualParamEdits:
     """Parameters that a worker's script has changed itself since the last step, as by ``parameter.clamp_(0, 1)``.
     ``changed_mask`` has a byte for each parameter, 1 if it was changed. ``new_values`` are flat vectors with the new
     values."""
 
     def __init__(
-        self, memory: MappedMemory, start: int, step_word: memoryview[int], layout: Layout, spec: OptimizerSpec
+        self,
+        memory: MappedMemory,
+        start: int,
+        step_word: memoryview[int],
+        layout: OptimizerMemoryLayout,
+        spec: OptimizerSpec,
     ) -> None:
         """``step_word``: a view of the one shared integer in which ``publish`` stores the step's number."""
         self._step_word, self._param_layout = step_word, spec.param_layout

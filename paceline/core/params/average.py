@@ -39,8 +39,8 @@ class SlotGradient(Protocol):
 @dataclass(frozen=True, slots=True)
 class LazyAverage:
     """A weighted mean of gradients that is not computed yet. ``weights``: the coefficients, which sum to one. ``scale``
-    scales the result. ``stale_params`` (the parameters that a stale gradient was computed on) and ``compensation`` are
-    for delay compensation.
+    scales the result. ``stale_params`` (the parameters that a stale gradient was computed on) and
+    ``delay_compensation`` are for delay compensation.
 
     With two hosts, a source may itself be the Average of one host's gradients.
     """
@@ -48,10 +48,10 @@ class LazyAverage:
     sources: Sequence[SlotGradient | LazyAverage]
     weights: Sequence[float]
     stale_params: FlatVectors | None = None
-    compensation: float = 0.0
+    delay_compensation: float = 0.0
     scale: float = 1.0
     # cache: parameter index -> each source's sparse gradient.
-    sparse_cache: dict[int, list[SparseGradient]] = field(default_factory=dict)
+    sparse_gradients_by_param: dict[int, list[SparseGradient]] = field(default_factory=dict)
 
 
 class SliceAverager:
@@ -62,11 +62,11 @@ class SliceAverager:
     def __init__(
         self, layout: FlatLayout, params: FlatVectors, slices: Sequence[ParamSlice], *, keep_shapes: bool
     ) -> None:
-        self._layout, self._params, self._slices, self._keep_shapes = layout, params, slices, keep_shapes
+        self._layout, self._params, self._slices, self._should_keep_shapes = layout, params, slices, keep_shapes
         # Cache: id(vectors) -> (vectors, a view of each parameter slice in them).
         self._view_cache: dict[int, tuple[FlatVectors, list[torch.Tensor]]] = {}
-        # Cache for ``unaveraged_dense``; key: ids of the gradients.
-        self._unaveraged_cache: dict[object, UnaveragedGradients] = {}
+        # Cache for ``dense_inputs_for_c_step``; key: ids of the gradients.
+        self._c_step_inputs_cache: dict[object, UnaveragedGradients] = {}
 
     def average_dense(self, average: LazyAverage) -> list[torch.Tensor]:
         """Returns the averaged gradient of each parameter slice. A single gradient is not copied."""
@@ -77,7 +77,7 @@ class SliceAverager:
         if average.stale_params is not None:
             current_params, stale_params = self.slice_views(self._params), self.slice_views(average.stale_params)
             return [
-                torch.addcmul(g, g * g, w - w_c, value=average.compensation)
+                torch.addcmul(g, g * g, w - w_c, value=average.delay_compensation)
                 for g, w, w_c in zip(gradients_by_source[0], current_params, stale_params, strict=True)
             ]
         if len(gradients_by_source) == 1 and average.scale == 1.0:
@@ -87,7 +87,7 @@ class SliceAverager:
             for gradients in zip(*gradients_by_source, strict=True)
         ]
 
-    def unaveraged_dense(self, average: LazyAverage) -> UnaveragedGradients:
+    def dense_inputs_for_c_step(self, average: LazyAverage) -> UnaveragedGradients:
         """Returns the workers' gradients and their coefficients for steps.c, which averages them during the step."""
         hosts = [average]
         if any(isinstance(source, LazyAverage) for source in average.sources):
@@ -101,18 +101,18 @@ class SliceAverager:
             [source.gradient for source in host.sources if not isinstance(source, LazyAverage)] for host in hosts
         ]
         key = tuple(tuple(map(id, host)) for host in gradients)
-        if key not in self._unaveraged_cache:
+        if key not in self._c_step_inputs_cache:
             flags = [getattr(source, "zero_block_flags", None) for host in hosts for source in host.sources]
-            is_zero = [self._slice_zero_flags(source) for source in flags if source is not None]
+            is_zero = [self._zero_block_flags_per_slice(source) for source in flags if source is not None]
             slices = [[self.slice_views(source) for source in host] for host in gradients]
-            self._unaveraged_cache[key] = UnaveragedGradients(slices, is_zero if len(is_zero) == len(flags) else ())
-        unaveraged = self._unaveraged_cache[key]
-        unaveraged.set_weights(
+            self._c_step_inputs_cache[key] = UnaveragedGradients(slices, is_zero if len(is_zero) == len(flags) else ())
+        unaveraged = self._c_step_inputs_cache[key]
+        unaveraged.set_averaging_weights(
             [weight for host in hosts for weight in host.weights], average.weights[-1], average.scale
         )
         return unaveraged
 
-    def _slice_zero_flags(self, is_zero: torch.Tensor) -> list[torch.Tensor]:
+    def _zero_block_flags_per_slice(self, is_zero: torch.Tensor) -> list[torch.Tensor]:
         return [
             is_zero[(self._layout.entries[param_slice.param_index].offset + param_slice.start) // ALIGN :]
             for param_slice in self._slices
@@ -133,7 +133,11 @@ class SliceAverager:
         values = vectors[entry.vector_name][entry.offset + param_slice.start : entry.offset + stop]
         if entry.sparse_row_length:
             return values.view(-1, entry.sparse_row_length)
-        return values.as_strided(entry.shape, entry.stride, values.storage_offset()) if self._keep_shapes else values
+        return (
+            values.as_strided(entry.shape, entry.stride, values.storage_offset())
+            if self._should_keep_shapes
+            else values
+        )
 
     def average_sparse(self, average: LazyAverage) -> SparseGradient:
         """Returns the averaged sparse gradient of the table rows that this object covers, renumbered from 0."""
@@ -144,8 +148,8 @@ class SliceAverager:
             min(param_slice.stop, entry.numel) // entry.sparse_row_length,
         )
         param_range = slice(entry.offset, entry.offset + entry.numel)
-        if param_slice.param_index not in average.sparse_cache:
-            average.sparse_cache[param_slice.param_index] = [
+        if param_slice.param_index not in average.sparse_gradients_by_param:
+            average.sparse_gradients_by_param[param_slice.param_index] = [
                 EncodedSparseGradient.from_buffers(
                     source.sparse_indices[param_slice.param_index],
                     source.gradient[entry.vector_name][param_range],
@@ -156,7 +160,7 @@ class SliceAverager:
             ]
         gradients_by_source = [
             sparse_gradients.select_row_range(source, start_row, stop_row, entry.num_sparse_rows)
-            for source in average.sparse_cache[param_slice.param_index]
+            for source in average.sparse_gradients_by_param[param_slice.param_index]
         ]
         dtype = self._params[entry.vector_name].dtype
         return (
@@ -167,7 +171,7 @@ class SliceAverager:
             )
         )
 
-    def unaveraged_sparse(self, average: LazyAverage) -> compiled.UnaveragedSparseGradients | None:
+    def sparse_inputs_for_c_step(self, average: LazyAverage) -> compiled.UnaveragedSparseGradients | None:
         """Returns the workers' sparse gradients without averaging them, for a step that only adds rows to the table.
         Returns None if skipping the average could change the rounding, or if the C code is not compiled.
         """
@@ -217,7 +221,7 @@ def store_average_if_changed(stored: torch.Tensor, gradients: Sequence[torch.Ten
     return has_changed
 
 
-def scaled_weights(weights: Sequence[float], clip_coefs: Sequence[float]) -> Sequence[float]:
+def weights_times_clip_coefs(weights: Sequence[float], clip_coefs: Sequence[float]) -> Sequence[float]:
     """Returns the unnormalized coefficients for averaging gradients: ``weights[i] * clip_coefs[i]``, or just
     ``weights`` if all factors are equal.
     """
@@ -230,13 +234,13 @@ def normalize_weights(weights: Sequence[float], clip_coefs: Sequence[float]) -> 
     """Returns (w, scale) such that scale * sum(w * g) is the weighted mean of the gradients g, each scaled
     by its entry in ``clip_coefs``. The weights w sum to one.
     """
-    scaled = scaled_weights(weights, clip_coefs)
+    scaled = weights_times_clip_coefs(weights, clip_coefs)
     total = sum(scaled)
     scale = clip_coefs[0] if len(set(clip_coefs)) == 1 else total / sum(weights)
     return [weight / total for weight in scaled], scale
 
 
-def dense_ranges(layout: FlatLayout, slices: Sequence[ParamSlice]) -> list[tuple[str, int, int]]:
+def merged_dense_ranges(layout: FlatLayout, slices: Sequence[ParamSlice]) -> list[tuple[str, int, int]]:
     """Returns (vector name, start, stop) for the parameter slices with dense gradients, merging adjacent ones."""
     ranges: list[tuple[str, int, int]] = []
     last_range_by_vector: dict[str, int] = {}

@@ -11,7 +11,7 @@ import torch
 _DTYPE_NAMES = {torch.float32: "float32", torch.float64: "float64"}
 
 
-class _AverageStruct(ctypes.Structure):
+class _AverageInputsStruct(ctypes.Structure):
     _fields_ = (
         ("values", ctypes.c_void_p),
         ("is_zero", ctypes.c_void_p),
@@ -99,12 +99,12 @@ class UnaveragedGradients:
         )
         flags = [tensor.data_ptr() for source in is_zero for tensor in source]
         self._zero_flag_pointers = (ctypes.c_void_p * len(self._gradient_pointers))(*flags)
-        self._weights = (ctypes.c_float * len(sources))()
+        self._averaging_weights = (ctypes.c_float * len(sources))()
         addressof = ctypes.addressof
-        self._struct = _AverageStruct(
+        self._struct = _AverageInputsStruct(
             addressof(self._gradient_pointers),
             addressof(self._zero_flag_pointers),
-            addressof(self._weights),
+            addressof(self._averaging_weights),
             num_slices,
             (ctypes.c_int64 * 2)(*counts),
             0.0,
@@ -112,11 +112,13 @@ class UnaveragedGradients:
         )
         self.struct_address = addressof(self._struct)
 
-    def set_weights(self, weights: Sequence[float], second_host_weight: float = 0.0, scale: float = 1.0) -> None:
+    def set_averaging_weights(
+        self, weights: Sequence[float], second_host_weight: float = 0.0, scale: float = 1.0
+    ) -> None:
         """Sets the averaging coefficients: ``weights`` for each worker within its host, and ``second_host_weight`` for
         the second host. ``scale`` scales the result.
         """
-        self._weights[:] = list(weights)
+        self._averaging_weights[:] = list(weights)
         self._struct.share, self._struct.factor = second_host_weight, scale
 
 
@@ -134,8 +136,8 @@ class UnaveragedSparseGradients:
         stop: int,
     ) -> None:
         counts = [abs(int(index_buffer[0])) for index_buffer in index_buffers]
-        self.max_rows = sum(counts)  # upper bound for the number of rows that change
-        self._count_and_row_range = len(index_buffers), start, stop
+        self.max_changed_rows = sum(counts)  # upper bound for the number of rows that change
+        self._num_sources_and_row_range = len(index_buffers), start, stop
         self._keepalive = index_buffers, values  # keeps the tensors alive: C has only their addresses
         self._source_structs = (_SparseSourceStruct * len(index_buffers))(
             *(
@@ -153,7 +155,7 @@ class UnaveragedSparseGradients:
             table.data_ptr(),
             row_bytes,
             self._source_structs,
-            *self._count_and_row_range,
+            *self._num_sources_and_row_range,
             saved_indices.data_ptr(),
             saved_rows.data_ptr(),
         )
@@ -162,10 +164,10 @@ class UnaveragedSparseGradients:
     def set_row_versions(self, row_versions: torch.Tensor, step: int) -> None:
         """Records the step number ``step`` in ``row_versions`` for each row that ``add_to_table`` will change."""
         assert c_library is not None
-        c_library.paceline_stamp(row_versions.data_ptr(), self._source_structs, *self._count_and_row_range, step)
+        c_library.paceline_stamp(row_versions.data_ptr(), self._source_structs, *self._num_sources_and_row_range, step)
 
     def add_to_table(self, table: torch.Tensor, rate: float) -> None:
         """Adds each worker's sparse gradient to the table in rank order, times ``rate`` and its averaging weight."""
         assert c_library is not None
         add = getattr(c_library, f"paceline_add_{_DTYPE_NAMES[table.dtype]}")
-        add(table.data_ptr(), table.stride(0), self._source_structs, *self._count_and_row_range, rate)
+        add(table.data_ptr(), table.stride(0), self._source_structs, *self._num_sources_and_row_range, rate)

@@ -18,7 +18,7 @@ from paceline.core.params.average import write_weighted_sum
 from paceline.core.params.compiled import UnaveragedGradients
 
 BACKUP_BYTES = 2 * 3 * 64 * 4  # bytes that steps.c needs for backups: 2 buffers x 3 tensors x 64 float32 values
-_HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "eps", "nesterov", "maximize")
+_HYPERPARAMETER_NAMES = ("lr", "weight_decay", "momentum", "eps", "nesterov", "maximize")
 _GRAD_SCALER_ATTRIBUTES = ("grad_scale", "found_inf")  # attributes that GradScaler sets for one step
 
 
@@ -72,7 +72,7 @@ class CompiledOptimizerStep:
         assert compiled.c_library is not None
         for group_struct, group in zip(self._group_structs, self._param_groups, strict=True):
             group_struct.beta1, group_struct.beta2 = group.get("betas", (0.0, 0.0))
-            for name in _HYPERPARAMETERS:
+            for name in _HYPERPARAMETER_NAMES:
                 setattr(group_struct, name, group.get(name, 0))
             # PyTorch 2.6 lacks this key.
             group_struct.decoupled_weight_decay = group.get("decoupled_weight_decay", self._is_adamw)
@@ -98,7 +98,7 @@ def find_compiled_step(optimizer: optim.Optimizer) -> CompiledOptimizerStep | No
     if (
         type(optimizer) not in (optim.Adam, optim.AdamW, optim.SGD)
         or compiled.c_library is None
-        or not _matches_torch()
+        or not _c_step_matches_torch()
     ):
         return None
     if any(getattr(optimizer, name, None) is not None for name in _GRAD_SCALER_ATTRIBUTES):
@@ -106,7 +106,7 @@ def find_compiled_step(optimizer: optim.Optimizer) -> CompiledOptimizerStep | No
     for group in groups:
         is_adam = "betas" in group
         # Unfused plain SGD is accepted too: a group that also has a table with sparse gradients is never fused.
-        is_plain_sgd = not (is_adam or group["momentum"] or group["differentiable"]) and _matches_plain_sgd()
+        is_plain_sgd = not (is_adam or group["momentum"] or group["differentiable"]) and _c_step_matches_unfused_sgd()
         if not (group.get("fused") is True or is_plain_sgd) or group["amsgrad" if is_adam else "dampening"]:
             return None
         names = (*_elementwise_state_keys(group), "step") if is_adam else _elementwise_state_keys(group)
@@ -124,7 +124,7 @@ def _is_contiguous_cpu_float32(tensor: torch.Tensor | None) -> bool:
 
 
 @cache
-def _matches_torch() -> bool:
+def _c_step_matches_torch() -> bool:
     """True if steps.c is compiled, and its averages and steps are bitwise equal to torch's."""
     if compiled.c_library is None:
         return False
@@ -136,7 +136,7 @@ def _matches_torch() -> bool:
     write_weighted_sum(gradient, [first, second], [0.3, 0.7])
     gradient *= 0.9
     unaveraged = UnaveragedGradients([[[source] for source in host] for host in (gradients[:3], gradients[3:])])
-    unaveraged.set_weights([0.2, 0.3, 0.5, 0.6, 0.4], 0.7, 0.9)
+    unaveraged.set_averaging_weights([0.2, 0.3, 0.5, 0.6, 0.4], 0.7, 0.9)
     hyperparameters: dict[str, Any] = {"lr": 0.01, "weight_decay": 0.1, "maximize": False}
 
     state = {"exp_avg": param.cos() / 9, "exp_avg_sq": param.square() / 7, "step": torch.tensor(3.0)}
@@ -161,7 +161,7 @@ def _matches_torch() -> bool:
 
 
 @cache
-def _matches_plain_sgd() -> bool:
+def _c_step_matches_unfused_sgd() -> bool:
     """True if the results of steps.c are bitwise equal to those of torch's unfused SGD without momentum."""
     param = torch.linspace(-3, 3, 1024).sin()
     compiled_param, gradient = param.clone(), (param * 2).cos()

@@ -14,23 +14,29 @@ import torch
 from torch import optim
 
 from paceline.core.params import compiled_optimizer, sparse_kernels
-from paceline.core.params.average import ACCUMULATION_DTYPES, FlatVectors, LazyAverage, SliceAverager, dense_ranges
+from paceline.core.params.average import (
+    ACCUMULATION_DTYPES,
+    FlatVectors,
+    LazyAverage,
+    SliceAverager,
+    merged_dense_ranges,
+)
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.core.params.optimizers import OptimizerFromGroups, ParamGroup
-from paceline.core.params.undo_buffer import UndoBuffer, make_views
+from paceline.core.params.undo_buffer import UndoBuffer, consecutive_typed_views
 from paceline.protocol.partition import ParamSlice
 
 _NORM_DTYPE = ACCUMULATION_DTYPES | {torch.float32: torch.float64}
 
 
 @dataclass(frozen=True, slots=True)
-class UpdateTarget:
+class OptimizerStepTarget:
     """The shared parameters (``params``) and optimizer ``optimizer_state`` that a step updates.
 
-    ``make_optimizer(param_groups)`` creates an optimizer. ``keep_shapes``: parameters are not split, and keep their
-    shape. ``row_versions``: for each table with sparse gradients, the last step that changed each row, so that only
-    changed rows are sent to other hosts.
+    ``make_optimizer(param_groups)`` creates an optimizer. ``keeps_param_shapes``: parameters are not split, and keep
+    their shape. ``row_versions``: for each table with sparse gradients, the last step that changed each row, so that
+    only changed rows are sent to other hosts.
     """
 
     param_layout: FlatLayout
@@ -38,55 +44,61 @@ class UpdateTarget:
     optimizer_state: SharedOptimizerState
     make_optimizer: OptimizerFromGroups
     param_groups: list[ParamGroup]
-    keep_shapes: bool
+    keeps_param_shapes: bool
     row_versions: Mapping[int, torch.Tensor] = field(default_factory=dict)
 
 
 class ParamChunk:
-    def __init__(self, target: UpdateTarget, slices: Sequence[ParamSlice]) -> None:
+    def __init__(self, target: OptimizerStepTarget, slices: Sequence[ParamSlice]) -> None:
         layout, state = target.param_layout, target.optimizer_state
-        self._slices, self._shared_state, self._keep_shapes = tuple(slices), state, target.keep_shapes
-        self._averager = SliceAverager(layout, target.params, self._slices, keep_shapes=target.keep_shapes)
+        self._slices, self._shared_optimizer_state, self._should_keep_shapes = (
+            tuple(slices),
+            state,
+            target.keeps_param_shapes,
+        )
+        self._averager = SliceAverager(layout, target.params, self._slices, keep_shapes=target.keeps_param_shapes)
         self._params = self._averager.slice_views(target.params)
         param_groups: list[ParamGroup] = [{**group, "params": []} for group in target.param_groups]
         for param_slice, tensor in zip(self._slices, self._params, strict=True):
             param_groups[layout.entries[param_slice.param_index].group_index]["params"].append(tensor)
         # Keep empty parameter groups only for user-defined optimizer classes, which may read all groups.
-        self._group_indices = [g for g, group in enumerate(param_groups) if target.keep_shapes or group["params"]]
-        self._optimizer = target.make_optimizer([param_groups[g] for g in self._group_indices])
+        self._param_group_indices = [
+            g for g, group in enumerate(param_groups) if target.keeps_param_shapes or group["params"]
+        ]
+        self._optimizer = target.make_optimizer([param_groups[g] for g in self._param_group_indices])
         self._num_slices_with_state = 0  # number of parameter slices whose optimizer state is in shared memory
-        self._kernel: compiled_optimizer.CompiledOptimizerStep | None = None
-        self._is_kernel_cached = False
+        self._compiled_step: compiled_optimizer.CompiledOptimizerStep | None = None
+        self._is_compiled_step_cached = False
         self._state_scalars = state.scalar_views(
             state.layout.block_index(slices[0]), state.layout.block_index(slices[-1]) + 1
         )
         self._mutated_tensors = [*self._state_scalars]  # all tensors that a step changes
-        for vector, start, stop in dense_ranges(layout, slices):
+        for vector, start, stop in merged_dense_ranges(layout, slices):
             self._mutated_tensors += [target.params[vector][start:stop], *state.elementwise_views(vector, start, stop)]
-        self._backup_cache: dict[UndoBuffer, list[torch.Tensor]] = {}
+        self._backup_views_by_undo_buffer: dict[UndoBuffer, list[torch.Tensor]] = {}
 
     def set_hyperparameters(self, hyperparameters: Sequence[ParamGroup]) -> None:
-        for group, group_index in zip(self._optimizer.param_groups, self._group_indices, strict=True):
+        for group, group_index in zip(self._optimizer.param_groups, self._param_group_indices, strict=True):
             group.update(hyperparameters[group_index])
-        self._is_kernel_cached = False
+        self._is_compiled_step_cached = False
 
     def reload_state(self) -> None:
         """Loads the optimizer's state from shared memory, unless the optimizer already has views of all of it."""
-        if self._shared_state.is_empty or (
-            self._num_slices_with_state == len(self._params) and not self._shared_state.has_python_numbers
+        if self._shared_optimizer_state.is_stateless_optimizer or (
+            self._num_slices_with_state == len(self._params) and not self._shared_optimizer_state.has_python_numbers
         ):
             return
         for param_slice, tensor in zip(self._slices, self._params, strict=True):
-            state = self._shared_state.block_state(param_slice, keep_shapes=self._keep_shapes)
+            state = self._shared_optimizer_state.block_state(param_slice, keep_shapes=self._should_keep_shapes)
             if state:
                 self._optimizer.state[tensor] = state
         self._num_slices_with_state = len(self._optimizer.state)
-        self._is_kernel_cached = False
+        self._is_compiled_step_cached = False
 
     def drop_state(self) -> None:
         self._optimizer.state.clear()
         self._num_slices_with_state = 0
-        self._is_kernel_cached = False
+        self._is_compiled_step_cached = False
 
     def gradient_norms(self, average: LazyAverage, norm_mask: bytes | None, norm_type: float) -> list[float]:
         gradients = zip(self._slices, self._averaged_gradients(average), strict=True)
@@ -99,7 +111,7 @@ class ParamChunk:
     def _averaged_gradients(self, average: LazyAverage) -> Sequence[torch.Tensor]:
         return self._averager.average_dense(average)
 
-    def update_chunk(
+    def apply_optimizer_step(
         self,
         average: LazyAverage,
         has_gradient: bytes | None,
@@ -110,31 +122,35 @@ class ParamChunk:
     ) -> int:
         """Steps this chunk of the parameters, whose index is ``chunk_index``, and returns the next chunk's index.
 
-        ``progress``: how far a killed process got with this update (``UndoBuffer.start_update``). ``step``: the step's
-        number.
+        ``progress``: how far a killed process got with this update (``UndoBuffer.start_or_resume_update``). ``step``:
+        the step's number.
         """
         if progress >= 2 * chunk_index + 2:
             return chunk_index + 1
         all_have_gradients = has_gradient is None or all(
             has_gradient[param_slice.param_index] for param_slice in self._slices
         )
-        kernel = self._find_kernel() if all_have_gradients and not sparse_kernels.has_global_step_hooks() else None
+        kernel = (
+            self._find_compiled_step() if all_have_gradients and not sparse_kernels.has_global_step_hooks() else None
+        )
         backup_addresses: tuple[int, int] | tuple[()] = ()
         if undo is not None:
             if progress == 2 * chunk_index + 1:
-                self._restore_backup(undo, self._state_scalars if undo.kernel_makes_backups else self._mutated_tensors)
-                kernel = self._find_kernel() if undo.kernel_makes_backups else None
+                self._restore_backup(
+                    undo, self._state_scalars if undo.is_backed_up_by_c_step else self._mutated_tensors
+                )
+                kernel = self._find_compiled_step() if undo.is_backed_up_by_c_step else None
             else:
                 # The C step backs up all old values except the step counts.
-                undo.kernel_makes_backups = kernel is not None
-                self._back_up(undo, self._state_scalars if kernel is not None else self._mutated_tensors)
+                undo.is_backed_up_by_c_step = kernel is not None
+                self._copy_to_undo_buffer(undo, self._state_scalars if kernel is not None else self._mutated_tensors)
                 undo.set_progress(2 * chunk_index + 1)
             backup_addresses = (
-                undo.kernel_progress_address,
+                undo.c_step_progress_address,
                 self._backup_views(undo)[len(self._state_scalars)].data_ptr(),
             )
         if kernel is not None:
-            kernel(self._averager.unaveraged_dense(average), *backup_addresses)
+            kernel(self._averager.dense_inputs_for_c_step(average), *backup_addresses)
         else:
             for param_slice, tensor, gradient in zip(
                 self._slices, self._params, self._averaged_gradients(average), strict=True
@@ -145,14 +161,16 @@ class ParamChunk:
             undo.set_progress(2 * chunk_index + 2)
         return chunk_index + 1
 
-    def _find_kernel(self) -> compiled_optimizer.CompiledOptimizerStep | None:
+    def _find_compiled_step(self) -> compiled_optimizer.CompiledOptimizerStep | None:
         """Returns C code (steps.c) that replaces ``optimizer.step``, or None if it does not support this optimizer."""
-        if not self._is_kernel_cached:
-            self._is_kernel_cached = True
+        if not self._is_compiled_step_cached:
+            self._is_compiled_step_cached = True
             ordered = [tensor for group in self._optimizer.param_groups for tensor in group["params"]]
-            in_order = all(map(operator.is_, ordered, self._params)) and not self._shared_state.has_python_numbers
-            self._kernel = compiled_optimizer.find_compiled_step(self._optimizer) if in_order else None
-        return self._kernel
+            in_order = (
+                all(map(operator.is_, ordered, self._params)) and not self._shared_optimizer_state.has_python_numbers
+            )
+            self._compiled_step = compiled_optimizer.find_compiled_step(self._optimizer) if in_order else None
+        return self._compiled_step
 
     def _step_with_torch(self) -> None:
         """Calls ``optimizer.step`` with the gradients in ``tensor.grad``, and moves new state to shared memory."""
@@ -165,27 +183,27 @@ class ParamChunk:
 
     def _move_state_to_shared(self) -> None:
         if (
-            self._keep_shapes
-            or self._shared_state.has_python_numbers
+            self._should_keep_shapes
+            or self._shared_optimizer_state.has_python_numbers
             or len(self._optimizer.state) != self._num_slices_with_state
         ):
             for param_slice, tensor in zip(self._slices, self._params, strict=True):
                 if tensor in self._optimizer.state:
-                    self._shared_state.save_block_state(
-                        param_slice, self._optimizer.state[tensor], keep_shapes=self._keep_shapes
+                    self._shared_optimizer_state.save_block_state(
+                        param_slice, self._optimizer.state[tensor], keep_shapes=self._should_keep_shapes
                     )
             self._num_slices_with_state = len(self._optimizer.state)
-            self._is_kernel_cached = False  # search again for C code that supports the new state
+            self._is_compiled_step_cached = False  # search again for C code that supports the new state
 
     def _backup_views(self, undo: UndoBuffer) -> list[torch.Tensor]:
         """Returns a backup tensor in the undo buffer for each tensor that a step changes."""
-        if undo not in self._backup_cache:
-            self._backup_cache[undo] = make_views(
+        if undo not in self._backup_views_by_undo_buffer:
+            self._backup_views_by_undo_buffer[undo] = consecutive_typed_views(
                 undo.backup, [(tensor.dtype, tensor.numel()) for tensor in self._mutated_tensors]
             )
-        return self._backup_cache[undo]
+        return self._backup_views_by_undo_buffer[undo]
 
-    def _back_up(self, undo: UndoBuffer, tensors: list[torch.Tensor]) -> None:
+    def _copy_to_undo_buffer(self, undo: UndoBuffer, tensors: list[torch.Tensor]) -> None:
         """Copies the tensors ``tensors`` to the undo buffer. They must be the first items of ``self._live``."""
         torch._foreach_copy_(self._backup_views(undo)[: len(tensors)], tensors)
 
@@ -198,7 +216,7 @@ class ParamChunk:
         """Creates missing momentum buffers, since torch's fused SGD needs them for all of its tensors or for none. They
         are missing for layers that get their first gradient later than others.
 
-        Zeros give the same result as a first step, since there is no dampening (see ``optimizers.choose_fused``).
+        Zeros give the same result as a first step, since there is no dampening (see ``optimizers.should_use_fused``).
         """
         for group in self._optimizer.param_groups:
             if not isinstance(self._optimizer, optim.SGD) or not (group["fused"] and group["momentum"]):

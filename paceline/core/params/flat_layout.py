@@ -61,7 +61,7 @@ class ParameterEntry(msgspec.Struct, frozen=True):
         return self.dtype + _SPARSE_SUFFIX if self.sparse_row_length else self.dtype
 
     @property
-    def alignment(self) -> int:
+    def split_alignment(self) -> int:
         """The parameter may be divided only at multiples of this many values, so that rows stay whole."""
         return math.lcm(ALIGN, self.sparse_row_length or 1)
 
@@ -86,7 +86,7 @@ class FlatLayout(msgspec.Struct, frozen=True):
     def dense_vector_sizes(self) -> dict[str, int]:
         return {vector: size for vector, size in self.vector_sizes.items() if not vector.endswith(_SPARSE_SUFFIX)}
 
-    def offsets_bytes(self) -> dict[str, int]:
+    def vector_byte_offsets(self) -> dict[str, int]:
         return vector_offsets_bytes(self.vector_sizes)
 
     def param_view(self, entry: ParameterEntry, vector: torch.Tensor) -> torch.Tensor:
@@ -204,7 +204,7 @@ def describe_mismatch(layout: FlatLayout, other: FlatLayout, label: str, other_l
     """Describes the first difference between two workers' parameter layouts. Returns "" if they are equal."""
     for a, b in zip(layout.entries, other.entries, strict=False):
         if a != b:
-            text, other_text = _format_entry(a, b), _format_entry(b, a)
+            text, other_text = _format_entry_for_mismatch(a, b), _format_entry_for_mismatch(b, a)
             if text == other_text:
                 return f"{a.name} has another memory layout on {label} than on {other_label}"
             return f"{text} on {label}, {other_text} on {other_label}"
@@ -213,7 +213,7 @@ def describe_mismatch(layout: FlatLayout, other: FlatLayout, label: str, other_l
     return ""
 
 
-def _format_entry(entry: ParameterEntry, other: ParameterEntry) -> str:
+def _format_entry_for_mismatch(entry: ParameterEntry, other: ParameterEntry) -> str:
     rows = " with sparse gradients" if entry.sparse_row_length else ""
     group = f" in parameter group {entry.group_index}" if entry.group_index != other.group_index else ""
     return f"{entry.name} {list(entry.shape)} {entry.dtype}{rows}{group}"

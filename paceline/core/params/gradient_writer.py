@@ -11,7 +11,7 @@ from paceline.core.params import compiled
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.protocol.partition import ALIGN
 
-VECTOR_NAME = "float32"
+FLOAT32_VECTOR_NAME = "float32"
 
 
 class _DestinationStruct(ctypes.Structure):
@@ -24,9 +24,11 @@ class GradientWriter:
     """
 
     def __init__(self, layout: FlatLayout, vector: torch.Tensor, is_zero: torch.Tensor) -> None:
-        self.param_indices = [index for index, entry in enumerate(layout.entries) if entry.vector_name == VECTOR_NAME]
+        self.param_indices = [
+            index for index, entry in enumerate(layout.entries) if entry.vector_name == FLOAT32_VECTOR_NAME
+        ]
         entries = [layout.entries[index] for index in self.param_indices]
-        self._strides = [entry.stride for entry in entries]
+        self._param_strides = [entry.stride for entry in entries]
         self._keepalive = vector, is_zero  # keeps the tensors alive: C has only their addresses
         values_address, flags_address = vector.data_ptr(), is_zero.data_ptr()
         destinations = [
@@ -35,7 +37,7 @@ class GradientWriter:
             )
             for entry in entries
         ]
-        self._destinations, self._source_pointers = (
+        self._destination_structs, self._source_pointers = (
             (_DestinationStruct * len(destinations))(*destinations),
             (ctypes.c_void_p * len(destinations))(),
         )
@@ -46,14 +48,14 @@ class GradientWriter:
         """
         assert compiled.c_library is not None
         sources: list[ctypes.c_void_p | int | None] = []
-        for param, stride in zip(self.param_indices, self._strides, strict=True):
+        for param, stride in zip(self.param_indices, self._param_strides, strict=True):
             gradient = gradients[param]
             if gradient is not None and not _is_supported_gradient(gradient, stride):
                 return None
             sources.append(None if gradient is None else gradient.data_ptr())
         self._source_pointers[:] = sources
         return bool(
-            compiled.c_library.paceline_write_gradients(self._destinations, self._source_pointers, len(sources))
+            compiled.c_library.paceline_write_gradients(self._destination_structs, self._source_pointers, len(sources))
         )
 
 

@@ -18,7 +18,7 @@ from paceline.protocol.partition import ALIGN
 _SCALAR_STATE_KEYS = ("step", "eta", "mu", "mu_product")
 
 
-def describe_state(
+def describe_optimizer_state(
     layout: FlatLayout,
     groups: list[ParamGroup],
     make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
@@ -35,7 +35,7 @@ def describe_state(
     for index, entry in enumerate(layout.entries):
         group = groups[entry.group_index]
         if any(isinstance(value, torch.Tensor) for value in existing_states[index].values()):
-            items = describe_state_items(
+            items = describe_param_state(
                 existing_states[index], entry.shape, fused=bool(group.get("fused")), elementwise=elementwise
             )
         else:
@@ -71,12 +71,12 @@ def probe_state_items(
     trial_optimizer = make_optimizer([group | {"params": [dummy]}])
     with sparse_gradients.no_invariant_checks():
         trial_optimizer.step()
-    return describe_state_items(
+    return describe_param_state(
         trial_optimizer.state[dummy], shape, fused=bool(group.get("fused")), elementwise=elementwise
     )
 
 
-def describe_state_items(
+def describe_param_state(
     state: Mapping[str, Any], shape: tuple[int, ...], *, fused: bool = False, elementwise: bool = False
 ) -> list[OptimizerStateItem]:
     """Describes one parameter's state. The caller sets ``OptimizerStateItem.param_index``. Raises ConfigError for

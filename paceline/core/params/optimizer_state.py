@@ -30,12 +30,14 @@ class OptimizerStateLayout:
     ) -> None:
         self.items, self.blocks = items, blocks
         self._param_layout = param_layout
-        self._block_indices = {(block.param_index, block.start): index for index, block in enumerate(blocks)}
-        self._block_starts: dict[int, list[int]] = {}
+        self._block_index_by_param_and_start = {
+            (block.param_index, block.start): index for index, block in enumerate(blocks)
+        }
+        self._block_starts_by_param: dict[int, list[int]] = {}
         for block in blocks:
-            self._block_starts.setdefault(block.param_index, []).append(block.start)
+            self._block_starts_by_param.setdefault(block.param_index, []).append(block.start)
         # (state key, dtype, name of the flat parameter vector) -> (offset in bytes, number of values)
-        self.vector_locations: dict[tuple[str, str, str], tuple[int, int]] = {}
+        self.state_vector_locations: dict[tuple[str, str, str], tuple[int, int]] = {}
         # (parameter, start of its slice, state key) -> byte offset.
         self.scalar_offsets: dict[tuple[int, int, str], int] = {}
         # The memory begins with one byte for each parameter slice: 1 if the slice has optimizer state.
@@ -46,8 +48,8 @@ class OptimizerStateLayout:
                 scalars_by_param.setdefault(item.param_index, []).append(item)
                 continue
             vector_name = param_layout.entries[item.param_index].vector_name
-            if (item.key, item.dtype, vector_name) not in self.vector_locations:
-                self.vector_locations[item.key, item.dtype, vector_name] = (
+            if (item.key, item.dtype, vector_name) not in self.state_vector_locations:
+                self.state_vector_locations[item.key, item.dtype, vector_name] = (
                     offset,
                     param_layout.vector_sizes[vector_name],
                 )
@@ -59,23 +61,25 @@ class OptimizerStateLayout:
                     )
                     * _CACHE_LINE_BYTES
                 )
-        self._scalar_bounds = [offset]
+        self._scalar_byte_bounds_per_block = [offset]
         for block in blocks:  # keeps the step counts and other scalars of consecutive slices contiguous
             for item in scalars_by_param.get(block.param_index, ()):
                 count = max(1, torch.Size(item.shape).numel())
                 self.scalar_offsets[block.param_index, block.start, item.key] = offset
                 offset += -(-count * DTYPES_BY_NAME[item.dtype].itemsize // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
-            self._scalar_bounds.append(offset)
+            self._scalar_byte_bounds_per_block.append(offset)
         self.size_bytes = offset
 
     def block_index(self, block: ParamSlice) -> int:
-        return self._block_indices[block.param_index, block.start]
+        return self._block_index_by_param_and_start[block.param_index, block.start]
 
     def block_starts(self, param: int) -> list[int]:
-        return self._block_starts.get(param, [])
+        return self._block_starts_by_param.get(param, [])
 
     def scalars_offset_and_size(self, first: int, stop: int) -> tuple[int, int]:
-        return self._scalar_bounds[first], self._scalar_bounds[stop] - self._scalar_bounds[first]
+        return self._scalar_byte_bounds_per_block[first], self._scalar_byte_bounds_per_block[
+            stop
+        ] - self._scalar_byte_bounds_per_block[first]
 
     def state_byte_ranges(self, blocks: Sequence[ParamSlice]) -> list[tuple[int, int]]:
         """Returns the byte ranges ``[start, stop)`` of the optimizer state of these parameter slices; adjacent ranges
@@ -86,7 +90,7 @@ class OptimizerStateLayout:
             index, entry = self.block_index(block), self._param_layout.entries[block.param_index]
             offset, size = self.scalars_offset_and_size(index, index + 1)
             ranges += [(index, index + 1), (offset, offset + size)]
-            for (_, dtype, vector_name), (first, _) in self.vector_locations.items():
+            for (_, dtype, vector_name), (first, _) in self.state_vector_locations.items():
                 if vector_name == entry.vector_name:
                     itemsize = DTYPES_BY_NAME[dtype].itemsize
                     start, stop = entry.offset + block.start, entry.offset + block.stop
@@ -99,19 +103,25 @@ class OptimizerStateLayout:
                 merged.append((start, stop))
         return merged
 
-    def bytes_per_element(self, vector: str) -> int:
+    def param_and_state_element_bytes(self, vector: str) -> int:
         """Returns the bytes for one parameter value and its optimizer state."""
         state_bytes = sum(
-            DTYPES_BY_NAME[dtype].itemsize for _, dtype, vector_name in self.vector_locations if vector_name == vector
+            DTYPES_BY_NAME[dtype].itemsize
+            for _, dtype, vector_name in self.state_vector_locations
+            if vector_name == vector
         )
         return vector_dtype(vector).itemsize + state_bytes
 
-    def block_bytes(self, block: ParamSlice) -> int:
+    def block_backup_bytes(self, block: ParamSlice) -> int:
         """Returns how many bytes a step may change for this parameter slice; with sparse gradients, for one row."""
         entry = self._param_layout.entries[block.param_index]
         index = self.block_index(block)
         numel = entry.sparse_row_length or block.stop - block.start
-        return numel * self.bytes_per_element(entry.vector_name) + self.scalars_offset_and_size(index, index + 1)[1] + 1
+        return (
+            numel * self.param_and_state_element_bytes(entry.vector_name)
+            + self.scalars_offset_and_size(index, index + 1)[1]
+            + 1
+        )
 
 
 class SharedOptimizerState:
@@ -124,7 +134,7 @@ class SharedOptimizerState:
         self.block_has_state = make_view(torch.uint8, 0, max(len(layout.blocks), 1))
         self._state_vectors = {
             key: make_view(DTYPES_BY_NAME[key[1]], offset, count)
-            for key, (offset, count) in layout.vector_locations.items()
+            for key, (offset, count) in layout.state_vector_locations.items()
         }
         self._items_by_param: dict[int, list[tuple[OptimizerStateItem, dict[int, torch.Tensor]]]] = {}
         for item in layout.items:
@@ -170,10 +180,10 @@ class SharedOptimizerState:
         self.block_has_state[self.layout.block_index(block)] = 1
 
     @property
-    def is_empty(self) -> bool:
+    def is_stateless_optimizer(self) -> bool:
         return not self.layout.items
 
-    def load_param_state(self, param: int, state: dict[str, Any]) -> None:
+    def write_param_state(self, param: int, state: dict[str, Any]) -> None:
         """Copies the state of a whole parameter from the user's optimizer to shared memory."""
         for start in self.layout.block_starts(param):
             self.save_block_state(self._whole_param_slice(param, start), dict(state), keep_shapes=True)

@@ -67,7 +67,7 @@ def needs_unsharded_step(optimizer_class: type) -> bool:
     return optimizer_class not in (*ELEMENTWISE_OPTIMIZERS, *_PER_PARAMETER_OPTIMIZERS)
 
 
-def check_optimizer(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
+def check_optimizer_supported(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
     """Raises ConfigError for an optimizer that workers cannot share."""
     if any(hasattr(parameter, "to_local") for parameter in parameter_set(optimizer)):
         raise ConfigError(
@@ -76,10 +76,10 @@ def check_optimizer(optimizer: optim.Optimizer, *, servers: int = 0) -> None:
             fix="remove fully_shard; if the model is too large for one process: --layout pipeline:2",
         )
     if servers and needs_unsharded_step(type(optimizer)):
-        serializable = [serializable_attributes(optimizer), *get_hyperparameters(optimizer)]
+        serializable = [serializable_custom_attributes(optimizer), *get_hyperparameters(optimizer)]
         required = [
             custom_attribute_names(optimizer),
-            *(group.keys() - _PARAM_KEYS for group in optimizer.param_groups),
+            *(group.keys() - _NON_HYPERPARAMETER_KEYS for group in optimizer.param_groups),
         ]
         missing = [
             name
@@ -124,7 +124,7 @@ def custom_attribute_names(optimizer: optim.Optimizer) -> list[str]:
     return [name for name in vars(optimizer) if name not in _STANDARD_ATTRIBUTES and not name.startswith("_")]
 
 
-def serializable_attributes(optimizer: optim.Optimizer) -> ParamGroup:
+def serializable_custom_attributes(optimizer: optim.Optimizer) -> ParamGroup:
     """Returns the attributes that a custom optimizer class has added, if they can be sent to other processes."""
     custom = {name: getattr(optimizer, name) for name in custom_attribute_names(optimizer)}
     return {name: to_plain_value(value) for name, value in custom.items() if _is_serializable(value)}
@@ -137,7 +137,7 @@ def is_additive_update(optimizer: optim.Optimizer, dtype: torch.dtype) -> bool:
     return type(optimizer) is optim.SGD and dtype in (torch.float32, torch.float64)
 
 
-def check_sparse_adam(optimizer: optim.Optimizer, layout: FlatLayout) -> None:
+def reject_sparse_adam_dense_params(optimizer: optim.Optimizer, layout: FlatLayout) -> None:
     """Raises ConfigError if SparseAdam has a parameter with a dense gradient."""
     dense = next((entry.name for entry in layout.entries if not entry.sparse_row_length), None)
     if isinstance(optimizer, optim.SparseAdam) and dense is not None:
@@ -158,7 +158,7 @@ def get_hyperparameters(optimizer: optim.Optimizer) -> list[ParamGroup]:
         {
             key: False if key == "capturable" else to_plain_value(value)
             for key, value in group.items()
-            if key not in _PARAM_KEYS and (not skip_unserializable or _is_serializable(value))
+            if key not in _NON_HYPERPARAMETER_KEYS and (not skip_unserializable or _is_serializable(value))
         }
         for group in optimizer.param_groups
     ]
@@ -180,7 +180,7 @@ def load_hyperparameters(optimizer: optim.Optimizer, groups: Sequence[ParamGroup
                 group[key] = tuple(value) if isinstance(group[key], tuple) and isinstance(value, list) else value
 
 
-def load_state(optimizer: optim.Optimizer, states: Iterable[tuple[torch.Tensor, ParamGroup]]) -> None:
+def load_optimizer_state(optimizer: optim.Optimizer, states: Iterable[tuple[torch.Tensor, ParamGroup]]) -> None:
     """Copies the state of parameters into the optimizer, to each parameter's device. As in torch's ``load_state_dict``,
     ``step`` stays on the CPU unless a kernel on the device reads it: otherwise, each step would wait for the device."""
     groups = [group for group in optimizer.param_groups if group.get("fused") or group.get("capturable")]
@@ -197,18 +197,18 @@ def load_state(optimizer: optim.Optimizer, states: Iterable[tuple[torch.Tensor, 
 class HyperparameterWatcher:
     def __init__(self, optimizer: optim.Optimizer) -> None:
         self.optimizer = optimizer
-        self._last_reported: list[ParamGroup] = []
+        self._last_hyperparameters: list[ParamGroup] = []
 
     def poll_changes(self) -> list[ParamGroup] | None:
         """Returns the hyper-parameters if they have changed since the last call, else None."""
         hyperparameters = get_hyperparameters(self.optimizer)
-        if hyperparameters == self._last_reported:
+        if hyperparameters == self._last_hyperparameters:
             return None
-        self._last_reported = hyperparameters
+        self._last_hyperparameters = hyperparameters
         return hyperparameters
 
 
-_PARAM_KEYS = frozenset(("params", "param_names"))
+_NON_HYPERPARAMETER_KEYS = frozenset(("params", "param_names"))
 _PLAIN_TYPES = frozenset((bool, int, float, type(None)))
 
 
@@ -271,7 +271,9 @@ def clone_optimizer(source: Mapping[str, Any], optimizer_class: type, groups: li
     vars(optimizer).update(copied)
     vars(optimizer).update(
         # If ``source`` has no ``defaults``, take the values of the first parameter group.
-        defaults=dict(copied.get("defaults") or {k: v for k, v in groups[0].items() if k not in _PARAM_KEYS}),
+        defaults=dict(
+            copied.get("defaults") or {k: v for k, v in groups[0].items() if k not in _NON_HYPERPARAMETER_KEYS}
+        ),
         state=defaultdict(dict),
         param_groups=groups,
         _optimizer_step_pre_hooks=OrderedDict(),
@@ -309,7 +311,7 @@ def import_optimizer_class(path: str) -> type:
     return resolved
 
 
-def choose_fused(
+def should_use_fused(
     optimizer_class: type, group: ParamGroup, dtypes: Sequence[torch.dtype], device: torch.device
 ) -> bool | None:
     """Returns whether to use torch's fused kernel, which is six to eight times as fast. Keeps the user's choice, unless

@@ -12,8 +12,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from paceline.core.params.average import FlatVectors, LazyAverage, SlotGradient, dense_ranges, normalize_weights
-from paceline.core.params.dense_chunk import ParamChunk, UpdateTarget
+from paceline.core.params.average import FlatVectors, LazyAverage, SlotGradient, merged_dense_ranges, normalize_weights
+from paceline.core.params.dense_chunk import OptimizerStepTarget, ParamChunk
 from paceline.core.params.optimizers import ParamGroup
 from paceline.core.params.sparse_chunk import SparseChunk
 from paceline.core.params.undo_buffer import CHUNK_BYTES, UndoBuffer, split_into_chunks
@@ -23,9 +23,11 @@ from paceline.protocol.partition import ParamSlice
 class ParamShard:
     """Applies optimizer steps to slices of the parameters (``slices``). Each slice has its own step count."""
 
-    def __init__(self, target: UpdateTarget, slices: Sequence[ParamSlice], chunk_bytes: int = CHUNK_BYTES) -> None:
+    def __init__(
+        self, target: OptimizerStepTarget, slices: Sequence[ParamSlice], chunk_bytes: int = CHUNK_BYTES
+    ) -> None:
         self._layout, self._params, self._slices = target.param_layout, target.params, tuple(slices)
-        self._dense_ranges = dense_ranges(target.param_layout, slices)
+        self._dense_ranges = merged_dense_ranges(target.param_layout, slices)
         self._hyperparameters = [dict(group) for group in target.param_groups]
         self._chunks = [
             (SparseChunk if target.param_layout.entries[chunk_slices[0].param_index].sparse_row_length else ParamChunk)(
@@ -35,7 +37,7 @@ class ParamShard:
                 slices, target.param_layout, target.optimizer_state.layout, chunk_bytes
             )
         ]
-        self._pending_average: LazyAverage | None = None
+        self._pending_gradient_average: LazyAverage | None = None
         self._lr_scale = 1.0
         self.numel = sum(param_slice.stop - param_slice.start for param_slice in slices)
 
@@ -54,10 +56,10 @@ class ParamShard:
         for vector, start, stop in self._dense_ranges:
             destination[vector][start:stop].copy_(self._params[vector][start:stop])
 
-    def set_parameters(self, mask: Sequence[int], values: FlatVectors) -> None:
+    def overwrite_masked_params(self, mask: Sequence[int], values: FlatVectors) -> None:
         """Sets the parameters with a 1 in ``mask`` to ``values``, except tables with sparse gradients."""
         edited = [param_slice for param_slice in self._slices if mask[param_slice.param_index]]
-        for vector, start, stop in dense_ranges(self._layout, edited):
+        for vector, start, stop in merged_dense_ranges(self._layout, edited):
             self._params[vector][start:stop].copy_(values[vector][start:stop])
 
     def set_gradient_average(
@@ -70,19 +72,23 @@ class ParamShard:
         ``clip_coefs``. The mean is computed lazily, so the sources must not change before the step.
         """
         normalized, scale = normalize_weights(weights, clip_coefs or [1.0] * len(weights))
-        self._pending_average = LazyAverage(sources, normalized, scale=scale)
+        self._pending_gradient_average = LazyAverage(sources, normalized, scale=scale)
 
-    def set_compensated_gradient(self, source: SlotGradient, stale_params: FlatVectors, compensation: float) -> None:
+    def set_delay_compensated_gradient(
+        self, source: SlotGradient, stale_params: FlatVectors, compensation: float
+    ) -> None:
         """Sets the gradient for the next step to g + ``compensation`` g^2 (w - w_c), a correction for staleness: one
         worker has computed g on older parameters w_c (``stale_params``). Leaves sparse gradients as they are."""
-        self._pending_average = LazyAverage([source], [1.0], stale_params, compensation)
+        self._pending_gradient_average = LazyAverage([source], [1.0], stale_params, compensation)
 
     def partial_grad_norm(self, norm_mask: bytes | None, norm_type: float) -> float:
         """Returns the sum of |g|^norm_type for the ``norm_mask`` parameters' averaged gradient g; the maximum for
         infinity."""
-        assert self._pending_average is not None, "norm before average"
+        assert self._pending_gradient_average is not None, "norm before average"
         norms = [
-            norm for chunk in self._chunks for norm in chunk.gradient_norms(self._pending_average, norm_mask, norm_type)
+            norm
+            for chunk in self._chunks
+            for norm in chunk.gradient_norms(self._pending_gradient_average, norm_mask, norm_type)
         ]
         if norm_type == math.inf:
             return max(norms, default=0.0)
@@ -104,7 +110,7 @@ class ParamShard:
         the learning rate. ``step``: the step's number. ``undo``: backs up old values, and lets this call finish an
         update that a killed process has begun.
         """
-        assert self._pending_average is not None, "step before average"
+        assert self._pending_gradient_average is not None, "step before average"
         if hyperparameters is not None:
             for group, new in zip(self._hyperparameters, hyperparameters, strict=True):
                 group.update(new)
@@ -115,6 +121,8 @@ class ParamShard:
             ]
             for chunk in self._chunks:
                 chunk.set_hyperparameters(scaled)
-        progress, chunk_index = undo.start_update(step) if undo is not None else 0, 0
+        progress, chunk_index = undo.start_or_resume_update(step) if undo is not None else 0, 0
         for chunk in self._chunks:
-            chunk_index = chunk.update_chunk(self._pending_average, has_gradient, undo, progress, chunk_index, step)
+            chunk_index = chunk.apply_optimizer_step(
+                self._pending_gradient_average, has_gradient, undo, progress, chunk_index, step
+            )

@@ -10,9 +10,9 @@ import torch
 from paceline.core.params import sparse_gradients, sparse_kernels
 from paceline.core.params.average import LazyAverage
 from paceline.core.params.compiled import UnaveragedSparseGradients
-from paceline.core.params.dense_chunk import ParamChunk, UpdateTarget
+from paceline.core.params.dense_chunk import OptimizerStepTarget, ParamChunk
 from paceline.core.params.sparse_gradients import SparseGradient
-from paceline.core.params.undo_buffer import UndoBuffer, make_views
+from paceline.core.params.undo_buffer import UndoBuffer, consecutive_typed_views
 from paceline.protocol.partition import ParamSlice
 
 
@@ -21,7 +21,7 @@ class SparseChunk(ParamChunk):
     each with a step count; the first slice's count is used, and copied to the others.
     """
 
-    def __init__(self, target: UpdateTarget, blocks: Sequence[ParamSlice]) -> None:
+    def __init__(self, target: OptimizerStepTarget, blocks: Sequence[ParamSlice]) -> None:
         param, start, state = blocks[0].param_index, blocks[0].start, target.optimizer_state
         super().__init__(target, [ParamSlice(param, start, blocks[-1].stop)])
         entry, (table,) = target.param_layout.entries[param], self._params
@@ -34,15 +34,15 @@ class SparseChunk(ParamChunk):
         self._row_versions = (
             None if row_versions is None else row_versions[start // entry.sparse_row_length :][: len(table)]
         )
-        self._scalar_replicas: list[tuple[torch.Tensor, torch.Tensor]] = []
-        if len(blocks) > 1 and not state.is_empty:
+        self._step_count_copies: list[tuple[torch.Tensor, torch.Tensor]] = []
+        if len(blocks) > 1 and not state.is_stateless_optimizer:
             replicas = state.scalar_views(state.layout.block_index(blocks[1]), state.layout.block_index(blocks[-1]) + 1)
-            self._scalar_replicas = [
+            self._step_count_copies = [
                 (tensor.view(-1, len(scalars)), scalars)
                 for tensor, scalars in zip(replicas, self._state_scalars, strict=True)
             ]
         self._row_backup_offset = sum(tensor.numel() + -tensor.numel() % 64 for tensor in self._state_scalars)
-        self._row_backup_cache: dict[UndoBuffer, tuple[torch.Tensor, list[torch.Tensor]]] = {}
+        self._row_backups_by_undo_buffer: dict[UndoBuffer, tuple[torch.Tensor, list[torch.Tensor]]] = {}
 
     def _averaged_gradients(self, average: LazyAverage) -> Sequence[torch.Tensor]:
         return [
@@ -51,7 +51,7 @@ class SparseChunk(ParamChunk):
             .values()
         ]
 
-    def update_chunk(
+    def apply_optimizer_step(
         self,
         average: LazyAverage,
         has_gradient: bytes | None,
@@ -62,8 +62,10 @@ class SparseChunk(ParamChunk):
     ) -> int:
         if has_gradient is not None and not has_gradient[self._slices[0].param_index]:
             return chunk_index
-        rate = sparse_kernels.plain_sgd_rate(self._optimizer)
-        parts = self._split_gradient(average, undo, is_additive=rate is not None and len(self._table_and_state) == 1)
+        rate = sparse_kernels.signed_lr_if_plain_sgd(self._optimizer)
+        parts = self._split_gradient_to_fit_undo(
+            average, undo, is_additive=rate is not None and len(self._table_and_state) == 1
+        )
         for part_index, gradient in enumerate(parts):
             if self._row_versions is not None:  # marks rows as changed before the update, so that no change is missed
                 if isinstance(gradient, UnaveragedSparseGradients):
@@ -92,14 +94,14 @@ class SparseChunk(ParamChunk):
             chunk_index += 1
         return chunk_index
 
-    def _split_gradient(
+    def _split_gradient_to_fit_undo(
         self, average: LazyAverage, undo: UndoBuffer | None, *, is_additive: bool
     ) -> Sequence[UnaveragedSparseGradients | SparseGradient]:
         """Returns the sparse gradient, split into parts small enough that their rows can be backed up in ``undo``.
         ``is_additive``: the optimizer only adds rows to the table, so they need not be averaged first.
         """
-        unaveraged = self._averager.unaveraged_sparse(average) if is_additive else None
-        if unaveraged is not None and (undo is None or unaveraged.max_rows <= self._max_backup_rows(undo)):
+        unaveraged = self._averager.sparse_inputs_for_c_step(average) if is_additive else None
+        if unaveraged is not None and (undo is None or unaveraged.max_changed_rows <= self._max_backup_rows(undo)):
             return [unaveraged]
         averaged = self._averager.average_sparse(average)
         count = len(averaged.indices)
@@ -116,7 +118,7 @@ class SparseChunk(ParamChunk):
                 )
                 self._optimizer.step()
         self._move_state_to_shared()
-        for replicas, first in self._scalar_replicas:
+        for replicas, first in self._step_count_copies:
             replicas.copy_(first)
 
     # --- saving old values before a step ---
@@ -130,15 +132,15 @@ class SparseChunk(ParamChunk):
         """Returns views of the undo buffer: one for row indices, and one each for rows of the table and of its
         state.
         """
-        if undo not in self._row_backup_cache:
+        if undo not in self._row_backups_by_undo_buffer:
             max_rows, tables = max(1, self._max_backup_rows(undo)), self._table_and_state
             sizes = [(torch.int64, max_rows), *((tensor.dtype, max_rows * tensor.stride(0)) for tensor in tables)]
-            indices, *values = make_views(undo.backup, sizes, self._row_backup_offset)
-            self._row_backup_cache[undo] = indices, [flat.view(max_rows, -1) for flat in values]
-        return self._row_backup_cache[undo]
+            indices, *values = consecutive_typed_views(undo.backup, sizes, self._row_backup_offset)
+            self._row_backups_by_undo_buffer[undo] = indices, [flat.view(max_rows, -1) for flat in values]
+        return self._row_backups_by_undo_buffer[undo]
 
     def _back_up_rows(self, undo: UndoBuffer, gradient: UnaveragedSparseGradients | SparseGradient) -> None:
-        self._back_up(undo, self._state_scalars)
+        self._copy_to_undo_buffer(undo, self._state_scalars)
         saved_indices, values = self._row_backup_views(undo)
         if isinstance(gradient, UnaveragedSparseGradients):
             undo.num_saved_rows = gradient.back_up_rows(self._table_and_state[0], saved_indices, values[0])
@@ -146,7 +148,7 @@ class SparseChunk(ParamChunk):
         count = undo.num_saved_rows = len(gradient.indices)
         saved_indices[:count].copy_(gradient.indices)
         for backup, table in zip(values, self._table_and_state, strict=True):
-            sparse_gradients.prefetch_rows(table, gradient.indices)
+            sparse_gradients.prefetch_rows_into_cpu_cache(table, gradient.indices)
             torch.index_select(table, 0, gradient.indices, out=backup[:count])
 
     def _restore_rows(self, undo: UndoBuffer) -> None:

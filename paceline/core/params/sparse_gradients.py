@@ -30,36 +30,39 @@ _MIN_DUPLICATE_FRACTION = 1 / 8
 
 class SparseGradient(NamedTuple):
     """A sparse gradient: row indices int64[n] and values [n, row length]. ``is_coalesced``: the indices are unique and
-    ascending. ``value_indices``, int64[n]: each row's index in ``values``, if several rows have the same values."""
+    ascending. ``value_index_per_row``, int64[n]: each row's index in ``values``, if several rows have the same
+    values."""
 
     indices: torch.Tensor
     values: torch.Tensor
     is_coalesced: bool = True
-    value_indices: torch.Tensor | None = None
+    value_index_per_row: torch.Tensor | None = None
 
     @property
     def expanded_values(self) -> torch.Tensor:
-        return self.values if self.value_indices is None else self.values.index_select(0, self.value_indices)
+        return (
+            self.values if self.value_index_per_row is None else self.values.index_select(0, self.value_index_per_row)
+        )
 
     def slice_rows(self, rows: slice) -> SparseGradient:
-        if self.value_indices is None:
+        if self.value_index_per_row is None:
             return self._replace(indices=self.indices[rows], values=self.values[rows])
-        return self._replace(indices=self.indices[rows], value_indices=self.value_indices[rows])
+        return self._replace(indices=self.indices[rows], value_index_per_row=self.value_index_per_row[rows])
 
     def select_rows(self, positions: torch.Tensor) -> SparseGradient:
         """Returns the rows at the ascending positions ``positions``, and drops values that no row uses."""
         indices = self.indices[positions]
-        if self.value_indices is None:
+        if self.value_index_per_row is None:
             return self._replace(indices=indices, values=self.values[positions])
-        used, value_indices = torch.unique_consecutive(self.value_indices[positions], return_inverse=True)
-        return self._replace(indices=indices, values=self.values[used], value_indices=value_indices)
+        used, value_indices = torch.unique_consecutive(self.value_index_per_row[positions], return_inverse=True)
+        return self._replace(indices=indices, values=self.values[used], value_index_per_row=value_indices)
 
     @property
     def encoded_indices(self) -> torch.Tensor:
         """The row indices, encoded for storage: row n becomes -1 - n if its values equal the previous entry's."""
-        if self.value_indices is None:
+        if self.value_index_per_row is None:
             return self.indices
-        indices, value_indices = self.indices.numpy(), self.value_indices.numpy()
+        indices, value_indices = self.indices.numpy(), self.value_index_per_row.numpy()
         encoded = indices.copy()
         np.invert(encoded[1:], out=encoded[1:], where=value_indices[1:] == value_indices[:-1])
         return torch.from_numpy(encoded)
@@ -86,7 +89,7 @@ def no_invariant_checks() -> AbstractContextManager[Any]:
     return torch.sparse.check_sparse_tensor_invariants(False)
 
 
-def check_gradient(gradient: torch.Tensor, shape: Sequence[int], description: str) -> None:
+def check_gradient_shape_and_indices(gradient: torch.Tensor, shape: Sequence[int], description: str) -> None:
     """Raises ConfigError if the gradient does not have ``shape``, or has sparse indices out of range. torch does not
     check these indices, so a step could access memory out of bounds.
     """
@@ -104,7 +107,7 @@ def check_row_indices(indices: torch.Tensor, num_rows: int, description: str) ->
         raise ConfigError(f"{description} has row {low if low < 0 else high}; there are rows 0 to {num_rows - 1}")
 
 
-def write_gradient(
+def write_sparse_gradient(
     index_buffer: torch.Tensor,
     values: torch.Tensor,
     gradient: torch.Tensor | None,
@@ -126,10 +129,10 @@ def write_gradient(
         if rows.data_ptr() == values.data_ptr():
             return rows  # the gradient is in shared memory already
         allow_duplicates = allow_duplicates and not gradient.is_coalesced() and len(indices) < len(index_buffer)
-        if allow_duplicates and is_sent_remotely and _has_many_equal_rows(rows):
-            return store_rows(index_buffer, values, _deduplicate_values(indices, rows))
+        if allow_duplicates and is_sent_remotely and _has_many_repeated_values(rows):
+            return write_rows_to_buffers(index_buffer, values, _deduplicate_values(indices, rows))
         if not gradient.is_coalesced() and (
-            not allow_duplicates or (is_sent_remotely and _has_many_duplicates(indices))
+            not allow_duplicates or (is_sent_remotely and _has_many_duplicate_indices(indices))
         ):
             indices, rows, *_ = coalesce_rows(indices, rows)
     else:
@@ -137,10 +140,10 @@ def write_gradient(
         gradient = gradient.to_dense() if gradient.is_sparse else gradient
         indices = gradient.ne(0).any(1).nonzero()[:, 0]
         rows = gradient[indices]
-    return store_rows(index_buffer, values, SparseGradient(indices, rows, is_coalesced=not allow_duplicates))
+    return write_rows_to_buffers(index_buffer, values, SparseGradient(indices, rows, is_coalesced=not allow_duplicates))
 
 
-def store_rows(index_buffer: torch.Tensor, values: torch.Tensor, gradient: SparseGradient) -> torch.Tensor:
+def write_rows_to_buffers(index_buffer: torch.Tensor, values: torch.Tensor, gradient: SparseGradient) -> torch.Tensor:
     """Writes a sparse gradient to shared memory: row indices to ``index_buffer``, rows to ``values``. Returns the
     rows."""
     count = gradient.indices.shape[0]
@@ -150,7 +153,7 @@ def store_rows(index_buffer: torch.Tensor, values: torch.Tensor, gradient: Spars
     return gradient.values
 
 
-def _has_many_equal_rows(values: torch.Tensor) -> bool:
+def _has_many_repeated_values(values: torch.Tensor) -> bool:
     """True if many rows have the same values as the row before. Examines only the first few hundred."""
     if values.device.type != "cpu" or not values.is_contiguous() or not values.numel():
         return False
@@ -178,18 +181,18 @@ def _deduplicate_values(indices: torch.Tensor, values: torch.Tensor) -> SparseGr
         indices,
         values.index_select(0, first),
         is_coalesced=False,
-        value_indices=torch.from_numpy(_value_indices(is_repeat)),
+        value_index_per_row=torch.from_numpy(_value_indices_from_repeats(is_repeat)),
     )
 
 
-def _value_indices(is_repeat: Any) -> Any:
+def _value_indices_from_repeats(is_repeat: Any) -> Any:
     """Returns each row's index in the stored values. ``is_repeat``: True for a row that equals the row before."""
     value_indices = (~is_repeat).cumsum()
     value_indices -= 1
     return value_indices
 
 
-def _has_many_duplicates(indices: torch.Tensor) -> bool:
+def _has_many_duplicate_indices(indices: torch.Tensor) -> bool:
     """True if many row indices are duplicates. Examines only the first few hundred."""
     sample = indices[:_NUM_SAMPLED_ROWS]
     return len(torch.unique(sample)) <= (1 - _MIN_DUPLICATE_FRACTION) * len(sample)
@@ -205,12 +208,12 @@ def decode_gradient(encoded_indices: torch.Tensor, values: torch.Tensor, is_coal
         is_repeat = encoded < 0
         if np.count_nonzero(is_repeat):
             indices = torch.from_numpy(np.maximum(encoded, ~encoded)).to(torch.int64)
-            value_indices = _value_indices(is_repeat)
+            value_indices = _value_indices_from_repeats(is_repeat)
             return SparseGradient(
                 indices,
                 values[: int(value_indices[-1]) + 1],
                 is_coalesced=False,
-                value_indices=torch.from_numpy(value_indices),
+                value_index_per_row=torch.from_numpy(value_indices),
             )
     return SparseGradient(encoded_indices.to(torch.int64), values[:count], is_coalesced)
 
@@ -269,9 +272,9 @@ def select_row_range(gradient: SparseGradient, start: int, stop: int, num_rows: 
             is_in_range &= all_indices < stop
         selected = is_in_range.nonzero()[0]  # numpy's nonzero takes a sixth of the time of torch's
         indices, positions = torch.from_numpy(all_indices[selected] - start), torch.from_numpy(selected)
-        value_indices = positions if gradient.value_indices is None else gradient.value_indices[positions]
+        value_indices = positions if gradient.value_index_per_row is None else gradient.value_index_per_row[positions]
         if 2 * gradient.values.shape[0] < len(selected):
-            return SparseGradient(indices, gradient.values, is_coalesced=False, value_indices=value_indices)
+            return SparseGradient(indices, gradient.values, is_coalesced=False, value_index_per_row=value_indices)
         return SparseGradient(indices, gradient.values.index_select(0, value_indices), is_coalesced=False)
     indices, rows, *_ = gradient
     first, last = torch.searchsorted(indices, torch.tensor([start, stop])).tolist()
@@ -295,17 +298,19 @@ def _concatenate_weighted(
     indices: torch.Tensor, sources: Sequence[SparseGradient], weights: Sequence[float]
 ) -> SparseGradient:
     scaled = torch.cat([source.values * weight for source, weight in zip(sources, weights, strict=True)])
-    if all(source.value_indices is None for source in sources):
+    if all(source.value_index_per_row is None for source in sources):
         return SparseGradient(indices, scaled, is_coalesced=False)
     value_indices, offset = [], 0
     for source in sources:
-        source_indices = torch.arange(len(source.indices)) if source.value_indices is None else source.value_indices
+        source_indices = (
+            torch.arange(len(source.indices)) if source.value_index_per_row is None else source.value_index_per_row
+        )
         value_indices.append(source_indices + offset)
         offset += len(source.values)
-    return SparseGradient(indices, scaled, is_coalesced=False, value_indices=torch.cat(value_indices))
+    return SparseGradient(indices, scaled, is_coalesced=False, value_index_per_row=torch.cat(value_indices))
 
 
-def prefetch_rows(table: torch.Tensor, indices: torch.Tensor) -> None:
+def prefetch_rows_into_cpu_cache(table: torch.Tensor, indices: torch.Tensor) -> None:
     """Prefetches these rows of a large table into the CPU's cache. This gather loads a dozen rows in parallel, while
     torch's later row-by-row loop would load only one or two.
     """

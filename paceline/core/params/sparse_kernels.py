@@ -12,16 +12,16 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks as _global_pre_hoo
 from paceline.core.params import compiled
 from paceline.core.params.sparse_gradients import SparseGradient
 
-internal_hooks: set[object] = set()  # paceline's own global optimizer hooks, which need not run in every step
+internal_optimizer_hooks: set[object] = set()  # paceline's own global optimizer hooks, which need not run in every step
 _SUPPORTED_DTYPES = (torch.float32, torch.float64)
 
 
 def has_global_step_hooks() -> bool:
     """True if the script has registered global optimizer hooks, which run only if torch's ``step`` is called."""
-    return not internal_hooks.issuperset([*_global_pre_hooks.values(), *_global_post_hooks.values()])
+    return not internal_optimizer_hooks.issuperset([*_global_pre_hooks.values(), *_global_post_hooks.values()])
 
 
-def plain_sgd_rate(optimizer: optim.Optimizer) -> float | None:
+def signed_lr_if_plain_sgd(optimizer: optim.Optimizer) -> float | None:
     """Returns r if the optimizer's step is just ``table += r * gradient``, as for plain SGD; otherwise None."""
     if type(optimizer) is not optim.SGD or has_global_step_hooks():
         return None

@@ -30,45 +30,47 @@ class UndoBuffer:
     """
 
     def __init__(self, header: memoryview[int], backup: torch.Tensor) -> None:
-        self._header, self.backup = header, backup
+        self._progress_counters, self.backup = header, backup
 
-    def start_update(self, step: int) -> int:
+    def start_or_resume_update(self, step: int) -> int:
         """Begins or resumes update ``step``, and returns its progress: 2n if n chunks of parameters are done, 2n + 1
         if the next chunk has been backed up and may be partly updated.
         """
-        header = self._header
+        header = self._progress_counters
         if header[_STEP] != step:
             header[_PROGRESS] = 0
             header[_STEP] = step
         return header[_PROGRESS]
 
     def set_progress(self, progress: int) -> None:
-        self._header[_PROGRESS] = progress
+        self._progress_counters[_PROGRESS] = progress
 
     @property
-    def kernel_makes_backups(self) -> bool:
+    def is_backed_up_by_c_step(self) -> bool:
         """True if the unfinished update is done by the C optimizer step (steps.c), which makes its own backups."""
-        return self._header[_KERNEL_PROGRESS] > 0
+        return self._progress_counters[_KERNEL_PROGRESS] > 0
 
-    @kernel_makes_backups.setter
-    def kernel_makes_backups(self, value: bool) -> None:
-        self._header[_KERNEL_PROGRESS] = int(value)
+    @is_backed_up_by_c_step.setter
+    def is_backed_up_by_c_step(self, value: bool) -> None:
+        self._progress_counters[_KERNEL_PROGRESS] = int(value)
 
     @cached_property
-    def kernel_progress_address(self) -> int:
+    def c_step_progress_address(self) -> int:
         """The address of the counter in which steps.c records its progress."""
-        return torch.frombuffer(self._header, dtype=torch.int64)[_KERNEL_PROGRESS].data_ptr()
+        return torch.frombuffer(self._progress_counters, dtype=torch.int64)[_KERNEL_PROGRESS].data_ptr()
 
     @property
     def num_saved_rows(self) -> int:
-        return self._header[_NUM_ROWS]
+        return self._progress_counters[_NUM_ROWS]
 
     @num_saved_rows.setter
     def num_saved_rows(self, count: int) -> None:
-        self._header[_NUM_ROWS] = count
+        self._progress_counters[_NUM_ROWS] = count
 
 
-def make_views(buffer: torch.Tensor, sizes: Iterable[tuple[torch.dtype, int]], offset: int = 0) -> list[torch.Tensor]:
+def consecutive_typed_views(
+    buffer: torch.Tensor, sizes: Iterable[tuple[torch.dtype, int]], offset: int = 0
+) -> list[torch.Tensor]:
     """Returns a flat tensor in ``buffer`` for each (dtype, length), one after the other from byte ``offset``."""
     views = []
     for dtype, count in sizes:
@@ -86,7 +88,7 @@ def split_into_chunks(
     free_bytes = 0
     for param_slice in slices:
         size, is_sparse = (
-            state_layout.block_bytes(param_slice),
+            state_layout.block_backup_bytes(param_slice),
             param_layout.entries[param_slice.param_index].sparse_row_length > 0,
         )
         fits = bool(chunks) and (
@@ -104,14 +106,14 @@ def backup_size_bytes(
     param_layout: FlatLayout, state_layout: OptimizerStateLayout, max_bytes: int = CHUNK_BYTES
 ) -> int:
     """Returns the size of a backup buffer that fits any chunk."""
-    sizes = [state_layout.block_bytes(block) for block in state_layout.blocks]
+    sizes = [state_layout.block_backup_bytes(block) for block in state_layout.blocks]
     for entry in param_layout.entries:
         if entry.sparse_row_length:
             sizes.append(
                 min(
                     max_bytes,
                     entry.num_sparse_rows
-                    * (entry.sparse_row_length * state_layout.bytes_per_element(entry.vector_name) + 8),
+                    * (entry.sparse_row_length * state_layout.param_and_state_element_bytes(entry.vector_name) + 8),
                 )
             )
     return max(min(sum(sizes), max_bytes), *sizes, 0, 0) + _SLACK_BYTES

@@ -39,10 +39,10 @@ def clone_unsharded(source: Mapping[str, Any], optimizer_class: type, groups: li
     for group, user_group in zip(groups, source.get("param_groups", ()), strict=False):
         for key in user_group.keys() - group.keys():  # hyper-parameters that cannot be sent to other processes
             group[key] = user_group[key]
-    return optimizers.clone_optimizer(source, _subclass_with_mixin(optimizer_class), groups)
+    return optimizers.clone_optimizer(source, _subclass_storing_hyperparams(optimizer_class), groups)
 
 
-def describe_state(
+def describe_custom_optimizer_state(
     layout: FlatLayout,
     groups: list[ParamGroup],
     source: Mapping[str, Any],
@@ -61,7 +61,7 @@ def describe_state(
             items = optimizer_probe.probe_state_items(
                 entry, groups[entry.group_index], make_optimizer, elementwise=False
             )
-            items += optimizer_probe.describe_state_items(existing[index], entry.shape)
+            items += optimizer_probe.describe_param_state(existing[index], entry.shape)
             if index == first_param_by_group[entry.group_index]:
                 items.append(OptimizerStateItem(index, _ONLY_GROUP_VALUES_KEY, "float", "float64", ()))
             else:
@@ -71,7 +71,7 @@ def describe_state(
                 for item in {unique_item.key: unique_item for unique_item in items}.values()
             ]
         keys = frozenset(item.key for item in all_items)
-        if not _is_state_sufficient(
+        if not _can_resume_from_state_keys(
             layout, groups, make_optimizer, keys, partial(optimizers.clone_optimizer, source, optimizer_class)
         ):
             raise ConfigError(f"{optimizer_class.__name__} has state that workers cannot share")
@@ -83,12 +83,12 @@ def describe_state(
     return tuple(all_items)
 
 
-def group_value_holders(items: Sequence[OptimizerStateItem]) -> list[int]:
+def first_param_index_per_group(items: Sequence[OptimizerStateItem]) -> list[int]:
     """Returns the index of each group's first parameter, whose state also stores the group's hyper-parameters."""
     return [item.param_index for item in items if item.key == _ONLY_GROUP_VALUES_KEY]
 
 
-def copy_values_to_groups(groups: list[ParamGroup], states: Mapping[Any, Mapping[str, Any]]) -> None:
+def copy_hyperparams_to_groups(groups: list[ParamGroup], states: Mapping[Any, Mapping[str, Any]]) -> None:
     """Sets the numbers in the script's ``param_groups`` to their values after the last step."""
     for group in groups:
         for tensor in group["params"]:
@@ -98,10 +98,10 @@ def copy_values_to_groups(groups: list[ParamGroup], states: Mapping[Any, Mapping
                     and not name.endswith(_USER_VALUE_SUFFIX)
                     and not isinstance(value, torch.Tensor)
                 ):
-                    _set_group_value(group, name.removeprefix(_GROUP_PREFIX), value)
+                    _set_group_hyperparam(group, name.removeprefix(_GROUP_PREFIX), value)
 
 
-def strip_group_values(
+def strip_hyperparams_from_state(
     groups: list[ParamGroup], states: dict[Any, dict[str, Any]], *, into_groups: bool = False
 ) -> None:
     """Removes the ``param_groups`` values that are stored in the optimizer's state. If ``into_groups``, writes them
@@ -109,12 +109,12 @@ def strip_group_values(
     """
     for group in groups:
         for tensor in group["params"]:
-            group_values = _pop_group_values(states, tensor)
+            group_values = _pop_stored_hyperparams(states, tensor)
             if into_groups:
-                _restore_group_values(group, group_values)
+                _restore_group_hyperparams(group, group_values)
 
 
-def invalidate_group_values(states: Sequence[dict[str, Any]], items: Sequence[OptimizerStateItem]) -> None:
+def invalidate_stored_hyperparams(states: Sequence[dict[str, Any]], items: Sequence[OptimizerStateItem]) -> None:
     """Makes the next step use the hyper-parameters just loaded into ``param_groups``, by invalidating their older
     copies in ``states``, the optimizer state of each parameter.
     """
@@ -133,7 +133,7 @@ def _groups_in_train_mode(
     return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
 
 
-def _is_state_sufficient(
+def _can_resume_from_state_keys(
     layout: FlatLayout,
     groups: list[ParamGroup],
     make_optimizer: OptimizerFromGroups,
@@ -189,11 +189,11 @@ def _run_trial_steps(
 
 
 @cache
-def _subclass_with_mixin(optimizer_class: type) -> type:
-    return type(optimizer_class.__name__, (_GroupValuesMixin, optimizer_class), {})
+def _subclass_storing_hyperparams(optimizer_class: type) -> type:
+    return type(optimizer_class.__name__, (_HyperparamsInStateMixin, optimizer_class), {})
 
 
-class _GroupValuesMixin(optim.Optimizer):
+class _HyperparamsInStateMixin(optim.Optimizer):
     """Keeps numbers that a step changes in ``param_groups`` as part of the optimizer's state."""
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
@@ -201,7 +201,7 @@ class _GroupValuesMixin(optim.Optimizer):
         attributes, user_groups = dict(vars(self)), [dict(group) for group in groups]
         group_values = [{key: _to_float_or_nan(value) for key, value in group.items()} for group in groups]
         for group in groups:
-            _restore_group_values(group, _pop_group_values(self.state, group["params"][0]))
+            _restore_group_hyperparams(group, _pop_stored_hyperparams(self.state, group["params"][0]))
         super().step()
         changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
         for group, before, user_values in zip(groups, user_groups, group_values, strict=True):
@@ -222,7 +222,7 @@ class _GroupValuesMixin(optim.Optimizer):
             raise ConfigError(what, why=_WHY, fix=_FIX)
 
 
-def _pop_group_values(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.Tensor) -> dict[str, Any]:
+def _pop_stored_hyperparams(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.Tensor) -> dict[str, Any]:
     state = states.get(tensor, {})
     group_values = {key: state.pop(key) for key in list(state) if key.startswith(_GROUP_PREFIX)}
     if state.pop(_ONLY_GROUP_VALUES_KEY, 0.0):
@@ -230,17 +230,17 @@ def _pop_group_values(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.
     return group_values
 
 
-def _restore_group_values(group: ParamGroup, group_values: Mapping[str, Any]) -> None:
+def _restore_group_hyperparams(group: ParamGroup, group_values: Mapping[str, Any]) -> None:
     """Sets the numbers in a group to their values after the last step, unless the script has changed them since."""
     for name, value in group_values.items():
         if not name.endswith(_USER_VALUE_SUFFIX):
             key = name.removeprefix(_GROUP_PREFIX)
             before, now = group_values[name + _USER_VALUE_SUFFIX], _to_float_or_nan(group.get(key))
             if before == now or (math.isnan(before) and math.isnan(now)):
-                _set_group_value(group, key, value)
+                _set_group_hyperparam(group, key, value)
 
 
-def _set_group_value(group: ParamGroup, key: str, value: Any) -> None:
+def _set_group_hyperparam(group: ParamGroup, key: str, value: Any) -> None:
     is_integer = isinstance(value, float) and value.is_integer() and not isinstance(group.get(key), float)
     group[key] = int(value) if is_integer else value
 

@@ -35,7 +35,7 @@ class FileSnapshot(msgspec.Struct, frozen=True):
     data_hashes: dict[str, str] = {}  # of binary and large files
     contents: dict[str, bytes] = {}  # of the files in ``hashes``, as far as workers are to get them
 
-    def relative_path(self, path: str) -> str:
+    def path_relative_to_script(self, path: str) -> str:
         """Returns a file's path relative to the script, which is the same on all hosts."""
         return os.path.relpath(path, os.path.dirname(self.script))
 
@@ -45,7 +45,7 @@ class FileSnapshot(msgspec.Struct, frozen=True):
         return (
             directory
             / _MARKERS_DIRECTORY
-            / f"{kind}-{hash_bytes(os.fsencode(f'{self.taken_ns} {self.relative_path(path)}'))}"
+            / f"{kind}-{hash_bytes(os.fsencode(f'{self.taken_ns} {self.path_relative_to_script(path)}'))}"
         )
 
     def without_contents(self) -> FileSnapshot:
@@ -126,11 +126,11 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
     changes, hashes = FileChanges([], [], []), new.hashes | new.data_hashes
     if not (old.script and new.script):
         return changes
-    unmatched = {new.relative_path(path): path for path in hashes}
+    unmatched = {new.path_relative_to_script(path): path for path in hashes}
     for path, old_hash in (old.hashes | old.data_hashes).items():
-        name = old.relative_path(path)
+        name = old.path_relative_to_script(path)
         if path == old.script or (name not in unmatched and path in hashes):
-            name = new.relative_path(new.script if path == old.script else path)
+            name = new.path_relative_to_script(new.script if path == old.script else path)
         # A file that the script no longer names may still exist.
         new_path = unmatched.pop(name, os.path.join(os.path.dirname(new.script), name))
         if path in old.hashes and not old.marker_path(directory, WRITTEN_MARKER, path).exists():

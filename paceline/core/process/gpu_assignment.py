@@ -41,7 +41,7 @@ def devices_from_env() -> list[torch.device]:
     return [torch.empty(0, device=name.strip()).device for name in names.split(",")] if names else []
 
 
-def uses_in_process_layout(devices: Iterable[torch.device]) -> bool:
+def splits_model_within_process(devices: Iterable[torch.device]) -> bool:
     """True if ``--layout`` splits the model across devices within one worker process, False if across several
     processes. ``devices``: the devices of the model's parameters.
     """

@@ -44,7 +44,7 @@ class _DynamoPlaceholder(ModuleType):
         super().__init__(_DYNAMO_MODULE)
         self.__spec__, self.__file__ = spec, spec.origin
         self.__path__ = spec.submodule_search_locations or []
-        self._disabled_functions: list[tuple[Callable[..., Any], bool]] = []
+        self._functions_to_disable_later: list[tuple[Callable[..., Any], bool]] = []
         self._import_lock = threading.RLock()
 
     def graph_break(self, msg: str = "") -> None:
@@ -57,7 +57,7 @@ class _DynamoPlaceholder(ModuleType):
         """Returns ``fn`` unchanged. The real module, once it is imported, will not compile ``fn``."""
         if fn is None or options != {"wrapping": False} or sys.modules[_DYNAMO_MODULE] is not self:
             return self.import_real_module().disable(fn, recursive, **options)
-        self._disabled_functions.append((fn, recursive))
+        self._functions_to_disable_later.append((fn, recursive))
         return fn
 
     def __getattr__(self, name: str) -> Any:
@@ -72,7 +72,7 @@ class _DynamoPlaceholder(ModuleType):
                 del sys.modules[_DYNAMO_MODULE]
                 sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, _SubmoduleImportHook)]
                 real = importlib.import_module(_DYNAMO_MODULE)
-                for function, recursive in self._disabled_functions:
+                for function, recursive in self._functions_to_disable_later:
                     vars(function)["__dynamo_disable"] = real.disable(function, recursive, wrapping=False)
             return sys.modules[_DYNAMO_MODULE]
 

@@ -32,7 +32,7 @@ class ProcessContext:
     # For each loader: records of which batches were trained on before ``resume_checkpoint``.
     trained_batches: tuple[tuple[TrainedBatches, ...], ...] = ()
     role_overrides: Mapping[str, RoleOverride] = field(default_factory=dict)
-    pusher_class: Any = None  # the class that sends gradients, if the run has several hosts
+    gradient_pusher_class: Any = None  # the class that sends gradients, if the run has several hosts
 
     @staticmethod
     def from_config(config: ProcessConfig, role: str, rank: int, channel: Channel, run_state_fd: int) -> ProcessContext:
@@ -79,7 +79,7 @@ class CurrentWorker(Protocol):
 current_context: ProcessContext | None = None
 # Set in a process that Ray has started, for ``paceline.init``: (this worker or pipeline stage, the worker's other
 # stages).
-assigned_role: tuple[Any, Any] | None = None
+ray_assigned_role: tuple[Any, Any] | None = None
 current_worker: CurrentWorker | None = None  # this process's worker; None until the script calls paceline.init
 is_importing_main = False  # True while a worker imports the launching program's main module (run/launch.py)
 is_memory_dry_run = False  # True while the script runs only to estimate its memory (run/memory_dry_run.py)

@@ -13,7 +13,7 @@ from itertools import islice, product
 from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
-from paceline.core.process.script_source import module_files, parse_source
+from paceline.core.process.script_source import files_run_by_import, parse_source
 from paceline.core.process.user_traceback import is_user_file
 from paceline.system.filesystem_sandbox import is_system_path
 
@@ -37,7 +37,7 @@ def find_referenced_files(program: Script, main: Path) -> dict[Path, bytes | Non
     text, or beyond the size limits. Modules come first, and there are at most MAX_FILES."""
     search = _FileSearch(Path.cwd() if str(program.path) == MODULE_FLAG else _script_directory(main))
     search.add_modules([main])
-    search.add_arguments(program.args)
+    search.add_paths_from_arguments(program.args)
     search.add_referenced_files()
     return search.file_contents
 
@@ -49,16 +49,16 @@ def _script_directory(main: Path) -> Path:
 class _FileSearch:
     def __init__(self, directory: Path) -> None:
         self.file_contents: dict[Path, bytes | None] = {}
-        self._remaining_bytes = MAX_TOTAL_BYTES
+        self._remaining_byte_budget = MAX_TOTAL_BYTES
         self._script_directory = directory
         # Directories in which imports are looked for. sys.path has those of PYTHONPATH and of ``pip install -e``.
         self._import_roots = {
             directory,
             *(Path(entry).absolute() for entry in sys.path if entry and _is_user_path(Path(entry))),
         }
-        self._imports = set[str]()
-        self._tried_imports = set[tuple[Path, str]]()  # pairs of a root and an import
-        self._candidate_names = set[str]()  # all strings that may be names of files or modules
+        self._imported_module_names = set[str]()
+        self._tried_root_import_pairs = set[tuple[Path, str]]()  # pairs of a root and an import
+        self._candidate_file_names = set[str]()  # all strings that may be names of files or modules
         self._pending_paths = deque[Path]()  # existing files and directories that these strings name
         self._has_dynamic_imports = False  # True if a module calls ``importlib.import_module``
 
@@ -70,17 +70,18 @@ class _FileSearch:
                 file = pending.popleft()
                 if (content := self._add_file(file)) is not None:
                     pending += sorted(self._scan_module(file, content))
-            names = self._imports | set(filter(self._may_be_module, self._candidate_names))
-            pairs = sorted(set(product(self._import_roots, names)) - self._tried_imports)
+            names = self._imported_module_names | set(filter(self._may_be_module_name, self._candidate_file_names))
+            pairs = sorted(set(product(self._import_roots, names)) - self._tried_root_import_pairs)
             if not pairs:
                 return
-            self._tried_imports.update(pairs)
+            self._tried_root_import_pairs.update(pairs)
             for root, name in pairs:
-                pending += filter(_is_user_path, module_files(root, name))
-                if self._has_dynamic_imports and name not in self._imports:  # as in import_module(f"models.{name}")
+                pending += filter(_is_user_path, files_run_by_import(root, name))
+                # As in import_module(f"models.{name}").
+                if self._has_dynamic_imports and name not in self._imported_module_names:
                     pending += filter(_is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
 
-    def add_arguments(self, args: Iterable[str]) -> None:
+    def add_paths_from_arguments(self, args: Iterable[str]) -> None:
         self._add_candidate_names({word.rpartition("=")[2] for word in args}, {self._script_directory})
 
     def add_referenced_files(self) -> None:
@@ -114,7 +115,7 @@ class _FileSearch:
             or not os.path.isfile(file)
         ):
             return None
-        max_bytes = min(MAX_FILE_BYTES, self._remaining_bytes)
+        max_bytes = min(MAX_FILE_BYTES, self._remaining_byte_budget)
         try:
             str(file).encode()  # paths are sent as UTF-8
             with file.open("rb") as opened:
@@ -123,7 +124,7 @@ class _FileSearch:
             return None
         # Only text: libraries write binary files, such as weights, in C, where no worker notices that.
         is_small_text = len(content) <= max_bytes and b"\0" not in content
-        self._remaining_bytes -= len(content) * is_small_text
+        self._remaining_byte_budget -= len(content) * is_small_text
         self.file_contents[file] = content if is_small_text else None
         return self.file_contents[file]
 
@@ -138,15 +139,15 @@ class _FileSearch:
         paths = self._add_candidate_names(source.string_literals | variables, directories)
         if _SYS_PATH_PATTERN.search(content):
             self._import_roots.update(filter(os.path.isdir, (Path.cwd(), *directories, *paths)))
-        self._imports |= source.imports
+        self._imported_module_names |= source.imports
         self._has_dynamic_imports |= _DYNAMIC_IMPORT_PATTERN.search(content) is not None
-        return source.relative_imports
+        return source.relative_import_files
 
     def _add_candidate_names(self, strings: Iterable[str], directories: set[Path]) -> list[Path]:
         """Records strings. Returns the files and directories that they name, in ``directories`` or the current
         directory."""
         names = sorted({word for word in strings if 0 < len(word) < 256 and word.isprintable()})
-        self._candidate_names.update(names)
+        self._candidate_file_names.update(names)
         paths = list[Path]()
         for directory, name in product(sorted({Path.cwd(), *directories}), names):
             if name in SETTINGS_SUFFIXES:  # as in f"{name}.yaml"
@@ -160,7 +161,7 @@ class _FileSearch:
         self._pending_paths += paths
         return paths
 
-    def _may_be_module(self, word: str) -> bool:
+    def _may_be_module_name(self, word: str) -> bool:
         """True for a string like "models.Net", as Hydra imports it; for any name if the script imports by name."""
         return ("." in word or self._has_dynamic_imports) and _DOTTED_NAME_PATTERN.fullmatch(word) is not None
 
@@ -174,7 +175,7 @@ class _FileSearch:
             else [path for path in islice(_walk_directory(directory), _MAX_DIRECTORY_ENTRIES) if os.path.isfile(path)]
         )
         settings = [file for file in files if file.suffix in SETTINGS_SUFFIXES]
-        named = [file for file in files if file.name in self._candidate_names]
+        named = [file for file in files if file.name in self._candidate_file_names]
         return [*named, *(settings if len(settings) <= _MAX_SETTINGS_PER_DIRECTORY else ())]
 
 

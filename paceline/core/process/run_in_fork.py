@@ -1,7 +1,7 @@
 """Forks copies of this process, whose side effects on attributes, buffers and RNG states do not reach this process.
 
-The child either runs one function (``call_in_fork``, ``fork_and_run``), or continues the script (``script_fork``,
-``fork_with_pipe``).
+The child either runs one function (``call_in_fork``, ``fork_and_run``), or continues the script
+(``forked_script_copy``, ``fork_with_pipe``).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ IDLE_TIMEOUT_S, TOTAL_TIMEOUT_S = 10.0, 600.0
 CRASH_REASON = "a copy of the script was killed or crashed"  # the reason if a copy has given none
 _SCRIPT_IDLE_S, _POLL_INTERVAL_S = 2.0, 0.5
 _MAX_REASON_BYTES = 300
-_reason_fd = -1  # in a copy and its own forks: where ``exit_fork_with_reason`` writes
+_failure_reason_fd = -1  # in a copy and its own forks: where ``exit_fork_with_reason`` writes
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ def call_in_fork(work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) 
         timer, waited_s = _IdleTimer(pid), 0.0
         while not receiver.poll(idle_timeout_s):
             waited_s += idle_timeout_s
-            if waited_s >= TOTAL_TIMEOUT_S or timer.advance(idle_timeout_s) >= idle_timeout_s:
+            if waited_s >= TOTAL_TIMEOUT_S or timer.update_idle_time(idle_timeout_s) >= idle_timeout_s:
                 raise ForkFailedError(
                     f"it waits for something, perhaps another thread; it was ended after {waited_s:g} s"
                 )
@@ -120,17 +120,17 @@ def fork_and_run(work: Callable[[], object]) -> int:
 class ScriptFork:
     """A fork of the worker, as seen by the parent or the child. ``pid``: the child's process ID, or 0 in the child.
     ``pipe_fd``: this process's end of the pipe from child to parent. ``scratch_directory``: where the child may write.
-    ``reason_fd``: the file in which the child and its forks say why they have no result.
+    ``failure_reason_fd``: the file in which the child and its forks say why they have no result.
     """
 
     pid: int
     pipe_fd: int
     scratch_directory: str
-    reason_fd: int
+    failure_reason_fd: int
 
     def read_failure_reason(self) -> str:
         """Returns why a fork has last failed; "" if none has."""
-        return os.pread(self.reason_fd, _MAX_REASON_BYTES, 0).decode(errors="replace").strip()
+        return os.pread(self.failure_reason_fd, _MAX_REASON_BYTES, 0).decode(errors="replace").strip()
 
     def wait_for_result(self, deadline_s: float) -> bytes | str:
         """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
@@ -143,21 +143,21 @@ class ScriptFork:
                     return data
                 data += chunk
                 continue
-            if timer.advance(_POLL_INTERVAL_S) >= _SCRIPT_IDLE_S:
+            if timer.update_idle_time(_POLL_INTERVAL_S) >= _SCRIPT_IDLE_S:
                 return "the script waits for something, perhaps another thread"
         return "it took too long"
 
 
 @contextmanager
-def script_fork() -> Iterator[ScriptFork]:
+def forked_script_copy() -> Iterator[ScriptFork]:
     """Forks this process. When the parent leaves the ``with`` block, it kills the child and deletes the child's
     temporary directory. Raises OSError if the directory or the process cannot be created.
     """
-    global _reason_fd
+    global _failure_reason_fd
     directory, reason_fd = tempfile.mkdtemp(prefix="paceline-"), memfd_create("paceline-reason")
     pid, pipe_fd = fork_with_pipe()
     if not pid:
-        _reason_fd = reason_fd
+        _failure_reason_fd = reason_fd
         yield ScriptFork(pid, pipe_fd, directory, reason_fd)
         return
     try:
@@ -172,7 +172,7 @@ def script_fork() -> Iterator[ScriptFork]:
 def exit_fork_with_reason(reason: str) -> NoReturn:
     """Ends this copy of the worker, and leaves the reason for ``ScriptFork.read_failure_reason``."""
     try:
-        os.pwrite(_reason_fd, reason.encode(errors="replace").ljust(_MAX_REASON_BYTES), 0)
+        os.pwrite(_failure_reason_fd, reason.encode(errors="replace").ljust(_MAX_REASON_BYTES), 0)
     finally:
         os._exit(1)
 
@@ -226,13 +226,17 @@ class _IdleTimer:
     """Measures how long a process has been idle without a break."""
 
     def __init__(self, pid: int) -> None:
-        self._pid, self._activity, self._idle_s = pid, measure_activity(_PROC_DIRECTORY, pid), 0.0
+        self._pid, self._last_activity_sample, self._elapsed_idle_s = pid, measure_activity(_PROC_DIRECTORY, pid), 0.0
 
-    def advance(self, interval_s: float) -> float:
+    def update_idle_time(self, interval_s: float) -> float:
         """Returns the idle time in seconds. ``interval_s``: the time since the previous call."""
-        previous, self._activity = self._activity, measure_activity(_PROC_DIRECTORY, self._pid)
-        self._idle_s = 0.0 if self._activity.was_active_since(previous, interval_s) else self._idle_s + interval_s
-        return self._idle_s
+        previous, self._last_activity_sample = self._last_activity_sample, measure_activity(_PROC_DIRECTORY, self._pid)
+        self._elapsed_idle_s = (
+            0.0
+            if self._last_activity_sample.was_active_since(previous, interval_s)
+            else self._elapsed_idle_s + interval_s
+        )
+        return self._elapsed_idle_s
 
 
 def prepare_threads_for_fork() -> int:

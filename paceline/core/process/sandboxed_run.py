@@ -18,8 +18,8 @@ from functools import cache
 from pathlib import Path
 
 from paceline.errors import HostError
-from paceline.system.filesystem_sandbox import copy_directory, mount_overlays, restrict_writes
-from paceline.system.spawn import python_command
+from paceline.system.filesystem_sandbox import copy_directory_into_sandbox, mount_overlays, restrict_writes
+from paceline.system.spawn import python_call_command
 
 OVERLAY_MODE, COPY_MODE = "overlay", "copy"
 _NETWORK_CAVEAT = "known trackers are off, but what else the script sends to other machines is sent"
@@ -65,7 +65,7 @@ def describe_sandbox() -> str:
 @cache
 def _detect_sandbox_mode() -> str:
     """Returns OVERLAY_MODE or COPY_MODE, the first that works on this host. Raises HostError if neither works."""
-    command = python_command(__name__, "enter_sandbox")
+    command = python_call_command(__name__, "enter_sandbox")
     for mode in (OVERLAY_MODE, COPY_MODE):
         with _sandbox_environment(mode):
             result = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -119,7 +119,7 @@ def enter_sandbox() -> None:
         if is_writable and not os.access(cwd, os.W_OK):
             raise OSError(errno.EROFS, "no overlay can be mounted over the current directory", cwd)
     else:
-        os.chdir(copy_directory(Path(cwd), directory / "copy"))
+        os.chdir(copy_directory_into_sandbox(Path(cwd), directory / "copy"))
         os.environ["TMPDIR"] = str(directory)
         caches = [os.environ[name] for name in _CACHE_ENV_VARS if name in os.environ]
         restrict_writes([str(directory), f"{home}/.cache", *caches, "/dev", "/proc"])

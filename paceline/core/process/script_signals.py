@@ -49,7 +49,7 @@ class SigtermHandler:
         os.kill(os.getpid(), signum)
 
 
-def defer_script_handlers() -> None:
+def patch_signal_to_defer_handlers() -> None:
     """Replaces ``signal.signal``, so that handlers that the script sets are called between steps."""
     set_handler, get_handler = signal.signal, signal.getsignal
 

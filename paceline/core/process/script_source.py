@@ -21,7 +21,7 @@ class ParsedSource:
     string_literals: set[str] = field(default_factory=set)
     declared_names: set[str] = field(default_factory=set)
     imports: set[str] = field(default_factory=set)  # dotted names; ``from a import b`` gives "a.b"
-    relative_imports: set[Path] = field(default_factory=set)  # the files that ``from . import b`` runs
+    relative_import_files: set[Path] = field(default_factory=set)  # the files that ``from . import b`` runs
 
 
 def parse_source(file: Path, content: bytes) -> ParsedSource:
@@ -44,13 +44,13 @@ def parse_source(file: Path, content: bytes) -> ParsedSource:
                 source.imports.update(f"{module}.{alias.name}" for alias in names)
             case ast.ImportFrom(module=module, names=names, level=level) if level <= len(file.parents):
                 for alias in names:
-                    source.relative_imports.update(
-                        module_files(file.parents[level - 1], f"{module or ''}.{alias.name}")
+                    source.relative_import_files.update(
+                        files_run_by_import(file.parents[level - 1], f"{module or ''}.{alias.name}")
                     )
     return source
 
 
-def module_files(directory: Path, name: str) -> Iterator[Path]:
+def files_run_by_import(directory: Path, name: str) -> Iterator[Path]:
     """Yields the files in ``directory`` that ``import NAME`` runs."""
     for part in filter(None, name.split(".")):
         yield from filter(os.path.isfile, (directory / f"{part}.py", directory / part / "__init__.py"))

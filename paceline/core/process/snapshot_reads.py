@@ -86,66 +86,72 @@ class SnapshotFileHooks:
             no_content_reason,
         )
         self._run_directory = directory.resolve() if directory is not None and directory.is_dir() else None
-        self._pid, self._started_ns, self._cwd = os.getpid(), time.time_ns(), os.getcwd()
-        self._hashes = snapshot.hashes | snapshot.data_hashes
+        self._pid, self._process_start_ns, self._cwd = os.getpid(), time.time_ns(), os.getcwd()
+        self._snapshot_hash_by_key = snapshot.hashes | snapshot.data_hashes
         # A file's paths on this host. The working directory may be elsewhere here, as in a host's copy.
-        moved = {os.path.join(self._cwd, os.path.relpath(key, snapshot.directory)): key for key in self._hashes}
-        self._snapshot_paths = {
-            _resolve_parent_links(path): key
-            for path, key in (*zip(self._hashes, self._hashes, strict=True), *moved.items())
+        moved = {
+            os.path.join(self._cwd, os.path.relpath(key, snapshot.directory)): key for key in self._snapshot_hash_by_key
         }
-        self._file_names = {os.path.basename(path) for path in self._snapshot_paths}
+        self._snapshot_key_by_local_path = {
+            _resolve_parent_links(path): key
+            for path, key in (*zip(self._snapshot_hash_by_key, self._snapshot_hash_by_key, strict=True), *moved.items())
+        }
+        self._tracked_basenames = {os.path.basename(path) for path in self._snapshot_key_by_local_path}
         self._module_paths = {
-            path for path, key in self._snapshot_paths.items() if key in snapshot.contents and key.endswith(".py")
+            path
+            for path, key in self._snapshot_key_by_local_path.items()
+            if key in snapshot.contents and key.endswith(".py")
         }
         self._module_names = {part.removesuffix(".py") for path in self._module_paths for part in path.split(os.sep)}
         # Of each file, when this process started.
-        self._initial_versions = {path: _file_version(path) for path in self._snapshot_paths}
-        self._stale_paths = {
+        self._initial_file_version_by_path = {
+            path: _file_stat_signature(path) for path in self._snapshot_key_by_local_path
+        }
+        self._paths_differing_at_start = {
             path
-            for path, key in self._snapshot_paths.items()
+            for path, key in self._snapshot_key_by_local_path.items()
             if key in snapshot.contents and self._differs_from_snapshot(path)
         }
-        self._local_markers = set[tuple[str, str]]()  # those that this process has set
+        self._markers_set_by_this_process = set[tuple[str, str]]()  # those that this process has set
         self._imported_files = {snapshot.script}  # keys of the files that this process has run
         self._rewritten_modules = set[str]()  # keys of the files that this process has run, and then written
-        self._checked_versions = dict[str, object]()  # path -> the version that was compared last
-        self._thread_state = threading.local()  # ``is_busy`` is True while this class opens files itself
+        self._checked_file_version_by_path = dict[str, object]()  # path -> the version that was compared last
+        self._audit_reentrancy_guard = threading.local()  # ``is_busy`` is True while this class opens files itself
 
     def install(self) -> None:
         self._patch_imports()
-        if self._stale_paths:
+        if self._paths_differing_at_start:
             self._patch_open()
         sys.addaudithook(self._make_audit_hook())
 
     # --- which version ---
 
-    def _tracked_path(self, file: object) -> str | None:
-        """Returns the path in ``_snapshot_paths`` of what the script has passed to ``open``, or None."""
+    def _resolve_if_tracked(self, file: object) -> str | None:
+        """Returns the path in ``_snapshot_key_by_local_path`` of what the script has passed to ``open``, or None."""
         if (
             not isinstance(file, str | bytes | os.PathLike)
-            or os.path.basename(os.fsdecode(file)) not in self._file_names
+            or os.path.basename(os.fsdecode(file)) not in self._tracked_basenames
         ):
             return None
         path = _resolve_parent_links(os.fsdecode(file))
-        return path if path in self._snapshot_paths else None
+        return path if path in self._snapshot_key_by_local_path else None
 
     def _differs_from_snapshot(self, path: str) -> bool:
-        return hash_file(path) != self._hashes[self._snapshot_paths[path]]
+        return hash_file(path) != self._snapshot_hash_by_key[self._snapshot_key_by_local_path[path]]
 
-    def _is_code(self, path: str) -> bool:
-        return path in self._module_paths or self._snapshot_paths[path] == self._snapshot.script
+    def _is_module_or_script(self, path: str) -> bool:
+        return path in self._module_paths or self._snapshot_key_by_local_path[path] == self._snapshot.script
 
     def _snapshot_content(self, path: str) -> bytes | None:
         """Returns the snapshot's content of a file, or None if the process is to read the file as it is."""
-        key = self._snapshot_paths[path]
+        key = self._snapshot_key_by_local_path[path]
         if key in self._rewritten_modules or self._has_marker(WRITTEN_MARKER, key):
             return None
-        if not self._is_code(path):
-            version = _file_version(path)
+        if not self._is_module_or_script(path):
+            version = _file_stat_signature(path)
             if (
-                path not in self._stale_paths
-                or version != self._initial_versions[path]
+                path not in self._paths_differing_at_start
+                or version != self._initial_file_version_by_path[path]
                 or self._has_marker(_REREAD_MARKER, key)
             ):
                 return None
@@ -153,21 +159,24 @@ class SnapshotFileHooks:
                 return None  # an earlier worker on this host may have written the file, and could leave no marker
         return self._snapshot.contents.get(key)
 
-    def _replacement_content(self, file: object) -> bytes | None:
+    def _snapshot_content_if_changed(self, file: object) -> bytes | None:
         """Returns the snapshot's content if it replaces the file's, and tells the user. Else returns None."""
-        path = self._tracked_path(file)
+        path = self._resolve_if_tracked(file)
         if (
             path is None
             or (content := self._snapshot_content(path)) is None
             or not self._call_unaudited(self._differs_from_snapshot, path)
         ):
             return None
-        exists, key = _file_version(path) is not None, self._snapshot_paths[path]
-        if exists or not self._is_code(path):
+        exists, key = _file_stat_signature(path) is not None, self._snapshot_key_by_local_path[path]
+        if exists or not self._is_module_or_script(path):
             what = (
-                f"{self._format_path(key)} {'is different' if exists else 'is missing'} where {self._process_name} runs"
+                f"{self._relative_display_path(key)} {'is different' if exists else 'is missing'} where "
+                f"{self._process_name} runs"
             )
-            self._notify_once(key, f"note: {what}; {self._process_name} gets the file as it was when the run started")
+            self._notify_user_once_per_file(
+                key, f"note: {what}; {self._process_name} gets the file as it was when the run started"
+            )
         return content
 
     # --- imports ---
@@ -177,35 +186,37 @@ class SnapshotFileHooks:
         get_data, path_stats, open_code = SourceFileLoader.get_data, SourceFileLoader.path_stats, io.open_code
 
         def patched_path_stats(loader: SourceFileLoader, path: str) -> Any:
-            if self._module_source(path) is not None:
+            if self._snapshot_source_if_changed(path) is not None:
                 raise OSError  # makes the loader neither read nor write a .pyc file
             return path_stats(loader, path)
 
         def patched_get_data(loader: SourceFileLoader, path: str) -> bytes:
-            return get_data(loader, path) if (content := self._replacement_content(path)) is None else content
+            return get_data(loader, path) if (content := self._snapshot_content_if_changed(path)) is None else content
 
         def patched_open_code(path: str) -> Any:
-            return open_code(path) if (content := self._module_source(path)) is None else io.BytesIO(content)
+            return (
+                open_code(path) if (content := self._snapshot_source_if_changed(path)) is None else io.BytesIO(content)
+            )
 
         SourceFileLoader.path_stats = patched_path_stats  # type: ignore[method-assign,assignment]
         SourceFileLoader.get_data = patched_get_data  # type: ignore[method-assign,assignment]
         io.open_code = patched_open_code
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
 
-    def _module_source(self, file: str) -> bytes | None:
-        """Returns ``_replacement_content`` of a module, and puts it into ``linecache`` for tracebacks."""
-        path = self._tracked_path(file)
-        if path is None or self._snapshot_paths[path] not in self._snapshot.contents:
+    def _snapshot_source_if_changed(self, file: str) -> bytes | None:
+        """Returns ``_snapshot_content_if_changed`` of a module, and puts it into ``linecache`` for tracebacks."""
+        path = self._resolve_if_tracked(file)
+        if path is None or self._snapshot_key_by_local_path[path] not in self._snapshot.contents:
             if is_user_file(file):
                 self._call_unaudited(self._warn_if_changed, file)
             return None
-        self._imported_files.add(self._snapshot_paths[path])
+        self._imported_files.add(self._snapshot_key_by_local_path[path])
         linecache.cache.pop(file, None)
         if (content := self._snapshot_content(path)) is not None:
             with suppress(SyntaxError, UnicodeDecodeError):
                 # Without a time of modification, linecache never reads the file again.
                 linecache.cache[file] = (len(content), None, io.StringIO(decode_source(content)).readlines(), file)
-        return self._replacement_content(file)
+        return self._snapshot_content_if_changed(file)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Finds the snapshot's modules that this host lacks. Part of ``sys.meta_path``."""
@@ -234,7 +245,7 @@ class SnapshotFileHooks:
 
         @wraps(original_open)
         def snapshot_open(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-            content = self._replacement_content(file) if {*mode} <= {*"rbt"} else None
+            content = self._snapshot_content_if_changed(file) if {*mode} <= {*"rbt"} else None
             if content is None:
                 return original_open(file, mode, *args, **kwargs)
             opened = original_open(_create_memory_file(content), mode, *args, **kwargs)
@@ -247,7 +258,7 @@ class SnapshotFileHooks:
             try:
                 return _original_stat(path, **kwargs)
             except FileNotFoundError:
-                tracked_path = None if kwargs.get("dir_fd") else self._tracked_path(path)
+                tracked_path = None if kwargs.get("dir_fd") else self._resolve_if_tracked(path)
                 if (
                     tracked_path is None
                     or not tracked_path.endswith(PROGRAM_SUFFIXES)
@@ -264,22 +275,22 @@ class SnapshotFileHooks:
 
     def _make_audit_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
         def audit_hook(event: str, args: tuple[Any, ...]) -> None:
-            if event in _AUDITED_EVENTS and not getattr(self._thread_state, "is_busy", False):
-                self._call_unaudited(self._on_file_event, event, args)
+            if event in _AUDITED_EVENTS and not getattr(self._audit_reentrancy_guard, "is_busy", False):
+                self._call_unaudited(self._handle_file_audit_event, event, args)
 
         return audit_hook
 
     def _call_unaudited(self, function: Callable[..., Any], *args: Any) -> Any:
         """Calls a function, while the audit hook ignores this thread. Returns None for a path that is invalid."""
-        was_busy, self._thread_state.is_busy = getattr(self._thread_state, "is_busy", False), True
+        was_busy, self._audit_reentrancy_guard.is_busy = getattr(self._audit_reentrancy_guard, "is_busy", False), True
         try:
             return function(*args)
         except (OSError, ValueError):
             return None
         finally:
-            self._thread_state.is_busy = was_busy
+            self._audit_reentrancy_guard.is_busy = was_busy
 
-    def _on_file_event(self, event: str, args: tuple[Any, ...]) -> None:
+    def _handle_file_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Called before Python opens, renames or deletes a file."""
         if event == "os.remove" and args[1] not in (None, -1):
             return  # the name is relative to another directory, as within ``shutil.rmtree``
@@ -288,7 +299,7 @@ class SnapshotFileHooks:
                 continue
             name = os.fsdecode(file)
             if event in ("os.rename", "shutil.rmtree"):  # these may get directories
-                for path in filter(_in_directory_predicate(os.path.realpath(name)), self._snapshot_paths):
+                for path in filter(_in_directory_predicate(os.path.realpath(name)), self._snapshot_key_by_local_path):
                     self._record_write(path)
             if event != "open" or args[2] & (os.O_WRONLY | os.O_RDWR):
                 self._record_write(name)
@@ -296,30 +307,33 @@ class SnapshotFileHooks:
                 self._warn_if_changed(name)
 
     def _record_write(self, file: str) -> None:
-        if (path := self._tracked_path(file)) is None:
-            if len(self._local_markers) < _MAX_MARKERS and (key := self._untracked_file_key(file)) is not None:
+        if (path := self._resolve_if_tracked(file)) is None:
+            if (
+                len(self._markers_set_by_this_process) < _MAX_MARKERS
+                and (key := self._untracked_file_key(file)) is not None
+            ):
                 self._set_marker(WRITTEN_MARKER, key)
-        elif self._snapshot_paths[path] in self._imported_files:
+        elif self._snapshot_key_by_local_path[path] in self._imported_files:
             # A new process runs the old version first, as this one has.
-            self._rewritten_modules.add(self._snapshot_paths[path])
+            self._rewritten_modules.add(self._snapshot_key_by_local_path[path])
         else:
-            self._set_marker(WRITTEN_MARKER, self._snapshot_paths[path])
+            self._set_marker(WRITTEN_MARKER, self._snapshot_key_by_local_path[path])
 
     def _warn_if_changed(self, file: str) -> None:
         """Warns if the process is about to read a file that is not as it was when the run started."""
-        if (path := self._tracked_path(file)) is None:
+        if (path := self._resolve_if_tracked(file)) is None:
             # Only a change before this process started is certain to make it differ from the others.
             key = self._untracked_file_key(file)
             if key is None or not (key.endswith(".py") or key.startswith(self._snapshot.directory + os.sep)):
                 return
-            if not self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._started_ns:
+            if not self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._process_start_ns:
                 return
         else:
-            key, version = self._snapshot_paths[path], _file_version(path)
-            if version is None or self._checked_versions.get(path) == version:
+            key, version = self._snapshot_key_by_local_path[path], _file_stat_signature(path)
+            if version is None or self._checked_file_version_by_path.get(path) == version:
                 return
-            self._checked_versions[path] = version
-            if key in self._snapshot.data_hashes and version != self._initial_versions[path]:
+            self._checked_file_version_by_path[path] = version
+            if key in self._snapshot.data_hashes and version != self._initial_file_version_by_path[path]:
                 return  # the run may have written the file in C
             if key in self._rewritten_modules or not self._differs_from_snapshot(path):
                 return
@@ -328,12 +342,15 @@ class SnapshotFileHooks:
         why = self._no_content_reason if Path(key).suffix or key in self._snapshot.data_hashes else _NO_SUFFIX_REASON
         if path is not None and key in self._snapshot.contents:
             why = "paceline cannot replace the file for the code that reads it"
-            if _file_version(path) != self._initial_versions[path]:
+            if _file_stat_signature(path) != self._initial_file_version_by_path[path]:
                 why = "the file has changed while the script ran, and the script may depend on that change"
                 self._set_marker(_REREAD_MARKER, key)
-        what = f"{self._process_name} reads {self._format_path(key)}, which is not as it was when the run started"
+        what = (
+            f"{self._process_name} reads {self._relative_display_path(key)}, which is not as it was when the run "
+            f"started"
+        )
         fix = "if workers must agree on this file, give all the same one, and change only a copy while they train"
-        self._notify_once(key, format_warning(what, why=why, fix=fix))
+        self._notify_user_once_per_file(key, format_warning(what, why=why, fix=fix))
 
     def _untracked_file_key(self, file: str) -> str | None:
         """Returns the key that a module or settings file of the user would have in the snapshot; None for others."""
@@ -352,7 +369,7 @@ class SnapshotFileHooks:
     # --- markers and messages ---
 
     def _has_marker(self, kind: str, key: str) -> bool:
-        if (kind, key) in self._local_markers:
+        if (kind, key) in self._markers_set_by_this_process:
             return True
         return self._run_directory is not None and os.path.exists(
             self._snapshot.marker_path(self._run_directory, kind, key)
@@ -360,9 +377,9 @@ class SnapshotFileHooks:
 
     def _set_marker(self, kind: str, key: str) -> bool:
         """Sets a marker for all processes that see the run's directory. Returns False if it was set before."""
-        if (kind, key) in self._local_markers:
+        if (kind, key) in self._markers_set_by_this_process:
             return False
-        self._local_markers.add((kind, key))
+        self._markers_set_by_this_process.add((kind, key))
         if self._run_directory is not None:
             marker = self._snapshot.marker_path(self._run_directory, kind, key)
             try:
@@ -372,10 +389,10 @@ class SnapshotFileHooks:
                 return not isinstance(error, FileExistsError)
         return True
 
-    def _format_path(self, key: str) -> str:
+    def _relative_display_path(self, key: str) -> str:
         return os.path.relpath(key, self._snapshot.directory)
 
-    def _notify_once(self, key: str, text: str) -> None:
+    def _notify_user_once_per_file(self, key: str, text: str) -> None:
         """Tells the user once for each file. Other threads, and processes of a DataLoader, write to the log."""
         if not self._set_marker(f"{_NOTIFIED_MARKER}-{text.partition(':')[0]}", key):
             return
@@ -397,7 +414,7 @@ def _in_directory_predicate(directory: str) -> Callable[[str], bool]:
     return lambda path: path.startswith(directory + os.sep)
 
 
-def _file_version(path: str) -> tuple[int, int, int] | None:
+def _file_stat_signature(path: str) -> tuple[int, int, int] | None:
     """Returns a file's inode, size and time of modification; None if it does not exist."""
     try:
         status = _original_stat(path)

@@ -31,7 +31,7 @@ class RunningLoop:
         )
 
 
-def running_loops() -> list[RunningLoop]:
+def enclosing_user_loops() -> list[RunningLoop]:
     """Returns the loops of the user's functions around the current call, innermost first. Leaves out generators, which
     only pass batches on, and code without source."""
     return [

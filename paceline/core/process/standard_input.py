@@ -31,8 +31,9 @@ class SharedStdin:
 
     def __init__(self) -> None:
         self._stdin_fd = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
-        self._history_fd = memfd_create("paceline-input")
-        os.write(self._history_fd, b"\x00")  # byte 0 is a flag, set once the input has ended; the input follows it
+        self._input_history_fd = memfd_create("paceline-input")
+        # Byte 0 is a flag, set once the input has ended; the input follows it.
+        os.write(self._input_history_fd, b"\x00")
 
     def install_in_worker(self, rank: int, is_interrupted: Callable[[], bool], on_waiting: Callable[[], None]) -> None:
         """Sets ``sys.stdin`` of worker ``rank``. The script's subprocesses get no input, but see the terminal's size.
@@ -47,7 +48,9 @@ class SharedStdin:
         os.dup2(empty_fd, 0)
         os.close(empty_fd)
         sys.stdin = io.TextIOWrapper(
-            io.BufferedReader(_SharedStdinReader(self._stdin_fd, self._history_fd, rank, is_interrupted, on_waiting))
+            io.BufferedReader(
+                _SharedStdinReader(self._stdin_fd, self._input_history_fd, rank, is_interrupted, on_waiting)
+            )
         )
 
 
@@ -79,8 +82,8 @@ class _SharedStdinReader(io.RawIOBase):
         is_interrupted: Callable[[], bool],
         on_waiting: Callable[[], None],
     ) -> None:
-        self._stdin_fd, self._history_fd, self._offset = stdin_fd, history_fd, 1
-        self._rank, self._is_interrupted, self._on_waiting = rank, is_interrupted, on_waiting
+        self._stdin_fd, self._input_history_fd, self._history_read_offset = stdin_fd, history_fd, 1
+        self._rank, self._is_interrupted, self._on_waiting_for_input = rank, is_interrupted, on_waiting
 
     def readable(self) -> bool:
         return True
@@ -92,22 +95,24 @@ class _SharedStdinReader(io.RawIOBase):
         return os.isatty(self._stdin_fd)
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        data = os.pread(self._history_fd, len(buffer), self._offset)
+        data = os.pread(self._input_history_fd, len(buffer), self._history_read_offset)
         if not data:
             try:  # the kernel releases the locks of a worker that dies
                 if self._rank == 0:
-                    fcntl.lockf(self._history_fd, fcntl.LOCK_EX, 1, _PROMPT_LOCK_OFFSET)
-                fcntl.lockf(self._history_fd, fcntl.LOCK_EX, 1, _READ_LOCK_OFFSET)
-                data = os.pread(self._history_fd, len(buffer), self._offset) or self._read_new_input(len(buffer))
+                    fcntl.lockf(self._input_history_fd, fcntl.LOCK_EX, 1, _PROMPT_LOCK_OFFSET)
+                fcntl.lockf(self._input_history_fd, fcntl.LOCK_EX, 1, _READ_LOCK_OFFSET)
+                data = os.pread(self._input_history_fd, len(buffer), self._history_read_offset) or self._read_new_input(
+                    len(buffer)
+                )
             finally:
-                fcntl.lockf(self._history_fd, fcntl.LOCK_UN)
+                fcntl.lockf(self._input_history_fd, fcntl.LOCK_UN)
         buffer[: len(data)] = data
-        self._offset += len(data)
+        self._history_read_offset += len(data)
         return len(data)
 
     def _read_new_input(self, max_bytes: int) -> bytes:
         """Blocks until there is input that no worker has read yet, and returns this input."""
-        if os.pread(self._history_fd, 1, 0) == _EOF_FLAG:
+        if os.pread(self._input_history_fd, 1, 0) == _EOF_FLAG:
             return b""
         num_polls = 0
         while not select.select([self._stdin_fd], [], [], _POLL_INTERVAL_S)[0]:
@@ -115,15 +120,15 @@ class _SharedStdinReader(io.RawIOBase):
             if self._is_interrupted():
                 raise KeyboardInterrupt
             if num_polls == _POLLS_BEFORE_NOTICE and self._rank and not self._is_rank_zero_waiting():
-                self._on_waiting()
+                self._on_waiting_for_input()
         data = os.read(self._stdin_fd, max_bytes)
-        os.pwrite(self._history_fd, data or _EOF_FLAG, self._offset if data else 0)
+        os.pwrite(self._input_history_fd, data or _EOF_FLAG, self._history_read_offset if data else 0)
         return data
 
     def _is_rank_zero_waiting(self) -> bool:
         """True if worker 0 waits for input, too. In that case the user sees the question on the screen."""
         try:
-            fcntl.lockf(self._history_fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _PROMPT_LOCK_OFFSET)
+            fcntl.lockf(self._input_history_fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _PROMPT_LOCK_OFFSET)
         except OSError:
             return True
         return False

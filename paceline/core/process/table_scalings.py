@@ -19,7 +19,7 @@ T = TypeVar("T", bound=SavedScaling)
 
 fitted_scalings: ScalingsByTable = {}  # feature scalings that ``Table.fit`` has returned in this process
 saved_scalings: ScalingsByTable = {}  # feature scalings saved with the initial weights
-_current_table = ""
+_current_table_name = ""
 
 
 def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
@@ -37,7 +37,7 @@ def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
 
 def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
     """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``."""
-    saved, fitted = saved_scalings.get(_current_table, []), fitted_scalings.setdefault(_current_table, [])
+    saved, fitted = saved_scalings.get(_current_table_name, []), fitted_scalings.setdefault(_current_table_name, [])
     matching = [scaling for scaling in saved if list(scaling) == list(columns)]
     if saved and not matching:
         what = f"the saved model has no scaling for {', '.join(columns)}, so a new scaling is computed"
@@ -52,11 +52,11 @@ def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedSc
 def record_table_scalings(name: str, scalings: Sequence[SavedScaling] | None) -> Iterator[list[SavedScaling]]:
     """Yields a list to which ``Table.fit`` adds its feature scalings within the ``with`` block. ``name``: the table's
     name. ``scalings``: if given, ``Table.fit`` returns these saved scalings instead of new ones."""
-    global _current_table
+    global _current_table_name
     if scalings is not None:
         saved_scalings[name] = list(scalings)
-    _current_table, fitted_scalings[name] = name, []
+    _current_table_name, fitted_scalings[name] = name, []
     try:
         yield fitted_scalings[name]
     finally:
-        _current_table = ""
+        _current_table_name = ""

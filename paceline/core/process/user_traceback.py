@@ -34,7 +34,7 @@ def format_user_traceback(error: BaseException) -> str:
     return "".join(trace.format())
 
 
-def format_user_line(error: BaseException) -> str:
+def format_user_error_location(error: BaseException) -> str:
     """Returns the innermost line of the user's own code, as ``line 12 of train.py``."""
     frames = traceback.extract_tb(error.__traceback__)
     frame = next((frame for frame in reversed(frames) if is_user_file(frame.filename)), frames[-1])

@@ -20,32 +20,32 @@ _LIBRARY_PREFIXES = (str(PACKAGE_DIRECTORY), str(Path(torch.__file__).parent), "
 _EXAMPLES_DIR = str(PACKAGE_DIRECTORY / "examples")  # these files are scripts, although they lie in the package
 _MAX_FRAMES = 4  # stack frames hashed to identify a call site; several, so that callers of one helper function differ
 # Paceline function -> its name in messages to the user.
-_DISPLAY_NAMES = {"step": "optimizer.step", "iter_epoch": "the end of the epoch"}
+_DISPLAY_NAME_BY_FUNCTION = {"step": "optimizer.step", "iter_epoch": "the end of the epoch"}
 
 
 @cache
-def _is_script(file: str) -> bool:
+def _is_user_script_file(file: str) -> bool:
     return not file.startswith(_LIBRARY_PREFIXES) or file.startswith(_EXAMPLES_DIR)
 
 
 def script_call_site() -> tuple[int, str]:
     """Returns the script's current line: as an ID that is the same on all workers, and as text, such as
     ``train.py:41``. The text is "" if no script runs."""
-    return _call_site_id_and_text(_inspect_stack()[1])
+    return _call_site_id_and_text(_called_api_and_script_lines()[1])
 
 
 def describe_blocking_call() -> str:
     """Returns the call in which the script waits: ``run.sum at train.py:41``, or "" if no script runs."""
-    called, lines = _inspect_stack()
-    name = _DISPLAY_NAMES.get(called.rpartition(".")[2], called.replace("Run.", "run."))
+    called, lines = _called_api_and_script_lines()
+    name = _DISPLAY_NAME_BY_FUNCTION.get(called.rpartition(".")[2], called.replace("Run.", "run."))
     return f"{name} at {_call_site_id_and_text(lines)[1]}" if lines else ""
 
 
-def _inspect_stack() -> tuple[str, tuple[tuple[str, int], ...]]:
+def _called_api_and_script_lines() -> tuple[str, tuple[tuple[str, int], ...]]:
     """Returns the name of the paceline function that the script has called, and the script's lines, innermost first."""
     called, lines, frame = "", list[tuple[str, int]](), cast("FrameType | None", sys._getframe(1))
     while frame is not None and len(lines) < _MAX_FRAMES:
-        if _is_script(file := frame.f_code.co_filename):
+        if _is_user_script_file(file := frame.f_code.co_filename):
             lines.append((file, frame.f_lineno))
         elif lines:
             break
@@ -58,8 +58,8 @@ def _inspect_stack() -> tuple[str, tuple[tuple[str, int], ...]]:
 def report_call_site_on_wakeup(
     context: ProcessContext, get_call_site: Callable[[], str] = describe_blocking_call
 ) -> None:
-    """Makes this worker report the script line at which it waits to the launcher, when ``run_state.notify_all()`` wakes
-    it."""
+    """Makes this worker report the script line at which it waits to the launcher, when
+    ``run_state.request_state_recheck()`` wakes it."""
     run_state, original_handler, last_reported = context.run_state, context.run_state.on_wakeup, [""]
 
     def on_wakeup(poll: Callable[[], object]) -> None:

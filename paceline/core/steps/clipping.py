@@ -34,9 +34,9 @@ class ClippingWorker(Protocol):
     @property
     def dist_optimizers(self) -> Sequence[Any]: ...  # the wrapped optimizers; each has an attribute ``parameters``
 
-    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float: ...
+    def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float: ...
 
-    def on_clip(self, dist_optimizer: Any, clip_coef: torch.Tensor) -> None: ...
+    def record_clip_coef(self, dist_optimizer: Any, clip_coef: torch.Tensor) -> None: ...
 
 
 class ServerSideParameters:
@@ -47,7 +47,7 @@ class ServerSideParameters:
 
 
 @dataclass(frozen=True)
-class _OptimizerParams:
+class _ClippedParamsOfOptimizer:
     worker: ClippingWorker
     step_optimizer: Any
     param_ids: set[int]  # ``id`` of each parameter that is clipped or measured
@@ -55,11 +55,11 @@ class _OptimizerParams:
 
 # Worker -> its thread. Tests run all workers in one process, and a thread must not read another thread's gradients:
 # backward passes may free them at any time.
-_worker_threads: weakref.WeakKeyDictionary[ClippingWorker, int] = weakref.WeakKeyDictionary()
-_registry_lock = threading.Lock()
+_thread_id_by_worker: weakref.WeakKeyDictionary[ClippingWorker, int] = weakref.WeakKeyDictionary()
+_worker_registry_lock = threading.Lock()
 
 
-def wrapped_function_cell(wrapper: Any) -> types.CellType:
+def wrapped_function_closure_cell(wrapper: Any) -> types.CellType:
     """Returns the closure cell that holds the original of a function that torch has decorated with ``no_grad``.
 
     Patching the cell also affects scripts that have already imported the function. Torch 2.6 to 2.14 use this
@@ -69,20 +69,20 @@ def wrapped_function_cell(wrapper: Any) -> types.CellType:
     return cell
 
 
-def _clip_function_cell(name: str) -> types.CellType:
-    return wrapped_function_cell(getattr(clip_grad, name))
+def _clip_function_closure_cell(name: str) -> types.CellType:
+    return wrapped_function_closure_cell(getattr(clip_grad, name))
 
 
-_original_total_norm = _clip_function_cell("_get_total_norm").cell_contents
-_original_clip_grads = _clip_function_cell("_clip_grads_with_norm_").cell_contents
+_original_total_norm = _clip_function_closure_cell("_get_total_norm").cell_contents
+_original_clip_grads = _clip_function_closure_cell("_clip_grads_with_norm_").cell_contents
 
 
 def patch_clipping(worker: ClippingWorker) -> None:
-    with _registry_lock:
-        _worker_threads[worker] = threading.get_ident()
-    _clip_function_cell("_get_total_norm").cell_contents = _get_total_norm
-    _clip_function_cell("_clip_grads_with_norm_").cell_contents = _clip_grads_with_norm_
-    _clip_function_cell("clip_grad_norm_").cell_contents = _clip_grad_norm_
+    with _worker_registry_lock:
+        _thread_id_by_worker[worker] = threading.get_ident()
+    _clip_function_closure_cell("_get_total_norm").cell_contents = _get_total_norm
+    _clip_function_closure_cell("_clip_grads_with_norm_").cell_contents = _clip_grads_with_norm_
+    _clip_function_closure_cell("clip_grad_norm_").cell_contents = _clip_grad_norm_
 
 
 def _clip_grad_norm_(
@@ -125,7 +125,7 @@ def _clip_grads_with_norm_(
     _original_clip_grads([p for p in clipped if not is_remote(p)], max_norm, total_norm, foreach)
     clip_coef = torch.clamp(float(max_norm) / (total_norm + 1e-6), max=1.0)  # the same formula as in torch
     for group in _group_by_optimizer(set(map(id, clipped))):
-        group.worker.on_clip(group.step_optimizer, clip_coef)
+        group.worker.record_clip_coef(group.step_optimizer, clip_coef)
 
 
 def _as_list(tensors: Tensors) -> list[torch.Tensor]:
@@ -134,15 +134,15 @@ def _as_list(tensors: Tensors) -> list[torch.Tensor]:
 
 def _wrapped_optimizers() -> list[tuple[ClippingWorker, Any]]:
     """Returns each wrapped optimizer with its worker. If this thread has workers, leaves out those of other threads."""
-    with _registry_lock:
-        workers = dict(_worker_threads)
+    with _worker_registry_lock:
+        workers = dict(_thread_id_by_worker)
     local_workers = [worker for worker, thread in workers.items() if thread == threading.get_ident()]
     return [
         (worker, dist_optimizer) for worker in local_workers or workers for dist_optimizer in worker.dist_optimizers
     ]
 
 
-def _group_by_optimizer(param_ids: set[int]) -> list[_OptimizerParams]:
+def _group_by_optimizer(param_ids: set[int]) -> list[_ClippedParamsOfOptimizer]:
     """Divides the given parameter ids among the wrapped optimizers that own them, in the order of wrapping.
 
     A parameter that is in several optimizers goes to the one with most of the given parameters, since that one is about
@@ -159,13 +159,17 @@ def _group_by_optimizer(param_ids: set[int]) -> list[_OptimizerParams]:
         )
         if best is None or not best[2] & remaining:
             break
-        groups[index] = _OptimizerParams(best[0], best[1], best[2] & remaining)
+        groups[index] = _ClippedParamsOfOptimizer(best[0], best[1], best[2] & remaining)
         remaining -= best[2]
     return [groups[index] for index in sorted(groups)]
 
 
 def _global_grad_norm(
-    groups: Sequence[_OptimizerParams], gradients: Sequence[torch.Tensor], norm_type: float, *, must_be_finite: bool
+    groups: Sequence[_ClippedParamsOfOptimizer],
+    gradients: Sequence[torch.Tensor],
+    norm_type: float,
+    *,
+    must_be_finite: bool,
 ) -> torch.Tensor:
     """Returns the norm of the gradient averaged over all workers. ``gradients``: those of this worker.
 
@@ -193,7 +197,7 @@ def _global_grad_norm(
         if isinstance(group.step_optimizer, ServerSideParameters):
             group.step_optimizer.before_grad_norm()
     norms = [
-        group.worker.grad_norm(group.step_optimizer, mask, float(norm_type))
+        group.worker.averaged_gradient_norm(group.step_optimizer, mask, float(norm_type))
         for group, mask in zip(groups, masks, strict=True)
     ]
     total: torch.Tensor = torch.linalg.vector_norm(torch.tensor(norms, dtype=torch.float64), float(norm_type))

@@ -14,11 +14,11 @@ import msgspec
 import torch
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
-from paceline.core.exchange.async_synchronizer import EntryCallback
+from paceline.core.exchange.async_synchronizer import LogEntryCallback
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.optimizer_spec import check_spec_matches
 from paceline.core.memory.channel import ChannelClosedError
-from paceline.core.memory.optimizer_memory import OptimizerMemory, per_worker_regions, size_bytes
+from paceline.core.memory.optimizer_memory import OptimizerMemory, lazily_reserved_regions, size_bytes
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
 from paceline.core.memory.worker_slot import vector_views
 from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch
@@ -30,7 +30,7 @@ from paceline.system import segment
 from paceline.system.segment import round_up_to_page
 
 # A callback that copies a remote worker's values to this host. It is called only if they must be broadcast.
-FetchCallback: TypeAlias = Callable[[], None]
+FetchRemoteValuesCallback: TypeAlias = Callable[[], None]
 
 
 class _BroadcastHeader(msgspec.Struct):
@@ -54,13 +54,13 @@ class Collectives:
             context.rank,
             context.lock,
         )
-        self.collective_id = 0
-        self._before_call, self._get_call_site = before_call, get_call_site
+        self.last_collective_id = 0
+        self._before_collective_callback, self._get_call_site = before_call, get_call_site
         # True: ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``self.kept``.
-        self.keeps_descriptor = False
-        self.open_descriptor = -1
+        self.should_keep_memory_fd_open = False
+        self.open_memory_fd = -1
         # False in a restarted worker until it joins the run.
-        self.is_participating = not context.run_state.num_deaths[context.rank]
+        self.has_joined_run = not context.run_state.num_deaths[context.rank]
 
     def allocate_shared(
         self,
@@ -78,27 +78,27 @@ class Collectives:
         each as (start, bytes per worker, workers). If ``keep_descriptor`` is True, the memory's file descriptor stays
         open.
         """
-        self._before_call()
-        self.collective_id += 1
+        self._before_collective_callback()
+        self.last_collective_id += 1
         done = self._run_state.finished_epochs(COLLECTIVES_LOADER_ID)
-        done[self._rank] = max(done[self._rank], self.collective_id)
+        done[self._rank] = max(done[self._rank], self.last_collective_id)
         self._channel.send(
             messages.RequestMemory(
-                self.collective_id, kind, spec, size, description, per_worker_regions, self._get_call_site()
+                self.last_collective_id, kind, spec, size, description, per_worker_regions, self._get_call_site()
             )
         )
         # Mark this worker as waiting, so that other workers' steps do not wait for it. A restarted worker that has not
         # joined the run yet takes no part in steps, and needs no mark.
-        if self.is_participating:
+        if self.has_joined_run:
             with self._lock:
-                self._run_state.participants.enter_barrier(self._rank, COLLECTIVES_LOADER_ID + 1)
-        message, descriptor = self._receive_memory(self.collective_id)
-        if self.is_participating:
+                self._run_state.participant_tracker.enter_barrier(self._rank, COLLECTIVES_LOADER_ID + 1)
+        message, descriptor = self._receive_memory(self.last_collective_id)
+        if self.has_joined_run:
             with self._lock:
-                self._run_state.participants.leave_barrier(self._rank)
+                self._run_state.participant_tracker.leave_barrier(self._rank)
         memory = segment.attach(descriptor)
         if keep_descriptor:
-            self.open_descriptor = descriptor
+            self.open_memory_fd = descriptor
         else:
             os.close(descriptor)
         return memory, message.spec
@@ -133,7 +133,7 @@ class Collectives:
     def barrier(self) -> None:
         self.allocate_shared("barrier", b"", 1, "a barrier")
 
-    def count_distinct(self, name: str) -> int:
+    def count_distinct_across_workers(self, name: str) -> int:
         """Returns the number of distinct non-empty ``name`` values over all workers. Blocks until all call it."""
         size = hashlib.sha256().digest_size
         local = hashlib.sha256(name.encode()).digest() if name else bytes(size)
@@ -149,7 +149,7 @@ class Collectives:
         self,
         tensors: Sequence[tuple[str, torch.Tensor]],
         checksums: list[int] | None = None,
-        fetch: FetchCallback | None = None,
+        fetch: FetchRemoteValuesCallback | None = None,
     ) -> list[int]:
         """Broadcasts worker 0's values into these tensors, in place. Blocks until all workers have called it.
 
@@ -164,7 +164,7 @@ class Collectives:
             layout, [checksum(tensor) for _, tensor in tensors] if checksums is None else checksums
         )
         flags_bytes = round_up_to_page(len(tensors))
-        size = flags_bytes + max(layout.offsets_bytes()[""], 1)
+        size = flags_bytes + max(layout.vector_byte_offsets()[""], 1)
         # This range of shared memory takes no RAM until tensors are copied to it.
         unused = (flags_bytes, size - flags_bytes, 0)
         memory, data = self.allocate_shared(
@@ -180,7 +180,7 @@ class Collectives:
             )
         flags = memoryview(memory)[: len(tensors)]
         differs = [local != other for local, other in zip(local_header.checksums, first.checksums, strict=True)]
-        for index, is_different in enumerate(differs if self.is_participating else ()):
+        for index, is_different in enumerate(differs if self.has_joined_run else ()):
             if is_different:
                 flags[index] = 1
         self.barrier()  # wait until all workers have marked the tensors that they need
@@ -202,7 +202,7 @@ class Collectives:
         return requested
 
     def _broadcast_tensors(
-        self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], fetch: FetchCallback | None
+        self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], fetch: FetchRemoteValuesCallback | None
     ) -> None:
         """Copies worker 0's values to all workers. ``pairs``: (view of shared memory, this worker's tensor)."""
         with torch.no_grad():
@@ -211,20 +211,20 @@ class Collectives:
                     fetch()
                 for shared, local in pairs:
                     shared.copy_(local)
-                self._mark_initialized()
+                self._mark_shared_memory_filled()
             for shared, local in pairs:
                 local.copy_(shared)
 
     def open_optimizer_memory(
         self,
         dist_optimizer: DistOptimizer,
-        on_log_entry: EntryCallback,
+        on_log_entry: LogEntryCallback,
         on_attached: Callable[[], None],
         checkpoint: Callable[[], ResumeCheckpoint | None] = lambda: None,
         index: int = 0,
         replaced: DistOptimizer | None = None,
         *,
-        fetch: FetchCallback | None = None,
+        fetch: FetchRemoteValuesCallback | None = None,
     ) -> None:
         """Maps the shared memory of optimizer ``index``; the first worker fills it. Raises ConfigError, HostError.
 
@@ -241,11 +241,11 @@ class Collectives:
             if dist_optimizer.reduce_backend.fallback_reason
             else ""
         )
-        data, size, regions = msgspec.msgpack.encode(spec), size_bytes(spec), per_worker_regions(spec)
+        data, size, regions = msgspec.msgpack.encode(spec), size_bytes(spec), lazily_reserved_regions(spec)
         memory, first = self.allocate_shared("exchange", data, size, description, regions, keep_descriptor=True)
         try:
-            check_spec_matches(spec, first, self._rank, is_restarted=not self.is_participating)
-            dist_optimizer.attach_memory(OptimizerMemory(memory, spec), self.collective_id, on_log_entry)
+            check_spec_matches(spec, first, self._rank, is_restarted=not self.has_joined_run)
+            dist_optimizer.attach_shared_memory(OptimizerMemory(memory, spec), self.last_collective_id, on_log_entry)
             on_attached()  # from now on, this worker may have to finish a dead worker's update in this memory
             if not self._wait_for_initial_values():
                 segment.use_huge_pages(memory, segment.reserved_ranges(size, regions, self._run_state.rank_limit))
@@ -262,17 +262,17 @@ class Collectives:
                 if resumed is not None:
                     counters = resumed.training_state["exchanges"][index]
                 if counters is not None:
-                    dist_optimizer.load_counters(counters)
-                self._mark_initialized()
-            dist_optimizer.pull_initial_parameters(self.open_descriptor)
+                    dist_optimizer.load_checkpoint_counters(counters)
+                self._mark_shared_memory_filled()
+            dist_optimizer.pull_initial_parameters(self.open_memory_fd)
         finally:
-            if not self.keeps_descriptor:
-                os.close(self.open_descriptor)
+            if not self.should_keep_memory_fd_open:
+                os.close(self.open_memory_fd)
 
     def _wait_for_initial_values(self) -> bool:
         """Waits until this call's shared memory has its initial values. Returns False if this worker must write the
         values: it is the first worker that is still in the run."""
-        run_state, collective_id = self._run_state, self.collective_id
+        run_state, collective_id = self._run_state, self.last_collective_id
 
         def poll() -> bool | Waiting:
             if run_state.num_published_collectives >= collective_id:
@@ -291,6 +291,6 @@ class Collectives:
 
         return run_state.wait_until(poll)
 
-    def _mark_initialized(self) -> None:
+    def _mark_shared_memory_filled(self) -> None:
         with self._lock:
-            self._run_state.publish_collective(self.collective_id)
+            self._run_state.publish_collective_memory(self.last_collective_id)

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from paceline.errors import ConfigError, format_warning
 
 _DEPENDS_ON_WORKERS_TEXT = "the result depends on the number of workers"
-_STEPPED_GUARD_FIX = "if run.stepped: ..."
+_IF_STEPPED_FIX_TEXT = "if run.stepped: ..."
 
 
 # --- errors ---
 
 
-def accumulation_error() -> ConfigError:
+def batch_without_step_error() -> ConfigError:
     return ConfigError(
         "--batches-per-step needs one optimizer.step() after each batch, and the script has read two without one",
         why="each worker gets other batches, so a script that accumulates, skips, or reads ahead would group them "
@@ -53,29 +53,29 @@ def grad_changed_after_norm_error() -> ConfigError:
     )
 
 
-def sum_before_step_error() -> ConfigError:
+def run_sum_before_step_error() -> ConfigError:
     return ConfigError(
         "the script calls run.sum or run.mean between a batch and its optimizer.step()",
         why="with --batches-per-step, workers compute different numbers of batches, and cannot all reach this call",
-        fix=f"after optimizer.step(): {_STEPPED_GUARD_FIX}",
+        fix=f"after optimizer.step(): {_IF_STEPPED_FIX_TEXT}",
     )
 
 
 # --- warnings and notes ---
 
 
-def several_batches_note() -> str:
+def several_batches_per_step_note() -> str:
     return (
         "a worker computes several batches of each step: count steps by run.step, not by the loop, "
         "and do what belongs to a step only `if run.stepped`"
     )
 
 
-def sum_mid_step_warning() -> str:
+def run_sum_mid_step_warning() -> str:
     return format_warning(
         f"{_DEPENDS_ON_WORKERS_TEXT} if the script decides by this run.sum or run.mean",
         why="after a batch that does not complete a step, it returns only this worker's values",
-        fix=_STEPPED_GUARD_FIX,
+        fix=_IF_STEPPED_FIX_TEXT,
     )
 
 
@@ -87,11 +87,11 @@ def break_mid_step_warning() -> str:
     )
 
 
-def settings_differ_warning(step: int) -> str:
+def hyperparams_differ_warning(step: int) -> str:
     return format_warning(
         f"{_DEPENDS_ON_WORKERS_TEXT}: the batches of step {step} had different learning rates or other settings",
         why="the script sets them by its own count of batches, or by values of its own",
-        fix=f"compute them from run.step, or set them only after a step: {_STEPPED_GUARD_FIX}",
+        fix=f"compute them from run.step, or set them only after a step: {_IF_STEPPED_FIX_TEXT}",
     )
 
 
@@ -112,7 +112,7 @@ def parameter_edit_warning() -> str:
     )
 
 
-def uneven_reads_warning() -> str:
+def uneven_eval_batches_warning() -> str:
     return format_warning(
         "workers may read some batches twice, or not at all, in a loop that does not train",
         why="the loop has begun like a training epoch, while a worker had ended or had no batch in the first step",
@@ -144,7 +144,7 @@ def loss_stop_rule_warning() -> str:
     )
 
 
-def schedule_lost_warning() -> str:
+def lr_schedule_lost_warning() -> str:
     return format_warning(
         "the result may differ from that of an undisturbed run: all workers were lost at the same time",
         why="nothing tells how far the script had stepped its learning-rate schedule, if it steps one after each batch",

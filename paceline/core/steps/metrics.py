@@ -12,7 +12,7 @@ from dataclasses import astuple, dataclass, field
 from paceline.events import Metric
 
 ROW_STRUCT = struct.Struct("=15d")
-GRAD_NORM_PREFIX = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
+GRAD_NORM_METRIC_PREFIX = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
 
 
 @dataclass
@@ -74,7 +74,7 @@ def compute_times_per_step(rows: bytes) -> Iterator[float]:
 
 
 @dataclass
-class _PendingStep:
+class _PendingStepMetrics:
     """The metrics of one step so far, and the workers that have sent them."""
 
     num_contributors: int
@@ -106,53 +106,57 @@ class MetricsMerger:
     def __init__(self, started_s: float, *, last_step: int = 0, steps: int = 0) -> None:
         """For a resumed run, ``last_step`` is the last step number reported before, and ``steps`` the step count
         then."""
-        self._started_s = started_s
-        self._pending_steps: dict[int, _PendingStep] = {}
-        self._next_step = last_step + 1
+        self._run_start_time_s = started_s
+        self._pending_steps: dict[int, _PendingStepMetrics] = {}
+        self._next_step_to_emit = last_step + 1
         self._num_steps = steps
-        self._logged_values: dict[int, dict[str, float | None]] = {}
+        self._logged_values_by_step: dict[int, dict[str, float | None]] = {}
         # Step -> (layer name, gradient norm) pairs from all workers.
-        self._grad_norms: dict[int, list[tuple[str, float]]] = {}
+        self._layer_grad_norms_by_step: dict[int, list[tuple[str, float]]] = {}
         self._epoch_end_values: dict[int, _EpochEndValues] = {}  # epoch -> values logged after it
         self._elapsed_s = 0.0  # seconds from the start of the run to the last reported step
         self._has_missing_reports = False
         # Steps that were reported with their full sample count, although some workers' metrics were missing.
-        self._fully_counted_steps = set[int]()
-        self._reported_samples: dict[int, float] = {}  # worker -> number of samples that it has reported
+        self._steps_with_samples_counted = set[int]()
+        self._reported_samples_by_worker: dict[int, float] = {}  # worker -> number of samples that it has reported
         self._unreported_samples = 0  # samples that dead workers have trained on and not reported
         self._latest_epoch = 0  # highest epoch number in the records emitted so far
-        self._last_reported_steps: dict[int, int] = {}  # worker -> the last step that it has reported
-        self._has_multi_push_steps = False  # True if a step may have several gradients of one worker (``--pace async``)
+        self._last_step_by_worker: dict[int, int] = {}  # worker -> the last step that it has reported
+        # True if a step may have several gradients of one worker (``--pace async``).
+        self._has_repeat_pushes_per_step = False
         self.first_step_start_s: float | None = None
-        self.time_by_worker: dict[int, TimeBreakdown] = {}  # rank -> time spent computing, waiting and exchanging
-        self.dropped_by_worker: dict[int, int] = {}  # worker -> number of its gradients that came too late
+        # Rank -> time spent computing, waiting and exchanging.
+        self.time_breakdown_by_worker: dict[int, TimeBreakdown] = {}
+        self.dropped_gradients_by_worker: dict[int, int] = {}  # worker -> number of its gradients that came too late
 
     def add_rows(self, rows: bytes, worker: int) -> None:
         for row in unpack_rows(rows):
             step = int(row.step)
-            self._last_reported_steps[worker] = max(step, self._last_reported_steps.get(worker, 0))
-            merged = self._pending_steps.setdefault(step, _PendingStep(int(row.num_contributors)))
+            self._last_step_by_worker[worker] = max(step, self._last_step_by_worker.get(worker, 0))
+            merged = self._pending_steps.setdefault(step, _PendingStepMetrics(int(row.num_contributors)))
             merged.rows.append(row)
-            self._has_multi_push_steps |= worker in merged.reporting_workers
+            self._has_repeat_pushes_per_step |= worker in merged.reporting_workers
             merged.reporting_workers.add(worker)
-            self._reported_samples[worker] = self._reported_samples.get(worker, 0.0) + row.samples
-            self.time_by_worker.setdefault(worker, TimeBreakdown()).add(row)
+            self._reported_samples_by_worker[worker] = self._reported_samples_by_worker.get(worker, 0.0) + row.samples
+            self.time_breakdown_by_worker.setdefault(worker, TimeBreakdown()).add(row)
             if row.dropped:
-                self.dropped_by_worker[worker] = self.dropped_by_worker.get(worker, 0) + int(row.dropped)
+                self.dropped_gradients_by_worker[worker] = self.dropped_gradients_by_worker.get(worker, 0) + int(
+                    row.dropped
+                )
             start_s = row.time_s - row.computing_s - row.waiting_s - row.exchanging_s
             self.first_step_start_s = min(start_s, self.first_step_start_s or start_s)
 
     def add_logged_values(self, step: int, values: dict[str, float]) -> None:
         """Records the values that worker 0 has logged in a step, or the per-layer gradient norms of any worker."""
         norms = {
-            name.removeprefix(GRAD_NORM_PREFIX): value
+            name.removeprefix(GRAD_NORM_METRIC_PREFIX): value
             for name, value in values.items()
-            if name.startswith(GRAD_NORM_PREFIX)
+            if name.startswith(GRAD_NORM_METRIC_PREFIX)
         }
         if norms:
-            self._grad_norms.setdefault(step, []).extend(norms.items())
+            self._layer_grad_norms_by_step.setdefault(step, []).extend(norms.items())
         else:
-            self._logged_values.setdefault(step, {}).update(values)
+            self._logged_values_by_step.setdefault(step, {}).update(values)
 
     def add_epoch_end_values(
         self, epoch: int, worker: int, loss: float | None, samples: float, values: dict[str, float]
@@ -164,25 +168,25 @@ class MetricsMerger:
         if worker == 0:
             epoch_end.values.update(values)
 
-    def on_worker_died(self, worker: int, trained_samples: int = 0) -> None:
+    def record_worker_death(self, worker: int, trained_samples: int = 0) -> None:
         """Called when a worker has died, so its missing metrics will never come."""
         self._has_missing_reports = True
         self.add_unreported_samples(worker, trained_samples)
-        self.on_worker_exited(worker)
+        self.stop_waiting_for_worker(worker)
 
     def add_unreported_samples(self, worker: int, trained_samples: int) -> None:
         """Counts the samples that a dead worker trained on but never reported.
 
         ``trained_samples`` is the worker's total since the start of the run; 0 if unknown.
         """
-        missing = trained_samples - round(self._reported_samples.get(worker, 0.0))
+        missing = trained_samples - round(self._reported_samples_by_worker.get(worker, 0.0))
         if missing > 0:
-            self._reported_samples[worker] = trained_samples
+            self._reported_samples_by_worker[worker] = trained_samples
             self._unreported_samples += missing
 
-    def on_worker_exited(self, worker: int) -> None:
+    def stop_waiting_for_worker(self, worker: int) -> None:
         """Expects no more metrics from this worker."""
-        self._last_reported_steps.pop(worker, None)
+        self._last_step_by_worker.pop(worker, None)
 
     def pop_ready_metrics(self, *, include_incomplete: bool = False) -> Iterator[Metric]:
         """Yields the records of complete steps in order; with ``include_incomplete``, also of incomplete steps."""
@@ -198,22 +202,24 @@ class MetricsMerger:
                 for step, merged in self._pending_steps.items()
                 if len(merged.reporting_workers) >= merged.num_contributors
             ]
-            slowest = min(self._last_reported_steps.values(), default=0)
+            slowest = min(self._last_step_by_worker.values(), default=0)
             # Steps below this number get no more reports: all live workers have reported later steps.
             final_below = (
-                max(*complete, slowest, 0) if self._has_multi_push_steps else min(max(complete, default=0), slowest + 1)
+                max(*complete, slowest, 0)
+                if self._has_repeat_pushes_per_step
+                else min(max(complete, default=0), slowest + 1)
             )
         for step in sorted(self._pending_steps):
             merged = self._pending_steps[step]
             if (
                 not include_incomplete
                 and step >= final_below
-                and (step != self._next_step or len(merged.rows) < merged.num_contributors)
+                and (step != self._next_step_to_emit or len(merged.rows) < merged.num_contributors)
             ):
                 return
             yield from self._pop_epoch_end_metrics(before=merged.epoch)
-            is_late = step < self._next_step  # this step was already reported, without this worker's metrics
-            self._next_step = max(self._next_step, step + 1)
+            is_late = step < self._next_step_to_emit  # this step was already reported, without this worker's metrics
+            self._next_step_to_emit = max(self._next_step_to_emit, step + 1)
             yield self._merge_step(step, self._pending_steps.pop(step), is_late=is_late)
         if include_incomplete:
             yield from self._pop_epoch_end_metrics()
@@ -230,17 +236,17 @@ class MetricsMerger:
                 loss = total / samples if samples else None
                 yield Metric(self._num_steps, epoch, self._elapsed_s, loss, 0, 0.0, 0.0, 0.0, values=epoch_end.values)
 
-    def _merge_step(self, step: int, merged: _PendingStep, *, is_late: bool) -> Metric:
+    def _merge_step(self, step: int, merged: _PendingStepMetrics, *, is_late: bool) -> Metric:
         if not is_late:
             # The step count is at least ``step``, the step's number: a killed worker may have left steps unreported.
             self._num_steps = max(self._num_steps + int(max(row.steps for row in merged.rows)), step)
         samples, global_samples = merged.total("samples"), max(row.global_samples for row in merged.rows)
-        if step in self._fully_counted_steps:
+        if step in self._steps_with_samples_counted:
             samples = 0.0
         elif len(merged.reporting_workers) < merged.num_contributors and global_samples > samples:
             samples = global_samples
-            self._fully_counted_steps.add(step)
-        time_s = round(max(row.time_s for row in merged.rows) - self._started_s, 6)
+            self._steps_with_samples_counted.add(step)
+        time_s = round(max(row.time_s for row in merged.rows) - self._run_start_time_s, 6)
         self._elapsed_s = max(self._elapsed_s, time_s)
         self._latest_epoch = max(self._latest_epoch, merged.epoch)
         loss_samples = merged.total("loss_samples")
@@ -263,14 +269,14 @@ class MetricsMerger:
     def _pop_logged_values(self, step: int) -> dict[str, float | None]:
         """Returns the values logged with ``run.log`` since the last record, up to step ``step``."""
         values: dict[str, float | None] = {}
-        for logged_step in sorted(logged_step for logged_step in self._logged_values if logged_step <= step):
-            values |= self._logged_values.pop(logged_step)
+        for logged_step in sorted(logged_step for logged_step in self._logged_values_by_step if logged_step <= step):
+            values |= self._logged_values_by_step.pop(logged_step)
         return values
 
     def _pop_grad_norms(self, step: int) -> dict[str, float | None]:
         """Returns the mean of each layer's gradient norms over the workers, as measured since the last record."""
         norms: dict[str, list[float]] = {}
-        for logged_step in sorted(logged_step for logged_step in self._grad_norms if logged_step <= step):
-            for layer, norm in self._grad_norms.pop(logged_step):
+        for logged_step in sorted(logged_step for logged_step in self._layer_grad_norms_by_step if logged_step <= step):
+            for layer, norm in self._layer_grad_norms_by_step.pop(logged_step):
                 norms.setdefault(layer, []).append(norm)
         return {layer: sum(measured) / len(measured) for layer, measured in norms.items()}

@@ -25,31 +25,31 @@ class ModelObserver(Protocol):
 
 
 # Model -> workers to notify. Weak, since a worker also refers to its models.
-_observers: weakref.WeakKeyDictionary[nn.Module, weakref.WeakSet[ModelObserver]] = weakref.WeakKeyDictionary()
+_observers_by_model: weakref.WeakKeyDictionary[nn.Module, weakref.WeakSet[ModelObserver]] = weakref.WeakKeyDictionary()
 _original_zero_grad, _original_load_state_dict = nn.Module.zero_grad, nn.Module.load_state_dict
 
 
 def observe_model(model: nn.Module, observer: ModelObserver) -> None:
     """Notifies ``observer`` when the script calls the model's ``zero_grad``, or loads weights into the model, alone or
     as part of a larger model."""
-    _observers.setdefault(model, weakref.WeakSet()).add(observer)
+    _observers_by_model.setdefault(model, weakref.WeakSet()).add(observer)
     nn.Module.zero_grad = _zero_grad  # type: ignore[method-assign, assignment]
     nn.Module.load_state_dict = _load_state_dict  # type: ignore[method-assign, assignment]
 
 
 def _zero_grad(model: nn.Module, set_to_none: bool = True) -> None:
     _original_zero_grad(model, set_to_none)
-    for observer in _observers.get(model, ()):
-        observer.zero_grad_tracker.on_model_zero_grad(model)
+    for observer in _observers_by_model.get(model, ()):
+        observer.zero_grad_tracker.record_model_zero_grad(model)
 
 
 def _load_state_dict(model: nn.Module, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
     for module in model.modules():
-        for observer in _observers.get(module, ()):
+        for observer in _observers_by_model.get(module, ()):
             observer.before_load(module.parameters())
     try:
         return _original_load_state_dict(model, state_dict, *args, **kwargs)
     finally:  # torch loads the matching tensors before it raises an error
         for module in model.modules():
-            for observer in _observers.get(module, ()):
+            for observer in _observers_by_model.get(module, ()):
                 observer.after_load(module.parameters())

@@ -13,7 +13,7 @@ from paceline.protocol.nonfinite_policy import (
     NonfiniteAction,
     append_to_history,
     choose_action,
-    num_consecutive,
+    num_consecutive_nonfinite,
 )
 from paceline.protocol.sync_steps import ALIVE
 
@@ -22,30 +22,31 @@ class NonfiniteCounter:
     def __init__(self, context: ProcessContext) -> None:
         self._run_state, self._channel, self._rank = context.run_state, context.channel, context.rank
         # Optimizer index -> one bit for each recent step: 1 if the gradient was not finite.
-        self._nonfinite_histories: dict[int, int] = {}
+        self._history_bits_by_optimizer: dict[int, int] = {}
 
     def check_gradient(self, index: int, dist_optimizer: DistOptimizer, step: int) -> None:
         """Checks the last gradient. Raises Poisoned after too many NaNs, or Diverged if most workers have them."""
-        if dist_optimizer.was_gradient_finite and index not in self._nonfinite_histories:
+        if dist_optimizer.was_gradient_finite and index not in self._history_bits_by_optimizer:
             return
         history = append_to_history(
-            self._nonfinite_histories.pop(index, 0), is_nonfinite=not dist_optimizer.was_gradient_finite
+            self._history_bits_by_optimizer.pop(index, 0), is_nonfinite=not dist_optimizer.was_gradient_finite
         )
         if history:
-            self._nonfinite_histories[index] = history
+            self._history_bits_by_optimizer[index] = history
         run_state, combined = self._run_state, 0
-        for mask in self._nonfinite_histories.values():
+        for mask in self._history_bits_by_optimizer.values():
             combined |= mask
         run_state.nonfinite_history[self._rank] = combined
         if dist_optimizer.was_gradient_finite:
             return
         alive_peers = [w for w in range(run_state.rank_limit) if w != self._rank and run_state.worker_state[w] == ALIVE]
-        location = dist_optimizer.replica.describe_nonfinite()
+        location = dist_optimizer.replica.describe_nonfinite_gradients()
         what = f"worker {self._rank}: the gradient of step {step} is NaN or infinite{location}"
         match choose_action(history, [run_state.nonfinite_history[worker] for worker in alive_peers]):
             case NonfiniteAction.CONTINUE:
                 streak_text = (
-                    f"{num_consecutive(history)} of {MAX_CONSECUTIVE} in a row, after which a worker is replaced"
+                    f"{num_consecutive_nonfinite(history)} of {MAX_CONSECUTIVE} in a row, after which a worker is "
+                    f"replaced"
                 )
                 self._channel.send(messages.UserNotice(f"warning: {what}; it was not applied ({streak_text})"))
             case NonfiniteAction.REPLACE_WORKER:
@@ -65,7 +66,7 @@ class NonfiniteCounter:
 
 
 def _describe_history(history: int) -> str:
-    streak = num_consecutive(history)
+    streak = num_consecutive_nonfinite(history)
     return (
         f"the {streak}rd in a row"
         if streak == MAX_CONSECUTIVE

@@ -28,23 +28,23 @@ class LocalStepFlusher:
     ) -> None:
         self._run_state, self._rank, self._dist_optimizers = context.run_state, context.rank, dist_optimizers
         self._averages_parameters = context.job.pace.averages_parameters
-        self._progress, self._termination, self._after_sync = progress, termination, after_sync
+        self._progress, self._termination, self._after_sync_callback = progress, termination, after_sync
 
     def flush_local_steps(self) -> None:
         """Shares the result of pending local steps early. At ``--pace local``, waits for all workers with data."""
         if not self._averages_parameters:
-            for index in self._pending_optimizers():
+            for index in self._unflushed_optimizer_indices():
                 self._flush_optimizer(index)
             return
         run_state, rank = self._run_state, self._rank
-        if self._pending_optimizers():
+        if self._unflushed_optimizer_indices():
             run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
             run_state.notify(rank)
-            while (next_index := run_state.wait_until(self._next_optimizer)) is not None:
+            while (next_index := run_state.wait_until(self._next_optimizer_to_flush)) is not None:
                 self._flush_optimizer(next_index)
             run_state.wait_state[rank] = NOT_WAITING
 
-    def _pending_optimizers(self) -> list[int]:
+    def _unflushed_optimizer_indices(self) -> list[int]:
         return (
             []
             if self._termination.finished
@@ -55,15 +55,15 @@ class LocalStepFlusher:
             ]
         )
 
-    def _next_optimizer(self) -> int | Waiting | None:
+    def _next_optimizer_to_flush(self) -> int | Waiting | None:
         """Returns the index of the optimizer whose parameters to average next; None if no local steps are pending."""
-        pending = self._pending_optimizers()
+        pending = self._unflushed_optimizer_indices()
         if not pending:
             return None
         for index, dist_optimizer in enumerate(self._dist_optimizers):
             synchronizer = dist_optimizer.step_synchronizer
             if synchronizer is not None and any(
-                synchronizer.is_blocking_worker(w) for w in range(self._run_state.rank_limit) if w != self._rank
+                synchronizer.is_awaited_by_worker(w) for w in range(self._run_state.rank_limit) if w != self._rank
             ):
                 return index
         return check_final_average_turn(self._rank, self._run_state) or pending[0]
@@ -71,14 +71,14 @@ class LocalStepFlusher:
     def _flush_optimizer(self, index: int) -> None:
         """Averages an optimizer's parameters with other workers, even if this worker has taken no local step."""
         dist_optimizer, progress = self._dist_optimizers[index], self._progress
-        progress.start_clock()
+        progress.restart_compute_timer()
         step_result = (
             dist_optimizer.flush_local_steps()
             or dist_optimizer.push_and_pull(
-                PushMetadata(SKIP_GRADIENT_WEIGHT, progress.unchecked_loss, ACTION_CONTINUE)
+                PushMetadata(SKIP_GRADIENT_WEIGHT, progress.loss_since_last_stop_check, ACTION_CONTINUE)
             )
             or dist_optimizer.flush_local_steps()
         )
         progress.record_exchange_time(step_result)
         if step_result is not None:
-            self._after_sync(index, step_result)
+            self._after_sync_callback(index, step_result)

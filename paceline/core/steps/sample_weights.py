@@ -24,63 +24,67 @@ class GradientSampleCounter:
     def __init__(self) -> None:
         self.num_samples = 0  # number of samples read for training so far
         # Loader index -> (total samples read before its current batch, size of that batch).
-        self._current_batch: dict[int, tuple[int, int]] = {}
+        self._batch_span_by_loader: dict[int, tuple[int, int]] = {}
         # For each optimizer: the value of ``num_samples`` at which the count for its next gradient begins.
-        self._count_starts: list[int] = []
+        self._count_start_by_optimizer: list[int] = []
 
     def register_optimizer(self) -> None:
         """Registers an optimizer. The batch that the script has already read counts towards its first gradient."""
-        self._count_starts.append(min((before for before, _ in self._current_batch.values()), default=self.num_samples))
+        self._count_start_by_optimizer.append(
+            min((before for before, _ in self._batch_span_by_loader.values()), default=self.num_samples)
+        )
 
     def start_batch(self, loader: int, samples: int) -> None:
-        self._current_batch[loader] = (self.num_samples, samples)
+        self._batch_span_by_loader[loader] = (self.num_samples, samples)
         self.num_samples += samples
 
-    def discount_prefetched(self, loader: int, samples: int, prefetched: int) -> None:
+    def discount_prefetched_samples(self, loader: int, samples: int, prefetched: int) -> None:
         """Corrects the sample count for a script that prefetches batches.
 
         The script now computes on a batch of ``samples`` samples. The ``prefetched`` samples that it has read beyond
         that batch do not count yet.
         """
-        start, last = self._current_batch.get(loader, (self.num_samples, 0))
+        start, last = self._batch_span_by_loader.get(loader, (self.num_samples, 0))
         batch_start = start + last - prefetched - samples
         if batch_start < 0:
             raise ConfigError(f"loader {loader} has not given {samples} and {prefetched} samples")
-        self._current_batch = {
+        self._batch_span_by_loader = {
             other: (before - prefetched if before > batch_start else before, size)
-            for other, (before, size) in self._current_batch.items()
+            for other, (before, size) in self._batch_span_by_loader.items()
         }
-        self._current_batch[loader] = (batch_start, samples)
+        self._batch_span_by_loader[loader] = (batch_start, samples)
         self.num_samples -= prefetched
-        self._count_starts = [min(count_start, self.num_samples) for count_start in self._count_starts]
+        self._count_start_by_optimizer = [
+            min(count_start, self.num_samples) for count_start in self._count_start_by_optimizer
+        ]
 
     def end_epoch(self, loader: int) -> None:
-        self._current_batch.pop(loader, None)
+        self._batch_span_by_loader.pop(loader, None)
 
-    def rewind(self, samples: int) -> None:
+    def rewind_sample_count(self, samples: int) -> None:
         """Sets the count of samples back to ``samples``, since those read later belong to an evaluation."""
         self.num_samples = samples
-        self._count_starts = [min(count_start, samples) for count_start in self._count_starts]
+        self._count_start_by_optimizer = [min(count_start, samples) for count_start in self._count_start_by_optimizer]
 
     def samples_in_gradient(self, index: int) -> int:
         """Returns from how many samples the gradient of optimizer number ``index`` was computed.
 
         If the script steps again without reading a new batch, returns the size of the current batches.
         """
-        return self.num_samples - self._count_starts[index] or sum(
-            samples for _, samples in self._current_batch.values()
+        return self.num_samples - self._count_start_by_optimizer[index] or sum(
+            samples for _, samples in self._batch_span_by_loader.values()
         )
 
     def restart_count(self, index: int) -> None:
-        self._count_starts[index] = self.num_samples
+        self._count_start_by_optimizer[index] = self.num_samples
 
-    def discount_zeroed(self, index: int, *, current_batch: bool) -> None:
+    def discount_zeroed_samples(self, index: int, *, current_batch: bool) -> None:
         """Stops counting samples whose gradients the script has cleared; with ``current_batch``, also the current
         batch."""
-        count_start, retained = self._count_starts[index], 0
+        count_start, retained = self._count_start_by_optimizer[index], 0
         if not current_batch:
-            retained = sum(samples for before, samples in self._current_batch.values() if before >= count_start)
-        self._count_starts[index] = max(count_start, self.num_samples - retained)
+            retained = sum(samples for before, samples in self._batch_span_by_loader.values() if before >= count_start)
+        self._count_start_by_optimizer[index] = max(count_start, self.num_samples - retained)
 
 
 class ZeroGradTracker:
@@ -107,21 +111,23 @@ class ZeroGradTracker:
     def on_zero_grad(self, index: int) -> None:
         self._before_zero_grad()
         self._report_zero_grad(index, False)
-        self._versions_after_zero_grad[index] = gradient_versions(self._dist_optimizers[index].params_with_active_rows)
+        self._versions_after_zero_grad[index] = gradient_versions(
+            self._dist_optimizers[index].params_and_embedding_rows
+        )
 
-    def on_model_zero_grad(self, model: nn.Module) -> None:
+    def record_model_zero_grad(self, model: nn.Module) -> None:
         """Handles ``model.zero_grad()`` for each optimizer whose parameters all belong to this model."""
         param_ids = {id(parameter) for parameter in model.parameters()}
         for index, dist_optimizer in enumerate(self._dist_optimizers):
-            if all(id(parameter) in param_ids for parameter in dist_optimizer.params_with_active_rows):
+            if all(id(parameter) in param_ids for parameter in dist_optimizer.params_and_embedding_rows):
                 self.on_zero_grad(index)
 
     def forget_zero_grad(self, index: int) -> None:
         self._versions_after_zero_grad.pop(index, None)
 
-    def before_batch(self) -> None:
+    def discount_batch_if_zeroed(self) -> None:
         """Before each new batch: discounts the previous batch if no backward pass has followed ``zero_grad``."""
         while self._versions_after_zero_grad:
             index, versions = self._versions_after_zero_grad.popitem()
-            if gradient_versions(self._dist_optimizers[index].params_with_active_rows) == versions:
+            if gradient_versions(self._dist_optimizers[index].params_and_embedding_rows) == versions:
                 self._report_zero_grad(index, True)

@@ -23,7 +23,7 @@ from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
 from paceline.protocol.update_log import LogEntry
 
 # A script that keeps calling step() after training has ended is stopped once it exceeds both limits: calls, seconds.
-_MAX_IDLE_STEPS, _IDLE_TIMEOUT_S = 1000, 10.0
+_MAX_STEPS_AFTER_END, _TIMEOUT_AFTER_END_S = 1000, 10.0
 _TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
 _TRAINING_ENDED_NOTICE = (
     "paceline: training has ended. The rest of the script's loop gets one batch per epoch and trains nothing. "
@@ -43,7 +43,7 @@ class FinalWeightsWriter(Protocol):
 
     def snapshot_buffers(self) -> None: ...
 
-    def named_entries(self, shared: Any) -> Any: ...
+    def named_tensors_to_save(self, shared: Any) -> Any: ...
 
     def save_weights(self, latest_values: Any) -> None: ...
 
@@ -72,11 +72,11 @@ class TrainingTermination:
         self._stop_rules = StopRules(job.steps, job.epochs, job.until_loss, job.patience)
         self._end_status = _DONE if job.steps == 0 else _TRAINING
         self.has_left_run = False  # True if this worker has left the run before the others
-        self._interrupt_pending = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
-        self._end_time_s, self._idle_steps = 0.0, 0
-        self._final_batch = 0  # number of the batch during which training ended; 0 if there is none
-        self._allows_trailing_steps = job.pace.averages_gradients and context.pusher_class is None
-        self._last_step_was_late = False  # True if training was over before this worker's last step was applied
+        self._is_interrupt_pending = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
+        self._end_time_s, self._num_steps_after_end = 0.0, 0
+        self._final_batch_number = 0  # number of the batch during which training ended; 0 if there is none
+        self._may_finish_batch_after_end = job.pace.averages_gradients and context.gradient_pusher_class is None
+        self._was_last_step_after_end = False  # True if training was over before this worker's last step was applied
         # Saves the trained weights at the end; None without ``--save-weights``.
         self.final_weights_writer: FinalWeightsWriter | None = None
 
@@ -90,26 +90,30 @@ class TrainingTermination:
 
     @property
     def has_raised_interrupt(self) -> bool:
-        return self.is_interrupted and not self._interrupt_pending
+        return self.is_interrupted and not self._is_interrupt_pending
 
-    def may_take_trailing_step(self, index: int) -> bool:
+    def may_finish_batch_after_end(self, index: int) -> bool:
         """True if optimizer ``index`` may still step although training has just ended.
 
         This lets a GAN finish its batch: another optimizer's step ended training on the current batch, and this
         optimizer has not stepped since. Always False with workers on several hosts.
         """
-        in_batch = 0 < self._final_batch == self._progress.num_batches
-        return in_batch and self._allows_trailing_steps and self._progress.primary_optimizer.has_pending_step(index)
+        in_batch = 0 < self._final_batch_number == self._progress.num_batches_read
+        return (
+            in_batch
+            and self._may_finish_batch_after_end
+            and self._progress.primary_optimizer.has_yet_to_step_after_primary(index)
+        )
 
     @property
     def schedulers_frozen(self) -> bool:
         """True after the end of training, when schedulers must not step any more. The scheduler step that follows the
         last real optimizer step is still allowed."""
-        return self._idle_steps > 0 or self._last_step_was_late
+        return self._num_steps_after_end > 0 or self._was_last_step_after_end
 
     # --- synchronous modes: ``--pace sync`` and ``local`` ---
 
-    def after_sync_step(self, step_result: StepResult) -> None:
+    def stop_or_save_after_sync_step(self, step_result: StepResult) -> None:
         """Ends training, or requests a checkpoint, if that is due after this synchronous step."""
         progress, step, contributors = self._progress, step_result.step, step_result.contributors
         synchronizer, global_step = (
@@ -124,11 +128,11 @@ class TrainingTermination:
                 step, contributors, progress.steps_at_last_average
             )
         is_lowest_rank = contributors[0] == self._rank
-        next_action = synchronizer.next_action(step, contributors)
+        next_action = synchronizer.action_after_step(step, contributors)
         if next_action == ACTION_STOP:
             self._checkpointer.schedule_checkpoint(global_step, progress.step_number, with_shared_state=is_lowest_rank)
             self.end_training(messages.INTERRUPTED, _INTERRUPTED)
-            self._interrupt_pending = True
+            self._is_interrupt_pending = True
             return
         self._checkpointer.schedule_if_due(
             global_step,
@@ -148,12 +152,12 @@ class TrainingTermination:
         # Check the loss only if every worker took part in this step. A worker that has no data or has just joined would
         # miss the check, and then disagree with the others.
         if should_check_loss and all(
-            w in contributors or self._run_state.worker_state[w] or not synchronizer.is_participating(w, step)
+            w in contributors or self._run_state.worker_state[w] or not synchronizer.may_take_part_in_step(w, step)
             for w in range(self._run_state.rank_limit)
         ):
             total, samples = synchronizer.total_loss_and_samples(step, contributors)
-            progress.unchecked_loss = (0.0, 0.0)
-            reason = self._check_loss_once(global_step, total, samples)
+            progress.loss_since_last_stop_check = (0.0, 0.0)
+            reason = self._check_loss_stop_rules_once(global_step, total, samples)
         if reason is not None:
             self.end_training(reason)
 
@@ -161,7 +165,7 @@ class TrainingTermination:
         """Returns the reason to end training now, or None."""
         return self._stop_rules.check_step_limit(self._progress.step_number)
 
-    def stop_if_done(self) -> None:
+    def stop_if_step_limit_reached(self) -> None:
         """Ends training if a resumed run had taken all steps already."""
         reason = self._stop_rules.check_step_limit(self._progress.step_number)
         if reason is not None:
@@ -172,34 +176,34 @@ class TrainingTermination:
         since the last check."""
         reason = self._stop_rules.check_epoch_limit(epoch)
         if self._stop_rules.needs_loss and samples:
-            self._progress.unchecked_loss = (0.0, 0.0)
-            loss_reason = self._check_loss_once(self._progress.num_updates, loss, samples)
+            self._progress.loss_since_last_stop_check = (0.0, 0.0)
+            loss_reason = self._check_loss_stop_rules_once(self._progress.num_global_updates, loss, samples)
             reason = loss_reason if loss_reason is not None else reason
         if reason is not None:
             self.end_training(reason)
 
-    def _check_loss_once(self, step: int, loss: float, samples: float) -> str | None:
+    def _check_loss_stop_rules_once(self, step: int, loss: float, samples: float) -> str | None:
         """Applies the loss-based stop rules once for all workers; workers that come later read the stored result.
 
         Returns the reason to end training, None to continue, or "" to end without reporting a reason again.
         """
-        stop_stats = self._run_state.stop_stats
+        stop_stats = self._run_state.early_stopping_stats
         check_id = self._progress.num_finished_epochs << 32 | step
         with self._lock:
-            if stop_stats.last_check_position < check_id:
-                stop_stats.last_check_position = check_id
-                reason = self._check_loss(loss / samples) if samples else None
+            if stop_stats.last_check_epoch_and_step < check_id:
+                stop_stats.last_check_epoch_and_step = check_id
+                reason = self._check_loss_stop_rules(loss / samples) if samples else None
                 stop_stats.should_stop = float(reason is not None)
                 return reason
             return "" if stop_stats.should_stop else None
 
     # --- asynchronous modes: one worker calls these for all, under the run's lock ---
 
-    def after_async_step(self, entry: LogEntry) -> None:
+    def stop_or_save_after_async_step(self, entry: LogEntry) -> None:
         """Adds up the losses, steps and samples of an asynchronous step. Ends training, or requests a checkpoint, if
         that is due."""
         stop_stats, progress, pushes_per_step = (
-            self._run_state.stop_stats,
+            self._run_state.early_stopping_stats,
             self._progress,
             self._progress.pushes_per_step,
         )
@@ -211,7 +215,7 @@ class TrainingTermination:
         for member in entry.members:
             self._run_state.trained_samples[member] += self._run_state.last_gradient_samples[member]
         reason = self._stop_rules.check_step_limit(
-            version if self._pace.quorum else int(stop_stats.total_steps) // progress.initial_workers
+            version if self._pace.quorum else int(stop_stats.total_steps) // progress.num_initial_workers
         )
         step = version // pushes_per_step
         is_requested = (
@@ -226,46 +230,52 @@ class TrainingTermination:
             reason = self._check_accumulated_loss()
         self._end_all_workers(reason)
 
-    def decide_at_epoch_end(self, loader: int, epoch: int) -> None:
+    def decide_stop_at_epoch_end(self, loader: int, epoch: int) -> None:
         """Decides once for all workers whether training ends after epoch ``epoch`` of this data loader."""
         run_state = self._run_state
-        if run_state.last_stop_check_epoch[loader] >= epoch:
+        if run_state.last_stop_check_epoch_by_loader[loader] >= epoch:
             return
-        run_state.last_stop_check_epoch[loader] = epoch
+        run_state.last_stop_check_epoch_by_loader[loader] = epoch
         epoch_stats = [
-            run_state.epoch_stats(loader, epoch, w)
+            run_state.epoch_loss_sums(loader, epoch, w)
             for w in range(run_state.rank_limit)
             if run_state.finished_epochs(loader)[w] >= epoch
         ]
         if not sum(stats[2] for stats in epoch_stats) or max(run_state.end_status):
             return
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.synchronizer.align_clocks()
-        run_state.stop_stats.loss_sum += sum(stats[0] for stats in epoch_stats)
-        run_state.stop_stats.num_samples += sum(stats[1] for stats in epoch_stats)
+            dist_optimizer.synchronizer.align_worker_step_counts()
+        run_state.early_stopping_stats.loss_sum += sum(stats[0] for stats in epoch_stats)
+        run_state.early_stopping_stats.num_samples += sum(stats[1] for stats in epoch_stats)
         reason = self._stop_rules.check_epoch_limit(self._progress.to_global_epoch(loader, epoch))
         self._end_all_workers(self._check_accumulated_loss() or reason)
 
     def _check_accumulated_loss(self) -> str | None:
-        stop_stats = self._run_state.stop_stats
+        stop_stats = self._run_state.early_stopping_stats
         if not self._stop_rules.needs_loss or not stop_stats.num_samples:
             return None
-        reason = self._check_loss(stop_stats.loss_sum / stop_stats.num_samples)
+        reason = self._check_loss_stop_rules(stop_stats.loss_sum / stop_stats.num_samples)
         stop_stats.loss_sum = stop_stats.num_samples = 0.0
         return reason
 
-    def _check_loss(self, loss: float) -> str | None:
-        stop_stats, stop_rules = self._run_state.stop_stats, self._stop_rules
-        stop_rules.best_loss, stop_rules.num_bad_checks = stop_stats.best_loss, int(stop_stats.num_bad_checks)
+    def _check_loss_stop_rules(self, loss: float) -> str | None:
+        stop_stats, stop_rules = self._run_state.early_stopping_stats, self._stop_rules
+        stop_rules.best_loss, stop_rules.num_checks_without_improvement = (
+            stop_stats.best_loss,
+            int(stop_stats.num_checks_without_improvement),
+        )
         reason = stop_rules.check_loss(loss)
-        stop_stats.best_loss, stop_stats.num_bad_checks = stop_rules.best_loss, stop_rules.num_bad_checks
+        stop_stats.best_loss, stop_stats.num_checks_without_improvement = (
+            stop_rules.best_loss,
+            stop_rules.num_checks_without_improvement,
+        )
         return reason
 
     def _end_all_workers(self, reason: str | None) -> None:
         if reason is not None:
             self._run_state.end_status[self._rank] = _DONE
             self._channel.send(messages.TrainingEnded(reason))
-            self._run_state.wake_all()
+            self._run_state.wake_all_futex_waiters()
 
     # --- ending training on this worker ---
 
@@ -282,13 +292,13 @@ class TrainingTermination:
         """In asynchronous modes, ends training if another worker has. After Ctrl-C, raises KeyboardInterrupt."""
         status = self.global_end_status or (_INTERRUPTED if interrupt and self._run_state.is_interrupted else _TRAINING)
         if status and not self.finished:
-            self._last_step_was_late = interrupt and not self._progress.step_metrics.stepped
+            self._was_last_step_after_end = interrupt and not self._progress.step_metrics.stepped
             self.stop_if_interrupted(status)
             self.end_training("", status)
             for dist_optimizer in self._dist_optimizers:
                 dist_optimizer.refresh_parameters()  # copies the final parameters
 
-    def end_after_barrier(self, status: int) -> None:
+    def end_if_ended_during_barrier(self, status: int) -> None:
         """In synchronous modes, ends training if other workers ended it while this one waited at an epoch's end."""
         if status and not self.finished:
             self.end_training(self._stop_rules.check_step_limit(self._progress.step_number) or "", status)
@@ -299,7 +309,7 @@ class TrainingTermination:
         if status != _INTERRUPTED:
             return
         if self._dist_optimizers:
-            step = self._progress.num_updates
+            step = self._progress.num_global_updates
             with self._lock:
                 saves_shared = not any(status == _INTERRUPTED for status in self._run_state.end_status)
                 self._run_state.end_status[self._rank] = _INTERRUPTED
@@ -309,32 +319,35 @@ class TrainingTermination:
             if saves_shared or self._progress.is_synchronous:
                 self._checkpointer.schedule_checkpoint(step, self._progress.step_number, with_shared_state=saves_shared)
         self.end_training(messages.INTERRUPTED, _INTERRUPTED)
-        self._interrupt_pending = True
+        self._is_interrupt_pending = True
         self.raise_if_interrupted()
 
     def raise_if_interrupted(self) -> None:
         """After Ctrl-C, calls the script's own signal handler and raises KeyboardInterrupt, once. Call it between two
         steps."""
-        if self._interrupt_pending:
+        if self._is_interrupt_pending:
             self._checkpointer.save_if_due()
-            self._interrupt_pending = False
+            self._is_interrupt_pending = False
             with suppress(SystemExit):  # ignores the exit code of the script's handler: the run sets its own
                 call_script_handler(self._run_state.interrupt_signal)
             raise KeyboardInterrupt
 
-    def on_step_after_end(self) -> None:
+    def warn_or_exit_on_step_after_end(self) -> None:
         """Handles an ``optimizer.step()`` that comes after the end of training and has no effect.
 
         Ends the script if it keeps looping for too long, or if the user presses Ctrl-C.
         """
         if self._run_state.is_interrupted and not self.is_interrupted:
             self.stop_if_interrupted(_INTERRUPTED)
-        if self._idle_steps == 0 and self._rank == 0:
+        if self._num_steps_after_end == 0 and self._rank == 0:
             sys.stderr.write(_TRAINING_ENDED_NOTICE)
             sys.stderr.flush()
-        self._idle_steps += 1
-        self._progress.last_idle_step_batch = self._progress.num_batches
-        if self._idle_steps > _MAX_IDLE_STEPS and time.monotonic() - self._end_time_s > _IDLE_TIMEOUT_S:
+        self._num_steps_after_end += 1
+        self._progress.batch_of_last_step_after_end = self._progress.num_batches_read
+        if (
+            self._num_steps_after_end > _MAX_STEPS_AFTER_END
+            and time.monotonic() - self._end_time_s > _TIMEOUT_AFTER_END_S
+        ):
             raise SystemExit(0)
 
     def end_training(self, reason: str, status: int = _DONE) -> None:
@@ -342,7 +355,7 @@ class TrainingTermination:
         if not self.finished:
             if self.final_weights_writer is not None:
                 self.final_weights_writer.snapshot_buffers()
-            self._final_batch = self._progress.num_batches
+            self._final_batch_number = self._progress.num_batches_read
         self._end_status, self._end_time_s = status, time.monotonic()
         self._run_state.end_status[self._rank] = status
         if reason:  # if this worker does not know the reason, another worker reports it

@@ -12,15 +12,15 @@ from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.metrics import StepMetricsRow
-from paceline.core.steps.primary_optimizer import PrimaryOptimizer
+from paceline.core.steps.primary_optimizer import PrimaryOptimizerTracker
 from paceline.core.steps.sample_weights import GradientSampleCounter
 from paceline.protocol import messages
 
-_FLUSH_INTERVAL_S = 0.2
+_METRICS_FLUSH_INTERVAL_S = 0.2
 
 
 @dataclass(frozen=True)
-class ShardEvaluation:
+class ShardEvaluationRecord:
     """A finished loop without gradients over this worker's part of a loader. ``start_batch``: the batch count at its
     start. ``call_site``: such as "train.py:41". ``in_training_mode``: True if it began in training mode, with autograd
     on. ``last_reduce_batch``: the batch count at the last ``run.sum`` before its end.
@@ -38,44 +38,45 @@ class WorkerProgress:
         self._channel, self._dist_optimizers, self._pace = context.channel, dist_optimizers, context.job.pace
         self._run_state, self._rank = context.run_state, context.rank
         self.is_synchronous = self._pace.is_synchronous
-        self.initial_workers = context.job.workers
+        self.num_initial_workers = context.job.workers
         # How many gradients count as one step of the run. The number stays the same when workers join or leave, so that
         # a step always means the same number of samples.
-        self.pushes_per_step = self.initial_workers if self._pace.applies_on_arrival else 1
+        self.pushes_per_step = self.num_initial_workers if self._pace.applies_on_arrival else 1
         self.sample_counter = GradientSampleCounter()
-        self.primary_optimizer = PrimaryOptimizer(dist_optimizers, context.lock)
+        self.primary_optimizer = PrimaryOptimizerTracker(dist_optimizers, context.lock)
         # Loader index -> number of finished epochs when the loader was wrapped.
-        self._epochs_before_wrap: dict[int, int] = {}
-        self.num_batches = 0  # number of batches that the script has got
+        self._epochs_at_wrap_by_loader: dict[int, int] = {}
+        self.num_batches_read = 0  # number of batches that the script has got
         # Batch count at the start of the last finished evaluation; -1 if there was none.
         self.last_eval_start_batch = -1
-        self.last_idle_step_batch = -1  # batch count at the last ``optimizer.step()`` after the end of training
-        self.last_reduce_batch = -1  # batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first
-        self.shard_evaluations: list[ShardEvaluation] = []  # since the last optimizer step
+        self.batch_of_last_step_after_end = -1  # batch count at the last ``optimizer.step()`` after the end of training
+        # Batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first.
+        self.batch_count_at_last_sum = -1
+        self.shard_evaluations: list[ShardEvaluationRecord] = []  # since the last optimizer step
         # Loader index -> total samples read when its last iteration began.
         self.samples_at_epoch_start: dict[int, int] = {}
-        self.batch_samples = 1
+        self.current_batch_size = 1
         self.num_worker_steps = 0  # number of steps of all optimizers of this worker
         self.steps_at_last_average = 0  # only with ``--pace local``: number of steps when parameters were last averaged
         self.num_finished_epochs = 0  # number of training epochs that the run has finished
         self.epoch = 0
         # Between two epochs: (number of the finished epoch, this worker's samples in it). None during an epoch. With
         # ``--steps 0`` it is never None, as no epoch begins.
-        self.just_finished_epoch: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None
+        self.finished_epoch_and_samples: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None
         # Losses since the stop rules last checked them: (sum of loss * samples, samples).
-        self.unchecked_loss = (0.0, 0.0)
-        self.batch_stepped = self.batch_dropped = False
+        self.loss_since_last_stop_check = (0.0, 0.0)
+        self.has_stepped_on_batch = self.batch_dropped = False
         self.step_metrics = StepMetricsRow()
-        self._pending_loss = (0.0, 0.0)  # losses logged since the last step: (sum of loss * samples, samples)
+        self._loss_since_last_step = (0.0, 0.0)  # losses logged since the last step: (sum of loss * samples, samples)
         self._unsent_metrics = bytearray()
-        self._last_flush_s = self._clock_start_s = time.monotonic()
-        self._wait_at_clock_start_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
+        self._last_flush_s = self._timer_start_s = time.monotonic()
+        self._waited_at_timer_start_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
         # For a remote worker: this step's computing time in seconds, measured on its own host. Otherwise 0.
         self.remote_compute_s = 0.0
         self.total_compute_s = 0.0  # seconds that this worker has computed since it began, without waiting
-        self._slowdown_factor = context.job.slowed.get(context.rank, 1.0)
+        self._simulated_slowdown_factor = context.job.slowed.get(context.rank, 1.0)
         self._is_after_grad_check = False  # True from a gradient check until the next step has ended
-        self._max_compute_s = 0.0  # longest computing time between two steps
+        self._longest_step_compute_s = 0.0  # longest computing time between two steps
 
     @property
     def step_number(self) -> int:
@@ -86,24 +87,24 @@ class WorkerProgress:
         if not self._dist_optimizers:
             return 0
         if self._pace.averages_parameters and self.primary_optimizer.dist_optimizer.inner_optimizer is not None:
-            return self.steps_at_last_average + self.primary_optimizer.dist_optimizer.inner_optimizer.steps_in_period
-        return self.num_updates // self.pushes_per_step
+            return self.steps_at_last_average + self.primary_optimizer.dist_optimizer.inner_optimizer.steps_since_sync
+        return self.num_global_updates // self.pushes_per_step
 
     @property
-    def num_updates(self) -> int:
+    def num_global_updates(self) -> int:
         """Number of synchronous steps, or of asynchronously applied gradients, in the run so far."""
         return self.primary_optimizer.to_global_step(self.primary_optimizer.dist_optimizer.step)
 
     def add_loader(self, loader: int) -> None:
-        self._epochs_before_wrap[loader] = self.num_finished_epochs
+        self._epochs_at_wrap_by_loader[loader] = self.num_finished_epochs
 
     def to_global_epoch(self, loader: int, epoch: int) -> int:
         """Converts the number of an epoch over a loader to the number of the run's epoch. Both begin at 1."""
-        return self._epochs_before_wrap.get(loader, 0) + epoch
+        return self._epochs_at_wrap_by_loader.get(loader, 0) + epoch
 
     def refresh_step_count(self) -> None:
         """Updates the step count after steps that other workers have taken without this worker."""
-        self.primary_optimizer.refresh_choice()
+        self.primary_optimizer.reload_primary_record()
         if self._pace.averages_parameters:
             self.steps_at_last_average = max(
                 (max(dist_optimizer.memory.worker_clocks) for dist_optimizer in self._dist_optimizers), default=0
@@ -118,46 +119,50 @@ class WorkerProgress:
 
     def start_batch(self, loader: int, samples: int) -> None:
         self.queue_step_metrics()
-        self.num_batches += 1
-        self.batch_stepped = self.batch_dropped = False
+        self.num_batches_read += 1
+        self.has_stepped_on_batch = self.batch_dropped = False
         self.sample_counter.start_batch(loader, samples)
-        self.batch_samples = samples
+        self.current_batch_size = samples
         # Write the current batch's number to shared memory, except before the first step, which may be slow as it
         # compiles kernels.
         if self.num_worker_steps:
-            self._run_state.current_batch[self._rank] = self.num_batches
+            self._run_state.current_batch[self._rank] = self.num_batches_read
 
     def end_batch(self) -> None:
         self._run_state.current_batch[self._rank] = 0
 
     def log_loss(self, loss: float) -> None:
         """Records a loss of the current batch."""
-        self._pending_loss = _add_pairs(self._pending_loss, (loss * self.batch_samples, self.batch_samples))
-        if self.batch_stepped:
+        self._loss_since_last_step = _add_pairs(
+            self._loss_since_last_step, (loss * self.current_batch_size, self.current_batch_size)
+        )
+        if self.has_stepped_on_batch:
             self.commit_pending_loss()
 
     def log_after_epoch(self, loss: float | None, values: dict[str, float]) -> None:
         """Records values that the script logs after an epoch."""
-        assert self.just_finished_epoch is not None
+        assert self.finished_epoch_and_samples is not None
         self.send_metrics()
-        epoch, samples = self.just_finished_epoch
+        epoch, samples = self.finished_epoch_and_samples
         self._channel.send(messages.EpochValuesLogged(epoch, loss, max(samples, 1), values))
-        if loss is not None and self.batch_stepped:  # the last batch was trained on, so stop rules use its loss
-            self.unchecked_loss = _add_pairs(self.unchecked_loss, (loss * self.batch_samples, self.batch_samples))
+        if loss is not None and self.has_stepped_on_batch:  # the last batch was trained on, so stop rules use its loss
+            self.loss_since_last_stop_check = _add_pairs(
+                self.loss_since_last_stop_check, (loss * self.current_batch_size, self.current_batch_size)
+            )
 
     def discard_pending_loss(self) -> None:
         """Drops the losses logged since the last step, because they belong to an evaluation."""
-        self._pending_loss = (0.0, 0.0)
+        self._loss_since_last_step = (0.0, 0.0)
 
     def commit_pending_loss(self) -> None:
         """Adds the losses logged since the last step to the current step's metrics."""
-        self.step_metrics.loss_sum += self._pending_loss[0]
-        self.step_metrics.loss_samples += self._pending_loss[1]
-        self.unchecked_loss = _add_pairs(self.unchecked_loss, self._pending_loss)
-        self._pending_loss = (0.0, 0.0)
-        self.batch_stepped = True
+        self.step_metrics.loss_sum += self._loss_since_last_step[0]
+        self.step_metrics.loss_samples += self._loss_since_last_step[1]
+        self.loss_since_last_stop_check = _add_pairs(self.loss_since_last_stop_check, self._loss_since_last_step)
+        self._loss_since_last_step = (0.0, 0.0)
+        self.has_stepped_on_batch = True
 
-    def discard_step(self) -> None:
+    def discard_step_metrics(self) -> None:
         """Drops a step whose gradient came after the end of training."""
         self.step_metrics = StepMetricsRow()
 
@@ -173,33 +178,38 @@ class WorkerProgress:
         )
         self.batch_dropped = True
 
-    def record_step(self, step_result: StepResult) -> None:
+    def record_step_metrics(self, step_result: StepResult) -> None:
         """Fills in a step's metrics, for the optimizer whose steps count as the run's."""
         row = self.step_metrics
         row.stepped, row.epoch, row.staleness = True, self.epoch, step_result.staleness
         row.step = -(-self.primary_optimizer.to_global_step(step_result.step) // self.pushes_per_step)
         row.num_contributors = len(step_result.contributors) if self.pushes_per_step == 1 else self.pushes_per_step
         if self.num_samples and (synchronizer := self.primary_optimizer.dist_optimizer.step_synchronizer) is not None:
-            row.global_samples = sum(synchronizer.gradient_weights(step_result.step, step_result.contributors).values())
+            row.global_samples = sum(
+                synchronizer.gradient_weight_by_rank(step_result.step, step_result.contributors).values()
+            )
 
     # --- time ---
 
     def record_compute_time(self) -> None:
         """Adds the time since the last step to the computing time, minus any wait for a gradient norm."""
-        waited_s = self._run_state.waited_s - self._wait_at_clock_start_s
-        computing_s = time.monotonic() - self._clock_start_s - waited_s
+        waited_s = self._run_state.total_wait_s - self._waited_at_timer_start_s
+        computing_s = time.monotonic() - self._timer_start_s - waited_s
         if 0 < self.remote_compute_s < computing_s:  # the rest of the elapsed time was spent on communication
             self.step_metrics.exchanging_s += computing_s - self.remote_compute_s
             computing_s = self.remote_compute_s
-        if self._slowdown_factor > 1:
-            time.sleep((self._slowdown_factor - 1) * computing_s)
-            computing_s *= self._slowdown_factor
+        if self._simulated_slowdown_factor > 1:
+            time.sleep((self._simulated_slowdown_factor - 1) * computing_s)
+            computing_s *= self._simulated_slowdown_factor
         self.total_compute_s += computing_s
         self.step_metrics.computing_s += computing_s
         self.step_metrics.waiting_s += waited_s
-        self._clock_start_s = time.monotonic()
-        if computing_s > self._max_compute_s:
-            self._max_compute_s, self._run_state.longest_step_ns[self._rank] = computing_s, int(computing_s * 1e9)
+        self._timer_start_s = time.monotonic()
+        if computing_s > self._longest_step_compute_s:
+            self._longest_step_compute_s, self._run_state.longest_step_ns[self._rank] = (
+                computing_s,
+                int(computing_s * 1e9),
+            )
 
     def record_exchange_time(self, step_result: StepResult | None) -> None:
         row, now = self.step_metrics, time.monotonic()
@@ -207,22 +217,22 @@ class WorkerProgress:
         # Do not count the wait in the first step, when other workers' scripts may still be starting up.
         row.waiting_s += waited * (self.num_worker_steps > 1 and not self._is_after_grad_check)
         self._is_after_grad_check = False
-        row.exchanging_s += now - self._clock_start_s - waited
-        self._clock_start_s = row.time_s = now
-        self._wait_at_clock_start_s = self._run_state.waited_s
+        row.exchanging_s += now - self._timer_start_s - waited
+        self._timer_start_s = row.time_s = now
+        self._waited_at_timer_start_s = self._run_state.total_wait_s
 
     def record_wait_time(self, start_s: float) -> None:
         self.step_metrics.waiting_s += time.monotonic() - start_s
-        self.start_clock()
+        self.restart_compute_timer()
 
-    def after_grad_check(self) -> None:
+    def exclude_grad_check_time(self) -> None:
         """Leaves a gradient check out of the next step's times, and also the wait for other workers' checks."""
         self._is_after_grad_check = True
-        self.start_clock()
+        self.restart_compute_timer()
 
-    def start_clock(self) -> None:
+    def restart_compute_timer(self) -> None:
         """Starts to measure computing time anew."""
-        self._clock_start_s, self._wait_at_clock_start_s = time.monotonic(), self._run_state.waited_s
+        self._timer_start_s, self._waited_at_timer_start_s = time.monotonic(), self._run_state.total_wait_s
 
     # --- reports to the launcher ---
 
@@ -233,7 +243,7 @@ class WorkerProgress:
             self.step_metrics = StepMetricsRow()
 
     def send_metrics_if_due(self) -> None:
-        if self.step_metrics.time_s - self._last_flush_s > _FLUSH_INTERVAL_S:
+        if self.step_metrics.time_s - self._last_flush_s > _METRICS_FLUSH_INTERVAL_S:
             self.send_metrics()
 
     def send_metrics(self) -> None:

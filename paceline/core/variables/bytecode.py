@@ -21,7 +21,7 @@ class Liveness:
     """What a function does with its variables after the instruction at which it waits."""
 
     dead_variables: frozenset[str] = frozenset()  # overwritten before they are read, or never read again
-    unused_variables: frozenset[str] = frozenset()  # neither read nor overwritten
+    never_accessed_again: frozenset[str] = frozenset()  # neither read nor overwritten
     dead_in_loop_body: frozenset[str] = frozenset()  # dead if the ``for`` at this instruction gets another item
 
 
@@ -73,7 +73,7 @@ def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
         if instruction.opname == "FOR_ITER":
             loops += (ForLoop(instruction.offset, depth - 1),)
         loops_at[index] = loops
-        for target, is_jump in graph.normal_successors(index):
+        for target, is_jump in graph.non_exception_successors(index):
             pending.append((target, depth + dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump), loops))
         if (handler := graph.exception_handlers.get(index)) is not None:
             target, handler_depth, num_pushed = handler
@@ -144,7 +144,7 @@ def catches_stop_iteration(code: CodeType, offset: int) -> bool:
     return any(instruction.argval == "StopIteration" for instruction in clause)
 
 
-def instruction_start(code: CodeType, offset: int) -> int:
+def instruction_start_offset(code: CodeType, offset: int) -> int:
     """A frame that waits in a call may stand in the inline cache after its instruction."""
     graph = _control_flow_graph(code)
     return graph.instructions[graph.instruction_index(offset)].offset
@@ -163,14 +163,17 @@ class _ControlFlowGraph:
             for index in range(self.instruction_index(entry.start), self.instruction_index(entry.end - 1) + 1)
         }
         self.successors = [
-            (*(target for target, _ in self.normal_successors(index)), *self.exception_handlers.get(index, ())[:1])
+            (
+                *(target for target, _ in self.non_exception_successors(index)),
+                *self.exception_handlers.get(index, ())[:1],
+            )
             for index in range(len(self.instructions))
         ]
 
     def instruction_index(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1
 
-    def normal_successors(self, index: int) -> Iterator[tuple[int, bool]]:
+    def non_exception_successors(self, index: int) -> Iterator[tuple[int, bool]]:
         """Yields each instruction that can follow without an exception, and whether it is reached by a jump."""
         instruction = self.instructions[index]
         if instruction.opcode in dis.hasjrel:

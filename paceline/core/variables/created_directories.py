@@ -21,9 +21,11 @@ class CreatedDirectories:
     process began."""
 
     def __init__(self, directory: Path) -> None:
-        self._list_path, self.created_before_restart = os.path.abspath(directory / _LIST_FILE), set[str]()
+        self._list_file_path, self.created_before_restart = os.path.abspath(directory / _LIST_FILE), set[str]()
         with suppress(OSError):
-            self.created_before_restart = set(map(os.fsdecode, Path(self._list_path).read_bytes().split(b"\0")[:-1]))
+            self.created_before_restart = set(
+                map(os.fsdecode, Path(self._list_file_path).read_bytes().split(b"\0")[:-1])
+            )
         mkdir = os.mkdir
 
         @wraps(mkdir)
@@ -34,7 +36,7 @@ class CreatedDirectories:
 
         os.mkdir = mkdir_and_record
 
-    def claim_for_run(self, directory: str) -> bool:
+    def try_claim_for_this_run(self, directory: str) -> bool:
         """True if an existing directory is this run's. Without a list, as in a new run's directory, every one is."""
         if not self.created_before_restart:
             self._record_directory(directory)
@@ -43,7 +45,7 @@ class CreatedDirectories:
     def _record_directory(self, directory: str) -> None:
         if not is_cache_path(directory):
             # Not ``open``, which would take the list for a log. The run's directory may be on another host.
-            with suppress(OSError), io.FileIO(self._list_path, "a") as file:
+            with suppress(OSError), io.FileIO(self._list_file_path, "a") as file:
                 file.write(os.fsencode(directory) + b"\0")
 
 

@@ -25,12 +25,12 @@ _PATCHING_MODULE_FILES = tuple(
 
 
 class LogFileTracker:
-    """Replaces ``open`` in this process. ``redirect_write(path)`` returns a descriptor to write to instead of a file,
-    or None to open the file itself."""
+    """Replaces ``open`` in this process. ``redirect_write_hook(path)`` returns a descriptor to write to instead of a
+    file, or None to open the file itself."""
 
     def __init__(self) -> None:
-        self.redirect_write: Callable[[str], int | None] = lambda _: None
-        self._appended_paths = set[str]()
+        self.redirect_write_hook: Callable[[str], int | None] = lambda _: None
+        self._append_mode_paths = set[str]()
         self._paths_by_open_file = weakref.WeakKeyDictionary[IO[Any], str]()
         for file in gc.get_objects():
             if type(file) in (io.TextIOWrapper, io.BufferedWriter) and not file.closed and file.writable():
@@ -47,7 +47,7 @@ class LogFileTracker:
         if not is_written or kwargs.get("opener") or len(args) > 5 or not is_called_by_script():
             return self._original_open(file, mode, *args, **kwargs)
         path = os.path.abspath(os.fsdecode(file))
-        if (descriptor := self.redirect_write(path)) is not None:
+        if (descriptor := self.redirect_write_hook(path)) is not None:
             kwargs["opener"] = lambda *_: descriptor
         opened = self._original_open(file, mode, *args, **kwargs)
         self._track_file(opened, path, mode)
@@ -56,15 +56,15 @@ class LogFileTracker:
     def _track_file(self, file: IO[Any], path: str, mode: str) -> None:
         with suppress(TypeError):  # another replacement of ``open`` has returned what cannot be referred to weakly
             self._paths_by_open_file[file] = path
-        if "a" in mode and len(self._appended_paths) < _MAX_FILES:
-            self._appended_paths.add(path)
+        if "a" in mode and len(self._append_mode_paths) < _MAX_FILES:
+            self._append_mode_paths.add(path)
 
     def open_files(self) -> list[tuple[IO[Any], str]]:
         return [(file, path) for file, path in list(self._paths_by_open_file.items()) if not file.closed]
 
-    def inherit_logs(self, paths: list[str]) -> None:
+    def inherit_log_paths(self, paths: list[str]) -> None:
         """Adds the logs of the process that this one replaces."""
-        self._appended_paths.update(paths)
+        self._append_mode_paths.update(paths)
 
     def flush(self) -> None:
         """Writes out what the open files have buffered, which a kill would lose."""
@@ -75,7 +75,7 @@ class LogFileTracker:
     def flush_and_get_sizes(self) -> dict[str, int]:
         """Returns each log's size in bytes."""
         self.flush()
-        paths = self._appended_paths | {path for _, path in self.open_files()[:_MAX_FILES]}
+        paths = self._append_mode_paths | {path for _, path in self.open_files()[:_MAX_FILES]}
         return {path: size for path in paths if (size := regular_file_size(path)) is not None and path.isprintable()}
 
 

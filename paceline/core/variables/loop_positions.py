@@ -11,7 +11,7 @@ from paceline.core.variables.bytecode import (
     ForLoop,
     analyze_liveness,
     enclosing_loops,
-    instruction_start,
+    instruction_start_offset,
     loop_target_names,
 )
 from paceline.core.variables.iterator_positions import (
@@ -56,7 +56,7 @@ def restore_loop_positions(
     return failed_loops if CAN_READ_STACK or not is_within_epoch else ["each for loop"]
 
 
-def split_off_epoch_state(
+def find_per_epoch_variables(
     scopes: Mapping[str, VariableScope], saved: LoopPositions
 ) -> tuple[set[tuple[str, str]], LoopPositions]:
     """Returns the (scope, name) of each variable that is reset in every epoch, and the positions of the loops that
@@ -76,7 +76,7 @@ def split_off_epoch_state(
     return set(), saved
 
 
-def loop_variables(scopes: Mapping[str, VariableScope]) -> set[tuple[str, str]]:
+def for_loop_target_variables(scopes: Mapping[str, VariableScope]) -> set[tuple[str, str]]:
     """Returns the (scope, name) of the variables of all open ``for`` statements, such as ``epoch``."""
     frames = {name: scope.frame for name, scope in scopes.items() if scope.frame is not None}
     return {
@@ -95,7 +95,7 @@ def is_fetching_in_for_loop(scopes: Mapping[str, VariableScope]) -> bool:
     return any(_is_fetching_item(scope, loop) for loop in enclosing_loops(scope.frame.f_code, scope.frame.f_lasti))
 
 
-def library_running_loop(scopes: Mapping[str, VariableScope]) -> str:
+def library_name_running_loop(scopes: Mapping[str, VariableScope]) -> str:
     """Returns the package whose code runs the loop over the loader; "" if that is the script's own."""
     inner = [scope for scope in scopes.values() if scope.frame is not None]
     for frame in inner[-1].library_frames if inner else ():
@@ -118,7 +118,8 @@ def _loops_with_iterators(scope: VariableScope) -> Iterator[tuple[ForLoop, list[
 def _is_fetching_item(scope: VariableScope, loop: ForLoop) -> bool:
     """True if the scope waits for this loop's next item."""
     return (
-        scope.frame is not None and instruction_start(scope.frame.f_code, scope.frame.f_lasti) == loop.for_iter_offset
+        scope.frame is not None
+        and instruction_start_offset(scope.frame.f_code, scope.frame.f_lasti) == loop.for_iter_offset
     )
 
 

@@ -43,7 +43,7 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
         }
     if issubclass(value_type, _DATASET_WRAPPERS):
         return {name: vars(value)[name] for name in ("dataset", "datasets", "collate_fn") if name in vars(value)}
-    if not has_plain_attributes(value_type):  # type: ignore[arg-type]
+    if not can_capture_attributes(value_type):  # type: ignore[arg-type]
         return None
     attributes = dict(vars(value)) if value_type.__dictoffset__ else {}
     if issubclass(value_type, nn.Module):
@@ -69,7 +69,7 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
 
 
 @cache
-def has_plain_attributes(value_type: type) -> bool:
+def can_capture_attributes(value_type: type) -> bool:
     if is_user_module(defining_module_name(value_type)):
         return True
     is_paceline = defining_module_name(value_type).startswith("paceline.")

@@ -17,13 +17,13 @@ class RestoreReport:
 
     def __init__(self) -> None:
         self._names_by_reason: dict[str, dict[str, None]] = {}  # reason -> names, in order
-        self._keep_suggestions: list[str] = []
+        self._names_to_suggest_for_keep: list[str] = []
 
     def add_unrestored(self, names: Iterable[str], reason: str, *, suggests_keep: bool = True) -> None:
         """Records why these variables may differ. ``suggests_keep``: the warning advises ``run.keep`` for them."""
         for name in names:
             self._names_by_reason.setdefault(reason, {})[name] = None
-            self._keep_suggestions += [name] * (suggests_keep and " " not in name)
+            self._names_to_suggest_for_keep += [name] * (suggests_keep and " " not in name)
 
     def add_failures(self, failures: Mapping[VariablePath, str]) -> None:
         for path, reason in failures.items():
@@ -31,9 +31,9 @@ class RestoreReport:
 
     def pop_warning(self, subject: str) -> str:
         """Returns the warning and forgets its content; "" if nothing was added."""
-        by_reason, suggestions, self._names_by_reason, self._keep_suggestions = (
+        by_reason, suggestions, self._names_by_reason, self._names_to_suggest_for_keep = (
             self._names_by_reason,
-            self._keep_suggestions,
+            self._names_to_suggest_for_keep,
             {},
             [],
         )

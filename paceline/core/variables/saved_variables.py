@@ -43,7 +43,7 @@ class SnapshotTimeBudget:
         self._next_due_s, self._last_snapshot_step, self._period_steps = 0.0, 0, 0
 
     @property
-    def has_time(self) -> bool:
+    def has_budget_left(self) -> bool:
         return self._spent_s <= _INITIAL_BUDGET_S + _MAX_TIME_FRACTION * (time.monotonic() - self._start_s)
 
     @property
@@ -57,7 +57,7 @@ class SnapshotTimeBudget:
         self._period_steps = self._period_steps or 1 << max(step - self._last_snapshot_step - 1, 0).bit_length()
         return step // self._period_steps > self._last_snapshot_step // self._period_steps
 
-    def record_snapshot(self, cost_s: float, step: int) -> None:
+    def record_snapshot_cost(self, cost_s: float, step: int) -> None:
         self._spent_s += cost_s
         self._next_due_s, self._last_snapshot_step, self._period_steps = (
             time.monotonic() + 2 * cost_s / _MAX_TIME_FRACTION,

@@ -42,7 +42,7 @@ class VariableScope:
     library_frames: tuple[FrameType, ...] = ()
 
     @property
-    def liveness(self) -> Liveness:
+    def variable_liveness(self) -> Liveness:
         return Liveness() if self.frame is None else analyze_liveness(self.frame.f_code, self.frame.f_lasti)
 
     def read_variables(self) -> dict[str, Any]:
@@ -63,7 +63,7 @@ class VariableScope:
                     variables.clear()
 
 
-def running_scopes() -> dict[str, VariableScope]:
+def user_scopes_on_stack() -> dict[str, VariableScope]:
     """Returns the user's running functions and their modules by name, outermost first. Do not store the result: it
     would keep the script's variables alive."""
     scopes: dict[str, VariableScope] = {}
@@ -80,7 +80,7 @@ def running_scopes() -> dict[str, VariableScope]:
     return scopes
 
 
-def is_in_unguarded_next() -> bool:
+def is_in_next_without_stop_handler() -> bool:
     """True if the script waits in a ``next(iterator)``, and is not prepared for the iterator's end."""
     call_sites = [(frame.f_code, frame.f_lasti) for frame, _ in _user_frames()]
     return (
@@ -90,7 +90,7 @@ def is_in_unguarded_next() -> bool:
     )
 
 
-def uses_loop_items() -> bool:
+def current_loop_reads_items() -> bool:
     """False if the script waits in a ``for`` loop that never reads its own variables, as one that only counts does."""
     frame = next((frame for frame, _ in _user_frames()), None)
     return frame is None or not loop_ignores_items(frame.f_code, frame.f_lasti)

@@ -1,7 +1,7 @@
 """Describes the script's values as trees of plain data (``value_nodes.py``).
 
-A summary describes a large value only by a checksum. ``ValueCapture.describe_fully`` then adds the content of those
-that have changed, so that data sets are never copied.
+A summary describes a large value only by a checksum. ``ValueCapture.describe_with_content`` then adds the content of
+those that have changed, so that data sets are never copied.
 """
 
 from __future__ import annotations
@@ -66,23 +66,24 @@ class ValueCapture:
 
     def __init__(self, model_tensors: Sequence[torch.Tensor], ignored_ids: Set[int]) -> None:
         self.model_tensors, self._ignored_ids = model_tensors, ignored_ids
-        self._model_tensor_indices = {id(tensor): index for index, tensor in enumerate(model_tensors)}
-        self._indices_by_storage: dict[int, list[int]] | None = None
+        self._model_tensor_index_by_id = {id(tensor): index for index, tensor in enumerate(model_tensors)}
+        self._tensor_indices_by_storage: dict[int, list[int]] | None = None
         self.values_by_id: dict[int, Any] = {}  # all values that were described, by ``id``
-        self._summary_nodes: dict[int, ValueNode] = {}
-        self._full_nodes: dict[int, ValueNode] = {}
-        self._remaining_nodes = self._num_reference_paths = 0
-        self._num_paths_by_id: dict[int, int] = {}  # how many paths lead from each of ``_summary_nodes`` to its parts
-        self._size_bytes_by_id: dict[int, int] = {}  # the size of each of ``_full_nodes``
-        self.remaining_bytes = 0  # how much ``describe_fully`` may still describe
+        self._summary_node_by_id: dict[int, ValueNode] = {}
+        self._full_node_by_id: dict[int, ValueNode] = {}
+        self._remaining_node_budget = self._num_reference_paths = 0
+        # How many paths lead from each of ``_summary_node_by_id`` to its parts.
+        self._num_reference_paths_by_id: dict[int, int] = {}
+        self._size_bytes_by_id: dict[int, int] = {}  # the size of each of ``_full_node_by_id``
+        self.remaining_byte_budget = 0  # how much ``describe_with_content`` may still describe
 
     def describe(self, value: Any, max_len: int | None = _MAX_CONTAINER_LEN, depth: int = 0) -> DescribedValue:
         """Describes containers longer than ``max_len``, and large tensors, by a checksum. ``None``: describes all."""
         value_type = type(value)
         if value_type in SCALAR_TYPES and _fits_msgpack(value):
             return value  # type: ignore[no-any-return]
-        self._remaining_nodes = self._remaining_nodes - 1 if depth else _MAX_NODES
-        cache, identity = self._summary_nodes if max_len is not None else self._full_nodes, id(value)
+        self._remaining_node_budget = self._remaining_node_budget - 1 if depth else _MAX_NODES
+        cache, identity = self._summary_node_by_id if max_len is not None else self._full_node_by_id, id(value)
         self._num_reference_paths += 1
         if (node := cache.get(identity)) is None:
             self.values_by_id[identity] = value
@@ -90,7 +91,7 @@ class ValueCapture:
                 if (node := self._describe_trivial(value, identity)) is not None:
                     return node
                 cache[identity] = ValueNode(value_nodes.CYCLE, object_id=identity)
-                node = cache[identity] = self._describe_with_path_limit(value, identity, max_len, depth)
+                node = cache[identity] = self._describe_with_reference_limit(value, identity, max_len, depth)
             except SizeLimitError:
                 del cache[identity]
                 raise
@@ -99,12 +100,12 @@ class ValueCapture:
                     value_nodes.OPAQUE, qualified_type_name(value_type), identity, checksum=0
                 )
         elif max_len is not None:
-            self._num_reference_paths += self._num_paths_by_id.get(identity, 0)
+            self._num_reference_paths += self._num_reference_paths_by_id.get(identity, 0)
         elif depth:
             self._charge_size_budget(self._size_bytes_by_id.get(identity, 0))
         return node
 
-    def describe_fully(
+    def describe_with_content(
         self, now: DescribedValue, before: DescribedValue, is_original: Callable[[Any], bool]
     ) -> DescribedValue:
         """Returns ``now`` with all its content, and marks the parts that are still the objects that ``before``
@@ -135,12 +136,12 @@ class ValueCapture:
         return replace(
             now,
             is_changed_in_place=in_place,
-            items=[*map(partial(self.describe_fully, is_original=is_original), now.items, old_items)],
+            items=[*map(partial(self.describe_with_content, is_original=is_original), now.items, old_items)],
         )
 
     def _charge_size_budget(self, size_bytes: int) -> None:
-        self.remaining_bytes -= size_bytes
-        if self.remaining_bytes < 0:
+        self.remaining_byte_budget -= size_bytes
+        if self.remaining_byte_budget < 0:
             raise SizeLimitError
 
     def _describe_trivial(self, value: Any, identity: int) -> ValueNode | None:
@@ -148,23 +149,26 @@ class ValueCapture:
         kind: type = type(value)
         if _is_ignored_type(kind) or identity in self._ignored_ids:
             return ValueNode(value_nodes.IGNORED, qualified_type_name(kind), identity)
-        if identity in self._model_tensor_indices:
+        if identity in self._model_tensor_index_by_id:
             return ValueNode(
-                value_nodes.MODEL_TENSOR, qualified_type_name(kind), identity, [self._model_tensor_indices[identity]]
+                value_nodes.MODEL_TENSOR,
+                qualified_type_name(kind),
+                identity,
+                [self._model_tensor_index_by_id[identity]],
             )
         return ValueNode(value_nodes.DICT, qualified_type_name(kind), identity) if kind is dict and not value else None
 
-    def _describe_with_path_limit(self, value: Any, identity: int, max_len: int | None, depth: int) -> ValueNode:
+    def _describe_with_reference_limit(self, value: Any, identity: int, max_len: int | None, depth: int) -> ValueNode:
         """Describes a value with too many paths by a checksum, and notes what another reference to it costs."""
-        paths, remaining_bytes = self._num_reference_paths, self.remaining_bytes
+        paths, remaining_bytes = self._num_reference_paths, self.remaining_byte_budget
         node = self._describe_by_type(value, identity, max_len, depth)
         if max_len is None:
-            self._size_bytes_by_id[identity] = remaining_bytes - self.remaining_bytes
+            self._size_bytes_by_id[identity] = remaining_bytes - self.remaining_byte_budget
         elif self._num_reference_paths - paths > _MAX_REFERENCE_PATHS:
             self._num_reference_paths = paths
             return self._describe_by_type(value, identity, 0, depth)
         else:
-            self._num_paths_by_id[identity] = self._num_reference_paths - paths
+            self._num_reference_paths_by_id[identity] = self._num_reference_paths - paths
         return node
 
     def _describe_by_type(self, value: Any, identity: int, max_len: int | None, depth: int) -> ValueNode:
@@ -183,7 +187,7 @@ class ValueCapture:
         if depth < _MAX_DEPTH and (attributes := state_attributes(value)) is not None:
             if max_len is None:
                 self._charge_size_budget(_BYTES_PER_ITEM * len(attributes))
-            elif self._remaining_nodes < 0 or not max_len:
+            elif self._remaining_node_budget < 0 or not max_len:
                 return make_node(value_nodes.OBJECT, checksum=sampled_checksum(attributes))
             return make_node(
                 value_nodes.OBJECT, keys=[*attributes], items=self._describe_items(attributes.values(), max_len, depth)
@@ -193,7 +197,7 @@ class ValueCapture:
     def _optimizes_model_tensors(self, value: Any) -> bool:
         """True for an optimizer that only passes its steps on to a wrapped one."""
         groups = getattr(value, "param_groups", ())
-        return any(id(parameter) in self._model_tensor_indices for group in groups for parameter in group["params"])
+        return any(id(parameter) in self._model_tensor_index_by_id for group in groups for parameter in group["params"])
 
     def _describe_items(self, values: Iterable[Any], max_len: int | None, depth: int) -> list[DescribedValue]:
         items = list(values)
@@ -208,7 +212,7 @@ class ValueCapture:
         kind = value_nodes.DICT if is_dict else value_nodes.LIST if isinstance(value, list) else value_nodes.COLLECTION
         if max_len is None:
             self._charge_size_budget(_BYTES_PER_ITEM * len(value))
-        elif len(value) > max_len or self._remaining_nodes < 0:
+        elif len(value) > max_len or self._remaining_node_budget < 0:
             return make_node(kind, checksum=sampled_checksum(value), version=_hash_items(value))
         elif len(value) > _MAX_NESTED_CONTAINER_LEN:
             max_len = _MAX_NESTED_CONTAINER_LEN
@@ -260,12 +264,14 @@ class ValueCapture:
         another view of wrapped values, and None for a tensor with its own memory."""
         if not is_plain_dense(tensor):
             return None
-        if self._indices_by_storage is None:
-            self._indices_by_storage = {}
+        if self._tensor_indices_by_storage is None:
+            self._tensor_indices_by_storage = {}
             for index, model_tensor in enumerate(self.model_tensors):
                 if is_plain_dense(model_tensor) and model_tensor.numel():
-                    self._indices_by_storage.setdefault(model_tensor.untyped_storage().data_ptr(), []).append(index)
-        if (candidates := self._indices_by_storage.get(tensor.untyped_storage().data_ptr())) is None:
+                    self._tensor_indices_by_storage.setdefault(model_tensor.untyped_storage().data_ptr(), []).append(
+                        index
+                    )
+        if (candidates := self._tensor_indices_by_storage.get(tensor.untyped_storage().data_ptr())) is None:
             return None
         return next((index for index in candidates if tensor.is_set_to(self.model_tensors[index])), -1)
 

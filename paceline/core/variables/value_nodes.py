@@ -56,7 +56,7 @@ def diff_values(
         seen.add(now.object_id)
         for key, old, new in parts:
             yield from diff_values((*path, key), old, new, seen)
-    elif not are_equal(before, now) or _may_hide_change(before, now):
+    elif not are_equal(before, now) or _checksum_may_hide_change(before, now):
         yield path, before, now
 
 
@@ -109,13 +109,13 @@ def _are_all_equal(first: Sequence[DescribedValue], second: Sequence[DescribedVa
     return first == second or (len(first) == len(second) and all(map(are_equal, first, second)))
 
 
-def _may_hide_change(before: DescribedValue, now: DescribedValue) -> bool:
+def _checksum_may_hide_change(before: DescribedValue, now: DescribedValue) -> bool:
     """True if a large part of two equal values was written or replaced: its checksum covers only a sample."""
     if type(before) is not ValueNode or type(now) is not ValueNode:
         return False
     if now.checksum is not None:
         return now.kind != OPAQUE and (before.object_id, before.version) != (now.object_id, now.version)
-    return any(map(_may_hide_change, before.items, now.items))
+    return any(map(_checksum_may_hide_change, before.items, now.items))
 
 
 def paths_overlap(path: VariablePath, other: VariablePath) -> bool:

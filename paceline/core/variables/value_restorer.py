@@ -21,7 +21,7 @@ from torch import nn
 
 from paceline.core.variables import value_nodes
 from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
-from paceline.core.variables.object_attributes import has_plain_attributes, set_attribute, state_attributes
+from paceline.core.variables.object_attributes import can_capture_attributes, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
 from paceline.core.variables.stack_frames import UNSET, VariableScope
@@ -36,34 +36,35 @@ TOO_LARGE_REASON = "is larger than --save-variables allows"
 
 
 class ValueRestorer:
-    """Writes values into ``scopes``. ``capture`` has described their present values. ``failure_reasons`` gets the
-    reason for each path whose value could not be restored, or not all of it."""
+    """Writes values into ``scopes``. ``capture`` has described their present values. ``failure_reason_by_path`` gets
+    the reason for each path whose value could not be restored, or not all of it."""
 
     def __init__(self, scopes: Mapping[str, VariableScope], capture: ValueCapture) -> None:
         self._scopes, self._capture = scopes, capture
-        self._built_by_id: dict[int, Any] = {}  # by ``ValueNode.object_id``, so that two names of one value stay so
+        # By ``ValueNode.object_id``, so that two names of one value stay so.
+        self._built_values_by_id: dict[int, Any] = {}
         self._overwritten_ids: set[int] = set()  # ``id`` of each object that was changed in place
-        self._current_path: VariablePath = ()
-        self.failure_reasons: dict[VariablePath, str] = {}
+        self._current_variable_path: VariablePath = ()
+        self.failure_reason_by_path: dict[VariablePath, str] = {}
 
     def restore_value(self, path: VariablePath, value: DescribedValue) -> None:
-        self._current_path = path
+        self._current_variable_path = path
         try:
-            owner, current = self._resolve_path(path)
+            owner, current = self._resolve_owner_and_value(path)
             if (new := self._build_value(value, current)) is not current:
                 _set_child(owner, path[-1], new)
         except (LookupError, TypeError, ValueError, AttributeError, RuntimeError, msgspec.DecodeError):
-            self.failure_reasons[path] = MISMATCH_REASON
+            self.failure_reason_by_path[path] = MISMATCH_REASON
 
-    def record_if_different(self, path: VariablePath, value: DescribedValue, reason: str) -> None:
+    def record_failure_if_different(self, path: VariablePath, value: DescribedValue, reason: str) -> None:
         """Records a failure for ``reason`` unless the script has this value already."""
         with suppress(LookupError):
-            current = self._resolve_path(path)[1]
+            current = self._resolve_owner_and_value(path)[1]
             if current is not UNSET and value_nodes.are_equal(self._capture.describe(current), value):
                 return
-        self.failure_reasons[path] = reason
+        self.failure_reason_by_path[path] = reason
 
-    def _resolve_path(self, path: VariablePath) -> tuple[Any, Any]:
+    def _resolve_owner_and_value(self, path: VariablePath) -> tuple[Any, Any]:
         """Returns what holds the value at ``path``, and the value. Raises LookupError if there is no such holder."""
         owner: Any = self._scopes[str(path[0])]
         for key in path[1:-1]:
@@ -71,7 +72,7 @@ class ValueRestorer:
         return owner, _get_children(owner).get(path[-1], UNSET)
 
     def _record_failure(self, reason: str, current: Any) -> Any:
-        self.failure_reasons[self._current_path] = reason
+        self.failure_reason_by_path[self._current_variable_path] = reason
         return current
 
     def _build_value(self, node: DescribedValue, current: Any) -> Any:
@@ -80,7 +81,7 @@ class ValueRestorer:
             return node
         if node.kind == value_nodes.DELETED:
             return UNSET
-        if node.kind in (value_nodes.IGNORED, value_nodes.CYCLE) and node.object_id not in self._built_by_id:
+        if node.kind in (value_nodes.IGNORED, value_nodes.CYCLE) and node.object_id not in self._built_values_by_id:
             return current
         if node.checksum is not None:
             is_same = current is not UNSET and value_nodes.are_equal(self._capture.describe(current), node)
@@ -91,9 +92,9 @@ class ValueRestorer:
                     NOT_SAVED_REASON if node.kind == value_nodes.OPAQUE else TOO_LARGE_REASON, current
                 )
             )
-        if node.object_id not in self._built_by_id:
-            self._built_by_id[node.object_id] = self._build_by_kind(node, current)
-        return self._built_by_id[node.object_id]
+        if node.object_id not in self._built_values_by_id:
+            self._built_values_by_id[node.object_id] = self._build_by_kind(node, current)
+        return self._built_values_by_id[node.object_id]
 
     def _build_by_kind(self, node: ValueNode, current: Any) -> Any:
         is_same_type = qualified_type_name(type(current)) == node.type_name
@@ -180,14 +181,14 @@ class ValueRestorer:
         # A wrapped model must not get the values of its copy, as after ``best = model`` before the loop.
         if not is_reusable or self._would_overwrite_model(node, current):
             kind = self._classes_by_name.get(node.type_name)
-            if kind is None or not has_plain_attributes(kind):
+            if kind is None or not can_capture_attributes(kind):
                 return self._record_failure(NOT_CREATED_REASON, current)
             current = self._new_instance(kind)
         self._overwritten_ids.add(id(current))
-        self._built_by_id[node.object_id] = current
+        self._built_values_by_id[node.object_id] = current
         before, saved = _get_children(current), value_nodes.children_by_key(node)
         for name in before.keys() - saved.keys():
-            if _is_data(self._capture.describe(before[name])):
+            if _is_plain_data_node(self._capture.describe(before[name])):
                 set_attribute(current, name, UNSET)
         for name, child in saved.items():
             if (new := self._build_child(child, before.get(name, UNSET))) is not before.get(name, UNSET):
@@ -225,7 +226,9 @@ class ValueRestorer:
         )
         children = [self._build_child(item, before.get(key, UNSET)) for key, item in zip(keys, node.items, strict=True)]
         if any(child is UNSET for child in (*children, *(keys if node.keys else ()))):
-            return self._record_failure(self.failure_reasons.get(self._current_path, NOT_SAVED_REASON), current)
+            return self._record_failure(
+                self.failure_reason_by_path.get(self._current_variable_path, NOT_SAVED_REASON), current
+            )
         if issubclass(kind, tuple | frozenset):
             return kind(children) if kind in CONTAINER_TYPES else tuple.__new__(kind, children)
         new = (
@@ -278,7 +281,7 @@ def _set_child(owner: Any, key: Any, value: Any) -> None:
         owner[key] = value
 
 
-def _is_data(value: DescribedValue) -> bool:
+def _is_plain_data_node(value: DescribedValue) -> bool:
     return not isinstance(value, ValueNode) or value.kind not in (
         value_nodes.IGNORED,
         value_nodes.OPAQUE,

@@ -14,7 +14,7 @@ import torch
 
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES
-from paceline.core.variables.stack_frames import VariableScope, imported_module_scopes, running_scopes
+from paceline.core.variables.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer
@@ -35,25 +35,25 @@ class VariablesView:
     """The script's variables at one moment. It keeps their values alive, so do not store it."""
 
     def __init__(self, scopes: dict[str, VariableScope], capture: ValueCapture) -> None:
-        self.scopes, self.capture = scopes, capture
+        self.scopes, self.value_capture = scopes, capture
 
     def describe_all(self, names: Iterable[str]) -> DescribedVariables:
         return {
-            (name, variable): self.capture.describe(value)
+            (name, variable): self.value_capture.describe(value)
             for name in names
             for variable, value in self.scopes[name].read_variables().items()
         }
 
-    def describe_live(self, *, in_body: bool = False) -> DescribedVariables:
+    def describe_live_variables(self, *, in_body: bool = False) -> DescribedVariables:
         """Leaves out what the script will not read again, such as the batch. ``in_body``: if it gets another batch."""
         described: DescribedVariables = {}
         for name, scope in self.scopes.items():
-            liveness = scope.liveness
+            liveness = scope.variable_liveness
             dead = liveness.dead_in_loop_body if in_body else liveness.dead_variables
             for variable, value in scope.read_variables().items():
                 # An object whose name is not used again may still be used by a library, such as a callback.
-                if variable not in dead or (variable in liveness.unused_variables and not _is_plain_data(value)):
-                    described[name, variable] = self.capture.describe(value)
+                if variable not in dead or (variable in liveness.never_accessed_again and not _is_plain_data(value)):
+                    described[name, variable] = self.value_capture.describe(value)
         return described
 
 
@@ -61,47 +61,49 @@ class VariableTracker:
     """Compares the script's variables with their initial values. ``new_capture`` is called for each view of them."""
 
     def __init__(self, new_capture: Callable[[], ValueCapture]) -> None:
-        self._new_capture = new_capture
+        self._make_value_capture = new_capture
         self.clear_initial_values()
 
     def clear_initial_values(self) -> None:
         self._initial_values: DescribedVariables = {}
-        self._seen_scopes, self._imported_scopes = set[str](), dict[str, VariableScope]()
-        self._initial_tensors = weakref.WeakValueDictionary[int, Any]()  # those that ``_initial_values`` describes
+        self._seen_scope_names, self._imported_module_scopes = set[str](), dict[str, VariableScope]()
+        # Those that ``_initial_values`` describes.
+        self._initial_tensors_by_id = weakref.WeakValueDictionary[int, Any]()
 
     def record_initial_values(self) -> None:
         """Remembers the variables of the functions and modules that are seen for the first time."""
-        scopes = running_scopes()
-        if not self._seen_scopes.issuperset(scopes):
-            self._imported_scopes |= imported_module_scopes(scopes)
+        scopes = user_scopes_on_stack()
+        if not self._seen_scope_names.issuperset(scopes):
+            self._imported_module_scopes |= imported_module_scopes(scopes)
             view = self.current_view()
-            self._initial_values |= view.describe_all(view.scopes.keys() - self._seen_scopes)
-            self._seen_scopes |= view.scopes.keys()
-            values = view.capture.values_by_id.items()
-            self._initial_tensors.update(
+            self._initial_values |= view.describe_all(view.scopes.keys() - self._seen_scope_names)
+            self._seen_scope_names |= view.scopes.keys()
+            values = view.value_capture.values_by_id.items()
+            self._initial_tensors_by_id.update(
                 {key: value for key, value in values if issubclass(type(value), torch.Tensor | np.ndarray)}
             )
 
     def current_view(self) -> VariablesView:
-        return VariablesView(self._imported_scopes | running_scopes(), self._new_capture())
+        return VariablesView(self._imported_module_scopes | user_scopes_on_stack(), self._make_value_capture())
 
     def collect_changes(self, view: VariablesView, max_bytes: int) -> list[VariableChange]:
         """Returns all changes. A variable is saved whole or not at all, but for its scalars; the smallest go first."""
         by_variable = defaultdict[VariablePath, list[tuple[VariablePath, DescribedValue, DescribedValue]]](list)
         for difference in self._diff_against_initial(view):
             by_variable[difference[0][:2]].append(difference)
-        changes, capture = list[VariableChange](), view.capture
-        capture.remaining_bytes = max_bytes
+        changes, capture = list[VariableChange](), view.value_capture
+        capture.remaining_byte_budget = max_bytes
         for diffs in sorted(
             by_variable.values(), key=lambda diffs: sum(_estimate_size_bytes(now, capture) for _, _, now in diffs)
         ):
-            remaining_bytes = capture.remaining_bytes
+            remaining_bytes = capture.remaining_byte_budget
             try:
                 values = [
-                    (capture.describe_fully(now, before, self._is_original_object), True) for _, before, now in diffs
+                    (capture.describe_with_content(now, before, self._is_original_object), True)
+                    for _, before, now in diffs
                 ]
             except SizeLimitError:
-                capture.remaining_bytes = remaining_bytes
+                capture.remaining_byte_budget = remaining_bytes
                 values = [(now, True) if _is_number(now) else (_drop_text_value(now), False) for _, _, now in diffs]
             for (path, before, _), (value, is_saved) in zip(diffs, values, strict=True):
                 changes.append(
@@ -113,12 +115,12 @@ class VariableTracker:
         self, view: VariablesView
     ) -> Iterator[tuple[VariablePath, DescribedValue, DescribedValue]]:
         now_s, seen = time.time(), set[int]()
-        unused = {name: scope.liveness.unused_variables for name, scope in view.scopes.items()}
-        for key, now in view.describe_live().items():
+        unused = {name: scope.variable_liveness.never_accessed_again for name, scope in view.scopes.items()}
+        for key, now in view.describe_live_variables().items():
             before = self._initial_values.get(key, MISSING)
             if (
                 before != now
-                and key[0] in self._seen_scopes
+                and key[0] in self._seen_scope_names
                 and (key in self._initial_values or key[1] not in unused[key[0]])
             ):
                 for path, old, new in value_nodes.diff_values(key, before, now, seen):
@@ -129,7 +131,10 @@ class VariableTracker:
                         yield path, old, new
 
     def _is_original_object(self, value: Any) -> bool:
-        return not issubclass(type(value), torch.Tensor | np.ndarray) or self._initial_tensors.get(id(value)) is value
+        return (
+            not issubclass(type(value), torch.Tensor | np.ndarray)
+            or self._initial_tensors_by_id.get(id(value)) is value
+        )
 
     def apply_changes(
         self, changes: Sequence[VariableChange], *, reset_other_changes: bool, spared: Sequence[VariablePath] = ()
@@ -141,27 +146,27 @@ class VariableTracker:
         """
         view = self.current_view()
         view.describe_all(view.scopes)  # finds the classes of objects that must be made
-        restorer, paths = ValueRestorer(view.scopes, view.capture), {change.path for change in changes}
+        restorer, paths = ValueRestorer(view.scopes, view.value_capture), {change.path for change in changes}
         for path, initial, _ in list(self._diff_against_initial(view)) if reset_other_changes else ():
             is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))
             if not is_saved and not any(value_nodes.paths_overlap(path, spared_path) for spared_path in spared):
-                restorer.restore_value(path, _with_in_place_flags(initial, view.capture))
+                restorer.restore_value(path, _with_in_place_flags(initial, view.value_capture))
         failures = {
             path: CHANGED_BY_REPLAY_REASON
-            for path, reason in restorer.failure_reasons.items()
+            for path, reason in restorer.failure_reason_by_path.items()
             if reason == TOO_LARGE_REASON
         }
-        restorer = ValueRestorer(view.scopes, view.capture)
+        restorer = ValueRestorer(view.scopes, view.value_capture)
         for change in changes:
             if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
-                restorer.record_if_different(
+                restorer.record_failure_if_different(
                     change.path, change.value, "is changed by reading the data, which has restarted"
                 )
             elif change.is_saved:
                 restorer.restore_value(change.path, change.value)
             else:
-                restorer.record_if_different(change.path, change.value, TOO_LARGE_REASON)
-        return failures | restorer.failure_reasons
+                restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
+        return failures | restorer.failure_reason_by_path
 
     def initial_value(self, path: VariablePath) -> DescribedValue:
         value = self._initial_values.get((str(path[0]), str(path[1])), MISSING)

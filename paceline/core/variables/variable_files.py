@@ -29,7 +29,7 @@ class SnapshotHeader:
     epoch_id: int
     batch_position: int  # the worker's position in that epoch; with leases, in all epochs
     # Batches between the snapshot and the checkpoint that the run resumes from, or MISSED_UNKNOWN.
-    num_missed_batches: int = MISSED_NOT_COUNTED
+    num_batches_since_snapshot: int = MISSED_NOT_COUNTED
     can_replay: bool = True  # False if the script prefetches, or reads several loaders at once
 
 
@@ -41,7 +41,7 @@ def encode_header(header: SnapshotHeader) -> bytes:
     return _HEADER_STRUCT.pack(_MAGIC, *vars(header).values())
 
 
-def decode_snapshot(data: bytes | memoryview) -> tuple[SnapshotHeader, memoryview] | None:
+def split_snapshot_file(data: bytes | memoryview) -> tuple[SnapshotHeader, memoryview] | None:
     """Returns None for a file that is cut off, or of another format."""
     if len(data) < _HEADER_STRUCT.size or data[: len(_MAGIC)] != _MAGIC:
         return None
@@ -68,7 +68,7 @@ def write_snapshot(path: Path, header: SnapshotHeader, snapshot: bytes | memoryv
 def read_snapshot(path: Path) -> tuple[SnapshotHeader, memoryview] | None:
     for name in (path, Path(f"{path}.new"), path):
         with suppress(OSError):
-            if stored := decode_snapshot(name.read_bytes()):
+            if stored := split_snapshot_file(name.read_bytes()):
                 return stored
     return None
 
@@ -79,13 +79,13 @@ def remove_snapshot(path: Path) -> None:
             os.unlink(name)
 
 
-def count_missed_batches(header: SnapshotHeader, rank: int, trained: Mapping[str, Any]) -> int | None:
+def count_batches_since_snapshot(header: SnapshotHeader, rank: int, trained: Mapping[str, Any]) -> int | None:
     """Returns how many batches of the snapshot's epoch the worker has trained on since; None if that is not known, or
     they cannot be replayed. ``trained``: the result of ``data_position.trained_batches_state``."""
     loader_id = (header.epoch_id >> 48) - 1
     pairs = list(zip(trained["places"][::2], trained["places"][1::2], strict=True))
-    if header.num_missed_batches != MISSED_NOT_COUNTED:
-        missed = header.num_missed_batches
+    if header.num_batches_since_snapshot != MISSED_NOT_COUNTED:
+        missed = header.num_batches_since_snapshot
     elif (committed := trained["leases"].get(str(loader_id))) is not None:
         missed = committed[rank] - header.batch_position
     else:
@@ -98,7 +98,9 @@ def count_missed_batches(header: SnapshotHeader, rank: int, trained: Mapping[str
     return missed if missed == 0 or (missed > 0 and header.can_replay) else None
 
 
-def rewind_to_checkpoint(directory: Path, state: Mapping[str, Any], saved: Mapping[int, bytes | memoryview]) -> None:
+def rewind_snapshots_to_checkpoint(
+    directory: Path, state: Mapping[str, Any], saved: Mapping[int, bytes | memoryview]
+) -> None:
     """Makes the files those of the checkpoint with this ``state``, from which the run resumes.
 
     ``saved``: the checkpoint's files, by rank. It has none of a worker that was lost, whose own file then stays unless
@@ -107,14 +109,14 @@ def rewind_to_checkpoint(directory: Path, state: Mapping[str, Any], saved: Mappi
     names = (re.fullmatch(r"worker-(\d+)(\.new)?", path.name) for path in directory.glob(f"{VARIABLES_DIRECTORY}/*"))
     for rank in {*saved, *(int(name[1]) for name in names if name)}:
         path = snapshot_path(directory, rank)
-        stored = decode_snapshot(saved[rank]) if rank in saved else read_snapshot(path)
+        stored = split_snapshot_file(saved[rank]) if rank in saved else read_snapshot(path)
         trained = state.get("trained_batches")
         is_member = trained is not None and 2 * rank < len(trained["places"])
         if stored is None or not is_member or (rank not in saved and stored[0].step > state["step"]):
             remove_snapshot(path)
             continue
         assert trained is not None
-        missed = count_missed_batches(stored[0], rank, trained)
+        missed = count_batches_since_snapshot(stored[0], rank, trained)
         write_snapshot(
-            path, replace(stored[0], num_missed_batches=MISSED_UNKNOWN if missed is None else missed), stored[1]
+            path, replace(stored[0], num_batches_since_snapshot=MISSED_UNKNOWN if missed is None else missed), stored[1]
         )

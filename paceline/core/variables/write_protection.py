@@ -33,27 +33,29 @@ _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
 
 class WriteProtection:
     """Protects ``logs``, and the files that were written between ``start_s`` and now, while ``is_active()``. While
-    ``is_replaying()`` finished epochs, it protects older files too. Call ``poll_active`` whenever the script may have
-    caught up."""
+    ``is_replaying()`` finished epochs, it protects older files too. Call ``update_and_check_active`` whenever the
+    script may have caught up."""
 
     def __init__(
         self, files: LogFileTracker, directories: CreatedDirectories, logs: Collection[str], start_s: float
     ) -> None:
         self.is_active: Callable[[], bool] = lambda: True
         self.is_replaying: Callable[[], bool] = lambda: False
-        self._log_files, self._created_directories = files, directories
+        self._log_file_tracker, self._created_directories = files, directories
         self._training_start_s, self._restart_time_s = start_s - _CLOCK_SLACK_S, time.time() - _CLOCK_SLACK_S
-        self._is_finished, self._pid = False, os.getpid()
+        self._has_protection_ended, self._pid = False, os.getpid()
         self._protected_paths = set(map(os.path.realpath, logs))  # grows, as ``shutil.copy2`` changes a file's time
-        self._new_paths: dict[str, bool] = {}  # path of a new file -> True if repeated epochs have written it
+        # Path of a new file -> True if repeated epochs have written it.
+        self._is_from_replay_by_new_path: dict[str, bool] = {}
         self._removed_directories = set[str]()  # the directories that the script has removed, or believes so
         self._scratch_inodes = set[tuple[int, int]]()  # (device, inode) of each scratch file
         for file, path in files.open_files():  # these were opened before ``paceline.init``
             if self._is_protected(os.path.realpath(path)):
                 _redirect_file(file, self._open_scratch_file())
-        files.redirect_write = lambda path: None if self._may_write(path) else self._open_scratch_file()
-        torch.save = self._wrap_with_guard(torch.save, self._guarded_save)  # noqa: TID251  the script's own
-        safetensors.torch.serialize_file = self._wrap_with_guard(safetensors.torch.serialize_file, self._guarded_save)  # type: ignore[attr-defined]
+        files.redirect_write_hook = lambda path: None if self._may_write(path) else self._open_scratch_file()
+        torch.save = self._wrap_with_guard(torch.save, self._guarded_torch_save)  # noqa: TID251  the script's own
+        module: Any = safetensors.torch
+        module.serialize_file = self._wrap_with_guard(module.serialize_file, self._guarded_torch_save)
         os.truncate = self._wrap_with_guard(os.truncate, self._guarded_truncate)
         os.remove = os.unlink = self._wrap_with_guard(os.unlink, self._guarded_unlink)
         os.rename, os.replace = (
@@ -69,25 +71,30 @@ class WriteProtection:
             self._wrap_with_guard(os.rmdir, self._guarded_rmdir),
         )
 
-    def poll_active(self) -> bool:
+    def update_and_check_active(self) -> bool:
         """Returns True while files are protected. Afterwards the script's open files continue at their ends."""
-        if not self._is_finished and not (self.is_active() and os.getpid() == self._pid):  # a fork would never catch up
-            self._is_finished = True
-            for file, path in self._log_files.open_files():
+        # A fork would never catch up.
+        if not self._has_protection_ended and not (self.is_active() and os.getpid() == self._pid):
+            self._has_protection_ended = True
+            for file, path in self._log_file_tracker.open_files():
                 with suppress(OSError, ValueError):
                     status = os.fstat(file.fileno())
                     if (status.st_dev, status.st_ino) in self._scratch_inodes:
                         access = os.O_RDWR if file.readable() else os.O_WRONLY
                         _redirect_file(file, os.open(path, access | os.O_APPEND | os.O_CREAT, 0o666))
-        return not self._is_finished
+        return not self._has_protection_ended
 
     def report_new_files(self, report: RestoreReport) -> None:
         """Names each new log and directory, and each new file that repeated epochs have written, once."""
-        if self._new_paths:
-            logs = set(map(os.path.realpath, self._log_files.flush_and_get_sizes()))
-            paths = [path for path, is_from_replay in list(self._new_paths.items()) if is_from_replay or path in logs]
+        if self._is_from_replay_by_new_path:
+            logs = set(map(os.path.realpath, self._log_file_tracker.flush_and_get_sizes()))
+            paths = [
+                path
+                for path, is_from_replay in list(self._is_from_replay_by_new_path.items())
+                if is_from_replay or path in logs
+            ]
             for path in paths:
-                del self._new_paths[path]
+                del self._is_from_replay_by_new_path[path]
             existing = [path for path in paths if os.path.lexists(path) and not is_cache_path(path)]
             report.add_unrestored(map(os.path.relpath, existing), NEW_FILE_REASON, suggests_keep=False)
 
@@ -95,7 +102,7 @@ class WriteProtection:
 
     def _is_protected(self, path: str) -> bool:
         """True if the script must not delete or rename this file, link or directory."""
-        if path in self._new_paths or not os.path.lexists(path):
+        if path in self._is_from_replay_by_new_path or not os.path.lexists(path):
             return False
         status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
@@ -107,15 +114,15 @@ class WriteProtection:
 
     def _may_replace(self, path: str) -> bool:
         """Also records the file if it is new. Other workers may have written a file since the restart."""
-        if path in self._new_paths or not os.path.lexists(path):
-            self._new_paths[path] = self.is_replaying()
+        if path in self._is_from_replay_by_new_path or not os.path.lexists(path):
+            self._is_from_replay_by_new_path[path] = self.is_replaying()
             return True
         return not (
             self._is_protected(path) or (self.is_replaying() and os.path.isfile(path) and os.path.getsize(path))
         )
 
     def _may_write(self, file: Any) -> bool:
-        if not isinstance(file, str | os.PathLike) or not self.poll_active() or os.path.isdir(file):
+        if not isinstance(file, str | os.PathLike) or not self.update_and_check_active() or os.path.isdir(file):
             return True
         return self._may_replace(os.path.realpath(file))
 
@@ -130,13 +137,13 @@ class WriteProtection:
     def _wrap_with_guard(self, function: Callable[..., Any], guard: Callable[..., Any]) -> Any:
         @wraps(function)
         def guarded(*args: Any, **kwargs: Any) -> Any:
-            if self.poll_active() and is_called_by_script():
+            if self.update_and_check_active() and is_called_by_script():
                 return guard(function, *args, **kwargs)
             return function(*args, **kwargs)
 
         return guarded
 
-    def _guarded_save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def _guarded_torch_save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if self._may_write(args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))):
             save(*args, **kwargs)
 
@@ -172,11 +179,11 @@ class WriteProtection:
         try:
             mkdir(path, mode, dir_fd=dir_fd)
         except FileExistsError:
-            if not (os.path.isdir(directory) and self._created_directories.claim_for_run(directory)):
+            if not (os.path.isdir(directory) and self._created_directories.try_claim_for_this_run(directory)):
                 raise
         else:
             if self._created_directories.created_before_restart and directory not in self._removed_directories:
-                self._new_paths[directory] = True
+                self._is_from_replay_by_new_path[directory] = True
         self._removed_directories.discard(directory)
 
     def _guarded_rmdir(self, rmdir: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:

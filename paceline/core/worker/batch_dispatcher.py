@@ -32,11 +32,11 @@ from paceline.core.memory.run_state import RunAbortedError
 from paceline.errors import ConfigError
 from paceline.system.socket_frames import receive_frame, send_frame
 
-_PEER_CREDENTIALS = struct.Struct("3i")
+_PEER_CREDENTIALS_STRUCT = struct.Struct("3i")
 _CONNECT_TIMEOUT_S = 60.0  # how long worker 0 waits for the other workers to connect
 
 
-class _PeerLoaderCalls:
+class _PeerLoaderHooksStub:
     """A stub that gives a loader another worker's epoch number, while worker 0 reads batches for that worker."""
 
     epoch = 0
@@ -46,7 +46,7 @@ class _PeerLoaderCalls:
 
     def shard_assignment(self, loader: int) -> None: ...
 
-    def before_fetch(self) -> None: ...
+    def before_first_fetch(self) -> None: ...
 
     def report_data_fingerprint(self, loader: int, fingerprint: int) -> None: ...
 
@@ -84,8 +84,8 @@ class BatchDispatcher:
         """
         for _ in leases:
             connection, _ = self._listener.accept()
-            _, user, _ = _PEER_CREDENTIALS.unpack(
-                connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+            _, user, _ = _PEER_CREDENTIALS_STRUCT.unpack(
+                connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS_STRUCT.size)
             )
             rank = int.from_bytes(connection.recv(4, socket.MSG_WAITALL), "little")
             assert user == os.getuid(), "another user asks for batches"
@@ -97,7 +97,7 @@ class BatchDispatcher:
         self._listener.close()
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    def with_read_lock(self, loader: Any) -> Any:
+    def make_loader_use_read_lock(self, loader: Any) -> Any:
         """Makes worker 0's own loader read under the same lock as the threads that read for other workers."""
         sharder = loader._paceline
         # Disable access to the whole, unsharded loader: only worker 0 has it, and all workers must behave alike.
@@ -122,7 +122,7 @@ class BatchDispatcher:
             thread.join()
 
     def _serve_worker(self, connection: socket.socket, rank: int, leases: Any) -> None:
-        loader_calls = _PeerLoaderCalls()
+        loader_calls = _PeerLoaderHooksStub()
         loader: Any = None
         batches: Iterator[tuple[Any, int]] = iter(())
         with connection:
@@ -138,7 +138,7 @@ class BatchDispatcher:
                         if kind == "length":
                             response: Any = len(loader)
                         elif kind == "dealt":
-                            response = loader.exact_length()
+                            response = loader.exact_num_batches()
                         elif kind == "begin":
                             batches = loader.iter_shard(leases if leased else None)
                             response = True
@@ -166,10 +166,10 @@ class DispatchedLoader(WorkerLoader):
             raise AttributeError(name)
         return getattr(self._source_loader, name)
 
-    def nominal_length(self) -> int:
+    def nominal_num_batches(self) -> int:
         return int(self._request("length"))
 
-    def exact_length(self) -> int:
+    def exact_num_batches(self) -> int:
         return int(self._request("dealt"))
 
     def close(self) -> None:
@@ -177,7 +177,7 @@ class DispatchedLoader(WorkerLoader):
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
         self._request("begin", leased=leases is not None)
-        self._epoch_tracker.before_fetch()
+        self._epoch_tracker.before_first_fetch()
         while (item := self._request("next")) is not None:
             if skip:
                 skip -= 1

@@ -30,6 +30,6 @@ def wrap_dispatched_loader(
     leases = runtime.leases.get(index)
     dispatcher.accept_workers({w: leases.for_worker(w) if leases else None for w in range(1, runtime.job.workers)})
     runtime.exit_stack.callback(dispatcher.join)
-    return dispatcher.with_read_lock(
+    return dispatcher.make_loader_use_read_lock(
         wrap_loader(loader, index, runtime.data_shard, loader_calls, count, dispatcher.sample_orders)
     )

@@ -29,29 +29,29 @@ _MAX_VALUE_BYTES = 1 << 20
 class EmbeddingCalls(Protocol):
     """What a worker needs from the run to use embedding tables that are kept on embedding servers."""
 
-    def set_if_absent(self, name: str, value: bytes) -> bytes:
+    def set_shared_value_if_absent(self, name: str, value: bytes) -> bytes:
         """Stores ``value`` under ``name`` unless a worker has stored one before, and returns the stored value.
 
         An empty ``value`` only reads. The result is empty if no value is stored yet.
         """
 
-    def subscribe_to_steps(self, index: int) -> int:
+    def register_embedding_optimizer(self, index: int) -> int:
         """Registers that optimizer ``index`` trains embeddings. Returns how often this rank's process has died."""
 
-    def report_servers(self, encoded_tables: bytes) -> None:
+    def report_servers_to_launcher(self, encoded_tables: bytes) -> None:
         """Sends the launcher the addresses and tables of the embedding servers, encoded in ``encoded_tables``."""
 
-    def take_new_steps(self, index: int) -> RecentSteps:
+    def take_unreported_steps(self, index: int) -> RecentSteps:
         """Returns the steps of optimizer ``index`` since the last call; embedding servers may not have applied them."""
 
 
 class EmbeddingRuntime(EmbeddingCalls):
     def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer]) -> None:
         self._context, self._dist_optimizers = context, dist_optimizers
-        # Index of an optimizer with embeddings -> last step that ``take_new_steps`` has returned.
-        self.last_reported_steps = dict[int, int]()
+        # Index of an optimizer with embeddings -> last step that ``take_unreported_steps`` has returned.
+        self.reported_step_by_optimizer = dict[int, int]()
 
-    def set_if_absent(self, name: str, value: bytes) -> bytes:
+    def set_shared_value_if_absent(self, name: str, value: bytes) -> bytes:
         if not _NAME_PATTERN.fullmatch(name) or len(value) > _MAX_VALUE_BYTES:
             raise ConfigError(f"received {len(value)} bytes for {name[:50]!r}, which embedding servers have no use for")
         if self._context.run_state.is_aborting:
@@ -67,16 +67,16 @@ class EmbeddingRuntime(EmbeddingCalls):
         except OSError as error:
             raise HostError(f"cannot write to {path.parent}: {error.strerror}", fix="--run-dir DIR") from None
 
-    def subscribe_to_steps(self, index: int) -> int:
+    def register_embedding_optimizer(self, index: int) -> int:
         if index >= len(self._dist_optimizers):
             raise ConfigError(f"worker {self._context.rank} named exchange {index}, which does not exist")
-        self.last_reported_steps.setdefault(index, 0)
+        self.reported_step_by_optimizer.setdefault(index, 0)
         return self._context.run_state.num_deaths[self._context.rank]
 
-    def report_servers(self, encoded_tables: bytes) -> None:
+    def report_servers_to_launcher(self, encoded_tables: bytes) -> None:
         self._context.channel.send(messages.EmbeddingServersStarted(encoded_tables))
 
-    def take_new_steps(self, index: int) -> RecentSteps:
-        recent = read_recent_steps(self._dist_optimizers[index], self.last_reported_steps[index])
-        self.last_reported_steps[index] = recent.latest_step
+    def take_unreported_steps(self, index: int) -> RecentSteps:
+        recent = read_recent_steps(self._dist_optimizers[index], self.reported_step_by_optimizer[index])
+        self.reported_step_by_optimizer[index] = recent.latest_step
         return recent

@@ -26,7 +26,7 @@ from paceline.protocol import messages
 _MAX_REPORTED_PATHS = 100
 
 
-def guard_file_writes(context: ProcessContext) -> None:
+def install_file_write_guards(context: ProcessContext) -> None:
     if context.job.worker_limit > 1:
         make_torch_save_atomic()
         sys.addaudithook(FileWriteTracker(context).on_audit_event)

@@ -31,7 +31,7 @@ from paceline.core.params.flat_layout import build_layout
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps import determinism_errors, primary_optimizer
 from paceline.core.steps.call_site import describe_blocking_call
-from paceline.core.steps.collectives import Collectives, FetchCallback
+from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback
 from paceline.core.steps.termination import FinalWeightsWriter, WorkerExit
 from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.runtime_steps import RuntimeSteps
@@ -68,7 +68,7 @@ class LocalRuntime(RuntimeSteps):
         ``script_state`` saves and restores the script's state; ``get_call_site`` returns the line where the script
         waits.
         """
-        collectives = Collectives(context, before_call=self._before_collective, get_call_site=get_call_site)
+        collectives = Collectives(context, before_call=self._prepare_for_collective, get_call_site=get_call_site)
         super().__init__(context, script_state or ScriptState(), collectives)
         self._weight_load_check = WeightLoadCheck(context)
         # Callback that saves the trained weights when the last worker ends. It gets {id(parameter): newest value}.
@@ -76,11 +76,11 @@ class LocalRuntime(RuntimeSteps):
         self.exit_stack = ExitStack()  # what to close when this worker has left the run
         self._scalar_reducer: ScalarReducer | None = None
         self.embedding_calls = EmbeddingRuntime(context, self.dist_optimizers)
-        self.checkpointer.embedding_reported_steps = self.embedding_calls.last_reported_steps
+        self.checkpointer.embedding_step_by_optimizer = self.embedding_calls.reported_step_by_optimizer
 
     @property
-    def saved_setup(self) -> Any:
-        resumed = self.fast_forward.resume_state
+    def saved_setup_record(self) -> Any:
+        resumed = self.fast_forward.resume_checkpoint
         worker_state = None if resumed is None else resumed.worker_state(self.rank, ())
         return None if worker_state is None else worker_state[0].get("setup")
 
@@ -95,7 +95,7 @@ class LocalRuntime(RuntimeSteps):
         use_shared_memory: bool = False,
         replaces: int | None = None,
         fingerprint: int | None = None,
-        fetch: FetchCallback | None = None,
+        fetch: FetchRemoteValuesCallback | None = None,
     ) -> DistOptimizer:
         """Wraps an optimizer, and shares its parameters and state with the other workers.
 
@@ -105,7 +105,7 @@ class LocalRuntime(RuntimeSteps):
         if self.batch_gradients is not None and self.dist_optimizers and replaces is None:
             raise determinism_errors.second_optimizer_error()
         backend = backend_for_optimizer(
-            optimizer, sparse_param_ids, self.context, self._pace, self.collectives.count_distinct
+            optimizer, sparse_param_ids, self.context, self._pace, self.collectives.count_distinct_across_workers
         )
         optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
         dist_optimizer = optimizer_class(
@@ -121,7 +121,7 @@ class LocalRuntime(RuntimeSteps):
         replaced = None if replaces is None else self.dist_optimizers[replaces]
         if replaced is not None:
             # Share pending local steps first, or they are lost with the old memory.
-            self.period_flusher.flush_local_steps()
+            self.local_step_flusher.flush_local_steps()
 
         def on_attached() -> None:
             self.dist_optimizers[index : index + 1] = [dist_optimizer]
@@ -129,7 +129,7 @@ class LocalRuntime(RuntimeSteps):
         if index == 0 and replaces is None and not self.fast_forward.has_joined:
             # A restarted script may have loaded its own checkpoint before ``run.wrap``. If so, the epochs before that
             # checkpoint are skipped.
-            self.epoch_tracker.on_checkpoint_load(
+            self.epoch_tracker.skip_to_script_checkpoint(
                 params_fingerprint(dist_optimizer.parameters) if fingerprint is None else fingerprint,
                 has_optimizer_state=bool(optimizer.state),
             )
@@ -137,9 +137,9 @@ class LocalRuntime(RuntimeSteps):
             self._share_primary_optimizer()
         self.collectives.open_optimizer_memory(
             dist_optimizer,
-            partial(self._on_log_entry, dist_optimizer, index),
+            partial(self._record_async_step, dist_optimizer, index),
             on_attached,
-            self._resume_state,
+            self._checkpoint_to_resume,
             index,
             replaced,
             fetch=fetch,
@@ -149,30 +149,30 @@ class LocalRuntime(RuntimeSteps):
         if self.batch_gradients is not None and replaces is None:
             # Releases any batch that a dead worker with this rank had claimed.
             dist_optimizer.memory.batch_claims.release_claim(self.rank)
-        dist_optimizer.register_optimizers(self.dist_optimizers)
+        dist_optimizer.register_sibling_optimizers(self.dist_optimizers)
         return dist_optimizer
 
-    def _on_log_entry(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:
+    def _record_async_step(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:
         """Counts the samples and the loss of an asynchronous step, when the step is appended to the log of steps."""
         for member in entry.members:
-            self.reconciler.commit_position(member, dist_optimizer.memory.data_position(member))
+            self.reconciler.commit_data_position(member, dist_optimizer.memory.data_position(member))
         if self.progress.primary_optimizer.is_primary(index):
-            self.termination.after_async_step(entry)
+            self.termination.stop_or_save_after_async_step(entry)
 
     def _share_primary_optimizer(self) -> None:
         """Lets all workers agree on which optimizer's steps the run counts. Called when a second one is wrapped."""
-        resumed = self._resume_state()
+        resumed = self._checkpoint_to_resume()
         memory, _ = self.collectives.allocate_shared(
-            "leading", b"", primary_optimizer.SIZE_BYTES, "which optimizer leads"
+            "leading", b"", primary_optimizer.SHARED_MEMORY_BYTES, "which optimizer leads"
         )
         saved_counts = None if resumed is None else resumed.training_state.get("leading")
         if saved_counts is not None:
             index, *counts = saved_counts
             saved_counts = index, *(count * self.progress.pushes_per_step for count in counts)
-        self.progress.primary_optimizer.attach_memory(memory, self.collectives.collective_id, saved_counts)
+        self.progress.primary_optimizer.attach_memory(memory, self.collectives.last_collective_id, saved_counts)
 
     def add_store(
-        self, optimizer: optim.Optimizer, names: dict[int, str], fetch: FetchCallback | None = None
+        self, optimizer: optim.Optimizer, names: dict[int, str], fetch: FetchRemoteValuesCallback | None = None
     ) -> StoreOptimizer:
         dist_optimizer = StoreOptimizer(optimizer, names, set(), self.context, use_shared_views=True, pace=Async())
         self.collectives.open_optimizer_memory(
@@ -180,13 +180,13 @@ class LocalRuntime(RuntimeSteps):
         )
         return dist_optimizer
 
-    def average_buffers(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
+    def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         table = build_layout((name, 0, tensor) for name, tensor in tensors)
         gradients, members = self.batch_gradients, self._run_state.max_workers
-        averaged, regions = self._epoch_barrier.model_buffers, buffers.per_worker_regions(table, members)
+        averaged, regions = self._epoch_barrier.buffer_averagers, buffers.lazily_reserved_regions(table, members)
         if gradients is not None:
-            averaged, members, regions = gradients.model_buffers, gradients.batches_per_step + 1, ()
-        size = buffers.buffer_memory_bytes(table, members)
+            averaged, members, regions = gradients.buffer_averagers, gradients.batches_per_step + 1, ()
+        size = buffers.buffer_shared_memory_bytes(table, members)
         memory, _ = self.collectives.allocate_shared("buffers", b"", size, f"{len(tensors)} buffers", regions)
         averaged.append(BufferAverager(memory, table, tensors, self.rank, members))
 
@@ -203,7 +203,7 @@ class LocalRuntime(RuntimeSteps):
         """Registers a loader and returns its number. ``data_fingerprint``: hash of its data. ``batch_size``: batch
         size, 0 if unknown. With ``--assign lease``, all workers must call this together."""
         index = self.epoch_tracker.add_loader(batch_size)
-        self.data_shard = self.data_shard.with_batch_size(index, batch_size)
+        self.data_shard = self.data_shard.adjust_resume_to_batch_size(index, batch_size)
         trained_batches = self.data_shard.trained_at_old_batch_size(index)
         if trained_batches is not None:
             self.epoch_tracker.resharded_on_resume[index] = trained_batches
@@ -211,43 +211,43 @@ class LocalRuntime(RuntimeSteps):
         if self.job.data == "shared":
             self._channel.send(messages.DataFingerprint(index, data_fingerprint))
         if self.job.assign == "lease":
-            self._share_leases(index)
+            self._allocate_shared_lease_table(index)
         return index
 
-    def _share_leases(self, loader: int) -> None:
+    def _allocate_shared_lease_table(self, loader: int) -> None:
         workers = self._run_state.max_workers
         memory, _ = self.collectives.allocate_shared(
             "ledger", b"", leases_bytes(workers), f"the ledger of loader {loader}"
         )
         on_returned = partial(self.epoch_tracker.publish_returned_batches, loader)
         leases = WorkerLeases(
-            memory, self.collectives.collective_id, self.context.lock, self.rank, workers, on_returned
+            memory, self.collectives.last_collective_id, self.context.lock, self.rank, workers, on_returned
         )
         self.leases[loader] = leases
-        resumed = self._resume_state() if leases.is_unused else None
+        resumed = self._checkpoint_to_resume() if leases.has_never_started_epoch else None
         if resumed is not None and loader < len(resumed.training_state["loaders"]):
             lease_table = resumed.training_state["loaders"][loader]["ledger"]
             if lease_table is not None and loader not in self.epoch_tracker.resharded_on_resume:
                 leases.restore_from_checkpoint(*lease_table)
 
-    def _resume_state(self) -> ResumeCheckpoint | None:
+    def _checkpoint_to_resume(self) -> ResumeCheckpoint | None:
         """Returns the checkpoint that the run resumes from, or None if no worker needs it any more.
 
         The first worker that needs the checkpoint reads it. That may be a new worker, if the others have died. Once
         there is a later checkpoint, no worker needs this one.
         """
-        resumed, path = self.fast_forward.resume_state, self.context.resume_checkpoint
-        is_early = not self.fast_forward.has_joined or self.checkpointer.script_state.deferred_load is not None
-        if resumed is None and path is not None and is_early and not self._run_state.checkpoint_step:
+        resumed, path = self.fast_forward.resume_checkpoint, self.context.resume_checkpoint
+        is_early = not self.fast_forward.has_joined or self.checkpointer.script_state.deferred_load_callback is not None
+        if resumed is None and path is not None and is_early and not self._run_state.requested_checkpoint_step:
             return ResumeCheckpoint(path, self._pace)
         return resumed
 
-    def _before_collective(self) -> None:
+    def _prepare_for_collective(self) -> None:
         if self.termination.has_left_run:
             raise WorkerExit
-        self.epoch_tracker.finish_broken_loops()
+        self.epoch_tracker.finish_loops_left_by_break()
         self.epoch_tracker.wait_at_pending_barriers()
-        resumed = self.fast_forward.resume_state
+        resumed = self.fast_forward.resume_checkpoint
         has_more_to_wrap = resumed is not None and 0 < len(self.dist_optimizers) < len(
             resumed.training_state["exchanges"]
         )
@@ -257,13 +257,13 @@ class LocalRuntime(RuntimeSteps):
             self.fast_forward.restore_if_pending()
         if not self.epoch_tracker.num_loaders:
             # Averages local steps now: without loaders, there is no end of an epoch.
-            self.period_flusher.flush_local_steps()
-        self.progress.primary_optimizer.reset_choice()
+            self.local_step_flusher.flush_local_steps()
+        self.progress.primary_optimizer.let_next_step_choose_primary()
         for dist_optimizer in self.dist_optimizers:
-            dist_optimizer.mark_idle()
+            dist_optimizer.unblock_peers_while_idle()
 
     def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
-        self.progress.last_reduce_batch = self.progress.num_batches
+        self.progress.batch_count_at_last_sum = self.progress.num_batches_read
         self._scalar_reducer = self._scalar_reducer or ScalarReducer(self)
         return self._scalar_reducer.all_reduce(reduce_request)
 
@@ -272,35 +272,36 @@ class LocalRuntime(RuntimeSteps):
     def before_load(self, index: int) -> None:
         """Does nothing: the values before the load need no backup, since shared memory still has them."""
 
-    def after_load(self, index: int) -> None:
-        self._handle_load(self.dist_optimizers[index], is_optimizer_state=False)
+    def broadcast_loaded_parameters(self, index: int) -> None:
+        self._share_or_revert_script_load(self.dist_optimizers[index], is_optimizer_state=False)
 
-    def after_state_load(self, index: int) -> None:
-        self._handle_load(self.dist_optimizers[index], is_optimizer_state=True)
+    def broadcast_loaded_optim_state(self, index: int) -> None:
+        self._share_or_revert_script_load(self.dist_optimizers[index], is_optimizer_state=True)
 
-    def _handle_load(self, dist_optimizer: DistOptimizer, *, is_optimizer_state: bool) -> None:
-        if not self.fast_forward.has_joined and not self.epoch_tracker.has_started and dist_optimizer.step:
+    def _share_or_revert_script_load(self, dist_optimizer: DistOptimizer, *, is_optimizer_state: bool) -> None:
+        if not self.fast_forward.has_joined and not self.epoch_tracker.has_iterated_loader and dist_optimizer.step:
             first = not is_optimizer_state and dist_optimizer is self.dist_optimizers[0]
-            self.epoch_tracker.on_checkpoint_load(
+            self.epoch_tracker.skip_to_script_checkpoint(
                 params_fingerprint(dist_optimizer.replica.loaded_parameters) if first else 0,
                 has_optimizer_state=is_optimizer_state,
             )
             dist_optimizer.load_broadcaster.revert_load(is_optimizer_state=is_optimizer_state)
             return
-        if self.fast_forward.is_replaying_changes:
+        if self.fast_forward.is_replaying_param_changes:
             dist_optimizer.load_broadcaster.count_replayed_load(is_optimizer_state=is_optimizer_state)
             return
         if self.fast_forward.last_replayed_loader is not None and dist_optimizer.load_broadcaster.may_be_first_to_load(
             is_optimizer_state=is_optimizer_state
         ):
-            self.is_participating()  # called for its effect: joins the run, and waits for workers still in the epoch
+            # Called for its effect: joins the run, and waits for workers still in the epoch.
+            self.join_run_unless_replaying()
         if not is_optimizer_state:
-            self._weight_load_check.on_weights_loaded(dist_optimizer)
-        dist_optimizer.load_broadcaster.on_script_load(is_optimizer_state=is_optimizer_state)
+            self._weight_load_check.report_loaded_weights_hash(dist_optimizer)
+        dist_optimizer.load_broadcaster.broadcast_or_queue_load(is_optimizer_state=is_optimizer_state)
 
     # --- the end ---
 
-    def set_output_file(self, weights: FinalWeightsWriter) -> None:
+    def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
         self.save_final_weights = weights.save_weights
         self.termination.final_weights_writer = weights
         if self.finished:
@@ -311,7 +312,7 @@ class LocalRuntime(RuntimeSteps):
         self.progress.send_metrics()
 
     def finish(self) -> None:
-        is_resumed = self.fast_forward.resume_state is not None and not (
+        is_resumed = self.fast_forward.resume_checkpoint is not None and not (
             self.finished or self._run_state.is_interrupted
         )
         if is_resumed and self.rank == 0 and self.fast_forward.has_epochs_to_replay:
@@ -320,7 +321,7 @@ class LocalRuntime(RuntimeSteps):
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.load_broadcaster.broadcast_pending_load()
         self.checkpointer.save_if_due()
-        self.period_flusher.flush_local_steps()  # averages the local steps taken since the last epoch
+        self.local_step_flusher.flush_local_steps()  # averages the local steps taken since the last epoch
         self.flush_metrics()
         if self.profiler is not None:
             self.profiler.write_trace()

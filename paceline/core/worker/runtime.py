@@ -20,7 +20,7 @@ from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.data_shard import DataShard
 from paceline.core.epochs.script_loops import LoopState
-from paceline.core.epochs.stored_variables import VariableCalls
+from paceline.core.epochs.stored_variables import VariableSnapshotCalls
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.steps.termination import FinalWeightsWriter
@@ -57,7 +57,7 @@ class WorkerRuntime(Protocol):
     unwrapped_check: UnwrappedCheck | None
 
     @property
-    def saved_setup(self) -> Any:
+    def saved_setup_record(self) -> Any:
         """What the checkpoint from which this worker resumes has of ``ResumeSetupChecker.state_dict()``; else None."""
 
     @property
@@ -73,7 +73,7 @@ class WorkerRuntime(Protocol):
     def data_shard(self) -> DataShard: ...
 
     @property
-    def variable_calls(self) -> VariableCalls: ...
+    def variable_calls(self) -> VariableSnapshotCalls: ...
 
     @property
     def embedding_calls(self) -> EmbeddingCalls: ...
@@ -104,7 +104,7 @@ class WorkerRuntime(Protocol):
     def step_number(self) -> int: ...
 
     @property
-    def gradient_weights(self) -> dict[int, float]:
+    def gradient_weight_by_rank(self) -> dict[int, float]:
         """Rank -> how much that worker's gradient counted in the last average."""
 
     # --- collectives: all workers make these calls in the same order ---
@@ -127,7 +127,7 @@ class WorkerRuntime(Protocol):
     def add_store(self, optimizer: optim.Optimizer, names: dict[int, str]) -> SharedTensors:
         """Shares the tensors of a ``run.store``, which scripts read and update explicitly."""
 
-    def average_buffers(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
+    def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         """Averages these tensors over the workers at the end of every epoch from now on."""
 
     def add_loader(self, loader: Any) -> int:
@@ -143,7 +143,7 @@ class WorkerRuntime(Protocol):
 
     # --- steps ---
 
-    def is_participating(self) -> bool:
+    def join_run_unless_replaying(self) -> bool:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
     def may_step(self, index: int) -> bool:
@@ -154,10 +154,11 @@ class WorkerRuntime(Protocol):
         to the script's. Returns True if this worker's gradient was applied. ``skip_gradient``: takes part without a
         gradient."""
 
-    def grad_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the averaged gradient. ``param_mask`` has a byte per parameter: 1 to include it."""
 
-    # --- ``--batches-per-step``: once ``store_batch_gradient`` returns None, call ``grad_norm`` and ``step_optimizer``
+    # --- ``--batches-per-step``: once ``store_batch_gradient`` returns None, call ``averaged_gradient_norm`` and
+    # ``step_optimizer``
     # ---
 
     def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
@@ -175,7 +176,7 @@ class WorkerRuntime(Protocol):
     def set_clip_coef(self, clip_coef: float) -> None:
         """Records that the script has clipped the step's gradient by this factor."""
 
-    def release_claim(self) -> None:
+    def release_batch_claim(self) -> None:
         """Gives back the batch that this worker has claimed, because the script does not train on it."""
 
     # --- what the script loads ---
@@ -183,10 +184,10 @@ class WorkerRuntime(Protocol):
     def before_load(self, index: int) -> None:
         """Called before the script loads parameters of this optimizer."""
 
-    def after_load(self, index: int) -> None:
+    def broadcast_loaded_parameters(self, index: int) -> None:
         """Sends the parameters that the script has loaded to all workers."""
 
-    def after_state_load(self, index: int) -> None:
+    def broadcast_loaded_optim_state(self, index: int) -> None:
         """Sends the state that the script has loaded into this optimizer to all workers."""
 
     # --- reports ---
@@ -204,19 +205,19 @@ class WorkerRuntime(Protocol):
     def report_gradient_fingerprint(self, fingerprint: int) -> None:
         """Reports a hash of this worker's first gradients. The launcher warns if two workers have the same."""
 
-    def report_row_order(self, column: str, row_set_hash: int, order_hash: int) -> None:
+    def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         """Reports hashes of a column of the data. The launcher warns if two workers differ only in the
         ``order_hash``."""
 
     def report_batch_norm(self) -> None:
         """Reports that the script's model has batch norm, to warn about it. Only called with ``--balance``."""
 
-    def check_unwrapped(self) -> None:
+    def warn_of_unwrapped_objects(self) -> None:
         """Before each batch, warns of models, optimizers and loaders that the script has not wrapped, if known."""
 
     # --- the end ---
 
-    def set_output_file(self, weights: FinalWeightsWriter) -> None:
+    def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
         """Registers the file for the trained weights (``--save-weights``), which the last worker saves when it ends.
 
         Calls ``weights.snapshot_buffers()`` when training ends, before the script's next batch; at once if training has
@@ -251,8 +252,8 @@ class StepHooks:
         """Called before the norm of optimizer ``index``'s averaged gradient is computed."""
 
     def after_grad_norm(self, index: int) -> None:
-        """Called after a gradient norm was computed. ``WorkerRuntime.gradient_weights`` then says how much each worker
-        counted."""
+        """Called after a gradient norm was computed. ``WorkerRuntime.gradient_weight_by_rank`` then says how much each
+        worker counted."""
 
     def after_state_load(self, index: int) -> None:
         """Called when the script has loaded or cleared the state of an optimizer."""

@@ -21,7 +21,7 @@ from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, ACTION_SAVE, ACTION_STOP, PushMetadata, StepResult
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.collectives import Collectives
-from paceline.core.steps.metrics import GRAD_NORM_PREFIX
+from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
 from paceline.core.steps.nonfinite_check import NonfiniteCounter
 from paceline.errors import ConfigError
 from paceline.protocol import messages
@@ -40,8 +40,8 @@ class RuntimeSteps(WorkerComponents):
             context,
             script_state,
             collectives,
-            after_sync=self._after_sync,
-            get_position=self._position_state_dict,
+            after_sync=self._record_synced_step,
+            get_position=self._data_position_state_dict,
             get_worker_state=lambda: self.epoch_tracker.state_dict(),
         )
         self.rank, self.job, self.directory = context.rank, context.job, context.directory
@@ -54,20 +54,21 @@ class RuntimeSteps(WorkerComponents):
         self.variable_calls = self.stored_variables
         self.batch_balancer = self.epoch_tracker.batch_balancer
         self.data_shard = replace(
-            DataShard.for_worker(context.job, context.rank, context.trained_batches), balanced_sizes=self.batch_balancer
+            DataShard.for_worker(context.job, context.rank, context.trained_batches),
+            balanced_batch_sizes=self.batch_balancer,
         )
-        self._run_state.on_wakeup = self._membership.on_wakeup
+        self._run_state.on_wakeup = self._membership.recover_and_serve_peers
         # Warns of objects that were not wrapped; None if the script runs in another process.
         self.unwrapped_check: UnwrappedCheck | None = None
         self._nonfinite_counter = NonfiniteCounter(context)
-        self._step_loss_check, self._epoch_loss_check = (
+        self._step_nonfinite_loss_check, self._epoch_nonfinite_loss_check = (
             NonfiniteLossCheck(context, warn_threshold=16),
             NonfiniteLossCheck(context, warn_threshold=3),
         )
         self._samples_at_last_step = 0  # number of samples read before the last optimizer step
         # True in the first step after joining mid-run, in which this worker's gradient counts as 0 samples.
         self._has_just_joined = False
-        self.gradient_weights: dict[int, float] = {}  # rank -> how much its gradient counted in the last average
+        self.gradient_weight_by_rank: dict[int, float] = {}  # rank -> how much its gradient counted in the last average
         self.profiler: StepProfiler | None = None
         if self.job.profile:
             from paceline.core.worker.profiler import StepProfiler  # imported late, since it loads torch's profiler
@@ -120,16 +121,20 @@ class RuntimeSteps(WorkerComponents):
         step_result = dist_optimizer.push_and_pull(push)
         if self._pace.quorum:
             self._run_state.wait_state[self.rank] = NOT_WAITING
-        self.gradient_weights = {self.rank: 1.0} if not skip_gradient and dist_optimizer.was_gradient_finite else {}
+        self.gradient_weight_by_rank = (
+            {self.rank: 1.0} if not skip_gradient and dist_optimizer.was_gradient_finite else {}
+        )
         if step_result is not None and (synchronizer := dist_optimizer.step_synchronizer) is not None:
-            self.gradient_weights = synchronizer.gradient_weights(step_result.step, step_result.contributors)
-        self._after_step(index, step_result, push, is_primary=is_primary, skip_gradient=skip_gradient)
+            self.gradient_weight_by_rank = synchronizer.gradient_weight_by_rank(
+                step_result.step, step_result.contributors
+            )
+        self._run_checks_after_step(index, step_result, push, is_primary=is_primary, skip_gradient=skip_gradient)
         if is_primary and self.profiler is not None:
             self.profiler.profile_step(is_last=self.finished)
         if gradients is not None:
-            progress.step_metrics.global_samples = gradients.finish_step()
+            progress.step_metrics.global_samples = gradients.global_samples_after_step()
             return True
-        return self.rank in self.gradient_weights and (step_result is None or step_result.is_applied)
+        return self.rank in self.gradient_weight_by_rank and (step_result is None or step_result.is_applied)
 
     def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
         return self.epoch_tracker.claim_batch(num_batches, prefetches)
@@ -137,17 +142,21 @@ class RuntimeSteps(WorkerComponents):
     def store_batch_gradient(self, *, skip_gradient: bool) -> BatchClaim | None:
         self.progress.end_batch()
         self.progress.record_compute_time()
-        self.progress.start_clock()
-        claim = self._required_batch_gradients.store_gradient(self.progress.batch_samples, skip_gradient=skip_gradient)
+        self.progress.restart_compute_timer()
+        claim = self._required_batch_gradients.store_gradient(
+            self.progress.current_batch_size, skip_gradient=skip_gradient
+        )
         # A batch that was recomputed only to check another worker's gradient does not count its samples again.
-        self._samples_at_last_step += self.progress.batch_samples * self._required_batch_gradients.was_audit_recompute
+        self._samples_at_last_step += (
+            self.progress.current_batch_size * self._required_batch_gradients.was_audit_recompute
+        )
         return claim
 
     def set_clip_coef(self, clip_coef: float) -> None:
         # The factor must be above 0, since 0 in shared memory means "not clipped".
         self._required_batch_gradients.clip_coef = max(clip_coef, sys.float_info.min)
 
-    def release_claim(self) -> None:
+    def release_batch_claim(self) -> None:
         self._required_batch_gradients.release_claim()
 
     @property
@@ -158,14 +167,14 @@ class RuntimeSteps(WorkerComponents):
 
     def may_step(self, index: int) -> bool:
         termination = self.termination
-        self._has_just_joined = not self.fast_forward.has_joined and self.fast_forward.resume_state is None
-        self.epoch_tracker.finish_broken_loops()
+        self._has_just_joined = not self.fast_forward.has_joined and self.fast_forward.resume_checkpoint is None
+        self.epoch_tracker.finish_loops_left_by_break()
         self.progress.end_batch()
-        if termination.finished and not termination.may_take_trailing_step(index):
+        if termination.finished and not termination.may_finish_batch_after_end(index):
             termination.raise_if_interrupted()
-            termination.on_step_after_end()
+            termination.warn_or_exit_on_step_after_end()
             return False
-        if not self.is_participating():
+        if not self.join_run_unless_replaying():
             return False
         if not self.epoch_tracker.num_loaders:
             # Save a due checkpoint and let workers join or leave. With loaders, this runs before each batch instead.
@@ -176,7 +185,7 @@ class RuntimeSteps(WorkerComponents):
 
     def _make_push_metadata(self, index: int, *, is_primary: bool, skip_gradient: bool) -> PushMetadata:
         """Returns what this worker sends with its gradient, such as its number of samples and its loss."""
-        progress, weight = self.progress, self._sample_weight(index)
+        progress, weight = self.progress, self._num_samples_in_gradient(index)
         progress.sample_counter.restart_count(index)
         if is_primary:
             # Samples count in the metrics even if the script discarded their gradients. Without loaders, the count is
@@ -197,105 +206,109 @@ class RuntimeSteps(WorkerComponents):
         )
         return PushMetadata(
             SKIP_GRADIENT_WEIGHT if skip_gradient else weight,
-            progress.unchecked_loss,
+            progress.loss_since_last_stop_check,
             next_action,
             1,
             self.epoch_tracker.data_position(),
         )
 
-    def _sample_weight(self, index: int) -> float:
+    def _num_samples_in_gradient(self, index: int) -> float:
         """Returns from how many samples the gradient of this step was computed."""
         return float(self.progress.sample_counter.samples_in_gradient(index)) if self.epoch_tracker.num_loaders else 1.0
 
-    def _after_step(
+    def _run_checks_after_step(
         self, index: int, step_result: StepResult | None, push: PushMetadata, *, is_primary: bool, skip_gradient: bool
     ) -> None:
         """Called after each optimizer step: checks for NaN gradients, a due checkpoint, and the end of training."""
         termination, progress = self.termination, self.progress
-        if push.next_action == ACTION_SAVE and step_result is not None and step_result.is_applied:
-            self.checkpointer.on_save_requested()
+        if push.action_after_step == ACTION_SAVE and step_result is not None and step_result.is_applied:
+            self.checkpointer.restart_save_timer()
         if not skip_gradient:
             self._nonfinite_counter.check_gradient(index, self.dist_optimizers[index], self.step_number)
-            self._step_loss_check.raise_if_diverged()
+            self._step_nonfinite_loss_check.raise_if_diverged()
         progress.record_exchange_time(step_result)
         if self.batch_balancer is not None and is_primary and not skip_gradient:
-            self.batch_balancer.measure_step(
+            self.batch_balancer.measure_step_speed(
                 push.data_position, progress.total_compute_s, int(progress.step_metrics.samples)
             )
         self._warn_of_unwrapped()
         if step_result is not None:
-            self._after_sync(index, step_result)
+            self._record_synced_step(index, step_result)
         else:
-            self.epoch_tracker.publish_training_loader()
+            self.epoch_tracker.mark_loader_as_training()
             reason = termination.local_step_stop_reason() if is_primary and self._pace.averages_parameters else None
             if reason is not None:
-                self.period_flusher.flush_local_steps()
+                self.local_step_flusher.flush_local_steps()
                 if not termination.finished:
                     termination.end_training(reason)
         progress.send_metrics_if_due()
 
-    def _after_sync(self, index: int, step_result: StepResult) -> None:
+    def _record_synced_step(self, index: int, step_result: StepResult) -> None:
         """Counts a step taken with the other workers. Ends training if this was the last step."""
         progress, is_primary = self.progress, self.progress.primary_optimizer.is_primary(index)
         if not step_result.is_finished:
-            self.epoch_tracker.on_step_result(applied=step_result.is_applied)
+            self.epoch_tracker.record_gradient_applied(applied=step_result.is_applied)
         if not step_result.is_applied and not is_primary:
             progress.step_metrics.dropped += not step_result.is_finished
         elif step_result.is_finished:
-            progress.discard_step()
+            progress.discard_step_metrics()
         elif not step_result.is_applied:
             progress.record_dropped_step()
         elif is_primary:
-            progress.record_step(step_result)
+            progress.record_step_metrics(step_result)
         if not progress.is_synchronous:
             if is_primary:
-                progress.unchecked_loss = (0.0, 0.0)
+                progress.loss_since_last_stop_check = (0.0, 0.0)
             self.termination.end_if_peers_ended(interrupt=True)
         elif is_primary:
             if self._run_state.is_recovery_pending:
-                self._membership.on_wakeup()
-            self.termination.after_sync_step(step_result)
+                self._membership.recover_and_serve_peers()
+            self.termination.stop_or_save_after_sync_step(step_result)
             # With loaders, KeyboardInterrupt is raised at the next batch instead.
             if not self.epoch_tracker.num_loaders:
                 self.termination.raise_if_interrupted()
 
-    def grad_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
-        self.epoch_tracker.finish_broken_loops()
-        if not self.is_participating():
+    def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+        self.epoch_tracker.finish_loops_left_by_break()
+        if not self.join_run_unless_replaying():
             return 1.0
         dist_optimizer = self.dist_optimizers[index]
-        norm = dist_optimizer.reduce_norm(param_mask, norm_type, self._sample_weight(index))
+        norm = dist_optimizer.averaged_gradient_norm(param_mask, norm_type, self._num_samples_in_gradient(index))
         if (synchronizer := dist_optimizer.step_synchronizer) is not None:
-            self.gradient_weights = synchronizer.weights_at_last_norm
+            self.gradient_weight_by_rank = synchronizer.grad_weights_at_last_norm
         return norm
 
-    def is_participating(self) -> bool:
+    def join_run_unless_replaying(self) -> bool:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
         if self.fast_forward.are_steps_ignored or self.fast_forward.has_epochs_to_replay:
             return False
         return self.fast_forward.has_joined or self._membership.join(self.epoch_tracker.num_loaders)
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
-        self.epoch_tracker.finish_broken_loops()
-        self.progress.sample_counter.discount_zeroed(index, current_batch=current_batch)
+        self.epoch_tracker.finish_loops_left_by_break()
+        self.progress.sample_counter.discount_zeroed_samples(index, current_batch=current_batch)
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
         progress = self.progress
         if self.fast_forward.are_steps_ignored or not self.fast_forward.has_joined:
             return
-        self.epoch_tracker.finish_broken_loops()
+        self.epoch_tracker.finish_loops_left_by_break()
         if self.epoch_tracker.is_between_epochs and not progress.step_metrics.stepped:
             progress.log_after_epoch(loss, values if self.rank == 0 else {})
             if loss is not None:
-                self._epoch_loss_check.record_loss(loss, self.step_number, progress.epoch)
+                self._epoch_nonfinite_loss_check.record_loss(loss, self.step_number, progress.epoch)
             return
-        if (self.finished and not progress.step_metrics.stepped) or (progress.batch_stepped and progress.batch_dropped):
+        if (self.finished and not progress.step_metrics.stepped) or (
+            progress.has_stepped_on_batch and progress.batch_dropped
+        ):
             return
         step = progress.step_metrics.step if progress.step_metrics.stepped else progress.step_number
         if loss is not None:
             progress.log_loss(loss)
-            self._step_loss_check.record_loss(loss, step + (not progress.step_metrics.stepped), progress.epoch)
-        if values and (self.rank == 0 or next(iter(values)).startswith(GRAD_NORM_PREFIX)):
+            self._step_nonfinite_loss_check.record_loss(
+                loss, step + (not progress.step_metrics.stepped), progress.epoch
+            )
+        if values and (self.rank == 0 or next(iter(values)).startswith(GRAD_NORM_METRIC_PREFIX)):
             self._channel.send(messages.ValuesLogged(step, values))
 
     def show_notice(self, text: str, kind: str = "alarm") -> None:
@@ -303,43 +316,43 @@ class RuntimeSteps(WorkerComponents):
 
     def report_gradient_fingerprint(self, fingerprint: int) -> None:
         if not self._run_state.num_deaths[self.rank]:
-            self._channel.send(messages.GradientFingerprint(fingerprint, self.progress.num_batches > 0))
+            self._channel.send(messages.GradientFingerprint(fingerprint, self.progress.num_batches_read > 0))
 
-    def report_row_order(self, column: str, row_set_hash: int, order_hash: int) -> None:
+    def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         self._channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
 
     def report_batch_norm(self) -> None:
         if self.batch_balancer is not None:
             self.batch_balancer.warn_of_batch_norm()
 
-    def check_unwrapped(self) -> None:
+    def warn_of_unwrapped_objects(self) -> None:
         if not self.dist_optimizers or (self.unwrapped_check is not None and self.unwrapped_check.is_check_due):
             self._warn_of_unwrapped()
 
-    def _position_state_dict(self) -> dict[str, Any]:
+    def _data_position_state_dict(self) -> dict[str, Any]:
         """Returns, for a checkpoint, all workers' positions in their data and the run's step counts. Call it while
         holding the run's lock, between two steps of this worker."""
-        self.reconciler.commit_all_positions()
+        self.reconciler.commit_all_data_positions()
         data_state = data_position.data_state_dict(
             self.context,
-            self.epoch_tracker.batch_sizes,
+            self.epoch_tracker.batch_size_by_loader,
             self.leases,
             self._epoch_barrier.training_loaders,
             self.data_shard,
         )
-        step_counts = self.progress.primary_optimizer.step_counts(self.progress.pushes_per_step)
+        step_counts = self.progress.primary_optimizer.step_counts_for_checkpoint(self.progress.pushes_per_step)
         return data_state | {"leading": step_counts, "hash_seed": os.environ.get("PYTHONHASHSEED")}
 
-    def state_after_step(self, index: int, step: int) -> dict[str, Any]:
+    def checkpoint_state_after_step(self, index: int, step: int) -> dict[str, Any]:
         """Returns the ``state.json`` of a checkpoint after synchronous step ``step`` of optimizer ``index``.
 
         Call it under the run's lock, after all workers have sent their gradients and before this one applies them.
         """
         primary, memory = self.progress.primary_optimizer, self.dist_optimizers[index].memory
         for worker in range(self._run_state.rank_limit):
-            self.reconciler.commit_position(worker, memory.data_position(worker, step))
+            self.reconciler.commit_data_position(worker, memory.data_position(worker, step))
         state, counts = (
-            self._position_state_dict(),
+            self._data_position_state_dict(),
             [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers],
         )
         counts[index]["number"] = step

@@ -62,14 +62,14 @@ class ScalarReducer:
         memory = runtime.collectives.request_reduce_memory(
             reduce_buffer.size_bytes(max_workers), reduce_buffer.per_worker_regions(max_workers)
         )
-        self._memory, self._history = ReduceBuffer(memory, max_workers), ReduceHistory(context.directory)
-        self._history.skip_to_offset(runtime.epoch_tracker.skipped_reduce_bytes)
+        self._memory, self._result_history = ReduceBuffer(memory, max_workers), ReduceHistory(context.directory)
+        self._result_history.skip_to_offset(runtime.epoch_tracker.skipped_sum_history_bytes)
         with self._lock:
-            self._memory.init_results_file_size(self._history.size_bytes)
+            self._memory.init_results_file_size(self._result_history.size_bytes)
             self._memory.cancel_call(self._rank)
         self._is_resumed = context.resume_checkpoint is not None and not deaths
         # True in a restarted or resumed worker, whose script may repeat ``run.sum`` calls that are already complete.
-        self._may_replay = self._is_resumed or deaths > 0
+        self._may_replay_saved_results = self._is_resumed or deaths > 0
         # Hash of a calling line -> (epoch, step count) at its last ``run.sum`` call.
         self._last_call_by_site: dict[int, tuple[int, int]] = {}
         self._is_repeat_call = False  # True if the current ``run.sum`` line has already been called in this epoch
@@ -82,23 +82,26 @@ class ScalarReducer:
         runtime, memory = self._runtime, self._memory
         if runtime.termination.has_left_run:
             raise WorkerExit
-        runtime.epoch_tracker.finish_broken_loops()
-        call, local_values = self._make_call(reduce_request), reduce_request.local_values
+        runtime.epoch_tracker.finish_loops_left_by_break()
+        call, local_values = self._make_reduce_call(reduce_request), reduce_request.local_values
         self._is_repeat_call = self._record_call_site(reduce_request, call.epoch)
-        if self._may_replay:
-            if (replayed := self._replay_result(reduce_request)) is not None:
+        if self._may_replay_saved_results:
+            if (replayed := self._result_for_replayed_call(reduce_request)) is not None:
                 return replayed
-            call = self._make_call(reduce_request)  # computed again, since this worker may have joined the run by now
-        if runtime.has_joined and (not runtime.is_participating() or self._has_only_dummy_batches()):
+            # Computed again, since this worker may have joined the run by now.
+            call = self._make_reduce_call(reduce_request)
+        if runtime.has_joined and (not runtime.join_run_unless_replaying() or self._has_only_dummy_batches()):
             local_values = local_values.zeros  # a dummy batch adds nothing
         memory.submit_call(self._rank, call, reduce_request.call_description, local_values)
-        self._reduce_if_complete(call)
+        self._reduce_if_all_arrived(call)
         self._run_state.notify(self._rank)
-        while memory.is_waiting(self._rank):
-            self._run_state.wait_until(lambda: not memory.is_waiting(self._rank) or self._find_participants(call))
-            if memory.is_waiting(self._rank) and self._reduce_if_complete(call):
-                self._run_state.wake_all()
-        self._may_replay = self._may_replay and call.is_training
+        while memory.is_waiting_for_result(self._rank):
+            self._run_state.wait_until(
+                lambda: not memory.is_waiting_for_result(self._rank) or self._find_participants(call)
+            )
+            if memory.is_waiting_for_result(self._rank) and self._reduce_if_all_arrived(call):
+                self._run_state.wake_all_futex_waiters()
+        self._may_replay_saved_results = self._may_replay_saved_results and call.is_training
         return memory.read_result(self._rank)
 
     def _has_only_dummy_batches(self) -> bool:
@@ -106,11 +109,11 @@ class ScalarReducer:
         runtime = self._runtime
         return (
             runtime.fast_forward.had_dummy_batch
-            and not runtime.progress.num_batches
+            and not runtime.progress.num_batches_read
             and runtime.stored_variables.is_new_worker
         )
 
-    def _make_call(self, reduce_request: ReduceRequest) -> ReduceCall:
+    def _make_reduce_call(self, reduce_request: ReduceRequest) -> ReduceCall:
         epoch_tracker, run_state = self._runtime.epoch_tracker, self._run_state
         training_loaders = [loader for loader in range(epoch_tracker.num_loaders) if run_state.loader_trained[loader]]
         epoch = sum(run_state.finished_epochs(loader)[self._rank] for loader in training_loaders)
@@ -134,36 +137,36 @@ class ScalarReducer:
         memory, run_state = self._memory, self._run_state
 
         def first_epoch(worker: int) -> int:
-            epoch = memory.first_epoch(worker, run_state.num_deaths[worker])
+            epoch = memory.first_included_epoch(worker, run_state.num_deaths[worker])
             return call.epoch + 1 if epoch is None else epoch
 
         return find_participants(
             call, [memory.pending_call(worker) for worker in range(run_state.rank_limit)], first_epoch, run_state
         )
 
-    def _reduce_if_complete(self, call: ReduceCall) -> bool:
+    def _reduce_if_all_arrived(self, call: ReduceCall) -> bool:
         """Adds up the numbers once all workers have made this call. Raises ConfigError if one makes another call."""
         participants = self._find_participants(call)
         if isinstance(participants, tuple):
             with self._lock:
-                if self._memory.is_waiting(self._rank):
+                if self._memory.is_waiting_for_result(self._rank):
                     if call.is_training:
-                        self._admit_joiners(call.epoch)
+                        self._admit_joiners_next_epoch(call.epoch)
                     participants = self._find_participants(call)
                     if isinstance(participants, tuple):
                         self._reduce_and_publish(call, participants)
-        if isinstance(participants, ReduceMismatch) and self._memory.is_waiting(self._rank):
+        if isinstance(participants, ReduceMismatch) and self._memory.is_waiting_for_result(self._rank):
             raise self._mismatch_error(participants.worker)
         return isinstance(participants, tuple)
 
-    def _admit_joiners(self, epoch: int) -> None:
+    def _admit_joiners_next_epoch(self, epoch: int) -> None:
         """Makes newly joined workers take part in the training loop's ``run.sum`` calls from the next epoch on.
 
         Call it under the run's lock.
         """
         for worker, deaths in enumerate(self._run_state.num_deaths):
-            if self._memory.first_epoch(worker, deaths) is None:
-                self._memory.set_first_epoch(worker, deaths, epoch + 1)
+            if self._memory.first_included_epoch(worker, deaths) is None:
+                self._memory.set_first_included_epoch(worker, deaths, epoch + 1)
 
     def _reduce_and_publish(self, call: ReduceCall, participants: tuple[int, ...]) -> None:
         """Adds up the numbers of all workers in ``participants``, and publishes the result. Needs the run's lock."""
@@ -176,11 +179,13 @@ class ScalarReducer:
         if any(self._run_state.end_status):
             step += 1
         try:
-            end = self._history.write_sum(end, call.call_site_id, step, total, is_repeat_call=self._is_repeat_call)
+            end = self._result_history.append_sum_result(
+                end, call.call_site_id, step, total, is_repeat_call=self._is_repeat_call
+            )
         except OSError as error:
             self._warn_of_write_error(error)
         for worker in participants if not call.is_training else ():
-            memory.set_first_epoch(worker, self._run_state.num_deaths[worker], 0)
+            memory.set_first_included_epoch(worker, self._run_state.num_deaths[worker], 0)
         memory.publish_result(participants, total, end)
 
     def _warn_of_write_error(self, error: OSError) -> None:
@@ -198,7 +203,7 @@ class ScalarReducer:
         memory, rank = self._memory, self._rank
         peer_status = (
             f"worker {other} is in {memory.call_description(other)}"
-            if memory.is_waiting(other)
+            if memory.is_waiting_for_result(other)
             else f"worker {other} has finished"
         )
         return ConfigError(
@@ -211,7 +216,7 @@ class ScalarReducer:
 
     # --- in a restarted worker ---
 
-    def _replay_result(self, reduce_request: ReduceRequest) -> ReduceValues | None:
+    def _result_for_replayed_call(self, reduce_request: ReduceRequest) -> ReduceValues | None:
         """Returns the result of a ``run.sum`` that a restarted worker replays; None if it must really all-reduce.
 
         The result is the one that the other workers have saved, or else just this worker's own values.
@@ -220,7 +225,7 @@ class ScalarReducer:
         while not runtime.has_joined:
             is_dummy_batch, end = runtime.fast_forward.are_steps_ignored, memory.results_file_size
             if (
-                saved := self._history.pop_result(end, reduce_request.call_site_id, whole_epoch=is_dummy_batch)
+                saved := self._result_history.pop_result(end, reduce_request.call_site_id, whole_epoch=is_dummy_batch)
             ) is not None:
                 return saved
             # While the script replays finished epochs, return only this worker's values. Exception: a worker added
@@ -236,14 +241,16 @@ class ScalarReducer:
                 return None  # wait for the others: in a resumed run, all workers repeat this call
             if run_state.worker_state[rank] == EXITED and self._wait_for_next_result(end):
                 continue
-            if run_state.worker_state[rank] == EXITED or not runtime.is_participating():
+            if run_state.worker_state[rank] == EXITED or not runtime.join_run_unless_replaying():
                 return reduce_request.local_values
-        call = self._make_call(reduce_request)
+        call = self._make_reduce_call(reduce_request)
         if not call.is_training:
-            return self._history.pop_result(memory.results_file_size, reduce_request.call_site_id, whole_epoch=False)
+            return self._result_history.pop_result(
+                memory.results_file_size, reduce_request.call_site_id, whole_epoch=False
+            )
         with self._lock:
-            self._admit_joiners(call.epoch)
-        first_step = memory.first_epoch(rank, run_state.num_deaths[rank])
+            self._admit_joiners_next_epoch(call.epoch)
+        first_step = memory.first_included_epoch(rank, run_state.num_deaths[rank])
         if first_step is not None and first_step <= call.epoch:
             return None
         if not self._warned_of_local_result and runtime.num_workers > 1:

@@ -21,7 +21,7 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
     has_no_group = _NO_PROCESS_GROUP_TEXT in what
     progress, epoch_tracker = runtime.progress, runtime.epoch_tracker
     is_unsummed = not epoch_tracker.active_loaders and progress.last_eval_start_batch >= max(
-        progress.last_reduce_batch, 0
+        progress.batch_count_at_last_sum, 0
     )
     if is_unsummed and (has_no_group or "raised AssertionError" in what):
         return replace(
@@ -36,12 +36,16 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
         why = "a wrapped loader has paceline's own batch_sampler, and cannot be rebuilt around it"
         return replace(failure, why=why, fix="Ignite's Engine in place of DeterministicEngine (deterministic=False)")
     size = next(
-        (size for size in epoch_tracker.batch_sizes if progress.batch_samples < size and _mentions_number(what, size)),
+        (
+            size
+            for size in epoch_tracker.batch_size_by_loader
+            if progress.current_batch_size < size and _mentions_number(what, size)
+        ),
         None,
     )
     if size is None:
         return failure
-    prefix = f"this batch had {progress.batch_samples} samples, not {size}: "
+    prefix = f"this batch had {progress.current_batch_size} samples, not {size}: "
     if job.split_batches:
         return replace(failure, why=f"{prefix}--split-batches divides each", fix="len(inputs) in place of a fixed size")
     recipients = "a step's batches" if job.batches_per_step else "the workers"

@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.data.indexed_batches import NotTrainingError
 from paceline.core.data.seeds import seed_stream
-from paceline.core.exchange.norms import stored_values, total_norm
+from paceline.core.exchange.norms import dense_or_sparse_values, total_norm
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.sample_weights import gradient_versions
 from paceline.core.worker.runtime import WorkerRuntime
@@ -27,7 +27,7 @@ from paceline.protocol.batch_claims import BatchClaim
 class _CurrentBatch:
     """The state of the batch that the script is working on."""
 
-    is_stored: bool = False  # True once the batch's gradient is stored for the step
+    is_gradient_stored: bool = False  # True once the batch's gradient is stored for the step
     has_stepped: bool = False  # True once the script has called ``optimizer.step()``
     next_claim: BatchClaim | None = None  # this worker's next batch of the same step; set when the gradient is stored
     # Ids and versions of the gradients when last stored or clipped, to detect later changes.
@@ -36,15 +36,15 @@ class _CurrentBatch:
     clip_coef: float | None = None  # clipping factor applied since the gradient was stored; None if not clipped
 
 
-class StepClaims:
+class StepBatchClaims:
     """With ``--batches-per-step``, picks this worker's batches of each step and stores their gradients."""
 
     def __init__(self, runtime: WorkerRuntime) -> None:
         self._runtime = runtime
         self._current_batch: _CurrentBatch | None = None
         self.stepped = True  # False if the last ``optimizer.step()`` has only stored a gradient
-        self.is_spare_batch = False  # True if the gradient of the last batch is not needed
-        self._num_step_calls = 0  # how often the script has called ``optimizer.step()``
+        self.is_batch_gradient_unneeded = False  # True if the gradient of the last batch is not needed
+        self._num_optimizer_step_calls = 0  # how often the script has called ``optimizer.step()``
         # Number of ``optimizer.step()`` calls before the current iteration over the loader.
         self._step_calls_before_epoch = 0
         self._num_epochs = 0  # number of training epochs so far, including those replayed after a restart
@@ -57,11 +57,11 @@ class StepClaims:
     # --- the loader ---
 
     def start_epoch(self) -> None:
-        self._step_calls_before_epoch = self._num_step_calls
+        self._step_calls_before_epoch = self._num_optimizer_step_calls
         self.warn_if_exited_mid_step()
         runtime = self._runtime
         if runtime.rank == runtime.step_number == 0 and (runtime.job.batches_per_step or 0) > runtime.num_workers:
-            self._notify_once(determinism_errors.several_batches_note(), "note")
+            self._notify_once(determinism_errors.several_batches_per_step_note(), "note")
         schedulers = runtime.script_state.find_schedulers(runtime.dist_optimizers)
         if self._has_deferred_step and not self._schedulers.issuperset(schedulers):
             self._notify_once(determinism_errors.late_scheduler_warning())
@@ -71,20 +71,24 @@ class StepClaims:
         claim: BatchClaim | None = self._runtime.claim_batch(num_batches, prefetches)
         while claim is not None:
             self._current_batch = batch = _CurrentBatch()
-            self.is_spare_batch = claim.is_spare
+            self.is_batch_gradient_unneeded = claim.is_spare
             is_first, steps, grad_versions = (
-                self._num_step_calls == self._step_calls_before_epoch,
-                self._num_step_calls,
+                self._num_optimizer_step_calls == self._step_calls_before_epoch,
+                self._num_optimizer_step_calls,
                 self._grad_versions(),
             )
             yield claim
             if not batch.has_stepped:
-                if not is_first or steps != self._num_step_calls or self._grad_versions() not in (grad_versions, []):
-                    raise determinism_errors.accumulation_error()
+                if (
+                    not is_first
+                    or steps != self._num_optimizer_step_calls
+                    or self._grad_versions() not in (grad_versions, [])
+                ):
+                    raise determinism_errors.batch_without_step_error()
                 self._current_batch = None
-                self._runtime.release_claim()
+                self._runtime.release_batch_claim()
                 if claim.is_spare or claim.num_workers < self._runtime.num_workers:
-                    self._notify_once(determinism_errors.uneven_reads_warning())
+                    self._notify_once(determinism_errors.uneven_eval_batches_warning())
                 raise NotTrainingError
             claim = batch.next_claim
 
@@ -114,15 +118,17 @@ class StepClaims:
             if self._store_gradient(batch, skip_gradient=False):
                 # Include all parameters: one without a gradient in this batch may get one from another batch.
                 step_mask = bytes([1]) * len(param_mask) if batch.norm_covers_all_params else param_mask
-                return self._runtime.grad_norm(0, step_mask, norm_type) * (
+                return self._runtime.averaged_gradient_norm(0, step_mask, norm_type) * (
                     1.0 if batch.clip_coef is None else batch.clip_coef
                 )
-        return total_norm([stored_values(parameter.grad) for parameter, is_included in pairs if is_included], norm_type)
+        return total_norm(
+            [dense_or_sparse_values(parameter.grad) for parameter, is_included in pairs if is_included], norm_type
+        )
 
-    def on_clip(self, clip_coef: torch.Tensor) -> None:
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
         """Records that clipping has multiplied gradients by ``clip_coef``. Raises ConfigError if it skipped some."""
         batch = self._current_batch
-        if batch is not None and batch.is_stored and not batch.has_stepped:
+        if batch is not None and batch.is_gradient_stored and not batch.has_stepped:
             if not batch.norm_covers_all_params:
                 raise determinism_errors.partial_clipping_error()
             batch.clip_coef, batch.grad_versions = (
@@ -139,7 +145,7 @@ class StepClaims:
             self._notify_once(determinism_errors.grad_scaler_skip_warning())
         self.stepped = self._store_gradient(batch, skip_gradient=skip_gradient)
         batch.has_stepped = True
-        self._num_step_calls += 1
+        self._num_optimizer_step_calls += 1
         self._has_deferred_step |= not self.stepped
         if self.stepped and batch.clip_coef is not None:
             self._runtime.set_clip_coef(batch.clip_coef)
@@ -147,9 +153,9 @@ class StepClaims:
 
     def _store_gradient(self, batch: _CurrentBatch, *, skip_gradient: bool) -> bool:
         """Stores the batch's gradient, if not yet stored. Returns True if the step has all its gradients."""
-        if not batch.is_stored:
+        if not batch.is_gradient_stored:
             batch.next_claim = self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
-            batch.is_stored, batch.grad_versions = True, self._grad_versions()
+            batch.is_gradient_stored, batch.grad_versions = True, self._grad_versions()
         elif batch.grad_versions != self._grad_versions():
             raise determinism_errors.grad_changed_after_norm_error()
         return batch.next_claim is None
@@ -166,10 +172,10 @@ class StepClaims:
         Raises ConfigError between a batch and its ``optimizer.step()``.
         """
         batch = self._current_batch
-        if batch is not None and not batch.has_stepped and (self._num_step_calls or self._grad_versions()):
-            raise determinism_errors.sum_before_step_error()
+        if batch is not None and not batch.has_stepped and (self._num_optimizer_step_calls or self._grad_versions()):
+            raise determinism_errors.run_sum_before_step_error()
         if not self.stepped:
-            self._notify_once(determinism_errors.sum_mid_step_warning())
+            self._notify_once(determinism_errors.run_sum_mid_step_warning())
         return self.stepped
 
     def _grad_versions(self) -> object:

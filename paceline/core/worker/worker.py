@@ -17,7 +17,7 @@ from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data.loader_wrapper import CountSamplesFn, wrap_loader
 from paceline.core.epochs.batch_sizes import have_batch_norm
-from paceline.core.epochs.script_loops import ScriptLoops
+from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.steps import clipping
@@ -25,7 +25,7 @@ from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
-from paceline.core.worker.step_claims import StepClaims
+from paceline.core.worker.step_claims import StepBatchClaims
 from paceline.errors import ConfigError, format_warning
 
 
@@ -39,28 +39,34 @@ class Worker:
             runtime.job,
             runtime.dist_optimizers,
         )
-        self._step_claims = StepClaims(runtime) if self.job.batches_per_step else None
-        self.script_loops = ScriptLoops(
-            runtime.loop_calls, runtime.loop_state, self.dist_optimizers, self._step_claims, self._before_batch
+        self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
+        self.script_loops = ScriptLoopTracker(
+            runtime.loop_calls,
+            runtime.loop_state,
+            self.dist_optimizers,
+            self._step_claims,
+            self._run_checks_before_batch,
         )
-        self.zero_grad_tracker = ZeroGradTracker(self.dist_optimizers, runtime.on_zero_grad, self._before_zero_grad)
+        self.zero_grad_tracker = ZeroGradTracker(
+            self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
+        )
         self.extensions: list[Extension] = []
         has_peers = self.job.workers > 1
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
         self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)
         # A restarted script gets its data's order back only after its loop has begun.
         is_compared = has_peers and self.job.data == "shared" and not runtime.variable_calls.restart_reason
-        self._user_shuffle_check = ManualShuffleCheck(runtime.report_row_order) if is_compared else None
-        self.before_first_step: Callable[[], None] | None = None  # called once, before any parameter changes
-        self.on_step_after_end: Callable[[], None] = lambda: None
-        self.script_setup = runtime.script_state.setup_checker = ResumeSetupChecker(
+        self._user_shuffle_check = ManualShuffleCheck(runtime.report_row_order_hashes) if is_compared else None
+        self.before_first_step_callback: Callable[[], None] | None = None  # called once, before any parameter changes
+        self.step_after_end_callback: Callable[[], None] = lambda: None
+        self.resume_setup_checker = runtime.script_state.setup_checker = ResumeSetupChecker(
             self.job,
             self.rank,
-            runtime.saved_setup,
+            runtime.saved_setup_record,
             run_name=runtime.directory.name,
             notify_user=runtime.show_notice,
             kept_objects=runtime.script_state.kept_objects,
-            has_evaluated=self.script_loops.has_evaluated,
+            has_evaluated=self.script_loops.was_last_loop_evaluation,
         )
 
     # --- what the script wraps ---
@@ -84,7 +90,7 @@ class Worker:
             for extension in self.extensions:
                 extension.on_optimizer_rewrap(replaces, optimizer)
         else:
-            self.script_setup.add_optimizer(optimizer)
+            self.resume_setup_checker.add_optimizer(optimizer)
         dist_optimizer = self.runtime_for_collective.register_optimizer(
             optimizer, names, sparse_param_ids, replaces=replaces
         )
@@ -95,7 +101,7 @@ class Worker:
     def wrap_loader(self, loader: Any, count: CountSamplesFn | None) -> Any:
         """Returns a loader that yields this worker's shard of the batches. All workers must call this together with
         ``--assign lease`` or ``--data served``."""
-        self.script_setup.add_loader(loader)
+        self.resume_setup_checker.add_loader(loader)
         index = self.runtime_for_collective.add_loader(loader)
         if self.job.data == "served" and self.job.workers > 1:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
@@ -136,12 +142,12 @@ class Worker:
         """True while learning-rate schedulers must not step: training is over, or the step needs more batches."""
         return self.runtime.schedulers_frozen or not self.stepped
 
-    def _before_batch(self) -> None:
+    def _run_checks_before_batch(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
-        self.zero_grad_tracker.before_batch()
-        self.runtime.check_unwrapped()
+        self.zero_grad_tracker.discount_batch_if_zeroed()
+        self.runtime.warn_of_unwrapped_objects()
 
-    def _before_zero_grad(self) -> None:
+    def _run_checks_before_zero_grad(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
         self.script_loops.prefetch_tracker.detect_prefetch()
 
@@ -150,7 +156,7 @@ class Worker:
         worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
         self.script_loops.before_step()
         if self.runtime.finished:
-            self.on_step_after_end()
+            self.step_after_end_callback()
         self.zero_grad_tracker.forget_zero_grad(index)
         if (
             self.script_loops.should_skip_step(index, consume=True)
@@ -160,11 +166,11 @@ class Worker:
             return False
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
-        if self.before_first_step is not None:
-            self.before_first_step()
-            self.before_first_step = None
+        if self.before_first_step_callback is not None:
+            self.before_first_step_callback()
+            self.before_first_step_callback = None
         if not skip_gradient:
-            self._prepare_gradients(index)
+            self._check_and_clip_gradients(index)
         if self._step_claims is not None and not self._step_claims.finish_batch(skip_gradient=skip_gradient):
             return False
         for extension in self.extensions:
@@ -173,21 +179,21 @@ class Worker:
         if self._step_claims is not None:
             self._step_claims.after_step()
         for extension in self.extensions:
-            extension.after_step(index, self.runtime.gradient_weights)
+            extension.after_step(index, self.runtime.gradient_weight_by_rank)
         if not skip_gradient:
             self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
         return is_applied
 
-    def _prepare_gradients(self, index: int) -> None:
+    def _check_and_clip_gradients(self, index: int) -> None:
         """Called before each step that uses the gradients. Clips them as ``--clip`` says."""
         parameters = self.dist_optimizers[index].parameters
-        if index == 0 and not (self._step_claims and self._step_claims.is_spare_batch):
+        if index == 0 and not (self._step_claims and self._step_claims.is_batch_gradient_unneeded):
             self._duplicate_gradient_check.before_step(parameters)
         if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
             remote = (parameter for extension in self.extensions for parameter in extension.remote_parameters(index))
             nn.utils.clip_grad_norm_([*parameters, *remote], self.job.clip)
 
-    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the averaged gradient. ``param_mask`` has a byte per parameter: 1 to include it."""
         self.script_loops.prefetch_tracker.detect_prefetch()
         if self.script_loops.should_skip_step(self.dist_optimizers.index(dist_optimizer)):
@@ -197,24 +203,24 @@ class Worker:
         index = self.dist_optimizers.index(dist_optimizer)
         for extension in self.extensions:
             extension.before_grad_norm(index)
-        norm = self.runtime.grad_norm(index, param_mask, norm_type)
+        norm = self.runtime.averaged_gradient_norm(index, param_mask, norm_type)
         for extension in self.extensions:
             extension.after_grad_norm(index)
         return norm
 
-    def on_clip(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
+    def record_clip_coef(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
         """Called when the script has multiplied gradients by ``clip_coef``."""
         if self._step_claims is not None:
-            self._step_claims.on_clip(clip_coef)
+            self._step_claims.record_clip_coef(clip_coef)
         else:
-            dist_optimizer.on_clipped(clip_coef)
+            dist_optimizer.record_clip_coef(clip_coef)
 
     def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
         """All-reduces the values of a ``run.sum`` or ``run.mean``. Every worker must call it at the same line."""
-        self.script_loops.prefetch_tracker.on_sum_call(reduce_request.call_site_id)
+        self.script_loops.prefetch_tracker.end_epochs_at_new_sum_site(reduce_request.call_site_id)
         self._grad_after_step_check.clear_reads()
         if self.script_loops.script_variables is not None:
-            self.script_loops.script_variables.before_evaluation()
+            self.script_loops.script_variables.unmute_after_last_replay()
         if self.script_loops.is_replaying_batches or (
             self._step_claims is not None and not self._step_claims.can_all_reduce()
         ):
@@ -229,7 +235,7 @@ class Worker:
 
     def after_load(self, parameters: Iterable[nn.Parameter]) -> None:
         for index in self._owning_optimizer_indices(parameters):
-            self.runtime.after_load(index)
+            self.runtime.broadcast_loaded_parameters(index)
 
     def _owning_optimizer_indices(self, parameters: Iterable[nn.Parameter]) -> list[int]:
         """Returns the indices of the wrapped optimizers that have one of these parameters."""
@@ -249,7 +255,7 @@ class Worker:
         """Leaves the run when the script has ended."""
         if not self.runtime.is_closed:
             self._grad_after_step_check.warn_if_grads_were_read()
-            self.script_loops.on_script_end()
+            self.script_loops.end_open_loops()
             if self._step_claims is not None and not self.runtime.finished:
                 self._step_claims.warn_if_exited_mid_step()
         self.runtime.finish()

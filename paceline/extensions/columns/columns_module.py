@@ -47,7 +47,7 @@ class Columns(nn.Module):
         self.scalings: list[SavedScaling] = []  # how the columns of ``features`` were scaled
         self._table = _Table(table_keys, KeyIndex(table_keys, "the table"), values)
         self.net = net
-        self.unknown = nn.Parameter(torch.zeros_like(_example_output(net, values)))
+        self.unknown = nn.Parameter(torch.zeros_like(_output_for_first_row(net, values)))
 
     def rows(self, *keys: Any) -> Tensor:
         """Returns the row number of each key, -1 if the table does not have the key. Prints missing keys."""
@@ -110,7 +110,7 @@ def _frame_to_float32(frame: Any) -> Any:
     return values
 
 
-def _example_output(net: nn.Module, features: Tensor) -> Tensor:
+def _output_for_first_row(net: nn.Module, features: Tensor) -> Tensor:
     modes = {module: module.training for module in net.modules()}
     net.eval()
     try:

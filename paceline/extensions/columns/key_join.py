@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paceline.errors import ConfigError
-from paceline.extensions.columns.key_matching import format_value, match_values
+from paceline.extensions.columns.key_matching import format_for_message, match_column_values
 from paceline.extensions.columns.tables.dictionary_encoding import COLUMN_KINDS, Distinct
 
 if TYPE_CHECKING:
@@ -93,11 +93,11 @@ class Keys:
             raise _damaged_keys_error("the columns differ in length")
         return cls(tuple(columns))
 
-    def format_examples(self, rows: NDArray[np.int64]) -> str:
+    def format_example_keys(self, rows: NDArray[np.int64]) -> str:
         """Returns up to three different keys of these rows, as text for a message."""
         examples: dict[str, None] = {}
         for row in rows[:1000].tolist():
-            parts = [format_value(column, int(column.places[row])) for column in self.columns]
+            parts = [format_for_message(column, int(column.places[row])) for column in self.columns]
             examples[parts[0] if len(parts) == 1 else f"({', '.join(parts)})"] = None
             if len(examples) == 3:
                 break
@@ -125,7 +125,7 @@ class KeyIndex:
             duplicate_rows = self._rows[counts[key_ids] > 1]
             raise ConfigError(
                 f"{(counts > 1).sum():,} keys of {name} belong to several rows, such as "
-                f"{keys.format_examples(duplicate_rows)}",
+                f"{keys.format_example_keys(duplicate_rows)}",
                 why="each key must belong to a single row",
                 fix="add another column to the key, or drop duplicate rows",
             )
@@ -143,7 +143,7 @@ class KeyIndex:
             )
         columns, notices = list[NDArray[np.int64]](), list[str]()
         for column_index, (query_column, table_column) in enumerate(zip(query.columns, self.keys.columns, strict=True)):
-            match = match_values(query_column, table_column, f"Column {column_index + 1} of the key", self.name)
+            match = match_column_values(query_column, table_column, f"Column {column_index + 1} of the key", self.name)
             notices += [match.notice] if match.notice else []
             # Each asked value's index in this table's column, or -1.
             codes = np.append(match.matched_indices, -1)[query_column.places]
@@ -159,7 +159,7 @@ class KeyIndex:
                 if len(unmatched) < len(rows)
                 else "None of the rows has a"
             )
-            notices.insert(0, f"{subject} match in {self.name}, such as {query.format_examples(unmatched)}.")
+            notices.insert(0, f"{subject} match in {self.name}, such as {query.format_example_keys(unmatched)}.")
         return KeyLookupResult(rows, " ".join(notices))
 
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from paceline.extensions.columns.tables.dictionary_encoding import (
     Distinct,
-    format_number,
+    format_without_point_zero,
     to_epoch_microseconds,
     to_naive_utc,
 )
@@ -31,13 +31,13 @@ _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct",
 
 
 @dataclass(frozen=True)
-class ValueMatch:
+class ColumnValueMatches:
     # For each distinct value, the index of the equal value in the other table; -1 if none.
     matched_indices: NDArray[np.int64]
     notice: str  # a message to the user if types or spellings differ, or if no value matched; else ""
 
 
-def match_values(query: Distinct, target: Distinct, column: str, name: str) -> ValueMatch:
+def match_column_values(query: Distinct, target: Distinct, column: str, name: str) -> ColumnValueMatches:
     """Looks up each value of the column ``query`` in another table's column ``target``. Compares first exactly, then as
     texts, numbers or times.
 
@@ -46,7 +46,7 @@ def match_values(query: Distinct, target: Distinct, column: str, name: str) -> V
     """
     matched_indices = np.full(len(query.values), -1, np.int64)
     if not query.values or not target.values:
-        return ValueMatch(matched_indices, "")
+        return ColumnValueMatches(matched_indices, "")
     notices = []
     for description, convert in _candidate_conversions(query, target):
         unmatched, query_values = np.flatnonzero(matched_indices < 0), convert(query)
@@ -61,23 +61,24 @@ def match_values(query: Distinct, target: Distinct, column: str, name: str) -> V
         newly_matched = unmatched[matched_indices[unmatched] >= 0]
         if len(newly_matched) and (description or query.kind != target.kind):
             example = (
-                f"{format_value(query, int(newly_matched[0]))} here is "
-                f"{format_value(target, int(matched_indices[newly_matched[0]]))} there"
+                f"{format_for_message(query, int(newly_matched[0]))} here is "
+                f"{format_for_message(target, int(matched_indices[newly_matched[0]]))} there"
             )
             notices.append(
-                f"{_describe_difference(query, target, column, name)} and was compared {description}: {example}."
+                f"{_describe_column_mismatch(query, target, column, name)} and was compared {description}: {example}."
             )
         if (matched_indices >= 0).all():
             break
     if (matched_indices < 0).all():
         query_examples, target_examples = (
-            ", ".join(format_value(side, index) for index in _smallest_value_indices(side)) for side in (query, target)
+            ", ".join(format_for_message(side, index) for index in _smallest_value_indices(side))
+            for side in (query, target)
         )
         notices.append(f"{column} has no value in common with {name}: {query_examples} here, {target_examples} there.")
-    return ValueMatch(matched_indices, " ".join(notices))
+    return ColumnValueMatches(matched_indices, " ".join(notices))
 
 
-def format_value(column: Distinct, index: int) -> str:
+def format_for_message(column: Distinct, index: int) -> str:
     if index < 0:
         return "(missing)"
     value = column.values[index]
@@ -97,7 +98,7 @@ def format_timestamp(timestamp: int) -> str:
     return str(np.datetime_as_string(np.datetime64(timestamp, "us"), unit="auto")).replace("T", " ")
 
 
-def normalize_text(text: str) -> str:
+def fold_case_and_spaces(text: str) -> str:
     return "".join(text.split()).casefold()
 
 
@@ -106,17 +107,20 @@ def _candidate_conversions(query: Distinct, target: Distinct) -> list[tuple[str,
     (description for the user, function that converts a column's values)."""
     kinds = {query.kind, target.kind}
     if kinds == {"text"}:
-        loose = ("without letter case and spaces", lambda column: [normalize_text(value) for value in column.values])
+        loose = (
+            "without letter case and spaces",
+            lambda column: [fold_case_and_spaces(value) for value in column.values],
+        )
         return [("", _raw_values), loose, ("as numbers", _values_as_numbers), ("as times", _values_as_timestamps)]
     if "times" in kinds and len(kinds) > 1:  # a number is never equal to a time
         return [("as times", _values_as_timestamps)] if "text" in kinds else []
     if "text" in kinds:
-        as_text = ("as text", lambda column: [format_number(value) for value in column.values])
+        as_text = ("as text", lambda column: [format_without_point_zero(value) for value in column.values])
         return [("as numbers", _values_as_numbers), as_text]
     return [("as numbers" if len(kinds) > 1 else "", _raw_values)]
 
 
-def _describe_difference(query: Distinct, target: Distinct, column: str, name: str) -> str:
+def _describe_column_mismatch(query: Distinct, target: Distinct, column: str, name: str) -> str:
     if query.kind == target.kind:
         return f"{column} is spelled differently in {name}"
     return f"{column} holds {query.kind} here and {target.kind} in {name}"
@@ -169,7 +173,7 @@ def parse_timestamps(texts: Sequence[str]) -> list[int | None]:
     except ValueError:
         matches = [_DATE_PATTERN.fullmatch(text) for text in texts]
         first_field = _infer_day_month_order(matches)
-        datetimes = [_match_to_datetime(match, first_field) if match else None for match in matches]
+        datetimes = [_regex_match_to_datetime(match, first_field) if match else None for match in matches]
     timestamps = iter(to_epoch_microseconds([parsed for parsed in datetimes if parsed]))
     return [next(timestamps) if parsed else None for parsed in datetimes]
 
@@ -193,7 +197,7 @@ def _infer_day_month_order(matches: Sequence[re.Match[str] | None]) -> str:
     return "month" if any(int(match["b"]) > 12 for match in year_last) else ""
 
 
-def _match_to_datetime(match: re.Match[str], first_field: str) -> datetime | None:
+def _regex_match_to_datetime(match: re.Match[str], first_field: str) -> datetime | None:
     if match["a"] is None:
         name = (match["month"] or match["month2"])[:3].lower()
         month = _MONTHS.index(name) + 1 if name in _MONTHS else 0

@@ -32,10 +32,10 @@ from paceline.extensions.columns.key_join import Keys
 from paceline.extensions.columns.owner_secret import SecretRowPermutation
 from paceline.extensions.columns.party_state import PartyStateStore
 from paceline.extensions.columns.private_set_intersection import PsiServer, bytes_as_tensor
-from paceline.extensions.columns.submodel_files import SubmodelFileStore, delete_unused_files
+from paceline.extensions.columns.submodel_files import SubmodelFileStore, delete_long_unused_files
 from paceline.network import tensor_commands
 from paceline.network.tensor_channel import TensorHeader
-from paceline.network.tensor_commands import weighted_mean
+from paceline.network.tensor_commands import weighted_mean_gradients
 
 PartyResponse = tuple[Any, list[Tensor]]
 T = TypeVar("T")
@@ -57,8 +57,8 @@ class PartyTrainer:
         # Rebuilds the module with a given column normalization.
         rebuild: Callable[[Sequence[SavedScaling]], Columns] | None = None,
     ) -> None:
-        self.name, self._directory = name, directory
-        self._seed, self._owner_secret, self.is_private, self.startup_time_s = (
+        self.name, self._state_directory = name, directory
+        self._seed, self._owner_secret, self.is_private, self.startup_duration_s = (
             seed,
             secret,
             bool(secret),
@@ -72,7 +72,7 @@ class PartyTrainer:
         # Live worker's rank -> the last optimizer step that it has reported.
         self._reported_step_by_worker: dict[int, int] = {}
         # The latest optimizer step that any worker has reported.
-        self._latest_reported_step = party_messages.PartyStepReport(-1, {})
+        self._latest_step_report = party_messages.PartyStepReport(-1, {})
         self._current_hyperparameters = b""  # the encoded hyperparameters that the optimizer uses now
         # worker's rank -> the encoded hyperparameters that it sent last.
         self._hyperparameters_by_worker: dict[int, bytes] = {}
@@ -88,7 +88,7 @@ class PartyTrainer:
         self._parameters_and_buffers = self._parameters | dict(columns.named_buffers())
         self._modules = [module for _, module in columns.named_modules()]
 
-    def _apply_scalings(self, scalings: Sequence[SavedScaling]) -> None:
+    def _rebuild_with_scalings(self, scalings: Sequence[SavedScaling]) -> None:
         """Rebuilds the sub-model and its optimizer if the table's columns are now normalized differently than when the
         saved parameters were trained. ``scalings``: the normalization in that earlier training."""
         if not scalings or scalings == self._submodel.scalings or self._rebuild_submodel is None:
@@ -110,10 +110,10 @@ class PartyTrainer:
         self._run_name, self._launch_token, self._state_store = (
             welcome.run_name,
             welcome.launch_token,
-            PartyStateStore(self._directory, welcome.run_name),
+            PartyStateStore(self._state_directory, welcome.run_name),
         )
         if self.is_private:
-            delete_unused_files(self._directory)
+            delete_long_unused_files(self._state_directory)
             self._row_permutation = SecretRowPermutation(len(self._submodel.keys), self._owner_secret, welcome.run_name)
         self._reported_step_by_worker = dict.fromkeys(range(len(welcome.worker_ports)), -1)
         if (latest := self._state_store.load_latest()) is not None and latest[1]["launch"] == welcome.launch_token:
@@ -140,7 +140,7 @@ class PartyTrainer:
             module_names=[name for name, _ in self._submodel.named_modules()],
             key_match_mode=self._submodel.match,
             is_private=self.is_private,
-            startup_time_s=self.startup_time_s,
+            startup_time_s=self.startup_duration_s,
             scalings=[] if self.is_private else self._submodel.scalings,
         )
 
@@ -148,11 +148,11 @@ class PartyTrainer:
     def _psi_server(self) -> PsiServer:
         return PsiServer(self._submodel.keys)
 
-    def on_worker_lost(self, worker: int) -> None:
+    def stop_waiting_for_worker(self, worker: int) -> None:
         self._reported_step_by_worker.pop(worker, None)
-        self._step_if_possible()
+        self._step_if_all_reported()
 
-    def is_message_ready(self, header: TensorHeader, oldest_messages: Mapping[int, TensorHeader]) -> bool:
+    def can_handle_message_now(self, header: TensorHeader, oldest_messages: Mapping[int, TensorHeader]) -> bool:
         """True if the message ``header`` can be handled now. A message waits until the optimizer step that precedes it
         is done. A request for the gradient norm also waits until all live workers of the step have requested the norm.
 
@@ -177,9 +177,9 @@ class PartyTrainer:
             case party_messages.BACKWARD:
                 self._backward(worker, header, tensors[0])
             case party_messages.STEP_DONE:
-                self._on_step_reported(worker, _decode_payload(header, party_messages.PartyStepReport))
+                self._record_step_report(worker, _decode_payload(header, party_messages.PartyStepReport))
             case party_messages.GRADIENT_NORM:
-                return self._gradient_norm(_decode_payload(header, party_messages.GradientNormRequest)), []
+                return self._averaged_gradient_norm(_decode_payload(header, party_messages.GradientNormRequest)), []
             case tensor_commands.SCALE_GRADIENTS:
                 for gradient in self._gradients_by_worker.get(worker, []):
                     if gradient is not None:
@@ -187,7 +187,7 @@ class PartyTrainer:
             case party_messages.CREATE_OPTIMIZER:
                 self._make_optimizer(_decode_payload(header, party_messages.PartyOptimizerConfig))
             case party_messages.START_TRAINING:
-                self._on_worker_start(worker, _decode_payload(header, int))
+                self._record_worker_start_step(worker, _decode_payload(header, int))
             case party_messages.LOOKUP_ROWS:
                 # A plain-text lookup would reveal which of the keys the table has.
                 if self._submodel.match == MATCH_PSI:
@@ -218,22 +218,24 @@ class PartyTrainer:
                 return None, [bytes_as_tensor(file_id)]
             case party_messages.LOAD_SUBMODEL_FILE if self.is_private:
                 saved_submodel = self._submodel_files.load(tensors[0].numpy().tobytes())
-                self._apply_scalings(saved_submodel.scalings)
+                self._rebuild_with_scalings(saved_submodel.scalings)
                 saved_submodel.copy_to_tensors(self._parameters_and_buffers)
             case _ if self.is_private:
                 raise ConfigError(f"{self.name} does not show its parameters: they belong to another owner")
             case tensor_commands.READ:
                 return None, [
-                    self._resolve_tensor(worker, _decode_payload(header, tensor_commands.TensorRef)).detach().clone()
+                    self._resolve_tensor_ref(worker, _decode_payload(header, tensor_commands.TensorRef))
+                    .detach()
+                    .clone()
                 ]
             case tensor_commands.WRITE:
-                self._resolve_tensor(worker, _decode_payload(header, tensor_commands.TensorRef)).detach().copy_(
+                self._resolve_tensor_ref(worker, _decode_payload(header, tensor_commands.TensorRef)).detach().copy_(
                     tensors[0]
                 )
             case tensor_commands.READ_STATE:
                 return self._read_optimizer_state(_decode_payload(header, str))
             case tensor_commands.WRITE_STATE if self._optimizer is not None:
-                state = _decode_payload(header, tensor_commands.ParameterState)
+                state = _decode_payload(header, tensor_commands.ParameterOptimizerState)
                 values = dict(zip(state.tensor_names, tensors, strict=True))
                 self._optimizer.state[self._parameters[state.name]] = unpack(state.packed_state, values)
         return None, []
@@ -286,14 +288,14 @@ class PartyTrainer:
 
     # --- the optimizer step ---
 
-    def _on_worker_start(self, worker: int, step: int) -> None:
+    def _record_worker_start_step(self, worker: int, step: int) -> None:
         if self.last_step < 0:
             self.last_step = step
             self._save_latest_state()
         self._reported_step_by_worker[worker] = step
-        self._step_if_possible()
+        self._step_if_all_reported()
 
-    def _on_step_reported(self, worker: int, step: party_messages.PartyStepReport) -> None:
+    def _record_step_report(self, worker: int, step: party_messages.PartyStepReport) -> None:
         gradients = self._gradients_by_worker.get(worker)
         if gradients is not None and step.has_gradient_flags:
             pairs = zip(gradients, step.has_gradient_flags, strict=True)
@@ -302,18 +304,18 @@ class PartyTrainer:
             worker, b""
         )
         self._reported_step_by_worker[worker] = step.step
-        if step.step > self._latest_reported_step.step:
-            self._latest_reported_step = step
-        self._step_if_possible()
+        if step.step > self._latest_step_report.step:
+            self._latest_step_report = step
+        self._step_if_all_reported()
 
     def _average_gradients(self, worker_weights: Mapping[int, float]) -> list[Tensor | None]:
         no_gradients: list[Tensor | None] = [None] * len(self._parameters)
-        return weighted_mean(
+        return weighted_mean_gradients(
             {worker: self._gradients_by_worker.get(worker, no_gradients) for worker in worker_weights}, worker_weights
         )
 
-    def _step_if_possible(self) -> None:
-        step = self._latest_reported_step
+    def _step_if_all_reported(self) -> None:
+        step = self._latest_step_report
         if step.step <= self.last_step or any(
             self._reported_step_by_worker.get(w, step.step) < step.step for w in step.worker_weights
         ):
@@ -334,7 +336,7 @@ class PartyTrainer:
         self.last_step = step.step
         self._save_latest_state()
 
-    def _gradient_norm(self, norm: party_messages.GradientNormRequest) -> float:
+    def _averaged_gradient_norm(self, norm: party_messages.GradientNormRequest) -> float:
         pairs = zip(self._average_gradients(norm.gradient_weights), norm.param_mask, strict=True)
         gradients = [g.coalesce().values() if g.is_sparse else g for g, chosen in pairs if g is not None and chosen]
         norms = [
@@ -370,11 +372,11 @@ class PartyTrainer:
         """Enables the optimizer's fused kernels, which are faster, unless the script has set ``fused``."""
         for group in (group for group in optimizer.param_groups if "fused" in group):
             dtypes, device = [parameter.dtype for parameter in group["params"]], self._submodel.unknown.device
-            group["fused"] = optimizers.choose_fused(type(optimizer), group, dtypes, device)
+            group["fused"] = optimizers.should_use_fused(type(optimizer), group, dtypes, device)
 
     # --- reading, saving and restoring parameters and optimizer state ---
 
-    def _resolve_tensor(self, worker: int, tensor_ref: tensor_commands.TensorRef) -> Tensor:
+    def _resolve_tensor_ref(self, worker: int, tensor_ref: tensor_commands.TensorRef) -> Tensor:
         if not tensor_ref.is_gradient:
             return self._parameters_and_buffers[tensor_ref.name]
         gradient = self._gradients_by_worker[worker][list(self._parameters).index(tensor_ref.name)]
@@ -384,7 +386,7 @@ class PartyTrainer:
         tensors: TensorsByKey = {}
         state = {} if self._optimizer is None else self._optimizer.state.get(self._parameters[name], {})
         document = pack(dict(state), tensors, "")
-        return tensor_commands.ParameterState(name, document, list(tensors)), [
+        return tensor_commands.ParameterOptimizerState(name, document, list(tensors)), [
             tensor.clone() for tensor in tensors.values()
         ]
 
@@ -408,21 +410,21 @@ class PartyTrainer:
             "launch": self._launch_token,
             "tensors": dict(self._parameters_and_buffers),
             "state": {names[id(parameter)]: dict(values) for parameter, values in state.items()},
-            "settings": _bytes_to_tensor(self._current_hyperparameters),
-            "scalings": _bytes_to_tensor(msgspec.json.encode(self._submodel.scalings)),
+            "settings": _to_length_prefixed_tensor(self._current_hyperparameters),
+            "scalings": _to_length_prefixed_tensor(msgspec.json.encode(self._submodel.scalings)),
             "optimizer": b"" if self._optimizer_config is None else msgspec.msgpack.encode(self._optimizer_config),
         }
 
     def _load_state_dict(self, saved: Any) -> None:
         if "scalings" in saved:
-            self._apply_scalings(msgspec.json.decode(_tensor_to_bytes(saved["scalings"])))
+            self._rebuild_with_scalings(msgspec.json.decode(_from_length_prefixed_tensor(saved["scalings"])))
         with torch.no_grad():
             for name, values in saved["tensors"].items():
                 self._parameters_and_buffers[name].copy_(values)
         if saved["optimizer"]:
             self._make_optimizer(msgspec.msgpack.decode(saved["optimizer"], type=party_messages.PartyOptimizerConfig))
             assert self._optimizer is not None
-            if hyperparameters := _tensor_to_bytes(saved["settings"]):
+            if hyperparameters := _from_length_prefixed_tensor(saved["settings"]):
                 self._load_hyperparameters(self._optimizer, hyperparameters)
             for name, state in saved["state"].items():
                 self._optimizer.state[self._parameters[name]] = state
@@ -449,10 +451,10 @@ def _find_builtin_optimizer(path: str) -> type:
     return optimizer_class
 
 
-def _bytes_to_tensor(data: bytes) -> Tensor:
+def _to_length_prefixed_tensor(data: bytes) -> Tensor:
     return torch.frombuffer(bytearray(len(data).to_bytes(4, "little") + data), dtype=torch.uint8)
 
 
-def _tensor_to_bytes(tensor: Tensor) -> bytes:
+def _from_length_prefixed_tensor(tensor: Tensor) -> bytes:
     data = tensor.numpy().tobytes()
     return data[4 : 4 + int.from_bytes(data[:4], "little")]  # layout: 4-byte length, the data, optional zero padding

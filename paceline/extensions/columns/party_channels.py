@@ -30,14 +30,14 @@ from paceline.network.listener import open_listening_socket
 from paceline.network.remote_tensor_channel import Address, ChannelConnector, RemoteTensorChannel
 from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_channel import TensorHeader
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 
 _HANDSHAKE_JOB_NAME = "columns"  # job name in the handshake of an encrypted connection; must be equal at both ends
 # Message header: size in bytes of the encoded message, which follows with its tensors.
 _LENGTH_PREFIX = struct.Struct("=I")
 _GOODBYE_COMMAND = "leaves"
 _HANDSHAKE_TIMEOUT_S = 5.0
-_RETRY_INTERVAL_S = 0.05
+_CONNECT_RETRY_INTERVAL_S = 0.05
 
 
 def create_transport(endpoint: PartyEndpoint, rank: int) -> PartyTransport:
@@ -60,7 +60,7 @@ class EncryptedTransport:
     def listen(self, address: Address, on_connect: Callable[[PartyChannel], None]) -> Callable[[], None]:
         """Calls ``on_connect`` with each new connection. Returns a function that stops listening. Raises HostError."""
 
-        def accept(_: Peer) -> RemoteTensorChannel:
+        def accept(_: PeerIdentity) -> RemoteTensorChannel:
             channel = RemoteTensorChannel()
             on_connect(channel)
             return channel
@@ -114,7 +114,7 @@ class LocalSocketTransport:
             except OSError as error:
                 if time.monotonic() > deadline_s:
                     raise HostError(f"no worker listens at port {address[1]}: {error.strerror}") from None
-                time.sleep(_RETRY_INTERVAL_S)
+                time.sleep(_CONNECT_RETRY_INTERVAL_S)
 
 
 class LocalSocketChannel:

@@ -29,23 +29,25 @@ from paceline.extensions.columns.remote_columns import RemoteColumns
 T = TypeVar("T")
 
 
-class WorkerParties(Extension):
+class WorkerPartyClients(Extension):
     def __init__(self, context: ProcessContext, runtime: LocalRuntime, notify_user: Callable[[str], None]) -> None:
         self._context, self._runtime, self._notify_user = context, runtime, notify_user
-        self._endpoints = {endpoint.name: endpoint for endpoint in decode_party_endpoints(context.role_overrides)}
-        self._proxy_modules: dict[str, RemoteColumns] = {}
-        self._party_optimizers: list[_PartyOptimizerProxy] = []
-        self._is_wrapped = False  # True once the script has passed an optimizer to ``run.wrap``
+        self._endpoint_by_party = {
+            endpoint.name: endpoint for endpoint in decode_party_endpoints(context.role_overrides)
+        }
+        self._proxy_module_by_party: dict[str, RemoteColumns] = {}
+        self._optimizer_proxies: list[_PartyOptimizerProxy] = []
+        self._has_wrapped_optimizer = False  # True once the script has passed an optimizer to ``run.wrap``
         runtime.exit_stack.callback(self.close)
 
     def has_party(self, name: str) -> bool:
-        return name in self._endpoints
+        return name in self._endpoint_by_party
 
     def get_proxy_module(self, name: str) -> RemoteColumns:
         """Returns the proxy module for the sub-model of table ``name``. Blocks until the party has
         connected."""
-        if name not in self._proxy_modules:
-            endpoint, context = self._endpoints[name], self._context
+        if name not in self._proxy_module_by_party:
+            endpoint, context = self._endpoint_by_party[name], self._context
             return_timeout_s = context.job.return_timeout
             welcome = party_messages.PartyWelcome(
                 name,
@@ -67,9 +69,9 @@ class WorkerParties(Extension):
             connection = PartyConnection(
                 welcome, create_transport(endpoint, context.rank), address, self._notify_user, waiting
             )
-            self._proxy_modules[name] = RemoteColumns(connection)
+            self._proxy_module_by_party[name] = RemoteColumns(connection)
             table_scalings.fitted_scalings[name] = connection.wait_until_connected().scalings
-        return self._proxy_modules[name]
+        return self._proxy_module_by_party[name]
 
     def prepare_optimizer(
         self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
@@ -79,26 +81,26 @@ class WorkerParties(Extension):
         Returns a function that starts reporting this optimizer's steps to these processes. Call the function once the
         worker has wrapped the optimizer, that is, once ``worker.dist_optimizers[index]`` exists.
         """
-        missing = next((name for name in self._endpoints if name not in self._proxy_modules), None)
+        missing = next((name for name in self._endpoint_by_party if name not in self._proxy_module_by_party), None)
         if missing is not None:
             raise UsageError(
                 f"the script called run.wrap, and never run.columns({missing!r}, ...)",
                 why=f"{missing} is a party of this run (--local-parties or --party)",
                 fix=f"{missing} = run.columns({missing!r}, ...) before run.wrap",
             )
-        self._is_wrapped = True
+        self._has_wrapped_optimizer = True
         parameter_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         new_optimizers = []
-        for columns in self._proxy_modules.values():
+        for columns in self._proxy_module_by_party.values():
             if not parameter_ids.isdisjoint(map(id, columns.parameters())):
                 new_optimizers.append(_PartyOptimizerProxy(columns, optimizer, index, self._runtime))
             for model in models:
-                columns.record_parameter_names(model)
-        self._party_optimizers += new_optimizers
+                columns.record_checkpoint_names(model)
+        self._optimizer_proxies += new_optimizers
 
         def start_training() -> None:
             for party_optimizer in new_optimizers:
-                party_optimizer.start_training()
+                party_optimizer.announce_training_start()
 
         return start_training
 
@@ -107,31 +109,33 @@ class WorkerParties(Extension):
 
     def on_batch(self, batch: T) -> T:
         values = pytree.tree_leaves(batch)
-        for columns in self._proxy_modules.values():
+        for columns in self._proxy_module_by_party.values():
             columns.prefetch_forward(values)
         return batch
 
     def close(self) -> None:
-        if not self._is_wrapped and any(columns.has_run_backward for columns in self._proxy_modules.values()):
+        if not self._has_wrapped_optimizer and any(
+            columns.has_run_backward for columns in self._proxy_module_by_party.values()
+        ):
             self._notify_user(
                 format_warning(
                     "the script trained without run.wrap, so the nets in other parties were not trained",
                     fix="model, optimizer, loader = run.wrap(model, optimizer, loader)",
                 )
             )
-        for columns in self._proxy_modules.values():
+        for columns in self._proxy_module_by_party.values():
             columns.party_connection.close()
 
     def remote_parameters(self, index: int) -> list[nn.Parameter]:
         return [
             parameter
-            for party_optimizer in self._party_optimizers
+            for party_optimizer in self._optimizer_proxies
             if party_optimizer.index == index
             for parameter in party_optimizer.parameters
         ]
 
     def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
-        for party_optimizer in self._party_optimizers:
+        for party_optimizer in self._optimizer_proxies:
             if party_optimizer.index == index:
                 party_optimizer.report_step(gradient_weights)
 
@@ -158,39 +162,39 @@ class _PartyOptimizerProxy:
         config = party_messages.PartyOptimizerConfig(optimizers.class_path(type(optimizer)), hyperparameters, groups)
         self._connection.request(party_messages.CREATE_OPTIMIZER, config)
 
-    def start_training(self) -> None:
+    def announce_training_start(self) -> None:
         synchronizer = self._runtime.dist_optimizers[self.index].step_synchronizer
         assert synchronizer is not None
         step = synchronizer.step
         self._connection.send_async(party_messages.START_TRAINING, step)
         # Also reports the last finished optimizer step: the workers that did it may have died before reporting it.
-        self._send_step(party_messages.PartyStepReport(step, synchronizer.last_gradient_weights()))
+        self._send_step_report(party_messages.PartyStepReport(step, synchronizer.last_gradient_weight_by_rank()))
         self._connection.step_synchronizer = synchronizer
         clipping.patch_clipping(self)
 
     def report_step(self, worker_weights: dict[int, float]) -> None:
         has_gradient = bytes(parameter.grad is not None for parameter in self.parameters)
-        self._send_step(
+        self._send_step_report(
             party_messages.PartyStepReport(
                 self._connection.last_step, worker_weights, has_gradient, self._proxy_module.changed_hyperparameters()
             )
         )
 
-    def _send_step(self, step: party_messages.PartyStepReport) -> None:
+    def _send_step_report(self, step: party_messages.PartyStepReport) -> None:
         self._connection.send_async(party_messages.STEP_DONE, step, prerequisite_step=step.step - 1)
 
     # --- for clip_grad_norm_ ---
 
-    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the sub-model's gradient, averaged over the workers. The caller must first compute the
         gradient norm of the worker's local parameters, because that call decides which workers' gradients are
         averaged."""
         payload, _ = self._connection.request(
             party_messages.GRADIENT_NORM,
-            party_messages.GradientNormRequest(norm_type, param_mask, self._runtime.gradient_weights),
+            party_messages.GradientNormRequest(norm_type, param_mask, self._runtime.gradient_weight_by_rank),
         )
         return float(msgpack.decode(payload))
 
-    def on_clip(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
+    def record_clip_coef(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
         if clip_coef != 1:
             self._connection.send_async(party_messages.SCALE_GRADIENTS, float(clip_coef))

@@ -46,14 +46,14 @@ class PartyConnection:
         self._is_closed = False
         # Messages to resend if the party is lost: (message, tensors, is read-only). A message is dropped once
         # its optimizer step is saved, or, if it is read-only, once it is answered.
-        self._replay_log: list[tuple[TensorHeader, Sequence[Tensor], bool]] = []
+        self._messages_to_replay: list[tuple[TensorHeader, Sequence[Tensor], bool]] = []
         self._last_saved_step = -1  # number of the last optimizer step that the party has saved
         self._last_request_id = 0
         # ID of a prefetch request -> its answer, or None until the answer arrives
         self._prefetched_responses: dict[int, tuple[TensorHeader, list[Tensor]] | None] = {}
         self._last_checkpoint_step = self._last_restored_step = -1
         self._condition = threading.Condition()
-        self._stop_listening = transport.listen(address, self._on_connect)
+        self._stop_listening_fn = transport.listen(address, self._start_handshake_thread)
 
     @property
     def last_step(self) -> int:
@@ -87,7 +87,7 @@ class PartyConnection:
                 argument=party_messages.encode_argument(payload),
                 **header_fields,
             )
-            self._replay_log.append(
+            self._messages_to_replay.append(
                 (
                     header,
                     tensors,
@@ -109,9 +109,9 @@ class PartyConnection:
         header, tensors = self._prefetched_responses.pop(request_id, None) or self._receive_response(request_id)
         with self._condition:
             self._last_saved_step = max(self._last_saved_step, header.prerequisite_step)
-            self._replay_log = [
+            self._messages_to_replay = [
                 (logged_header, logged_tensors, is_read_only)
-                for logged_header, logged_tensors, is_read_only in self._replay_log
+                for logged_header, logged_tensors, is_read_only in self._messages_to_replay
                 if logged_header.prerequisite_step >= header.prerequisite_step
                 and not (is_read_only and logged_header.forward_id == request_id)
             ]
@@ -119,7 +119,7 @@ class PartyConnection:
             raise ConfigError(f"{self.name}: {header.failure}")
         return header.argument, tensors
 
-    def retain_response(self, request_id: int) -> None:
+    def mark_response_to_keep(self, request_id: int) -> None:
         """Keeps the answer to the message with ID ``request_id`` for later reading. Otherwise that answer would be
         discarded if it arrived while the worker waits for another answer."""
         self._prefetched_responses[request_id] = None
@@ -135,7 +135,7 @@ class PartyConnection:
                 with self._report_waiting():
                     header, tensors = channel.receive()
             except ChannelClosedError:
-                self._on_channel_lost(channel)
+                self._drop_lost_channel(channel)
                 continue
             if header.forward_id == request_id:
                 return header, tensors
@@ -157,7 +157,7 @@ class PartyConnection:
 
     def close(self) -> None:
         """Closes the connection. The party still handles all messages that were sent."""
-        self._stop_listening()
+        self._stop_listening_fn()
         with self._condition:
             channel, self._channel, self._is_closed = self._channel, None, True
         self._close_stale_channels()
@@ -195,7 +195,7 @@ class PartyConnection:
         while self._stale_channels:
             self._stale_channels.pop().close()
 
-    def _on_channel_lost(self, channel: PartyChannel) -> None:
+    def _drop_lost_channel(self, channel: PartyChannel) -> None:
         with self._condition:
             if self._channel is not channel:
                 return
@@ -207,7 +207,7 @@ class PartyConnection:
         with suppress(ChannelClosedError):  # if the party is lost, the message is resent to its replacement
             channel.send(header, tensors)
 
-    def _on_connect(self, channel: PartyChannel) -> None:
+    def _start_handshake_thread(self, channel: PartyChannel) -> None:
         threading.Thread(
             target=self._handshake_and_replay, args=(channel,), name=f"paceline {self.name}", daemon=True
         ).start()
@@ -234,7 +234,7 @@ class PartyConnection:
             if self._channel is not None:
                 self._stale_channels.append(self._channel)
             has_reconnected, self.description = self.description is not None, description
-            for logged_header, tensors, _ in self._replay_log:
+            for logged_header, tensors, _ in self._messages_to_replay:
                 if logged_header.prerequisite_step >= description.last_step or description.last_step < 0:
                     self._try_send(channel, logged_header, tensors)
             self._channel = channel

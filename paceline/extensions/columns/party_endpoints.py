@@ -28,7 +28,7 @@ class PartyEndpoint(msgspec.Struct, frozen=True):
     key_path: str = ""  # the path of the key file, if the table belongs to another owner
 
 
-def create_party_roles(job: Job, stack: ExitStack) -> dict[str, RoleOverride]:
+def reserve_party_ports_and_roles(job: Job, stack: ExitStack) -> dict[str, RoleOverride]:
     """Reserves the ports at which workers listen for the processes that hold tables. Returns the description
     (``RoleOverride``) from which the launcher starts these processes. Closing ``stack`` frees the ports. Raises
     ConfigError if a key file is unusable, HostError if a port cannot be reserved."""

@@ -39,11 +39,11 @@ class PartyProcess:
         self._worker_addresses = {0: address}
         self._welcome_message: party_messages.PartyWelcome | None = None
         self._notify_user, self._connect_timeout_s = notify_user, connect_timeout_s
-        self._channels: dict[int, PartyChannel] = {}
+        self._channel_by_worker: dict[int, PartyChannel] = {}
         # worker -> received messages, not yet handled
-        self._pending_messages: dict[int, deque[tuple[TensorHeader, list[Tensor]]]] = {}
+        self._pending_messages_by_worker: dict[int, deque[tuple[TensorHeader, list[Tensor]]]] = {}
         # Worker's rank -> error caused by a message that gets no answer; is sent with the next answer.
-        self._deferred_errors: dict[int, str] = {}
+        self._deferred_error_by_worker: dict[int, str] = {}
         # Connection attempts: (worker, result).
         self._connect_results: deque[tuple[int, PartyChannel | HostError]] = deque()
         # Wakes the main loop after a connection attempt.
@@ -56,8 +56,10 @@ class PartyProcess:
         if worker 0 of another owner's run cannot be reached."""
         self._connect_async(0)
         try:
-            while self._channels or self._num_connecting:
-                worker_by_channel: dict[Any, int] = {channel: worker for worker, channel in self._channels.items()}
+            while self._channel_by_worker or self._num_connecting:
+                worker_by_channel: dict[Any, int] = {
+                    channel: worker for worker, channel in self._channel_by_worker.items()
+                }
                 for ready in [channel for channel in worker_by_channel if channel.has_buffered_message] or wait(
                     [self._wakeup_fd, *worker_by_channel]
                 ):
@@ -65,20 +67,20 @@ class PartyProcess:
                         self._receive_message(worker_by_channel[ready])
                     else:
                         os.eventfd_read(self._wakeup_fd)
-                        self._on_connect_result(*self._connect_results.popleft())
+                        self._finish_worker_handshake(*self._connect_results.popleft())
                 self._handle_ready_messages()
             if self._trainer.is_private:
                 self._notify_user("the run is over")
         finally:
             self._is_finished = True
-            self._close_unused_channels()
-            for channel in self._channels.values():
+            self._close_unclaimed_connections()
+            for channel in self._channel_by_worker.values():
                 channel.close()
 
     # --- connections ---
 
     def _connect_async(self, worker: int) -> None:
-        """Connects to a worker in a new thread. The main loop then calls ``_on_connect_result``."""
+        """Connects to a worker in a new thread. The main loop then calls ``_finish_worker_handshake``."""
 
         def connect() -> None:
             try:
@@ -88,20 +90,20 @@ class PartyProcess:
             except HostError as error:
                 self._connect_results.append((worker, error))
             if self._is_finished:  # ``run`` has ended, so this thread must close the connection
-                self._close_unused_channels()
+                self._close_unclaimed_connections()
             os.eventfd_write(self._wakeup_fd, 1)
 
         self._num_connecting += 1
         threading.Thread(target=connect, name=f"paceline dial {worker}", daemon=True).start()
 
-    def _close_unused_channels(self) -> None:
+    def _close_unclaimed_connections(self) -> None:
         with suppress(IndexError):  # ``popleft`` raises IndexError when the queue is empty
             while True:
                 _, channel = self._connect_results.popleft()
                 if not isinstance(channel, HostError):
                     channel.close()
 
-    def _on_connect_result(self, worker: int, channel: PartyChannel | HostError) -> None:
+    def _finish_worker_handshake(self, worker: int, channel: PartyChannel | HostError) -> None:
         self._num_connecting -= 1
         if isinstance(channel, HostError):
             if self._welcome_message is None and self._trainer.is_private:
@@ -114,13 +116,13 @@ class PartyProcess:
             channel.close()
             self._connect_async(worker)
             return
-        self._channels[worker], self._pending_messages[worker] = channel, deque()
+        self._channel_by_worker[worker], self._pending_messages_by_worker[worker] = channel, deque()
         if self._welcome_message is None:
             self._welcome_message = msgspec.msgpack.decode(header.argument, type=party_messages.PartyWelcome)
             self._trainer.join_run(self._welcome_message)
             if self._trainer.is_private:
                 timeout_s = party_messages.reconnect_timeout_s(
-                    self._welcome_message.return_timeout_s, self._trainer.startup_time_s
+                    self._welcome_message.return_timeout_s, self._trainer.startup_duration_s
                 )
                 self._notify_user(
                     f"{self._trainer.name} takes part in the run {self._welcome_message.run_name}, until that is over. "
@@ -141,14 +143,14 @@ class PartyProcess:
             )
 
     def _receive_message(self, worker: int) -> None:
-        channel = self._channels[worker]
+        channel = self._channel_by_worker[worker]
         try:
-            self._pending_messages[worker].append(channel.receive())
+            self._pending_messages_by_worker[worker].append(channel.receive())
         except ChannelClosedError:
             self._handle_ready_messages()  # handles the messages that the lost worker had sent
-            del self._channels[worker], self._pending_messages[worker]
-            self._deferred_errors.pop(worker, None)
-            self._trainer.on_worker_lost(worker)
+            del self._channel_by_worker[worker], self._pending_messages_by_worker[worker]
+            self._deferred_error_by_worker.pop(worker, None)
+            self._trainer.stop_waiting_for_worker(worker)
             channel.close()
             if not channel.closed_by_peer:
                 self._connect_async(worker)
@@ -158,21 +160,23 @@ class PartyProcess:
     def _handle_ready_messages(self) -> None:
         while True:
             oldest_messages = {
-                worker: messages[0][0] for worker, messages in self._pending_messages.items() if messages
+                worker: messages[0][0] for worker, messages in self._pending_messages_by_worker.items() if messages
             }
             ready_workers = [
-                worker for worker, header in oldest_messages.items() if self._is_message_ready(header, oldest_messages)
+                worker
+                for worker, header in oldest_messages.items()
+                if self._can_handle_message_now(header, oldest_messages)
             ]
             if not ready_workers:
                 return
             # Handles the ready messages of all workers before any worker's next message. That message may clip a
             # gradient, and so change the norm that other workers have requested.
             for worker in ready_workers:
-                self._handle_message(worker, *self._pending_messages[worker].popleft())
+                self._handle_message(worker, *self._pending_messages_by_worker[worker].popleft())
 
-    def _is_message_ready(self, header: TensorHeader, oldest_messages: dict[int, TensorHeader]) -> bool:
+    def _can_handle_message_now(self, header: TensorHeader, oldest_messages: dict[int, TensorHeader]) -> bool:
         try:
-            return self._trainer.is_message_ready(header, oldest_messages)
+            return self._trainer.can_handle_message_now(header, oldest_messages)
         except msgspec.MsgspecError:
             return True  # the message is malformed; handling it sends the error to the worker
 
@@ -191,7 +195,7 @@ class PartyProcess:
                 failure = f"{type(error).__name__} in the data owner's net; the output there has the traceback"
         if header.command in party_messages.ONE_WAY_COMMANDS:
             if failure:
-                self._deferred_errors.setdefault(worker, failure)
+                self._deferred_error_by_worker.setdefault(worker, failure)
             return
         response = TensorHeader(
             header.forward_id,
@@ -199,8 +203,8 @@ class PartyProcess:
             1,
             command=party_messages.RESPONSE,
             argument=party_messages.encode_argument(payload),
-            failure=self._deferred_errors.pop(worker, "") or failure,
+            failure=self._deferred_error_by_worker.pop(worker, "") or failure,
             prerequisite_step=self._trainer.last_step,
         )
         with suppress(ChannelClosedError):  # if the worker is lost, the next ``receive`` handles that
-            self._channels[worker].send(response, [] if response.failure else result_tensors)
+            self._channel_by_worker[worker].send(response, [] if response.failure else result_tensors)

@@ -18,12 +18,17 @@ from torch import Tensor
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.columns import party_messages
 from paceline.extensions.columns.key_join import Keys
-from paceline.extensions.columns.key_matching import format_timestamp, normalize_text, parse_number, parse_timestamps
+from paceline.extensions.columns.key_matching import (
+    fold_case_and_spaces,
+    format_timestamp,
+    parse_number,
+    parse_timestamps,
+)
 from paceline.extensions.columns.tables.dictionary_encoding import (
     Distinct,
     auto_increment_dict,
     factorize,
-    format_number,
+    format_without_point_zero,
 )
 
 
@@ -33,9 +38,9 @@ class PsiClient:
     ``intersection_indices``."""
 
     def __init__(self, keys: Sequence[str]) -> None:
-        self._psi = _import_psi_library()
+        self._psi_library = _import_psi_library()
         self._num_keys = len(keys)
-        self._client = self._psi.client.CreateWithNewKey(True)
+        self._client = self._psi_library.client.CreateWithNewKey(True)
         self.encrypted_request: bytes = self._client.CreateRequest(list(keys)).SerializeToString()
 
     def intersection_indices(self, reply: bytes) -> list[int]:
@@ -43,8 +48,8 @@ class PsiClient:
         try:
             setup, response = msgspec.msgpack.decode(reply, type=tuple[bytes, bytes])
             server_setup, server_response = (
-                _parse_protobuf(self._psi.ServerSetup, setup),
-                _parse_protobuf(self._psi.Response, response),
+                _parse_protobuf(self._psi_library.ServerSetup, setup),
+                _parse_protobuf(self._psi_library.Response, response),
             )
             if len(server_response.encrypted_elements) != self._num_keys:
                 raise ValueError(f"it answers {len(server_response.encrypted_elements):,} keys of {self._num_keys:,}")
@@ -64,15 +69,18 @@ class PsiServer:
             raise ConfigError(
                 f"{num_keys - len(self._row_by_key):,} keys are there twice, such as 7 and 007 for a private match"
             )
-        self._psi = _import_psi_library()
-        self._server = self._psi.server.CreateWithNewKey(True)
-        raw = self._psi.DataStructure.RAW  # exact; a Bloom filter would also report keys that the table does not have
+        self._psi_library = _import_psi_library()
+        self._server = self._psi_library.server.CreateWithNewKey(True)
+        # exact; a Bloom filter would also report keys that the table does not have.
+        raw = self._psi_library.DataStructure.RAW
         self._setup_message = self._server.CreateSetupMessage(0.5, 1, texts, raw).SerializeToString()
 
     def process_request(self, request: bytes) -> bytes:
         """Returns the reply to the other data owner's encrypted keys. Raises ConfigError if ``request`` is damaged."""
         try:
-            response = self._server.ProcessRequest(_parse_protobuf(self._psi.Request, request)).SerializeToString()
+            response = self._server.ProcessRequest(
+                _parse_protobuf(self._psi_library.Request, request)
+            ).SerializeToString()
         except (ValueError, RuntimeError) as error:
             raise _damaged_message_error("request", error) from error
         return msgspec.msgpack.encode((self._setup_message, response))
@@ -133,16 +141,16 @@ def _canonical_column_texts(column: Distinct) -> list[str]:
     if column.kind == "times":
         return [format_timestamp(value) for value in column.values]
     if column.kind != "text":
-        return [format_number(value) for value in column.values]
+        return [format_without_point_zero(value) for value in column.values]
     timestamps = parse_timestamps([value.strip() for value in column.values])
-    return [_canonical_text(value, timestamp) for value, timestamp in zip(column.values, timestamps, strict=True)]
+    return [_canonical_key_text(value, timestamp) for value, timestamp in zip(column.values, timestamps, strict=True)]
 
 
-def _canonical_text(value: str, timestamp: int | None) -> str:
+def _canonical_key_text(value: str, timestamp: int | None) -> str:
     if timestamp is not None:
         return format_timestamp(timestamp)
     parsed = parse_number(value)
-    return normalize_text(value) if parsed is None else format_number(parsed)
+    return fold_case_and_spaces(value) if parsed is None else format_without_point_zero(parsed)
 
 
 def _parse_protobuf(message: Any, data: bytes) -> Any:

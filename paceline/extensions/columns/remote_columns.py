@@ -22,13 +22,18 @@ from paceline.extensions.columns.key_join import Keys
 from paceline.extensions.columns.party_connection import PartyConnection
 from paceline.extensions.columns.private_set_intersection import find_rows_privately
 from paceline.extensions.columns.submodel_files import FILE_ID_BYTES
-from paceline.network.remote_tensors import RemoteTensor, TensorOwner, make_remote, make_remote_gradient
+from paceline.network.remote_tensors import (
+    RemoteTensor,
+    RemoteTensorAccessor,
+    convert_to_remote_tensor,
+    make_remote_gradient,
+)
 from paceline.network.tensor_commands import TensorRef
 
 _FILE_ID_KEY = "part"
 
 
-class _RemoteModule(nn.Module):
+class _RemoteSubmoduleProxy(nn.Module):
     """Proxy for a submodule that lives in another process. If ``is_private`` (the submodule belongs to another data
     owner), its parameters are left out of ``state_dict``."""
 
@@ -48,7 +53,7 @@ class _RemoteModule(nn.Module):
             super()._load_from_state_dict(*args)
 
 
-class RemoteColumns(_RemoteModule):
+class RemoteColumns(_RemoteSubmoduleProxy):
     """Proxy for a ``Columns`` module that lives in another process. Has the same methods, submodules and parameter
     names."""
 
@@ -56,8 +61,8 @@ class RemoteColumns(_RemoteModule):
         """Blocks until the party has connected."""
         description = connection.wait_until_connected()
         super().__init__(is_private=description.is_private)
-        self._connection_state: _ConnectionState = _ConnectionState(connection)
-        owner_class = _PrivateTensorOwner if description.is_private else TensorOwner
+        self._connection_holder: _UncopiedConnectionHolder = _UncopiedConnectionHolder(connection)
+        owner_class = _PrivateTensorOwner if description.is_private else RemoteTensorAccessor
         for name in description.module_names:
             self._get_or_create_submodule(name)
         for spec in description.tensor_specs:
@@ -69,18 +74,18 @@ class RemoteColumns(_RemoteModule):
                 self._get_or_create_submodule(path).register_parameter(
                     leaf_name, nn.Parameter(tensor, requires_grad=spec.requires_grad)
                 )
-            make_remote(
+            convert_to_remote_tensor(
                 getattr(self._get_or_create_submodule(path), leaf_name), owner_class(connection, TensorRef(spec.name))
             )
         self._ordered_modules = [self._get_or_create_submodule(name) for name in description.module_names]
         self._parameter_names = [spec.name for spec in description.tensor_specs if spec.requires_grad is not None]
         self._proxy_parameters = list(self.parameters())
-        self._connection_state.gradient_proxies = [
-            make_remote_gradient(parameter, TensorOwner(connection, TensorRef(name, is_gradient=True)))
+        self._connection_holder.gradient_proxies = [
+            make_remote_gradient(parameter, RemoteTensorAccessor(connection, TensorRef(name, is_gradient=True)))
             for name, parameter in zip(self._parameter_names, self._proxy_parameters, strict=True)
         ]
         self._key_match_mode = description.key_match_mode
-        self._released_request_ids: list[int] = []  # IDs of forward requests whose activations the party may free
+        self._forward_ids_to_free: list[int] = []  # IDs of forward requests whose activations the party may free
         self.has_run_backward = False  # True once a backward pass has gone through this module
         # Tracks the hyperparameters of this module's optimizer.
         self.hyperparameter_tracker: optimizers.HyperparameterWatcher | None = None
@@ -92,28 +97,30 @@ class RemoteColumns(_RemoteModule):
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if self.is_private and self._connection_state.connection is not None:
+        if self.is_private and self._connection_holder.connection is not None:
             file_id = torch.zeros(FILE_ID_BYTES, dtype=torch.uint8)
-            make_remote(file_id, SubmodelFileHandle(self._connection_state.connection, TensorRef(_FILE_ID_KEY)))
+            convert_to_remote_tensor(
+                file_id, SubmodelFileHandle(self._connection_holder.connection, TensorRef(_FILE_ID_KEY))
+            )
             destination[prefix + _FILE_ID_KEY] = file_id if keep_vars else file_id.detach()
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         super()._load_from_state_dict(state_dict, prefix, *args)
-        if self.is_private and self._connection_state.connection is not None:
-            SubmodelFileHandle(self._connection_state.connection, TensorRef(_FILE_ID_KEY)).load_file(
+        if self.is_private and self._connection_holder.connection is not None:
+            SubmodelFileHandle(self._connection_holder.connection, TensorRef(_FILE_ID_KEY)).load_file(
                 state_dict.get(prefix + _FILE_ID_KEY)
             )
 
     @property
     def party_connection(self) -> PartyConnection:
         """The connection to the party. Raises ConfigError in a copy of this module."""
-        if self._connection_state.connection is None:
+        if self._connection_holder.connection is None:
             raise ConfigError(
                 "a copy of the model was called, but another process has some of its parameters",
                 why="that process has only the parameters of the original model",
                 fix="run without --local-parties to use averaged or copied models",
             )
-        return self._connection_state.connection
+        return self._connection_holder.connection
 
     def rows(self, *keys: Any) -> Tensor:
         query, connection = Keys.from_columns(list(keys)), self.party_connection
@@ -159,7 +166,7 @@ class RemoteColumns(_RemoteModule):
         else:
             if prefetched is not None:
                 self.party_connection.discard_response(prefetched.request_id)
-                self._released_request_ids.append(prefetched.request_id)
+                self._forward_ids_to_free.append(prefetched.request_id)
             request_id = self._send_forward_request(rows, payload, needs_grad=needs_grad)
             self._input_index_in_batch = next(
                 (index for index, value in enumerate(self._batch_tensors) if value is rows), None
@@ -170,8 +177,8 @@ class RemoteColumns(_RemoteModule):
     def _send_forward_request(
         self, rows: Tensor, payload: party_messages.PartyForwardRequest, *, needs_grad: bool
     ) -> int:
-        dropped = tuple(self._released_request_ids)
-        del self._released_request_ids[: len(dropped)]
+        dropped = tuple(self._forward_ids_to_free)
+        del self._forward_ids_to_free[: len(dropped)]
         row_ids = rows.detach().to("cpu", torch.int64, copy=True)
         return self.party_connection.send_async(
             party_messages.FORWARD, payload, [row_ids], needs_backward=needs_grad, dropped_forward_ids=dropped
@@ -191,7 +198,7 @@ class RemoteColumns(_RemoteModule):
         rows, (payload, needs_grad) = batch[self._input_index_in_batch], self._last_forward_flags
         if isinstance(rows, Tensor) and not rows.is_floating_point():
             request_id = self._send_forward_request(rows, payload, needs_grad=needs_grad)
-            self.party_connection.retain_response(request_id)
+            self.party_connection.mark_response_to_keep(request_id)
             self._prefetched_forward = _PrefetchedForward(rows, rows._version, (payload, needs_grad), request_id)
 
     def _requires_grad_flags(self) -> list[bool]:
@@ -207,7 +214,7 @@ class RemoteColumns(_RemoteModule):
                 party_messages.BACKWARD, payload, [gradient.detach().cpu().contiguous()], grad_reset_mask=fresh
             )
             for parameter, gradient_proxy, is_fresh in zip(
-                self._proxy_parameters, self._connection_state.gradient_proxies, fresh, strict=True
+                self._proxy_parameters, self._connection_holder.gradient_proxies, fresh, strict=True
             ):
                 if is_fresh and parameter.requires_grad:
                     parameter.grad = gradient_proxy
@@ -217,7 +224,7 @@ class RemoteColumns(_RemoteModule):
         changed = None if self.hyperparameter_tracker is None else self.hyperparameter_tracker.poll_changes()
         return b"" if changed is None else optimizers.encode_hyperparameters(changed)
 
-    def record_parameter_names(self, model: nn.Module) -> None:
+    def record_checkpoint_names(self, model: nn.Module) -> None:
         """Records the names that this module's parameters have in ``model``. Checkpoints use these names."""
         tensor_ids = {id(tensor) for tensor in (*self.parameters(), *self.buffers())}
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
@@ -229,12 +236,12 @@ class RemoteColumns(_RemoteModule):
         module: nn.Module = self
         for part in name.split(".") if name else ():
             if part not in module._modules:
-                module.add_module(part, _RemoteModule(is_private=self.is_private))
+                module.add_module(part, _RemoteSubmoduleProxy(is_private=self.is_private))
             module = module.get_submodule(part)
         return module
 
 
-class _PrivateTensorOwner(TensorOwner):
+class _PrivateTensorOwner(RemoteTensorAccessor):
     """Handle to a tensor that lives in another data owner's process and cannot be read. That process saves the tensor
     itself; the run's checkpoints record only the step at which it was saved."""
 
@@ -280,7 +287,7 @@ class SubmodelFileHandle(_PrivateTensorOwner):
         )
 
 
-class _ConnectionState:
+class _UncopiedConnectionHolder:
     """Holds the attributes of ``RemoteColumns`` that ``deepcopy`` must not copy: the connection to the party,
     and the proxy tensors for gradients."""
 
@@ -288,8 +295,8 @@ class _ConnectionState:
         self.connection = connection
         self.gradient_proxies: list[Tensor] = []
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> _ConnectionState:
-        return _ConnectionState(None)
+    def __deepcopy__(self, memo: dict[int, Any]) -> _UncopiedConnectionHolder:
+        return _UncopiedConnectionHolder(None)
 
 
 @dataclass(frozen=True)
@@ -309,7 +316,7 @@ class _RemoteForwardFunction(torch.autograd.Function):
     def forward(ctx: Any, anchor: Tensor, columns: RemoteColumns, rows: Tensor) -> Tensor:
         request_id, activations = columns._remote_forward(rows, needs_grad=True)
         ctx.columns, ctx.number = columns, request_id
-        weakref.finalize(ctx, columns._released_request_ids.append, request_id)  # called when autograd frees the graph
+        weakref.finalize(ctx, columns._forward_ids_to_free.append, request_id)  # called when autograd frees the graph
         return activations.to(rows.device)
 
     @staticmethod

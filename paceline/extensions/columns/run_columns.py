@@ -41,7 +41,9 @@ def check_builder_is_function(name: str, build: object) -> None:
         )
 
 
-def build_columns(name: str, build: ColumnsBuilder, scalings: Sequence[SavedScaling] | None = None) -> Columns:
+def build_seeded_columns_module(
+    name: str, build: ColumnsBuilder, scalings: Sequence[SavedScaling] | None = None
+) -> Columns:
     """Calls ``build`` with a random seed derived from the run's seed and ``name``, so that the sub-model has the same
     initial weights in every process. ``scalings``: how an earlier training scaled the table's columns, if that is
     known."""
@@ -122,9 +124,9 @@ class PartyRuntime:
         self.seen_table_names.append(name)
         if self.name not in ("", name):
             return _PlaceholderColumns()
-        columns = build_columns(name, build)
+        columns = build_seeded_columns_module(name, build)
         startup_time_s = time.monotonic() - self.start_time_s
-        rebuild = partial(build_columns, name, build)
+        rebuild = partial(build_seeded_columns_module, name, build)
         trainer = PartyTrainer(
             name,
             columns,

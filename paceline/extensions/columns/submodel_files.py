@@ -21,14 +21,14 @@ import torch
 from torch import Tensor
 
 from paceline.core.checkpoint import safetensors
-from paceline.core.checkpoint.saved_scalings import read_scalings, scalings_to_metadata
+from paceline.core.checkpoint.saved_scalings import read_feature_scalings, scalings_to_metadata
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name
 from paceline.core.process.table_scalings import SavedScaling
 from paceline.errors import ConfigError, HostError
 from paceline.network.tensor_bytes import as_bytes
 
 FILE_ID_BYTES = 16
-_RETENTION_S = 365 * 24 * 3600
+_UNUSED_FILE_RETENTION_S = 365 * 24 * 3600
 
 
 class SubmodelFileStore:
@@ -56,7 +56,7 @@ class SubmodelFileStore:
             hasher.update(fragment)
         file_id = hasher.digest()
         if (existing_path := self._find_file(file_id)) is not None:
-            os.utime(existing_path)  # marks the file as used now, so that ``delete_unused_files`` keeps it
+            os.utime(existing_path)  # marks the file as used now, so that ``delete_long_unused_files`` keeps it
             return file_id
         path = self.directory / f"{re.sub(r'[^A-Za-z0-9_-]', '_', run_name)[:100]}-{file_id.hex()}.safetensors"
         temporary_path = path.with_suffix(f".{os.getpid()}.part")
@@ -80,9 +80,9 @@ class SubmodelFileStore:
                 fix="run paceline join in the same directory as in training, or train the model again",
             )
         try:
-            os.utime(path)  # marks the file as used now, so that ``delete_unused_files`` keeps it
+            os.utime(path)  # marks the file as used now, so that ``delete_long_unused_files`` keeps it
             tensors = safetensors.parse_tensors(path.name, memoryview(path.read_bytes()))
-            return SavedSubmodel(tensors, read_scalings(path).get("", []))
+            return SavedSubmodel(tensors, read_feature_scalings(path).get("", []))
         except (OSError, safetensors.InvalidFileError) as error:
             raise ConfigError(f"the data owner's saved weights for this model cannot be read: {error}") from None
 
@@ -92,11 +92,11 @@ class SubmodelFileStore:
         )
 
 
-def delete_unused_files(directory: Path) -> None:
+def delete_long_unused_files(directory: Path) -> None:
     """Deletes the parameter files and training states in ``directory`` that no run has used for a year."""
     for path in directory.glob("*/*"):
         with suppress(FileNotFoundError):  # another process may have deleted the file already
-            if path.stat().st_mtime < time.time() - _RETENTION_S:
+            if path.stat().st_mtime < time.time() - _UNUSED_FILE_RETENTION_S:
                 path.unlink()
 
 

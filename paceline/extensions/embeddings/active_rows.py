@@ -34,24 +34,26 @@ class ActiveRows:
     """The rows of an embedding that were looked up since the last step.
 
     The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``row_source`` is the whole table.
-    ``on_lookup`` is called with the ids of each lookup, as the script passed them. ``on_save`` is called when the
-    script exports the rows, or asks for the module's ``state_dict()``.
+    ``lookup_callback`` is called with the ids of each lookup, as the script passed them. ``save_callback`` is called
+    when the script exports the rows, or asks for the module's ``state_dict()``.
     """
 
     def __init__(self, weight: Tensor, row_source: RowSource) -> None:
         self.weight, self.row_source = weight, row_source
-        self.on_lookup: Callable[[Tensor], None] | None = None
-        self.on_save: Callable[[], None] = lambda: None
+        self.lookup_callback: Callable[[Tensor], None] | None = None
+        self.save_callback: Callable[[], None] = lambda: None
         self.ids = self._lookup_ids = self._lookup_counts = torch.empty(0, dtype=torch.int64)
         self._grad_version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, ACTIVE_ROWS_ATTRIBUTE, weakref.ref(self))
         weight.register_hook(_reject_direct_gradient)
         if not _step_hook_handles:
-            sparse_kernels.internal_hooks.update([_before_optimizer_step, _after_optimizer_step])
+            sparse_kernels.internal_optimizer_hooks.update(
+                [_hide_row_gradients_before_step, _update_stored_rows_after_step]
+            )
             _step_hook_handles.extend(
                 [
-                    register_optimizer_step_pre_hook(_before_optimizer_step),
-                    register_optimizer_step_post_hook(_after_optimizer_step),
+                    register_optimizer_step_pre_hook(_hide_row_gradients_before_step),
+                    register_optimizer_step_post_hook(_update_stored_rows_after_step),
                 ]
             )
 
@@ -76,10 +78,10 @@ class ActiveRows:
             inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
             gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
             values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([self.weight.data, values]))
-        self.set_rows(ids, values, gradient)
+        self.set_rows_and_gradient(ids, values, gradient)
         self._lookup_ids, self._lookup_counts = lookup_ids, counts
 
-    def set_rows(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
+    def set_rows_and_gradient(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
         self.ids, self.weight.grad = ids, None
         self.weight.data = values
         self.weight.grad, self._grad_version = gradient, gradient._version
@@ -130,11 +132,11 @@ def register_state_dict_hooks(optimizer: optim.Optimizer) -> None:
     """Makes ``optimizer.state_dict()`` include the state of all rows. The optimizer's first step also does that."""
     if optimizer not in _hooked_optimizers:
         _hooked_optimizers.add(optimizer)
-        optimizer.register_state_dict_post_hook(_add_rows_to_state_dict)
-        optimizer.register_load_state_dict_post_hook(_drop_replaced_state)
+        optimizer.register_state_dict_post_hook(_add_row_state_to_state_dict)
+        optimizer.register_load_state_dict_post_hook(_drop_row_state_after_load)
 
 
-def _before_optimizer_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
+def _hide_row_gradients_before_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
     all_active_rows = [active_rows for _, _, active_rows in iter_active_rows(optimizer)]
     if all_active_rows:
         register_state_dict_hooks(optimizer)
@@ -143,18 +145,18 @@ def _before_optimizer_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -
     check_optimizer_supported(type(optimizer))
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if closure is None:
-        _hide_gradients(optimizer)
+        _hide_row_gradients(optimizer)
         return None
 
     def wrapped_closure() -> Any:  # the gradients exist only after the script's closure has run
         loss = closure()
-        _hide_gradients(optimizer)
+        _hide_row_gradients(optimizer)
         return loss
 
     return (optimizer, wrapped_closure), {}
 
 
-def _hide_gradients(optimizer: optim.Optimizer) -> None:
+def _hide_row_gradients(optimizer: optim.Optimizer) -> None:
     stepped = []
     for _, weight, active_rows in iter_active_rows(optimizer):
         _hidden_gradients.pop(active_rows, None)  # a failed step may have left an entry
@@ -165,7 +167,7 @@ def _hide_gradients(optimizer: optim.Optimizer) -> None:
         _hidden_gradients[active_rows], active_rows.weight.grad = gradient, None
 
 
-def _after_optimizer_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
+def _update_stored_rows_after_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
     stepped = [
         (group, active_rows)
         for group, _, active_rows in iter_active_rows(optimizer)
@@ -184,22 +186,24 @@ def _after_optimizer_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) ->
         active_rows.after_step()
 
 
-def _drop_replaced_state(optimizer: optim.Optimizer) -> None:
+def _drop_row_state_after_load(optimizer: optim.Optimizer) -> None:
     """Drops the optimizer state stored with the rows after ``load_state_dict`` has loaded no state for them."""
     for _, weight, active_rows in iter_active_rows(optimizer):
         rows = active_rows.row_source
-        if isinstance(rows, LocalRows) and rows.has_optimizer_state(optimizer) and not optimizer.state.get(weight):
+        if isinstance(rows, LocalRows) and rows.holds_state_of_optimizer(optimizer) and not optimizer.state.get(weight):
             rows.drop_optimizer_state()
 
 
-def _add_rows_to_state_dict(optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
+def _add_row_state_to_state_dict(optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
     """Adds the state of all rows to what ``optimizer.state_dict()`` returns."""
     param_ids = [param_id for group in state_dict["param_groups"] for param_id in group["params"]]
     weights = [weight for group in optimizer.param_groups for weight in group["params"]]
     id_by_weight = dict(zip(weights, param_ids, strict=True))
     for _, weight, active_rows in iter_active_rows(optimizer):
         rows = active_rows.row_source
-        if isinstance(rows, LocalRows) and (optimizer.state.get(weight) or not rows.has_optimizer_state(optimizer)):
+        if isinstance(rows, LocalRows) and (
+            optimizer.state.get(weight) or not rows.holds_state_of_optimizer(optimizer)
+        ):
             continue  # the rows hold no current state of this optimizer; loaded state is already in ``state_dict``
         if state := optimizer_state_dict(rows, type(optimizer)):
             state_dict["state"][id_by_weight[weight]] = state

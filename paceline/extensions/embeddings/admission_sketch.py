@@ -42,7 +42,7 @@ def num_counters(spec: TableSpec) -> int:
     return NUM_SHARDS << max(counters_per_shard.bit_length(), _MIN_BITS) if spec.admission_threshold > 1 else 0
 
 
-def estimate_counts(sketch: Array, ids: Array, counts: Array, admit: int) -> tuple[Array, Array]:
+def estimate_counts_and_updates(sketch: Array, ids: Array, counts: Array, admit: int) -> tuple[Array, Array]:
     """Returns the estimated occurrences of each id so far, and the counter updates that would add ``counts``.
 
     Does not change the sketch. A counter stops at ``admit - 1``. An update is an int64: ``index << 8 | new value``.

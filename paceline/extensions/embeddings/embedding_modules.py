@@ -152,8 +152,8 @@ class Embedding(TableModule):
         if not isinstance(ids, Tensor):
             fix = "for texts: table(paceline.ids(texts)); for numbers: table(torch.tensor(numbers))"
             raise ConfigError(f"ids have type {type(ids).__name__}; they must be a tensor of integers", fix=fix)
-        if self.window.on_lookup is not None:
-            self.window.on_lookup(ids)
+        if self.window.lookup_callback is not None:
+            self.window.lookup_callback(ids)
         unique_ids, indices, counts = _unique_with_counts(_as_int64(ids))
         has_padding = False
         if self.padding_idx is not None and (has_padding := bool((is_padding := unique_ids == self.padding_idx).any())):
@@ -193,7 +193,7 @@ class Embedding(TableModule):
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
         destination.update({prefix + name: value for name, value in module_state_dict(self.window.row_source).items()})
-        self.window.on_save()
+        self.window.save_callback()
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         _, _, missing, _, errors = args

@@ -84,7 +84,7 @@ class ExportMetadata(msgspec.Struct, frozen=True):
     tables: dict[str, ExportedTableMetadata]
 
 
-def tensor_name(table: str, name: str) -> str:
+def table_tensor_name(table: str, name: str) -> str:
     return f"{table}.{name}" if table else name
 
 
@@ -133,9 +133,9 @@ class _ExportWriter:
     """Appends tensors to a file, and writes the header last: a table's number of rows is known only at its end."""
 
     def __init__(self, file: IO[bytes], directory: Path, tables: list[str], dense: Mapping[str, RawTensor]) -> None:
-        self._file, self._directory = file, directory
+        self._file, self._temp_file_directory = file, directory
         self._metadata = ExportMetadata(FORMAT_VERSION, secrets.randbits(62), {})
-        self._header: dict[str, Any] = {}
+        self._header_entries: dict[str, Any] = {}
         names = [*dense, *tables * 8]  # a table has six tensors, and at most two for padding
         max_bytes = len(msgspec.json.encode([names, [tensor.shape for tensor in dense.values()]]))
         max_bytes += _MAX_HEADER_ENTRY_BYTES * (len(names) + 1) + _MAX_TABLE_METADATA_BYTES * len(tables)
@@ -153,7 +153,8 @@ class _ExportWriter:
         partition_metadata: list[TableMetadata] = []
         with ExitStack() as stack:
             columns = {
-                key: stack.enter_context(tempfile.TemporaryFile(dir=self._directory)) for key in HEADER_COLUMN_DTYPES
+                key: stack.enter_context(tempfile.TemporaryFile(dir=self._temp_file_directory))
+                for key in HEADER_COLUMN_DTYPES
             }
             self._pad_to_alignment()
             for metadata, chunks in partitions:
@@ -165,26 +166,26 @@ class _ExportWriter:
                     for key, file in {"weight": self._file, **columns}.items():
                         file.write(contiguous_bytes(decoded[key]))
             spec, num_rows = partition_metadata[0].spec, columns["ids"].tell() // 8
-            self._add_header_entry(tensor_name(name, "weight"), spec.dtype, (num_rows, spec.embedding_dim))
+            self._add_header_entry(table_tensor_name(name, "weight"), spec.dtype, (num_rows, spec.embedding_dim))
             self._pad_to_alignment()
             ids_start = self._file.tell()
             for key, file in columns.items():
                 file.seek(0)
                 shutil.copyfileobj(file, self._file, 1 << 20)
                 file.close()
-                self._add_header_entry(tensor_name(name, key), HEADER_COLUMN_DTYPES[key], (num_rows,))
+                self._add_header_entry(table_tensor_name(name, key), HEADER_COLUMN_DTYPES[key], (num_rows,))
         steps, time_s = (
             max(metadata.num_steps for metadata in partition_metadata),
             max(metadata.last_step_time_s for metadata in partition_metadata),
         )
         self._metadata.tables[name] = ExportedTableMetadata(spec, options, steps, time_s)
-        self._write_hash_index(tensor_name(name, "index"), ids_start, num_rows)
+        self._write_hash_index(table_tensor_name(name, "index"), ids_start, num_rows)
         return num_rows
 
     def finish(self) -> None:
         """Writes the header, and returns when the file is on disk."""
         metadata = {"format": "pt", METADATA_KEY: msgspec.json.encode(self._metadata).decode()}
-        header = msgspec.json.encode({"__metadata__": metadata, **self._header}).ljust(self._data_offset - 8)
+        header = msgspec.json.encode({"__metadata__": metadata, **self._header_entries}).ljust(self._data_offset - 8)
         assert len(header) == self._data_offset - 8
         self._file.seek(0)
         self._file.write(len(header).to_bytes(8, "little") + header)
@@ -210,11 +211,15 @@ class _ExportWriter:
         """Pads the file to a multiple of 8 bytes. The padding is a dummy tensor, because safetensors allows no gaps."""
         if gap_bytes := -self._written_bytes % 8:
             self._file.write(bytes(gap_bytes))
-            self._add_header_entry(f".padding{len(self._header)}", "uint8", (gap_bytes,))
+            self._add_header_entry(f".padding{len(self._header_entries)}", "uint8", (gap_bytes,))
 
     def _add_header_entry(self, name: str, dtype: str, shape: tuple[int, ...]) -> None:
         """Adds a header entry for the tensor whose bytes were just written."""
-        if name in self._header:
+        if name in self._header_entries:
             raise ConfigError(f"cannot export two tensors named {name!r}", fix="rename the parameter or buffer")
         start, self._written_bytes = self._written_bytes, self._file.tell() - self._data_offset
-        self._header[name] = {"dtype": DTYPES[dtype][0], "shape": shape, "data_offsets": (start, self._written_bytes)}
+        self._header_entries[name] = {
+            "dtype": DTYPES[dtype][0],
+            "shape": shape,
+            "data_offsets": (start, self._written_bytes),
+        }

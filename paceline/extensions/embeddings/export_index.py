@@ -35,7 +35,7 @@ def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
     raise AssertionError("a table has the same id many times")
 
 
-def search_index(index: Array, salt: int, stored_ids: Array, ids: Array) -> Array:
+def find_rows_in_index(index: Array, salt: int, stored_ids: Array, ids: Array) -> Array:
     """Returns the position of each id in ``stored_ids``, or -1. Raises InvalidFileError if it finds that the index is
     damaged."""
     rows, pending, slots = np.full(len(ids), -1), np.arange(len(ids)), _initial_probe_slots(index, salt, ids)

@@ -27,7 +27,7 @@ _VIEW_TTL_BATCHES = 8  # a learned location of ids in the batch is forgotten aft
 # For ids that the script copies before the lookup: their learned location in the batch is forgotten after this many
 # batches, unless their values are found there again in one of the last _MAX_SEARCHES batches.
 _COPY_TTL_BATCHES = 64
-_MAX_SEARCHES = 3  # number of batches that are searched for a table's ids by value before giving up
+_MAX_VALUE_SEARCHES = 3  # number of batches that are searched for a table's ids by value before giving up
 _MAX_START_COLUMNS = 64  # maximum number of start columns that a search by value tries in one tensor
 _MAX_BATCH_STRUCTURES = 16
 _MAX_NESTING_DEPTH = 6
@@ -41,48 +41,54 @@ class BatchIdPredictor:
     """
 
     def __init__(self) -> None:
-        self._batch_structures: dict[object, _BatchStructure] = {}  # ordered from least to most recently used
-        self._current_structure = _BatchStructure()
-        self._batch_tensors: dict[_BatchPath, weakref.ref[Tensor]] = {}  # the tensors of the script's current batch
+        # Ordered from least to most recently used.
+        self._locations_by_structure: dict[object, _StructureIdLocations] = {}
+        self._current_structure_locations = _StructureIdLocations()
+        self._batch_tensor_refs: dict[_BatchPath, weakref.ref[Tensor]] = {}  # the tensors of the script's current batch
         self._paths_by_storage: dict[int, list[_BatchPath]] = {}  # storage address -> the batch's integer tensors in it
 
     def on_batch(self, batch: Any) -> None:
         """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects."""
         leaves = _batch_leaf_tensors(batch)
-        key = _structure_key(leaves)
-        self._current_structure = self._batch_structures[key] = self._batch_structures.pop(key, _BatchStructure())
-        if len(self._batch_structures) > _MAX_BATCH_STRUCTURES:
-            del self._batch_structures[next(iter(self._batch_structures))]
-        self._current_structure.start_batch()
-        self._batch_tensors = {path: weakref.ref(leaf) for path, leaf in leaves.items()}
+        key = _batch_structure_key(leaves)
+        self._current_structure_locations = self._locations_by_structure[key] = self._locations_by_structure.pop(
+            key, _StructureIdLocations()
+        )
+        if len(self._locations_by_structure) > _MAX_BATCH_STRUCTURES:
+            del self._locations_by_structure[next(iter(self._locations_by_structure))]
+        self._current_structure_locations.count_batch_and_expire_locations()
+        self._batch_tensor_refs = {path: weakref.ref(leaf) for path, leaf in leaves.items()}
         self._paths_by_storage = {}
         for path, leaf in leaves.items():
             if not leaf.is_floating_point():
                 self._paths_by_storage.setdefault(_storage_address(leaf), []).append(path)
 
-    def on_lookup(self, table: int, ids: Tensor) -> None:
+    def learn_id_location(self, table: int, ids: Tensor) -> None:
         """Called when the script looks up ``ids``. Pass the script's own tensor: a converted one is harder to find."""
         storage = _storage_address(ids)
         if not storage or not ids.numel():
             return
-        batch_index, tables = self._current_structure.num_batches, self._current_structure.locations_by_table
+        batch_index, tables = (
+            self._current_structure_locations.num_batches,
+            self._current_structure_locations.locations_by_table,
+        )
         table_locations = tables.get(table) or tables.setdefault(table, _TableIdLocations())
         for path in self._paths_by_storage.get(storage, ()):
-            leaf = self._batch_tensors[path]()
+            leaf = self._batch_tensor_refs[path]()
             if leaf is not None and (candidate_slices := _find_view_slices(leaf, ids)):
                 table_locations.add_location(_IdLocation(path, candidate_slices, batch_index + _VIEW_TTL_BATCHES))
                 return
         if table_locations.should_search:
-            self._search_by_value(table_locations, ids)
+            self._locate_ids_by_value(table_locations, ids)
             return
         for location in table_locations.locations:
-            if location.is_copy and location.expiry_batch - batch_index < _MAX_SEARCHES:
-                self._confirm_location(location, ids)
+            if location.is_copy and location.expiry_batch - batch_index < _MAX_VALUE_SEARCHES:
+                self._renew_location_if_valid(location, ids)
 
     def predict_ids(self, batch: Any) -> dict[int, Tensor]:
         """Returns table -> sorted unique ids, int64[n] on the CPU. Leaves out tables whose ids were not found."""
         leaves = _batch_leaf_tensors(batch)
-        structure = self._batch_structures.get(_structure_key(leaves))
+        structure = self._locations_by_structure.get(_batch_structure_key(leaves))
         predicted = {}
         for table, table_locations in structure.locations_by_table.items() if structure else ():
             if id_tensors := [
@@ -94,19 +100,19 @@ class BatchIdPredictor:
                 )
         return predicted
 
-    def _search_by_value(self, table_locations: _TableIdLocations, ids: Tensor) -> None:
+    def _locate_ids_by_value(self, table_locations: _TableIdLocations, ids: Tensor) -> None:
         """Searches the current batch for slices whose values equal ``ids``, and records them in ``table_locations``."""
-        table_locations.has_searched = True
-        flat_ids, expiry_batch = _flatten_ids(ids), self._current_structure.num_batches + _COPY_TTL_BATCHES
-        for path, leaf_ref in self._batch_tensors.items():
+        table_locations.has_searched_this_batch = True
+        flat_ids, expiry_batch = _flatten_ids(ids), self._current_structure_locations.num_batches + _COPY_TTL_BATCHES
+        for path, leaf_ref in self._batch_tensor_refs.items():
             if (leaf := leaf_ref()) is not None:
                 for candidate_slices in _find_slices_by_value(leaf, flat_ids):
                     table_locations.add_location(_IdLocation(path, candidate_slices, expiry_batch, is_copy=True))
 
-    def _confirm_location(self, location: _IdLocation, ids: Tensor) -> None:
+    def _renew_location_if_valid(self, location: _IdLocation, ids: Tensor) -> None:
         """Checks that the batch still has ``ids`` at the learned location ``location``; if so, remembers it for
         longer."""
-        if (leaf := self._batch_tensors[location.tensor_path]()) is not None:
+        if (leaf := self._batch_tensor_refs[location.tensor_path]()) is not None:
             flat_ids = _flatten_ids(ids)
             if equal := tuple(
                 slices
@@ -115,7 +121,7 @@ class BatchIdPredictor:
             ):
                 location.candidate_slices, location.expiry_batch = (
                     equal,
-                    self._current_structure.num_batches + _COPY_TTL_BATCHES,
+                    self._current_structure_locations.num_batches + _COPY_TTL_BATCHES,
                 )
 
 
@@ -139,14 +145,14 @@ class _TableIdLocations:
     """Where the ids of one table are in batches of one structure."""
 
     locations: list[_IdLocation] = field(default_factory=list)
-    remaining_searches: int = _MAX_SEARCHES  # how many more searches by value may fail; one is made per batch
+    remaining_searches: int = _MAX_VALUE_SEARCHES  # how many more searches by value may fail; one is made per batch
     # True if the batch should be searched for the ids by value: their location is unknown, and the search has not yet
     # failed too often.
     should_search: bool = True
-    has_searched: bool = False  # True if the current batch has been searched by value
+    has_searched_this_batch: bool = False  # True if the current batch has been searched by value
 
     def add_location(self, new: _IdLocation) -> None:
-        self.remaining_searches = _MAX_SEARCHES
+        self.remaining_searches = _MAX_VALUE_SEARCHES
         for location in self.locations:
             if location.tensor_path != new.tensor_path:
                 continue
@@ -166,20 +172,20 @@ class _TableIdLocations:
 
 
 @dataclass(slots=True)
-class _BatchStructure:
+class _StructureIdLocations:
     """The learned locations of ids in batches with the same keys, dtypes and numbers of dimensions."""
 
     num_batches: int = 0  # number of batches with this structure that the script has received
     locations_by_table: dict[int, _TableIdLocations] = field(default_factory=dict)
 
-    def start_batch(self) -> None:
+    def count_batch_and_expire_locations(self) -> None:
         self.num_batches += 1
         for table_locations in self.locations_by_table.values():
             table_locations.locations = [
                 location for location in table_locations.locations if location.expiry_batch >= self.num_batches
             ]
-            table_locations.remaining_searches -= table_locations.has_searched
-            table_locations.should_search, table_locations.has_searched = (
+            table_locations.remaining_searches -= table_locations.has_searched_this_batch
+            table_locations.should_search, table_locations.has_searched_this_batch = (
                 not table_locations.locations and table_locations.remaining_searches > 0,
                 False,
             )
@@ -208,7 +214,7 @@ def _collect_tensors(value: Any, path: _BatchPath, leaves: dict[_BatchPath, Tens
             _collect_tensors(item, (*path, key), leaves)
 
 
-def _structure_key(leaves: dict[_BatchPath, Tensor]) -> object:
+def _batch_structure_key(leaves: dict[_BatchPath, Tensor]) -> object:
     return frozenset((path, leaf.dtype, leaf.ndim) for path, leaf in leaves.items())
 
 

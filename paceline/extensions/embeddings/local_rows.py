@@ -23,8 +23,8 @@ from paceline.extensions.embeddings.row_records import (
     LAST_STEP_FIELD,
     WEIGHT_COLUMN,
     OptimizerStateColumn,
-    int64_fields,
     last_use_times,
+    view_records_as_int64,
 )
 from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizerSpec, RowSnapshot, RowStore
 from paceline.extensions.embeddings.row_warnings import WarningDeduplicator
@@ -43,7 +43,7 @@ class LocalRows:
         self._optimizer_ref: weakref.ref[optim.Optimizer] | None = None
         # Optimizers that stepped these rows earlier; their state was dropped when another optimizer took over.
         self._previous_optimizers: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
-        self._warning_filter = WarningDeduplicator()
+        self._warning_deduplicator = WarningDeduplicator()
 
     @property
     def spec(self) -> TableSpec:
@@ -67,9 +67,9 @@ class LocalRows:
         for start in range(0, len(ids), chunk_rows := rows_per_chunk(table.metadata.record_layout.record_bytes)):
             chunk_ids = ids[start : start + chunk_rows].contiguous().numpy()
             records = table.gather_records(
-                self.store.unexpired_row_indices(chunk_ids), 0, self.store.initial_records(chunk_ids)
+                self.store.unexpired_row_indices(chunk_ids), 0, self.store.build_initial_records(chunk_ids)
             )
-            int64_fields(records)[:, LAST_STEP_FIELD] = table.metadata.num_steps
+            view_records_as_int64(records)[:, LAST_STEP_FIELD] = table.metadata.num_steps
             last_use_times(records)[:] = max(time.time(), table.metadata.last_step_time_s)
             table.metadata.record_layout.column_views(records)[WEIGHT_COLUMN].copy_(
                 values[start : start + chunk_rows].detach()
@@ -92,12 +92,12 @@ class LocalRows:
 
     # --- the optimizer ---
 
-    def has_optimizer_state(self, optimizer: optim.Optimizer) -> bool:
+    def holds_state_of_optimizer(self, optimizer: optim.Optimizer) -> bool:
         return self._optimizer_ref is not None and self._optimizer_ref() is optimizer
 
     def step(self, gradient: RowGradient, optimizer: RowOptimizerSpec) -> None:
         self.store.apply_step(self.store.last_applied_step + 1, gradient, optimizer)
-        for text in self._warning_filter.format_new_warnings(
+        for text in self._warning_deduplicator.format_new_warnings(
             f"Embedding({self.spec.embedding_dim})", self.store.warnings.values()
         ):
             warnings.warn(text.removeprefix("warning: "), stacklevel=4)  # points to the script's optimizer.step()
@@ -107,8 +107,8 @@ class LocalRows:
         ``optimizer.state[weight]`` is moved there. Raises ConfigError if that state does not match the rows.
         """
         self.convert_dtype(weight.dtype)
-        if not self.has_optimizer_state(optimizer):
-            self._change_optimizer(optimizer)
+        if not self.holds_state_of_optimizer(optimizer):
+            self._switch_owning_optimizer(optimizer)
         state = optimizer.state.get(weight, {})
         row_state = {name: value for name, value in state.items() if isinstance(value, Tensor) and value.dim() == 2}
         scalars = {name: float(value) for name, value in state.items() if name not in row_state and value is not None}
@@ -126,7 +126,7 @@ class LocalRows:
             self.drop_optimizer_state()
         optimizer.state.pop(weight, None)
 
-    def _change_optimizer(self, optimizer: optim.Optimizer) -> None:
+    def _switch_owning_optimizer(self, optimizer: optim.Optimizer) -> None:
         if optimizer in self._previous_optimizers:
             raise ConfigError(
                 "two optimizers step the same Embedding in turn; its rows can hold the state of only one",
@@ -210,14 +210,14 @@ class LocalRows:
             chunk = {name: saved[name][start : start + chunk_rows].detach().cpu() for name in PER_ROW_KEYS}
             ids, records = (
                 chunk["ids"].contiguous().numpy(),
-                metadata.record_layout.blank_record().repeat(len(chunk["ids"]), axis=0),
+                metadata.record_layout.template_record().repeat(len(chunk["ids"]), axis=0),
             )
             if (np.diff(np.sort(ids)) == 0).any() or (table.find_row_indices(ids) >= 0).any():
                 raise ValueError("has an id twice")
             if old_rows is not None:
                 old_rows.store.table.gather_records(old_rows.store.unexpired_row_indices(ids), 0, records)
             for word, name in ((ID_FIELD, "ids"), (COUNT_FIELD, "count"), (LAST_STEP_FIELD, "last_step")):
-                int64_fields(records)[:, word] = chunk[name].numpy()
+                view_records_as_int64(records)[:, word] = chunk[name].numpy()
             last_use_times(records)[:] = chunk["last_time"].double().numpy()
             metadata.record_layout.column_views(records)[WEIGHT_COLUMN].copy_(chunk[WEIGHT_COLUMN])
             rows.store.put_records(records)

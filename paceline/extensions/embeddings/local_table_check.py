@@ -20,7 +20,7 @@ from paceline.extensions.embeddings.active_rows import ActiveRows
 from paceline.extensions.embeddings.local_rows import LocalRows
 
 
-class LocalTableCheck(Extension):
+class UnwrappedTableConsistencyCheck(Extension):
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
@@ -38,7 +38,7 @@ class LocalTableCheck(Extension):
                 # Defers the error to the first lookup: a later ``run.wrap(optimizer)`` may still move worker 0's table
                 # to the embedding servers, where all workers share it.
                 if not torch.equal(summary, main_summary):
-                    active_rows.on_lookup = partial(_refuse_lookup, name, self._worker.rank)
+                    active_rows.lookup_callback = partial(_refuse_lookup, name, self._worker.rank)
 
 
 def _refuse_lookup(name: str, rank: int, ids: torch.Tensor) -> NoReturn:

@@ -81,7 +81,7 @@ def page_in_records(index: Array, records: Array, ids: Array) -> None:
         )
 
 
-def insert_ids(index: Array, ids: Array, first_row: int) -> None:
+def insert_ids_into_index(index: Array, ids: Array, first_row: int) -> None:
     """Inserts ids into the hash index, with consecutive row numbers starting at ``first_row``. Skips entries that are
     there already. The index must have room.
     """
@@ -120,7 +120,7 @@ def scatter_records(records: Array, row_indices: Array, new_records: Array) -> N
         records[row_indices] = new_records
 
 
-def initial_values(spec: TableSpec, ids: Array) -> Tensor:
+def initial_row_values(spec: TableSpec, ids: Array) -> Tensor:
     """Returns the values of untrained rows: [ids, width]. They depend on seed, id and column alone."""
     out, seed = np.empty((len(ids), spec.embedding_dim), np.float32), spec.seed % 2**64
     if native_library is not None:

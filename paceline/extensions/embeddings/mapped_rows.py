@@ -27,9 +27,9 @@ from paceline.extensions.embeddings.export_file import (
     HEADER_COLUMN_DTYPES,
     METADATA_KEY,
     ExportMetadata,
-    tensor_name,
+    table_tensor_name,
 )
-from paceline.extensions.embeddings.export_index import index_dtype_and_size, search_index
+from paceline.extensions.embeddings.export_index import find_rows_in_index, index_dtype_and_size
 from paceline.extensions.embeddings.row_files import rows_per_chunk
 from paceline.extensions.embeddings.row_records import RECORD_HEADER_BYTES, RecordLayout, TableMetadata, encode_metadata
 from paceline.extensions.embeddings.table_spec import DTYPE_SIZES, Array
@@ -78,33 +78,33 @@ class MappedRows:
             raise InvalidFileError(f"a row has {self.spec.embedding_dim} values")
 
         def pop_tensor(key: str, dtype: str, *shape: int) -> safetensors.RawTensor:
-            tensor = tensors.pop(tensor_name(name, key), None)
+            tensor = tensors.pop(table_tensor_name(name, key), None)
             if tensor is None or (tensor.dtype, tensor.shape) != (dtype, shape):
                 actual = "missing" if tensor is None else f"{tensor.dtype} {list(tensor.shape)}"
                 raise InvalidFileError(
-                    f"its tensor {tensor_name(name, key)!r} is {actual}; it must be {dtype} {list(shape)}"
+                    f"its tensor {table_tensor_name(name, key)!r} is {actual}; it must be {dtype} {list(shape)}"
                 )
             return tensor
 
-        ids = tensors.get(tensor_name(name, "ids"))
+        ids = tensors.get(table_tensor_name(name, "ids"))
         num_rows, embedding_dim, dtype = (
             ids.shape[0] if ids and ids.shape else 0,
             self.spec.embedding_dim,
             self.spec.dtype,
         )
-        self._header_columns = {
+        self._row_metadata_columns = {
             key: as_numpy_view(pop_tensor(key, column_dtype, num_rows))
             for key, column_dtype in HEADER_COLUMN_DTYPES.items()
         }
         values = np.frombuffer(memoryview(pop_tensor("weight", dtype, num_rows, embedding_dim).data), np.uint8)
-        self._weight_bytes = values.reshape(num_rows, embedding_dim * DTYPE_SIZES[dtype])
+        self._raw_weight_rows = values.reshape(num_rows, embedding_dim * DTYPE_SIZES[dtype])
         self._hash_index = as_numpy_view(pop_tensor("index", *index_dtype_and_size(num_rows)))
-        self.rare_id_vector = (
+        self.shared_rare_id_embedding = (
             copy_to_torch(pop_tensor("rare", dtype, embedding_dim)) if self.spec.admission_threshold > 1 else None
         )
 
     def __len__(self) -> int:
-        return len(self._weight_bytes)
+        return len(self._raw_weight_rows)
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
         raise ConfigError(
@@ -116,15 +116,17 @@ class MappedRows:
         """Raises ConfigError if the index is damaged."""
         id_array = ids.contiguous().numpy()
         try:
-            row_indices = search_index(self._hash_index, self._hash_salt, self._header_columns["ids"], id_array)
+            row_indices = find_rows_in_index(
+                self._hash_index, self._hash_salt, self._row_metadata_columns["ids"], id_array
+            )
         except InvalidFileError as reason:
             raise _unusable_export_error(self.path, str(reason)) from None
         is_missing = row_indices < 0
         values = torch.empty(len(id_array), self.spec.embedding_dim, dtype=getattr(torch, self.spec.dtype))
-        values.view(torch.uint8).numpy()[~is_missing] = self._weight_bytes[row_indices[~is_missing]]
+        values.view(torch.uint8).numpy()[~is_missing] = self._raw_weight_rows[row_indices[~is_missing]]
         if len(missing := np.flatnonzero(is_missing)):
             values.index_copy_(
-                0, torch.from_numpy(missing), lookup_kernels.initial_values(self.spec, id_array[missing])
+                0, torch.from_numpy(missing), lookup_kernels.initial_row_values(self.spec, id_array[missing])
             )
         return values, torch.from_numpy(is_missing) if self.spec.admission_threshold > 1 else None
 
@@ -137,10 +139,10 @@ class MappedRows:
 
     def _iter_record_chunks(self, size_bytes: int) -> Iterator[Array]:
         for start in range(0, len(self), chunk_rows := rows_per_chunk(size_bytes)):
-            values = self._weight_bytes[start : start + chunk_rows]
+            values = self._raw_weight_rows[start : start + chunk_rows]
             records = np.zeros((len(values), size_bytes), np.uint8)
             # Fills each record's 8-byte header fields: id, count, last step, last time.
-            for word, column in enumerate(self._header_columns.values()):
+            for word, column in enumerate(self._row_metadata_columns.values()):
                 records.view(column.dtype)[:, word] = column[start : start + chunk_rows]
             records[:, RECORD_HEADER_BYTES : RECORD_HEADER_BYTES + values.shape[1]] = values
             yield records

@@ -14,7 +14,7 @@ import numpy as np
 from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.errors import HostError
 from paceline.extensions.embeddings.table_spec import Array
-from paceline.system.segment import map_file
+from paceline.system.segment import reserve_and_map_file
 
 CHUNK_BYTES = 4 << 20  # chunk size for copying a whole table, which bounds the memory used
 _MIN_FILE_BYTES = 1 << 14
@@ -71,7 +71,7 @@ class GrowableMappedFile:
     def _resize_and_map(self, size_bytes: int) -> None:
         old_size_bytes = os.fstat(self._fd).st_size
         try:
-            self._mmap = map_file(self._fd, size_bytes, self._directory)
+            self._mmap = reserve_and_map_file(self._fd, size_bytes, self._directory)
         except HostError as error:
             with suppress(OSError):  # Windows cannot shorten a mapped file
                 os.ftruncate(self._fd, old_size_bytes)  # a failed reservation may have taken all free space
@@ -98,7 +98,7 @@ class RecordFile(GrowableMappedFile):
     def reserve_records(self, num_records: int) -> None:
         self.reserve(num_records * self.record_bytes)
 
-    def record_range(self, start: int, stop: int) -> Array:
+    def view_and_prefetch_records(self, start: int, stop: int) -> Array:
         """Returns a view of the records ``[start, stop)``, and asks the kernel to prefetch them from disk."""
         self.read_ahead(start * self.record_bytes, stop * self.record_bytes)
         return self.records[start:stop]

@@ -74,7 +74,7 @@ class RecordLayout(msgspec.Struct, frozen=True):
         return views
 
     @lru_cache(maxsize=64)  # noqa: B019  a layout is small
-    def blank_record(self) -> Array:
+    def template_record(self) -> Array:
         """Returns a read-only template row, uint8 [1, size_bytes], with zeros and the initial optimizer state."""
         record = np.zeros((1, self.record_bytes), np.uint8)
         columns = self.column_views(record)
@@ -87,7 +87,7 @@ class RecordLayout(msgspec.Struct, frozen=True):
         """Returns records of the layout ``old_layout`` in this layout. New columns get their starting values."""
         if self.is_binary_compatible(old_layout):
             return records
-        converted = self.blank_record().repeat(len(records), axis=0)
+        converted = self.template_record().repeat(len(records), axis=0)
         converted[:, :RECORD_HEADER_BYTES] = records[:, :RECORD_HEADER_BYTES]
         old_columns = old_layout.column_views(records)
         for name, column in self.column_views(converted).items():
@@ -115,13 +115,13 @@ class TableMetadata(msgspec.Struct, frozen=True):
         """
         live = np.ones(len(records), bool)
         if self.spec.expire_steps:
-            live &= int64_fields(records)[:, LAST_STEP_FIELD] > self.num_steps - self.spec.expire_steps
+            live &= view_records_as_int64(records)[:, LAST_STEP_FIELD] > self.num_steps - self.spec.expire_steps
         if self.spec.expire_s:
             live &= last_use_times(records) > self.last_step_time_s - self.spec.expire_s
         return live
 
 
-def int64_fields(records: Array) -> Array:
+def view_records_as_int64(records: Array) -> Array:
     """Returns the records viewed as int64, to be indexed by the header fields ``ID_FIELD``, ``COUNT_FIELD`` and
     ``LAST_STEP_FIELD``."""
     return records.view(np.int64)
@@ -143,7 +143,7 @@ def decode_metadata(encoded: bytes) -> TableMetadata:
 
 def strip_admission_counters(encoded: bytes) -> bytes:
     """Returns a table's encoded metadata without its occurrence counters, if it has any. Raises ConfigError."""
-    return encode_metadata(_parse_metadata(encoded)[0])
+    return encode_metadata(_parse_metadata_prefix(encoded)[0])
 
 
 def metadata_fingerprint(encoded: bytes) -> bytes:
@@ -169,9 +169,9 @@ def decode_records(encoded: bytes, records: Array) -> dict[str, Tensor]:
     metadata = decode_metadata(encoded)
     records = unexpired_records(metadata, records)
     columns = {
-        "ids": torch.from_numpy(int64_fields(records)[:, ID_FIELD].copy()),
-        "count": torch.from_numpy(int64_fields(records)[:, COUNT_FIELD].copy()),
-        "last_step": torch.from_numpy(int64_fields(records)[:, LAST_STEP_FIELD].copy()),
+        "ids": torch.from_numpy(view_records_as_int64(records)[:, ID_FIELD].copy()),
+        "count": torch.from_numpy(view_records_as_int64(records)[:, COUNT_FIELD].copy()),
+        "last_step": torch.from_numpy(view_records_as_int64(records)[:, LAST_STEP_FIELD].copy()),
         "last_time": torch.from_numpy(last_use_times(records).copy()),
     }
     for name, column in metadata.record_layout.column_views(records).items():
@@ -201,7 +201,7 @@ def damaged_rows_error(why: str) -> ConfigError:
 
 
 def _split_metadata_and_counters(encoded: bytes) -> tuple[TableMetadata, memoryview, int]:
-    metadata, counters, counters_bytes, checksum = _parse_metadata(encoded)
+    metadata, counters, counters_bytes, checksum = _parse_metadata_prefix(encoded)
     if len(counters) != counters_bytes:
         raise damaged_rows_error(
             f"the head has {len(counters)} bytes of admission counters instead of {counters_bytes}"
@@ -209,7 +209,7 @@ def _split_metadata_and_counters(encoded: bytes) -> tuple[TableMetadata, memoryv
     return metadata, counters, checksum
 
 
-def _parse_metadata(encoded: bytes) -> tuple[TableMetadata, memoryview, int, int]:
+def _parse_metadata_prefix(encoded: bytes) -> tuple[TableMetadata, memoryview, int, int]:
     """Returns the decoded metadata, the bytes after it, and the expected size and checksum of the occurrence
     counters.
     """

@@ -23,7 +23,7 @@ class RowSnapshot:
     def __init__(self, encoded_metadata: bytes, file: RecordFile, num_rows: int, directory: Path | None) -> None:
         self.encoded_metadata, self.num_rows, self.record_bytes = encoded_metadata, num_rows, file.record_bytes
         self._record_file: RecordFile | None = file
-        self._directory, self._num_read_rows, self._num_preserved_rows = directory, 0, 0
+        self._temp_file_directory, self._num_read_rows, self._num_preserved_rows = directory, 0, 0
         # The old contents of overwritten rows, and a map: row number -> 1 + index of its old contents (0: none).
         self._preserved_records: tuple[RecordFile, Array] | None = None
 
@@ -32,7 +32,7 @@ class RowSnapshot:
         if self._record_file is None:
             return np.empty((0, self.record_bytes), np.uint8)
         start, stop = self._num_read_rows, min(self._num_read_rows + max_rows, self.num_rows)
-        records = self._record_file.record_range(start, stop).copy()
+        records = self._record_file.view_and_prefetch_records(start, stop).copy()
         if self._preserved_records is not None:
             copies, copy_indices = self._preserved_records
             lookup_kernels.gather_records(copies.records, copy_indices[start:stop] - 1, 0, records)
@@ -44,7 +44,7 @@ class RowSnapshot:
     def page_in_next_records(self, max_rows: int) -> None:
         """Waits until the next ``max_rows`` records are in memory. Safe to call while another thread uses the table."""
         if (file := self._record_file) is not None:
-            records = file.record_range(
+            records = file.view_and_prefetch_records(
                 self._num_read_rows, min(self._num_read_rows + max_rows, self.num_rows)
             ).reshape(-1)
             records[:: mmap.PAGESIZE].copy()  # touches each page, without the GIL
@@ -53,7 +53,7 @@ class RowSnapshot:
         """Frees the snapshot's files."""
         self._record_file = self._preserved_records = None
 
-    def preserve_before_write(self, file: RecordFile, row_indices: Array) -> None:
+    def copy_rows_before_overwrite(self, file: RecordFile, row_indices: Array) -> None:
         """Copies the records that the table is about to overwrite in ``file``. Raises HostError if the disk is full."""
         if file is not self._record_file:  # the snapshot is closed, or the table has moved to a new file
             return
@@ -62,13 +62,15 @@ class RowSnapshot:
             return
         if self._preserved_records is None:
             copy_indices = (
-                GrowableMappedFile(self._directory, None, 8 * self.num_rows).data[: 8 * self.num_rows].view(np.int64)
+                GrowableMappedFile(self._temp_file_directory, None, 8 * self.num_rows)
+                .data[: 8 * self.num_rows]
+                .view(np.int64)
             )
-            self._preserved_records = RecordFile(self._directory, None, self.record_bytes), copy_indices
+            self._preserved_records = RecordFile(self._temp_file_directory, None, self.record_bytes), copy_indices
         copies, copy_indices = self._preserved_records
         row_indices = row_indices[copy_indices[row_indices] == 0]
         start, stop = self._num_preserved_rows, self._num_preserved_rows + len(row_indices)
         copies.reserve_records(stop)
-        lookup_kernels.gather_records(file.records, row_indices, 0, copies.record_range(start, stop))
+        lookup_kernels.gather_records(file.records, row_indices, 0, copies.view_and_prefetch_records(start, stop))
         self._num_preserved_rows = stop
         copy_indices[row_indices] = np.arange(start + 1, stop + 1)

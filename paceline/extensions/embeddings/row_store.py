@@ -29,13 +29,13 @@ from paceline.extensions.embeddings.row_records import (
     decode_metadata,
     decode_records,
     extract_admission_counters,
-    int64_fields,
     last_use_times,
     metadata_fingerprint,
     unexpired_records,
+    view_records_as_int64,
 )
 from paceline.extensions.embeddings.row_snapshot import RowSnapshot
-from paceline.extensions.embeddings.row_table import RowTable, check_spec_compatible
+from paceline.extensions.embeddings.row_table import RowTableFiles, check_spec_compatible
 from paceline.extensions.embeddings.row_updates import (
     SUPPORTED_OPTIMIZERS,
     RowOptimizerSpec,
@@ -61,7 +61,7 @@ __all__ = [
 _EXPIRY_SAMPLE_ROWS = 512  # number of rows sampled to estimate which fraction of the table has expired
 _COMPACTION_THRESHOLD = 1 / 3  # once this fraction of the rows has expired, the table is compacted into a new file
 _index_bytes_by_table = weakref.WeakKeyDictionary[
-    RowTable, int
+    RowTableFiles, int
 ]()  # for each table of this process, the memory that its index needs
 
 
@@ -77,12 +77,13 @@ class RowStore:
         if directory is not None:
             with suppress(OSError):  # opening the first file reports the error
                 directory.mkdir(parents=True, exist_ok=True)
-        self.table = RowTable(spec, directory)
+        self.table = RowTableFiles(spec, directory)
         self.warnings = dict[str, row_warnings.RowWarning]()  # the first warning of each kind, by its ``what``
         self._updater: RowUpdater | None = None
-        self._merged_fingerprints: set[bytes] = set()  # fingerprints of snapshots whose id counts were already merged
+        # Fingerprints of snapshots whose id counts were already merged.
+        self._merged_sketch_fingerprints: set[bytes] = set()
         # The number of records at which the store next looks for expired ones.
-        self._next_expiry_check_rows = _EXPIRY_SAMPLE_ROWS
+        self._num_rows_at_next_expiry_check = _EXPIRY_SAMPLE_ROWS
 
     def __len__(self) -> int:
         """Returns the number of records. Expired ones count until their space is freed."""
@@ -110,7 +111,7 @@ class RowStore:
         id_array = _as_int64_array(ids)
         return self._read_rows(id_array, self.table.find_row_indices(id_array))
 
-    def read_changed(self, ids: Tensor, since_step: int) -> tuple[Tensor, Tensor, Tensor | None]:
+    def read_rows_changed_since(self, ids: Tensor, since_step: int) -> tuple[Tensor, Tensor, Tensor | None]:
         """Reads only the rows that may have changed since step ``since_step``.
 
         Returns ``(changed, *read(ids[changed]))``, where ``changed`` is a boolean mask over ``ids``.
@@ -125,7 +126,7 @@ class RowStore:
         values = torch.empty(len(id_array), spec.embedding_dim, dtype=DTYPES_BY_NAME[spec.dtype])
         self.table.gather_records(row_indices, RECORD_HEADER_BYTES, values.view(torch.uint8).numpy())
         if len(missing := np.flatnonzero(is_missing)):
-            values.index_copy_(0, torch.from_numpy(missing), lookup_kernels.initial_values(spec, id_array[missing]))
+            values.index_copy_(0, torch.from_numpy(missing), lookup_kernels.initial_row_values(spec, id_array[missing]))
         return values, torch.from_numpy(is_missing) if spec.admission_threshold > 1 else None
 
     def _changed_mask(self, row_indices: Array, since_step: int) -> Array:
@@ -133,7 +134,7 @@ class RowStore:
         if since_step == self.num_steps or not state.restored_at <= since_step < self.num_steps:
             return np.full(len(row_indices), since_step != self.num_steps)
         headers = self._read_record_headers(row_indices)
-        is_changed = int64_fields(headers)[:, LAST_STEP_FIELD] > since_step
+        is_changed = view_records_as_int64(headers)[:, LAST_STEP_FIELD] > since_step
         if self.spec.has_expiry:
             # The time of step ``since_step`` is not known.
             old_metadata = replace(state.metadata, num_steps=since_step, last_step_time_s=0.0)
@@ -154,7 +155,7 @@ class RowStore:
         metadata, row_indices = table.metadata, table.find_row_indices(ids)
         is_new, counters = ~self._unexpired_mask(row_indices), None
         if metadata.spec.admission_threshold > 1:
-            earlier_counts, counters = admission_sketch.estimate_counts(
+            earlier_counts, counters = admission_sketch.estimate_counts_and_updates(
                 table.admission_counters, ids[is_new], counts[is_new], metadata.spec.admission_threshold
             )
             if len(earlier_counts):
@@ -170,7 +171,7 @@ class RowStore:
             ids, counts, row_indices, is_new = ids[has_row], counts[has_row], row_indices[has_row], is_new[has_row]
         records = table.gather_records(row_indices, 0, table.staging_buffer(len(ids)))
         if len(new_rows := np.flatnonzero(is_new)):
-            lookup_kernels.scatter_records(records, new_rows, self.initial_records(ids[new_rows]))
+            lookup_kernels.scatter_records(records, new_rows, self.build_initial_records(ids[new_rows]))
         scalars = updater.apply_step(metadata, records[: len(values)], values)
         metadata = replace(
             metadata,
@@ -178,13 +179,13 @@ class RowStore:
             last_step_time_s=max(time.time(), metadata.last_step_time_s),
             optimizer_scalars=scalars,
         )
-        int64_fields(records)[:, COUNT_FIELD] += counts
-        int64_fields(records)[:, LAST_STEP_FIELD] = metadata.num_steps
+        view_records_as_int64(records)[:, COUNT_FIELD] += counts
+        view_records_as_int64(records)[:, LAST_STEP_FIELD] = metadata.num_steps
         last_use_times(records)[:] = metadata.last_step_time_s
         table.commit(replace(table.state, metadata=metadata, last_applied_step=step), row_indices, counters)
-        self._check_index_memory()
+        self._warn_if_index_outgrows_memory()
 
-    def _check_index_memory(self) -> None:
+    def _warn_if_index_outgrows_memory(self) -> None:
         if _index_bytes_by_table.get(self.table) != (index_bytes := self.table.projected_index_bytes):
             _index_bytes_by_table[self.table] = index_bytes
             self._record_warning(
@@ -211,10 +212,10 @@ class RowStore:
         records = unexpired_records(saved, records)
         if (
             self.spec.admission_threshold > 1
-            and metadata_fingerprint(encoded_metadata) not in self._merged_fingerprints
+            and metadata_fingerprint(encoded_metadata) not in self._merged_sketch_fingerprints
         ):
             admission_sketch.merge_sketch(table.admission_counters, extract_admission_counters(encoded_metadata))
-            self._merged_fingerprints.add(metadata_fingerprint(encoded_metadata))
+            self._merged_sketch_fingerprints.add(metadata_fingerprint(encoded_metadata))
         metadata = replace(saved, spec=replace(self.spec, seed=saved.spec.seed))
         if table.state.restored_at == self.num_steps:  # a snapshot was already restored, and no step has followed
             metadata = replace(
@@ -225,23 +226,23 @@ class RowStore:
         records = metadata.record_layout.convert_records(
             unexpired_records(replace(metadata, record_layout=saved.record_layout), records), saved.record_layout
         )
-        ids = int64_fields(records)[:, ID_FIELD]
+        ids = view_records_as_int64(records)[:, ID_FIELD]
         if (np.diff(np.sort(ids)) == 0).any():  # the last record of an id wins
             records = records[np.sort(len(ids) - 1 - np.unique(ids[::-1], return_index=True)[1])]
         self.put_records(records)
 
     def put_records(self, records: Array) -> None:
         """Adds or overwrites records in the table's layout, all or nothing. Their ids must be unique."""
-        row_indices = self.table.find_row_indices(int64_fields(records)[:, ID_FIELD].copy())
+        row_indices = self.table.find_row_indices(view_records_as_int64(records)[:, ID_FIELD].copy())
         self.table.staging_buffer(len(records))[:] = records
         self.table.commit(self.table.state, row_indices)
 
-    def initial_records(self, ids: Array) -> Array:
-        records = self.table.metadata.record_layout.blank_record().repeat(len(ids), axis=0)
+    def build_initial_records(self, ids: Array) -> Array:
+        records = self.table.metadata.record_layout.template_record().repeat(len(ids), axis=0)
         if not len(ids):  # torch cannot view an empty tensor as bytes
             return records
-        values = lookup_kernels.initial_values(self.spec, ids).view(torch.uint8).numpy()
-        int64_fields(records)[:, ID_FIELD] = ids
+        values = lookup_kernels.initial_row_values(self.spec, ids).view(torch.uint8).numpy()
+        view_records_as_int64(records)[:, ID_FIELD] = ids
         records[:, RECORD_HEADER_BYTES : RECORD_HEADER_BYTES + values.shape[1]] = values
         return records
 
@@ -279,13 +280,13 @@ class RowStore:
         """Removes the expired records if a sample shows many. A sample is taken each time the table grows by an
         eighth.
         """
-        if not self.spec.has_expiry or len(self) < self._next_expiry_check_rows:
+        if not self.spec.has_expiry or len(self) < self._num_rows_at_next_expiry_check:
             return
         sample = np.random.default_rng(self.num_steps).integers(len(self), size=_EXPIRY_SAMPLE_ROWS)
         if 1 - self._unexpired_mask(sample).mean() >= _COMPACTION_THRESHOLD:
             with suppress(HostError):  # the disk is too full for the copy, but the step may still fit
-                self.table.drop_expired()
-        self._next_expiry_check_rows = max(_EXPIRY_SAMPLE_ROWS, len(self) * 9 // 8)
+                self.table.compact_without_expired_rows()
+        self._num_rows_at_next_expiry_check = max(_EXPIRY_SAMPLE_ROWS, len(self) * 9 // 8)
 
 
 def _as_int64_array(ids: Tensor) -> Array:

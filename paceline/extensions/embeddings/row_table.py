@@ -6,7 +6,7 @@ The files:
     index.N     a hash index from ids to row indices in ``records.N``
     sketch      the occurrence counters of ids that have no row yet
     redo        a redo log: the row numbers, new records and counter updates of the last change
-    commit      one byte, and two slots for a ``TableState``. The byte selects the valid slot.
+    commit      one byte, and two slots for a ``CommittedTableState``. The byte selects the valid slot.
 
 A change reserves all disk space, writes ``redo`` and the unused slot, and commits by writing the byte. Then it copies
 ``redo`` to the other files, and marks that in the byte. A new process repeats an unfinished copy. A new records or
@@ -37,7 +37,7 @@ from paceline.extensions.embeddings.row_records import (
     TableMetadata,
     damaged_rows_error,
     encode_metadata,
-    int64_fields,
+    view_records_as_int64,
 )
 from paceline.extensions.embeddings.row_snapshot import RowSnapshot
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
@@ -48,10 +48,10 @@ _ACTIVE_SLOT_BIT, _REDO_PENDING_BIT, _VALID_BIT = 1, 2, 4
 _STATE_SLOT_BYTES = 1 << 13
 _MIN_INDEX_ENTRIES = 1 << 11
 _MAX_LOAD_FACTOR = 0.75  # load factor at which the hash index doubles in size
-_HIGH_LOAD_FACTOR = 0.6
+_NEAR_DOUBLING_LOAD_FACTOR = 0.6
 
 
-class TableState(msgspec.Struct, frozen=True):
+class CommittedTableState(msgspec.Struct, frozen=True):
     """The table's metadata, which is committed atomically together with its rows and occurrence counters."""
 
     metadata: TableMetadata = msgspec.field(name="head")
@@ -67,7 +67,7 @@ class TableState(msgspec.Struct, frozen=True):
     redo_log_extent: tuple[int, int, int] = msgspec.field(default=(0, 0, 0), name="redo")
 
 
-class RowTable:
+class RowTableFiles:
     """A table's records and hash index, in files in ``directory``. If it is None, the files are temporary.
 
     Methods that write raise HostError if the disk is full, and then have changed no row.
@@ -75,10 +75,10 @@ class RowTable:
 
     def __init__(self, spec: TableSpec, directory: Path | None) -> None:
         self._directory = directory
-        self._snapshots: weakref.WeakSet[RowSnapshot] = weakref.WeakSet()
+        self._open_snapshots: weakref.WeakSet[RowSnapshot] = weakref.WeakSet()
         self._commit_file = GrowableMappedFile(directory, "commit", 3 * _STATE_SLOT_BYTES)
         self.state = self._read_state(spec)
-        self._check_files()
+        self._check_files_not_truncated()
         self._remove_unused_files()
         self._record_file = RecordFile(
             directory, f"records.{self.state.records_file_version}", self.metadata.record_layout.record_bytes
@@ -101,7 +101,7 @@ class RowTable:
     def projected_index_bytes(self) -> int:
         """The size of the index, or twice that if it is about to double."""
         return self.state.num_index_entries * (
-            16 if self.metadata.num_rows > _HIGH_LOAD_FACTOR * self.state.num_index_entries else 8
+            16 if self.metadata.num_rows > _NEAR_DOUBLING_LOAD_FACTOR * self.state.num_index_entries else 8
         )
 
     def find_row_indices(self, ids: Array) -> Array:
@@ -121,12 +121,12 @@ class RowTable:
         """Yields all records in chunks: the chunk's first row number, and a view of its records."""
         file, num_rows = self._record_file, self.metadata.num_rows
         for start in range(0, num_rows, chunk_rows := rows_per_chunk(file.record_bytes)):
-            yield start, file.record_range(start, min(start + chunk_rows, num_rows))
+            yield start, file.view_and_prefetch_records(start, min(start + chunk_rows, num_rows))
 
     def snapshot(self) -> RowSnapshot:
         metadata = encode_metadata(self.metadata, admission_sketch.encode_sketch(self.admission_counters))
         snapshot = RowSnapshot(metadata, self._record_file, self.metadata.num_rows, self._directory)
-        self._snapshots.add(snapshot)
+        self._open_snapshots.add(snapshot)
         return snapshot
 
     def drop_from_memory(self) -> None:
@@ -137,7 +137,7 @@ class RowTable:
         self._redo_log.reserve(num_records * (self._record_file.record_bytes + 8))
         return self._redo_log_views(num_records, 0)[0]
 
-    def commit(self, state: TableState, row_indices: Array, counters: Array | None = None) -> None:
+    def commit(self, state: CommittedTableState, row_indices: Array, counters: Array | None = None) -> None:
         """Atomically writes the records prepared with ``staging_buffer`` to the row numbers ``row_indices``, updates
         the occurrence counters, and sets ``state``. Records with a negative row number are appended.
         """
@@ -148,8 +148,8 @@ class RowTable:
         self._redo_log.reserve(len(row_indices) * (self._record_file.record_bytes + 8) + counters.nbytes)
         if num_rows > _MAX_LOAD_FACTOR * self.state.num_index_entries:
             self._grow_index(num_rows)
-        for snapshot in self._snapshots:
-            snapshot.preserve_before_write(self._record_file, row_indices)
+        for snapshot in self._open_snapshots:
+            snapshot.copy_rows_before_overwrite(self._record_file, row_indices)
         _, targets, counter_updates = self._redo_log_views(len(row_indices), len(counters))
         targets[:], counter_updates[:] = row_indices, counters
         targets[is_new] = np.arange(first_new_row, num_rows)
@@ -186,7 +186,7 @@ class RowTable:
                 (metadata.record_layout.convert_records(records, old_layout) for _, records in self.iter_chunks()),
             )
 
-    def drop_expired(self) -> None:
+    def compact_without_expired_rows(self) -> None:
         """Copies the live records to a new file. Open snapshots keep the old file until they are closed."""
         live = (records[self.metadata.unexpired_mask(records)] for _, records in self.iter_chunks())
         self._rewrite_record_file(replace(self.state, last_compaction_step=self.metadata.num_steps), live)
@@ -209,8 +209,8 @@ class RowTable:
             first_new_row * self._record_file.record_bytes, self.metadata.num_rows * self._record_file.record_bytes
         )
         lookup_kernels.scatter_records(self._record_file.records, row_indices, records)
-        lookup_kernels.insert_ids(
-            self._hash_index, int64_fields(records)[:, ID_FIELD][row_indices >= first_new_row], first_new_row
+        lookup_kernels.insert_ids_into_index(
+            self._hash_index, view_records_as_int64(records)[:, ID_FIELD][row_indices >= first_new_row], first_new_row
         )
         admission_sketch.apply_counter_updates(self.admission_counters, counter_updates)
         self._commit_file.data[0] &= _VALID_BIT | _ACTIVE_SLOT_BIT
@@ -223,13 +223,13 @@ class RowTable:
         finally:
             self._remove_unused_files()
 
-    def _rewrite_record_file(self, state: TableState, chunks: Iterator[Array]) -> None:
+    def _rewrite_record_file(self, state: CommittedTableState, chunks: Iterator[Array]) -> None:
         try:
             file_version, num_rows = state.records_file_version + 1, 0
             file = RecordFile(self._directory, f"records.{file_version}", state.metadata.record_layout.record_bytes)
             for records in chunks:
                 file.reserve_records(num_rows + len(records))
-                file.record_range(num_rows, num_rows + len(records))[:] = records
+                file.view_and_prefetch_records(num_rows, num_rows + len(records))[:] = records
                 num_rows += len(records)
             state, index = (
                 replace(state, metadata=replace(state.metadata, num_rows=num_rows), records_file_version=file_version),
@@ -242,16 +242,20 @@ class RowTable:
         finally:
             self._remove_unused_files()
 
-    def _build_index(self, state: TableState, file: RecordFile, capacity: int) -> tuple[TableState, Array]:
+    def _build_index(
+        self, state: CommittedTableState, file: RecordFile, capacity: int
+    ) -> tuple[CommittedTableState, Array]:
         """Builds an index of the records in ``file``, with room for ``capacity`` ids."""
         num_entries, num_rows = _MIN_INDEX_ENTRIES, state.metadata.num_rows
         while capacity > _MAX_LOAD_FACTOR * num_entries:
             num_entries *= 2
         index = self._open_index(state.index_file_version + 1, num_entries)
         for start in range(0, num_rows, chunk_rows := rows_per_chunk(file.record_bytes)):
-            lookup_kernels.insert_ids(
+            lookup_kernels.insert_ids_into_index(
                 index,
-                int64_fields(file.record_range(start, min(start + chunk_rows, num_rows)))[:, ID_FIELD].copy(),
+                view_records_as_int64(file.view_and_prefetch_records(start, min(start + chunk_rows, num_rows)))[
+                    :, ID_FIELD
+                ].copy(),
                 start,
             )
         return replace(state, index_file_version=state.index_file_version + 1, num_index_entries=num_entries), index
@@ -261,7 +265,7 @@ class RowTable:
         file.read_ahead(0, 8 * num_entries)
         return file.data[: 8 * num_entries].view(np.uint64)
 
-    def _check_files(self) -> None:
+    def _check_files_not_truncated(self) -> None:
         """Raises ConfigError if one of the table's files is missing or truncated."""
         if self._directory is None or not self.metadata.num_rows:
             return
@@ -281,7 +285,7 @@ class RowTable:
                 if path.name not in used:
                     path.unlink()
 
-    def _write_state(self, state: TableState, flags: int = 0) -> None:
+    def _write_state(self, state: CommittedTableState, flags: int = 0) -> None:
         slot, encoded = ~int(self._commit_file.data[0]) & _ACTIVE_SLOT_BIT, msgspec.msgpack.encode(state)
         self._state_slot_view(slot)[: 4 + len(encoded)] = np.frombuffer(
             len(encoded).to_bytes(4, "little") + encoded, np.uint8
@@ -289,13 +293,13 @@ class RowTable:
         self._commit_file.data[0] = _VALID_BIT | slot | flags
         self.state = state
 
-    def _read_state(self, spec: TableSpec) -> TableState:
+    def _read_state(self, spec: TableSpec) -> CommittedTableState:
         byte = int(self._commit_file.data[0])
         if not byte & _VALID_BIT:
-            return TableState(TableMetadata(spec, RecordLayout(spec.embedding_dim, spec.dtype)))
+            return CommittedTableState(TableMetadata(spec, RecordLayout(spec.embedding_dim, spec.dtype)))
         slot = self._state_slot_view(byte & _ACTIVE_SLOT_BIT).tobytes()
         try:
-            state = msgspec.msgpack.decode(slot[4 : 4 + int.from_bytes(slot[:4], "little")], type=TableState)
+            state = msgspec.msgpack.decode(slot[4 : 4 + int.from_bytes(slot[:4], "little")], type=CommittedTableState)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise damaged_rows_error(f"the file commit in {self._directory} cannot be decoded: {error}") from None
         check_spec_compatible(spec, state.metadata.spec)

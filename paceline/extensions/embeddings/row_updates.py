@@ -41,7 +41,7 @@ SUPPORTED_OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
 # torch's SIMD loops may round differently from the scalar loops that handle a remainder. So torch gets chunks small
 # enough for one thread (_CHUNK_NUMEL values), padded to a multiple of _SIMD_ALIGNMENT values.
 _CHUNK_NUMEL, _SIMD_ALIGNMENT = 32_768, 128
-_SINGLE_TENSOR_OPTIONS = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
+_NO_FOREACH_OR_FUSED_OPTIONS = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
 
 
 class RowOptimizerSpec(NamedTuple):
@@ -75,7 +75,7 @@ class RowUpdater:
         self._hyperparameters: dict[str, Any] = {}
         # torch's optimizer; created on first use, since that imports torch's compiler, which is slow.
         self._torch_optimizer: Any = None
-        self._probed_states: dict[Any, dict[str, Tensor]] = {}
+        self._probed_state_by_options: dict[Any, dict[str, Tensor]] = {}
 
     def prepare_step(self, group: dict[str, Any], metadata: TableMetadata) -> TableMetadata:
         """Sets the hyperparameters. Returns the table's metadata with the optimizer state columns that the step
@@ -84,7 +84,7 @@ class RowUpdater:
         self._hyperparameters = (
             self._default_hyperparameters
             | {name: _to_python_scalars(value) for name, value in group.items()}
-            | _SINGLE_TENSOR_OPTIONS
+            | _NO_FOREACH_OR_FUSED_OPTIONS
         )
         layout, initial_value = (
             metadata.record_layout,
@@ -112,7 +112,7 @@ class RowUpdater:
 
     def apply_step(self, metadata: TableMetadata, records: Array, gradient: Tensor) -> dict[str, float]:
         """Updates the stored rows ``records`` in place. Returns the optimizer's new scalar state, such as its step."""
-        layout, group, kernel = metadata.record_layout, self._hyperparameters, self._select_kernel()
+        layout, group, kernel = metadata.record_layout, self._hyperparameters, self._select_optimizer_kernel()
         if kernel is None:
             return self._apply_with_torch(metadata, records, gradient)
         step = metadata.optimizer_scalars.get("step", 0.0) + 1
@@ -136,7 +136,7 @@ class RowUpdater:
                 columns[name].copy_(updated)
         return metadata.optimizer_scalars if self.optimizer_class in (optim.SGD, RowAdagrad) else {"step": step}
 
-    def _select_kernel(self) -> int | None:
+    def _select_optimizer_kernel(self) -> int | None:
         if self.optimizer_class in (optim.SGD, optim.Adagrad) and (
             self._hyperparameters["weight_decay"] or self._hyperparameters.get("momentum")
         ):
@@ -150,7 +150,7 @@ class RowUpdater:
         return kernels.get(self.optimizer_class)
 
     def _state_column_widths(self, width: int) -> dict[str, int]:
-        kernel = self._select_kernel()
+        kernel = self._select_optimizer_kernel()
         if kernel is None:
             return {name: width for name, value in self._probe_optimizer_state().items() if value.dim()}
         if kernel == optimizer_kernels.SPARSE_ADAM:
@@ -162,13 +162,13 @@ class RowUpdater:
     def _probe_optimizer_state(self) -> dict[str, Tensor]:
         """Returns the state that torch's optimizer has after a step with these options."""
         key = tuple(bool(self._hyperparameters.get(name)) for name in ("momentum", "amsgrad", "centered"))
-        if key not in self._probed_states:
+        if key not in self._probed_state_by_options:
             weight = torch.zeros(1)
             self._torch_optimizer = self.optimizer_class([weight], lr=1.0)  # type: ignore[call-arg]
-            self._probed_states[key] = self._step_torch_optimizer(
+            self._probed_state_by_options[key] = self._step_torch_optimizer(
                 weight, torch.zeros(1), self._torch_optimizer.state[weight], self._hyperparameters
             )
-        return self._probed_states[key]
+        return self._probed_state_by_options[key]
 
     def _apply_with_torch(self, metadata: TableMetadata, records: Array, gradient: Tensor) -> dict[str, float]:
         probed, columns, numel, group = (

@@ -22,9 +22,9 @@ from paceline.extensions.embeddings.row_records import (
     LAST_STEP_FIELD,
     damaged_rows_error,
     decode_metadata,
-    int64_fields,
     last_use_times,
     unexpired_records,
+    view_records_as_int64,
 )
 from paceline.extensions.embeddings.table_spec import Array
 
@@ -51,12 +51,12 @@ class TableStats:
     oldest_s: float | None
 
 
-class SavedTables:
+class CheckpointEmbeddingTables:
     """The embedding tables in a checkpoint. ``names``: their module names. Raises ConfigError if it is damaged."""
 
     def __init__(self, checkpoint: LoadedCheckpoint) -> None:
         document = EmbeddingManifest.from_documents(checkpoint.json_documents)
-        self._tensors, self._num_servers = checkpoint.tensors, document.servers
+        self._tensors_by_file, self._num_servers = checkpoint.tensors, document.servers
         self._weight_names = document.tables
         self.names = [f".{name}".removesuffix(".weight")[1:] for name in self._weight_names]
 
@@ -69,8 +69,8 @@ class SavedTables:
             metadata = decode_metadata(encoded_metadata)
             for records in filter(len, (unexpired_records(metadata, chunk) for chunk in chunks)):
                 num_rows, size_bytes = num_rows + len(records), size_bytes + records.nbytes
-                occurrences += int(int64_fields(records)[:, COUNT_FIELD].sum())
-                ages = metadata.num_steps - int64_fields(records)[:, LAST_STEP_FIELD]
+                occurrences += int(view_records_as_int64(records)[:, COUNT_FIELD].sum())
+                ages = metadata.num_steps - view_records_as_int64(records)[:, LAST_STEP_FIELD]
                 steps += [int(ages.min()), int(ages.max())]
                 seconds.append(metadata.last_step_time_s - float(last_use_times(records).min()))
         last_use = max(steps, default=None), min(steps, default=None), max(seconds, default=None)
@@ -100,7 +100,7 @@ class SavedTables:
     def _dense_tensors(self) -> dict[str, RawTensor]:
         """Returns the other parameters and the buffers. A name keeps its optimizer's prefix only if another tensor has
         the plain name, or if the name of its table has the prefix."""
-        saved, dense = self._tensors.get("model", {}), dict[str, RawTensor]()
+        saved, dense = self._tensors_by_file.get("model", {}), dict[str, RawTensor]()
         for key, tensor in saved.items():
             unprefixed = _OPTIMIZER_PREFIX_PATTERN.sub("", key)
             dense[
@@ -113,7 +113,7 @@ class SavedTables:
     def _iter_partitions(self, name: str) -> Iterator[tuple[bytes, Iterator[Array]]]:
         for server in range(self._num_servers):
             stem = f"rows-{self.names.index(name)}-{server}"
-            encoded_metadata, records = (self._tensors.get(stem, {}).get(key) for key in ("head", "records"))
+            encoded_metadata, records = (self._tensors_by_file.get(stem, {}).get(key) for key in ("head", "records"))
             if encoded_metadata is None or records is None or records.dtype != "uint8" or len(records.shape) != 2:
                 raise damaged_rows_error(f"{stem}.safetensors is missing, or has no head and records")
             yield bytes(encoded_metadata.data), _iter_record_chunks(records)

@@ -39,12 +39,12 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     """
     tables = {
         name: (table.window.row_source.iter_partitions(), _lookup_options(table))
-        for name, table in _find_embeddings(model).items()
+        for name, table in _embedding_modules_by_name(model).items()
     }
     dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in _dense_tensors(model).items()}
     write_export(Path(path), tables, dense)
-    for table in _find_embeddings(model).values():
-        table.window.on_save()
+    for table in _embedding_modules_by_name(model).values():
+        table.window.save_callback()
 
 
 def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
@@ -53,7 +53,7 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     Its tables are frozen, and read their rows from the file. The file may be renamed or deleted then, but not
     overwritten in place. Raises ConfigError if the file does not fit, and then changes nothing.
     """
-    export, tables = MappedExport(Path(path)), _find_embeddings(model)
+    export, tables = MappedExport(Path(path)), _embedding_modules_by_name(model)
     rare = {id(table.rare) for table in tables.values() if hasattr(table, "rare")}
     dense = {name: tensor for name, tensor in _dense_tensors(model).items() if id(tensor) not in rare}
     expected = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
@@ -110,9 +110,9 @@ def _attach_mapped_rows(table: TableModule, rows: MappedRows) -> None:
                 fix="table.requires_grad_(False); or load its state_dict() into a new module, and train that",
             )
 
-    active_rows.row_source, active_rows.on_lookup = rows, refuse_training
-    if rows.rare_id_vector is not None:
-        table.rare = nn.Parameter(rows.rare_id_vector.to(table.weight))
+    active_rows.row_source, active_rows.lookup_callback = rows, refuse_training
+    if rows.shared_rare_id_embedding is not None:
+        table.rare = nn.Parameter(rows.shared_rare_id_embedding.to(table.weight))
     elif hasattr(table, "rare"):
         del table.rare
     table.requires_grad_(False).zero_grad()
@@ -134,7 +134,7 @@ def _check_export_matches_model(
         )
 
 
-def _find_embeddings(model: nn.Module) -> dict[str, TableModule]:
+def _embedding_modules_by_name(model: nn.Module) -> dict[str, TableModule]:
     return {name: module for name, module in model.named_modules() if isinstance(module, TableModule)}
 
 
@@ -142,7 +142,7 @@ def _dense_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Returns the parameters and persistent buffers, except the tables' ``weight``. Avoids ``state_dict()``, which
     would copy all rows.
     """
-    skipped = {id(table.weight) for table in _find_embeddings(model).values()}
+    skipped = {id(table.weight) for table in _embedding_modules_by_name(model).values()}
     for name, module in model.named_modules():
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             raise ConfigError(

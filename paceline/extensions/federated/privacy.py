@@ -14,7 +14,7 @@ from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError
 
 
-class OpacusSeeds(Extension):
+class OpacusSecretSeeder(Extension):
     """Gives Opacus's optimizers and samplers secret random seeds. With seeds derived from ``--seed``, an attacker could
     recompute the privacy noise and subtract it."""
 

@@ -32,7 +32,7 @@ from paceline.core.process.run_in_fork import (
     ScriptFork,
     exit_fork_with_reason,
     fork_with_pipe,
-    script_fork,
+    forked_script_copy,
 )
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -52,12 +52,12 @@ from paceline.extensions.first_step.forked_script import (
     uses_embedding_servers,
 )
 from paceline.extensions.first_step.gradient_sketches import (
-    GradientRelation,
     GradientSketch,
-    approximate_norm,
-    classify_gradients,
+    WholeVsHalvesComparison,
+    approximate_gradient_norm,
+    compare_whole_to_halves,
     depends_on_previous_batch,
-    exceeds_rounding,
+    exceeds_rounding_error,
 )
 from paceline.extensions.first_step.half_batches import (
     FIRST_HALF,
@@ -67,20 +67,21 @@ from paceline.extensions.first_step.half_batches import (
     WHOLE_BATCH,
     MakeBatchFn,
     SampleSelection,
-    has_unequal_lengths,
+    has_unequal_sample_lengths,
     iter_selected_batches,
 )
-from paceline.extensions.first_step.unshare_resources import reopen_files
+from paceline.extensions.first_step.unshare_resources import reopen_files_privately
 from paceline.extensions.first_step.warning_texts import WarningText, build_warning_text
 from paceline.paces import Sync
 
 _TIME_BUDGET_S = 20.0  # time limit in seconds for all attempts of the check together
 _REPEAT_IF_FASTER_THAN_S = 3.0  # a comparison that has taken less is repeated with another batch
-_PADDING_RELATED_KINDS = ("mixes", "weights")  # the findings that samples of unequal length can cause
+_PADDING_RELATED_FINDINGS = ("mixes", "weights")  # the findings that samples of unequal length can cause
 _MAX_ATTEMPTS = 3  # number of loops over a loader in which the check is tried; the first ones may not be for training
 _NOT_TRAINING_REASONS = (EVAL_LOOP_REASON, NO_BACKWARD_REASON)
 RECHECK_EPOCHS = (2, 5, 20)  # epochs after which gradients are always compared; about 0.2 s each for a small model
-_MAX_TIME_FRACTION = 0.01  # the comparison is repeated after other epochs if it takes at most this share of the time
+# The comparison is repeated after other epochs if it takes at most this share of the time.
+_MAX_RECHECK_TIME_FRACTION = 0.01
 _MIN_RELATIVE_GRAD_NORM = 1e-3  # a gradient that has shrunk below this share of the first one may be mostly rounding
 
 
@@ -97,11 +98,11 @@ class FirstStepResult(msgspec.Struct):
 @dataclass(frozen=True)
 class _ResumeScriptInFork(Exception):
     """Raised in a newly forked copy of the worker, to leave the comparing code and continue the script.
-    ``freeze_batch_norm``: True if batch norm must use its running statistics.
+    ``should_freeze_batch_norm``: True if batch norm must use its running statistics.
     """
 
-    selection: SampleSelection
-    freeze_batch_norm: bool
+    sample_selection: SampleSelection
+    should_freeze_batch_norm: bool
     result_fd: int  # file descriptor of the pipe through which the copy sends its gradients
     # The samples that the script gets after its first step; None to exit at that step.
     second_step_selection: SampleSelection | None
@@ -127,9 +128,10 @@ class FirstStepCheck:
         # A weak reference to the first step's loader.
         self._checked_sharder_ref: Callable[[], BatchSharder | None] = lambda: None
         self.has_warned = False
-        self.has_compared = self._has_stepped = self._has_reported_skipped_recheck = False
+        self.has_compared_gradients = self._has_stepped = self._has_reported_skipped_recheck = False
         self._skip_reason = "the script took its first step outside of a loop over a wrapped loader"
-        self._fork_task: _ResumeScriptInFork | None = None  # set only in a forked copy of the worker: that copy's task
+        # Set only in a forked copy of the worker: that copy's task.
+        self._script_fork_instructions: _ResumeScriptInFork | None = None
         self._gradient_recorder: ForkGradientRecorder
         self._comparison_fork: ScriptFork  # set only in the forked process that compares gradients
 
@@ -137,9 +139,11 @@ class FirstStepCheck:
         """Runs the check, which may take seconds. Returns None in worker 0; in a forked copy of the worker, returns the
         batches for the script. With ``--check-first-step error``, raises ConfigError if the gradients differ.
         """
-        if self._fork_task is not None:
-            return self._gradient_recorder.feed_batches(iter_selected_batches(sharder, self._select_samples))
-        is_recheck = self.has_compared
+        if self._script_fork_instructions is not None:
+            return self._gradient_recorder.feed_batches(
+                iter_selected_batches(sharder, self._compare_then_select_samples)
+            )
+        is_recheck = self.has_compared_gradients
         if not (self._is_recheck_due(sharder) if is_recheck else self._attempts_remaining):
             return None
         if why := cannot_fork_reason(self._worker, sharder):
@@ -163,11 +167,11 @@ class FirstStepCheck:
     @property
     def is_in_fork(self) -> bool:
         """True in a copy of the worker that this check has forked."""
-        return self._fork_task is not None
+        return self._script_fork_instructions is not None
 
     def _is_recheck_due(self, sharder: BatchSharder) -> bool:
         """True if the comparison is to be repeated before this epoch, since the script may have changed its loss."""
-        worker, epochs = self._worker, self._progress.num_finished_epochs
+        worker, epochs = self._worker, self._worker_progress.num_finished_epochs
         if (
             self.has_warned
             or worker.runtime.finished
@@ -179,21 +183,23 @@ class FirstStepCheck:
             is_any_model_training(self._models) or sharder is self._checked_sharder_ref()
         ):
             return False
-        is_cheap = self._last_check_duration_s < _MAX_TIME_FRACTION * (time.monotonic() - self._last_check_end_s)
+        is_cheap = self._last_check_duration_s < _MAX_RECHECK_TIME_FRACTION * (
+            time.monotonic() - self._last_check_end_s
+        )
         return is_cheap or epochs in RECHECK_EPOCHS
 
     def _run_check_in_fork(self, sharder: BatchSharder) -> FirstStepResult | Iterator[Any]:
         """Compares in forked copies. Returns the result in the worker, and the script's batches in a copy."""
         result, start_s = (
             FirstStepResult(),
-            time.monotonic() - (0.0 if self.has_compared else self._last_check_duration_s),
+            time.monotonic() - (0.0 if self.has_compared_gradients else self._last_check_duration_s),
         )
         for allow_writes in (False, True):  # first try without allowing file writes: isolating them takes 0.3 s longer
             try:
-                with script_fork() as copy:
+                with forked_script_copy() as copy:
                     if not copy.pid:
                         self._comparison_fork = copy
-                        return self._batches_in_fork(sharder, allow_writes=allow_writes)
+                        return self._isolate_fork_and_feed_batches(sharder, allow_writes=allow_writes)
                     response, why = (
                         copy.wait_for_result(deadline_s=start_s + _TIME_BUDGET_S),
                         copy.read_failure_reason(),
@@ -216,7 +222,7 @@ class FirstStepCheck:
     def before_step(self) -> None:
         """Says why nothing was compared, if so. Call it before the worker's first step. Raises ConfigError."""
         self._has_stepped = True
-        if not self.has_compared:
+        if not self.has_compared_gradients:
             report_skipped_check(self._worker, self._skip_reason, self._notify_user)
 
     def _report_first_result(self, result: FirstStepResult, sharder: BatchSharder) -> None:
@@ -225,10 +231,10 @@ class FirstStepCheck:
             result.gradient_norm,
             weakref.ref(sharder),
         )
-        self.has_compared, self._attempts_remaining, self._epochs_at_last_check = (
+        self.has_compared_gradients, self._attempts_remaining, self._epochs_at_last_check = (
             True,
             _MAX_ATTEMPTS,
-            self._progress.num_finished_epochs,
+            self._worker_progress.num_finished_epochs,
         )
         if warning_text.what and self._worker.job.check_first_step == "error":
             raise ConfigError(warning_text.what, why=warning_text.why, fix=warning_text.fix)
@@ -239,8 +245,8 @@ class FirstStepCheck:
         self._notify_user(f"first step {verdict}, compared in {self._last_check_duration_s:.1f} s", "compared")
 
     def _report_recheck_result(self, result: FirstStepResult) -> None:
-        warning_text, epochs = result.warning_text, self._progress.num_finished_epochs
-        self._progress.after_grad_check()
+        warning_text, epochs = result.warning_text, self._worker_progress.num_finished_epochs
+        self._worker_progress.exclude_grad_check_time()
         if result.skip_reason in _NOT_TRAINING_REASONS:
             return
         self._epochs_at_last_check, self._attempts_remaining = (
@@ -260,17 +266,17 @@ class FirstStepCheck:
 
     def report_skipped_recheck(self, epochs: int, why: str) -> None:
         """Says, once, that a check after the first step has failed."""
-        if self.has_compared and not self._has_reported_skipped_recheck:
+        if self.has_compared_gradients and not self._has_reported_skipped_recheck:
             self._has_reported_skipped_recheck = True
             self._notify_user(f"workers' gradients not compared after epoch {epochs}: {why}", "unchecked")
 
     @property
-    def _progress(self) -> WorkerProgress:
+    def _worker_progress(self) -> WorkerProgress:
         runtime = self._worker.runtime
         assert isinstance(runtime, LocalRuntime), "only workers beside the coordinator are copied"
         return runtime.progress
 
-    def _batches_in_fork(self, sharder: BatchSharder, *, allow_writes: bool) -> Iterator[Any]:
+    def _isolate_fork_and_feed_batches(self, sharder: BatchSharder, *, allow_writes: bool) -> Iterator[Any]:
         """Runs in the fork of worker 0 that compares gradients. That process forks further copies, and only in those
         does this generator yield batches to the script.
         """
@@ -281,7 +287,7 @@ class FirstStepCheck:
                 uses_embedding_servers=uses_embedding_servers(self._worker),
             )
             clone_sparse_tables(self._worker, self._models)
-            batch_iterator = iter_selected_batches(sharder, self._select_samples)
+            batch_iterator = iter_selected_batches(sharder, self._compare_then_select_samples)
             first = next(batch_iterator)
         except StopIteration:
             exit_fork_with_reason("the loader gave a copy of the script no batch")
@@ -289,17 +295,17 @@ class FirstStepCheck:
             exit_fork_with_error(error)
         yield from self._gradient_recorder.feed_batches(chain([first], batch_iterator))
 
-    def _select_samples(self, make_batch: MakeBatchFn) -> SampleSelection:
+    def _compare_then_select_samples(self, make_batch: MakeBatchFn) -> SampleSelection:
         """Returns the part of the batch that the script gets in this forked copy.
 
         The first call runs the comparison, which forks the copies. It returns only in them; the comparing process
         exits.
         """
-        if self._fork_task is None:
+        if self._script_fork_instructions is None:
             try:
                 result = self._compare_gradients(make_batch)
             except _ResumeScriptInFork as task:
-                self._fork_task = task
+                self._script_fork_instructions = task
                 second_step = (
                     None if task.second_step_selection is None else partial(make_batch, task.second_step_selection)
                 )
@@ -307,17 +313,17 @@ class FirstStepCheck:
                     self._worker,
                     self._models,
                     task.result_fd,
-                    freeze_batch_norm=task.freeze_batch_norm,
+                    freeze_batch_norm=task.should_freeze_batch_norm,
                     make_second_batch=second_step,
                 )
-                self._gradient_recorder.gets_whole_batches = task.selection.subset == WHOLE_BATCH
-                if task.selection.is_reseeded:
+                self._gradient_recorder.gets_whole_batches = task.sample_selection.subset == WHOLE_BATCH
+                if task.sample_selection.is_reseeded:
                     reseed_generators()
             else:
                 with open(self._comparison_fork.pipe_fd, "wb") as pipe:
                     pipe.write(msgspec.msgpack.encode(result))
                 os._exit(0)
-        return self._fork_task.selection
+        return self._script_fork_instructions.sample_selection
 
     def _compare_gradients(self, make_batch: MakeBatchFn) -> FirstStepResult:
         """Forks copies that compute the gradients of a batch and of its halves, and compares these gradients. In each
@@ -330,29 +336,35 @@ class FirstStepCheck:
         for selection in (
             SampleSelection(),
             SampleSelection(is_sorted=False),
-            SampleSelection(repeat_samples=True),
-            SampleSelection(repeat_samples=True, is_sorted=False),
+            SampleSelection(should_repeat_samples=True),
+            SampleSelection(should_repeat_samples=True, is_sorted=False),
         ):
-            sketches = _sketch_whole_and_halves(selection, second_step=self._second_step_samples())
+            sketches = _sketch_whole_and_halves(selection, second_step=self._second_step_subset_name())
             if sketches is None:
                 why = why or self._comparison_fork.read_failure_reason() or CRASH_REASON
                 if why in _NOT_TRAINING_REASONS:
                     break
                 continue
-            relation = classify_gradients(*sketches)
+            relation = compare_whole_to_halves(*sketches)
             if relation.kind == "unknown":
                 why = "the gradients are not finite"
                 continue
             if relation.kind == "equal" and time.monotonic() - start_s < _REPEAT_IF_FASTER_THAN_S:
-                relation, sketches, selection = _retry_with_uniform_halves(selection) or (relation, sketches, selection)
-            gradient_norm = approximate_norm(sketches[0])
-            is_rounding = gradient_norm < _MIN_RELATIVE_GRAD_NORM * self._first_gradient_norm or not exceeds_rounding(
-                relation, sketches[0]
+                relation, sketches, selection = _retry_with_one_sample_per_half(selection) or (
+                    relation,
+                    sketches,
+                    selection,
+                )
+            gradient_norm = approximate_gradient_norm(sketches[0])
+            is_rounding = (
+                gradient_norm < _MIN_RELATIVE_GRAD_NORM * self._first_gradient_norm
+                or not exceeds_rounding_error(relation, sketches[0])
             )
-            if self.has_compared and relation.kind != "writes" and is_rounding:
+            if self.has_compared_gradients and relation.kind != "writes" and is_rounding:
                 return FirstStepResult()
             if relation.kind == "divisor" and not (job.split_batches or job.balance):
-                relation = GradientRelation("equal")  # every worker's batch has the size by which the script divides
+                # Every worker's batch has the size by which the script divides.
+                relation = WholeVsHalvesComparison("equal")
             if (
                 relation.kind != "equal"
                 and selection.is_sorted
@@ -366,15 +378,21 @@ class FirstStepCheck:
                 relation.kind == "weights"
                 and (unsorted := _sketch_whole_and_halves(replace(selection, is_sorted=False))) is not None
             ):
-                relation = _cross_check_weighted_mean(relation, classify_gradients(*unsorted))
+                relation = _cross_check_weighted_mean(relation, compare_whole_to_halves(*unsorted))
             if relation.kind == "equal" and depends_on_previous_batch(*sketches[1:]):
-                relation = GradientRelation("carries")
-            if relation.kind == "equal" and not self.has_compared and has_unequal_lengths(make_batch, selection):
+                relation = WholeVsHalvesComparison("carries")
+            if (
+                relation.kind == "equal"
+                and not self.has_compared_gradients
+                and has_unequal_sample_lengths(make_batch, selection)
+            ):
                 relation = _retry_sorted_by_length(selection) or relation
             if relation.kind == "mixes" and has_batch_norm:
                 frozen_sketches = _sketch_whole_and_halves(selection, freeze_batch_norm=True)
-                is_batch_norm = frozen_sketches is not None and classify_gradients(*frozen_sketches).kind != "mixes"
-            if relation.kind == "mixes" and not is_batch_norm and has_unequal_lengths(make_batch, selection):
+                is_batch_norm = (
+                    frozen_sketches is not None and compare_whole_to_halves(*frozen_sketches).kind != "mixes"
+                )
+            if relation.kind == "mixes" and not is_batch_norm and has_unequal_sample_lengths(make_batch, selection):
                 relation = replace(relation, kind="pads")
             warning_text = build_warning_text(
                 relation,
@@ -385,12 +403,12 @@ class FirstStepCheck:
             return FirstStepResult(warning_text, gradient_norm=gradient_norm)
         return FirstStepResult(skip_reason=why)
 
-    def _second_step_samples(self) -> str | None:
+    def _second_step_subset_name(self) -> str | None:
         """Returns which samples the script gets after its first step, to test whether it keeps state between batches.
         Returns None to skip that test.
         """
         assign = self._worker.job.assign
-        if self.has_compared:
+        if self.has_compared_gradients:
             return None
         if assign == "block" or any(
             isinstance(layer, nn.RNNBase) for model in self._models for layer in model.modules()
@@ -405,9 +423,9 @@ def report_skipped_check(worker: Worker, why: str, notify_user: Callable[[str, s
     notify_user(skipped_check_notice(worker.job, why), "compared")
 
 
-def _retry_with_uniform_halves(
+def _retry_with_one_sample_per_half(
     selection: SampleSelection,
-) -> tuple[GradientRelation, tuple[GradientSketch, GradientSketch, GradientSketch], SampleSelection] | None:
+) -> tuple[WholeVsHalvesComparison, tuple[GradientSketch, GradientSketch, GradientSketch], SampleSelection] | None:
     """Compares again, with copies of one sample in each half. Returns the outcome only if samples clearly interact.
 
     A loss over the hardest half of a batch equals that of its halves whenever both have equally many hard samples.
@@ -416,10 +434,11 @@ def _retry_with_uniform_halves(
     sketches = _sketch_whole_and_halves(selection)
     if sketches is None or not (sketches[1].num_samples and sketches[2].num_samples):
         return None
-    relation = classify_gradients(*sketches)
-    if relation.kind == "weights" and min(relation.half_weights) < 1e-3:  # the loss has chosen one of the two samples
+    relation = compare_whole_to_halves(*sketches)
+    # The loss has chosen one of the two samples.
+    if relation.kind == "weights" and min(relation.fitted_half_batch_weights) < 1e-3:
         relation = replace(relation, kind="mixes", suspect_names=tuple(sketches[0].grads_after_backward))
-    is_clear = relation.kind == "mixes" and exceeds_rounding(relation, sketches[0])
+    is_clear = relation.kind == "mixes" and exceeds_rounding_error(relation, sketches[0])
     return (
         (relation, sketches, selection)
         if is_clear and _reclassify_allowing_noise(relation, sketches, selection).kind != "equal"
@@ -428,40 +447,44 @@ def _retry_with_uniform_halves(
 
 
 def _reclassify_allowing_noise(
-    relation: GradientRelation,
+    relation: WholeVsHalvesComparison,
     sketches: tuple[GradientSketch, GradientSketch, GradientSketch],
     selection: SampleSelection,
-) -> GradientRelation:
+) -> WholeVsHalvesComparison:
     """Judges the gradients ``sketches`` again, allowing for the noise that swapping the batch's halves shows.
 
     Swapping also changes a loss that depends on the order of the samples. So ``relation`` stands if the difference is
     too large for rounding, and other random numbers do not change the gradient.
     """
-    noise_tolerant = classify_gradients(*sketches, _sketch_gradients_in_fork(replace(selection, subset=SWAPPED_HALVES)))
-    if noise_tolerant.kind == "equal" and relation.kind == "mixes" and exceeds_rounding(relation, sketches[0]):
+    noise_tolerant = compare_whole_to_halves(
+        *sketches, _sketch_gradients_in_fork(replace(selection, subset=SWAPPED_HALVES))
+    )
+    if noise_tolerant.kind == "equal" and relation.kind == "mixes" and exceeds_rounding_error(relation, sketches[0]):
         reseeded = _sketch_gradients_in_fork(replace(selection, is_reseeded=True))
         if reseeded is not None and reseeded.grads_after_backward == sketches[0].grads_after_backward:
             return relation
     return noise_tolerant
 
 
-def _retry_sorted_by_length(selection: SampleSelection) -> GradientRelation | None:
+def _retry_sorted_by_length(selection: SampleSelection) -> WholeVsHalvesComparison | None:
     """Compares again with a half of short samples and a half of long ones; returns None if that shows no difference.
     Halves that are sorted by label often have the same padded length.
     """
-    selection = replace(selection, sort_by_length=True)
+    selection = replace(selection, should_sort_by_length=True)
     sketches = _sketch_whole_and_halves(selection)
     if (
         sketches is None
         or 0 in (sketches[1].num_samples, sketches[2].num_samples)
-        or (relation := classify_gradients(*sketches)).kind not in _PADDING_RELATED_KINDS
+        or (relation := compare_whole_to_halves(*sketches)).kind not in _PADDING_RELATED_FINDINGS
     ):
         return None
     relation = _reclassify_allowing_noise(relation, sketches, selection)
-    return relation if relation.kind in _PADDING_RELATED_KINDS else None
+    return relation if relation.kind in _PADDING_RELATED_FINDINGS else None
 
 
-def _cross_check_weighted_mean(weighted: GradientRelation, unsorted: GradientRelation) -> GradientRelation:
+def _cross_check_weighted_mean(
+    weighted: WholeVsHalvesComparison, unsorted: WholeVsHalvesComparison
+) -> WholeVsHalvesComparison:
     """Cross-checks the finding that the loss is a weighted mean over the samples.
 
     ``weighted``: that finding, from batch halves sorted by label. ``unsorted``: the finding from unsorted halves. A
@@ -469,7 +492,7 @@ def _cross_check_weighted_mean(weighted: GradientRelation, unsorted: GradientRel
     """
     if unsorted.kind == "mixes":
         return unsorted
-    if abs(sum(weighted.half_weights) - 1) < 1e-3:
+    if abs(sum(weighted.fitted_half_batch_weights) - 1) < 1e-3:
         return replace(
             weighted,
             suspect_names=tuple(name for name in weighted.suspect_names if name in unsorted.suspect_names)
@@ -514,7 +537,7 @@ def _sketch_gradients_in_fork(
     """
     pid, pipe = fork_with_pipe()
     if not pid:
-        reopen_files()  # each copy reads from the same positions
+        reopen_files_privately()  # each copy reads from the same positions
         raise _ResumeScriptInFork(selection, freeze_batch_norm, pipe, second_step)
     with open(pipe, "rb") as reader:
         data = reader.read()

@@ -23,8 +23,8 @@ from torch.utils.data import _utils
 from paceline.core.process.run_in_fork import ScriptFork, exit_fork_with_reason
 from paceline.extensions.first_step.unshare_resources import (
     is_reopenable,
-    open_descriptors,
-    reopen_files,
+    reopen_files_privately,
+    stat_open_descriptors,
     unshare_mappings,
 )
 from paceline.system.filesystem_sandbox import forbid_tcp, mount_overlays, restrict_writes
@@ -42,16 +42,18 @@ def isolate_fork(fork: ScriptFork, *, allow_writes: bool, uses_embedding_servers
     hosts.
     """
     try:
-        _disconnect_streams(fork.pipe_fd)
+        _disconnect_inherited_fds(fork.pipe_fd)
         unshare_mappings()
-        reopen_files()
-        _protect_files(fork.scratch_directory, allow_writes=allow_writes)
+        reopen_files_privately()
+        _isolate_file_writes(fork.scratch_directory, allow_writes=allow_writes)
     except OSError as error:
         exit_fork_with_reason(f"{ISOLATION_FAILED_REASON}: {error.strerror}")
     # Otherwise a DataLoader iterator that is dropped in this fork would stop the real worker's loader processes.
     _utils.python_exit_status = True
-    atexit.register(_on_script_exit)  # runs first, so the script's own exit handlers do not run
-    sys.addaudithook(partial(_audit_side_effects, may_start_programs=not uses_embedding_servers and forbid_tcp()))
+    atexit.register(_exit_fork_at_script_end)  # runs first, so the script's own exit handlers do not run
+    sys.addaudithook(
+        partial(_exit_on_external_side_effect, may_start_programs=not uses_embedding_servers and forbid_tcp())
+    )
 
 
 def exit_fork_with_error(error: BaseException) -> NoReturn:
@@ -60,11 +62,11 @@ def exit_fork_with_error(error: BaseException) -> NoReturn:
     exit_fork_with_reason(f"a copy of the script raised {text}")
 
 
-def _disconnect_streams(keep_fd: int) -> None:
+def _disconnect_inherited_fds(keep_fd: int) -> None:
     """Redirects the output, sockets, pipes and devices to dead ends, except for the descriptor ``keep_fd``. Reading one
     could take input or batches that are meant for the real worker.
     """
-    inherited = open_descriptors()
+    inherited = stat_open_descriptors()
     null, (near, far) = os.open(os.devnull, os.O_RDWR), socket.socketpair()
     for fd, status in inherited.items():
         if stat.S_ISSOCK(status.st_mode):
@@ -75,7 +77,7 @@ def _disconnect_streams(keep_fd: int) -> None:
         end.detach()  # keeps the descriptor open after the socket object is freed
 
 
-def _protect_files(directory: str, *, allow_writes: bool) -> None:
+def _isolate_file_writes(directory: str, *, allow_writes: bool) -> None:
     os.environ["TMPDIR"] = tempfile.tempdir = directory
     if not allow_writes:
         with suppress(OSError):  # without Landlock, overlays protect the files
@@ -91,14 +93,14 @@ def _protect_files(directory: str, *, allow_writes: bool) -> None:
     os.chdir(current)
 
 
-def _on_script_exit() -> NoReturn:
+def _exit_fork_at_script_end() -> NoReturn:
     error = sys.exception() or getattr(sys, "last_value", None)
     if error is not None:
         exit_fork_with_error(error)
     exit_fork_with_reason("the script ended without an optimizer step")
 
 
-def _audit_side_effects(event: str, args: tuple[Any, ...], *, may_start_programs: bool) -> None:
+def _exit_on_external_side_effect(event: str, args: tuple[Any, ...], *, may_start_programs: bool) -> None:
     """Audit hook that ends the copy before the script acts on something outside of it."""
     match event:
         case "socket.connect" | "socket.sendto" | "socket.sendmsg" if args[1] is not None:
@@ -113,13 +115,13 @@ def _audit_side_effects(event: str, args: tuple[Any, ...], *, may_start_programs
             exit_fork_with_reason("the script starts a program before its step, and a copy must not repeat that")
         case "os.kill" | "os.killpg" if args[1] and args[0] != os.getpid():
             exit_fork_with_reason("the script signals a process before its step, and a copy must not repeat that")
-        case "open" if not isinstance(args[0], int) and _is_unprotected_path(os.fsdecode(args[0]), args[2]):
+        case "open" if not isinstance(args[0], int) and _is_fifo_or_shm_write(os.fsdecode(args[0]), args[2]):
             exit_fork_with_reason(
                 f"the script opens {os.fsdecode(args[0])} before its step, which a copy cannot keep to itself"
             )
 
 
-def _is_unprotected_path(path: str, flags: int) -> bool:
+def _is_fifo_or_shm_write(path: str, flags: int) -> bool:
     """True for a named pipe, and for writing in /dev/shm, which stays writable since semaphores need it."""
     if flags & os.O_ACCMODE and os.path.realpath(path).startswith("/dev/shm/"):
         return True

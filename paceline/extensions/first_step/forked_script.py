@@ -53,7 +53,7 @@ class IsolatedWorker(Worker):
         self.gradient_recorder.record_gradients_at_step(index)
         return False
 
-    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         self.gradient_recorder.record_gradients_at_clip(dist_optimizer.parameters)
         return 0.0  # ``clip_grad_norm_`` then changes nothing
 
@@ -84,7 +84,7 @@ class IsolatedRuntime(LocalRuntime):
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None: ...
 
-    def after_state_load(self, index: int) -> None: ...
+    def broadcast_loaded_optim_state(self, index: int) -> None: ...
 
 
 class ForkGradientRecorder:
@@ -113,7 +113,7 @@ class ForkGradientRecorder:
             make_second_batch,
         )
         self._models, self._has_run_backward = models, False
-        self._sketch, self._num_batches, self._stepped_optimizers = (
+        self._gradient_sketch, self._num_batches_fed, self._stepped_optimizer_indices = (
             GradientSketch(batch_fingerprint=fingerprint),
             0,
             set[int](),
@@ -122,7 +122,7 @@ class ForkGradientRecorder:
         self.has_called_all_reduce = False  # True if the script has called ``run.sum`` or ``run.mean``
         self.gets_whole_batches = False  # True if the script gets whole batches, so that it has no reason to skip them
         self._start_s = time.monotonic()
-        self._constant_rng = ConstantRandomMode()  # type: ignore[no-untyped-call]
+        self._constant_random_mode = ConstantRandomMode()  # type: ignore[no-untyped-call]
         norms = [layer for model in models for layer in model.modules() if isinstance(layer, BATCH_NORM_CLASS)]
         running_stat_ids = {id(buffer) for layer in norms for buffer in layer.buffers()}
         named = [pair for model in models for pair in (*model.named_parameters(), *model.named_buffers())]
@@ -130,14 +130,16 @@ class ForkGradientRecorder:
         self._model_tensors = {
             name: tensor for name, tensor in named if tensor.is_floating_point() and id(tensor) not in running_stat_ids
         }
-        self._initial_value_samples = {name: _sample_values(tensor) for name, tensor in self._model_tensors.items()}
-        self._tensor_names = {id(tensor): name for name, tensor in self._model_tensors.items()}
-        self._sketch.dtype_epsilon = max(
+        self._initial_value_samples = {
+            name: _evenly_spaced_values(tensor) for name, tensor in self._model_tensors.items()
+        }
+        self._name_by_tensor_id = {id(tensor): name for name, tensor in self._model_tensors.items()}
+        self._gradient_sketch.dtype_epsilon = max(
             (torch.finfo(tensor.dtype).eps for tensor in self._model_tensors.values()), default=0.0
         )
         for dist_optimizer in self._dist_optimizers:
             for parameter in dist_optimizer.parameters:
-                parameter.register_post_accumulate_grad_hook(self._after_grad_accumulated)
+                parameter.register_post_accumulate_grad_hook(self._record_gradient_after_backward)
         for layer in norms if freeze_batch_norm else ():
             layer.eval()
             vars(layer)["train"] = lambda mode=True: None
@@ -147,12 +149,12 @@ class ForkGradientRecorder:
         for store in runtime.stores:  # the fork must not touch ``run.store`` memory, which real workers share
             vars(store).update(push=_do_nothing, pull=_do_nothing, wait_until_applied=_do_nothing)
         vars(runtime.collectives)["allocate_shared"] = _exit_on_collective
-        _disable_amp_and_compile(self._before_backward)
+        _disable_amp_and_compile(self._record_if_loss_is_divided)
 
     def feed_batches(self, batches: Iterator[tuple[Any, float]]) -> Iterator[Any]:
         """Yields batches to the script, until it has stepped each optimizer."""
-        while self._num_batches < _MAX_BATCHES_BEFORE_STEP and not (
-            self._stepped_optimizers and self._num_batches >= _MAX_BATCHES_AFTER_STEP
+        while self._num_batches_fed < _MAX_BATCHES_BEFORE_STEP and not (
+            self._stepped_optimizer_indices and self._num_batches_fed >= _MAX_BATCHES_AFTER_STEP
         ):
             if self._is_second_step:
                 assert self._make_second_batch is not None
@@ -161,36 +163,40 @@ class ForkGradientRecorder:
                 break
             else:
                 batch, samples = item
-                self._sketch.num_samples += samples
+                self._gradient_sketch.num_samples += samples
                 for name, count in candidate_loss_divisors(batch).items():
-                    self._sketch.candidate_divisors[name] = self._sketch.candidate_divisors.get(name, 0.0) + count
-            self._num_batches += 1
-            with self._constant_rng:
+                    self._gradient_sketch.candidate_divisors[name] = (
+                        self._gradient_sketch.candidate_divisors.get(name, 0.0) + count
+                    )
+            self._num_batches_fed += 1
+            with self._constant_random_mode:
                 yield batch
-            if not (self._has_run_backward or self._stepped_optimizers or is_any_model_training(self._models)):
+            if not (self._has_run_backward or self._stepped_optimizer_indices or is_any_model_training(self._models)):
                 exit_fork_with_reason(EVAL_LOOP_REASON)
-            seed_all(self._num_batches)  # so all forked copies read the same data, whatever the script has drawn
-        self._send_and_exit()
+            seed_all(self._num_batches_fed)  # so all forked copies read the same data, whatever the script has drawn
+        self._send_sketch_and_exit()
 
-    def _after_grad_accumulated(self, parameter: Tensor) -> None:
+    def _record_gradient_after_backward(self, parameter: Tensor) -> None:
         """Records a parameter's gradient after each backward pass, before the script can clip or scale it."""
         with _disable_current_modes():
             # A hook of the script may have cleared the gradient.
             if parameter.grad is not None and not self._is_second_step:
-                self._sketch.grads_after_backward[self._parameter_name(parameter)] = random_projection(parameter.grad)
+                self._gradient_sketch.grads_after_backward[self._parameter_name(parameter)] = random_projection(
+                    parameter.grad
+                )
 
-    def _before_backward(self, loss: Any) -> None:
+    def _record_if_loss_is_divided(self, loss: Any) -> None:
         """Records, before each backward pass, whether the script has divided the loss by its number of samples."""
         self._has_run_backward = True
         with _disable_current_modes():
-            self._sketch.is_loss_divided_by_samples |= isinstance(loss, Tensor) and _is_loss_divided(
-                loss, self._sketch.num_samples
+            self._gradient_sketch.is_loss_divided_by_samples |= isinstance(loss, Tensor) and _is_loss_divided_by_value(
+                loss, self._gradient_sketch.num_samples
             )
 
     @_disable_current_modes()
     def record_gradients_at_clip(self, parameters: Iterable[Tensor]) -> None:
         if not self._is_second_step:
-            self._sketch.grads_at_clip |= {
+            self._gradient_sketch.grads_at_clip |= {
                 self._parameter_name(parameter): random_projection(parameter.grad)
                 for parameter in parameters
                 if parameter.grad is not None
@@ -198,36 +204,40 @@ class ForkGradientRecorder:
 
     @_disable_current_modes()
     def record_gradients_at_step(self, index: int) -> None:
-        if index not in self._stepped_optimizers:
-            self._stepped_optimizers.add(index)
-            gradients = self._sketch.grads_at_second_step if self._is_second_step else self._sketch.grads_at_step
+        if index not in self._stepped_optimizer_indices:
+            self._stepped_optimizer_indices.add(index)
+            gradients = (
+                self._gradient_sketch.grads_at_second_step
+                if self._is_second_step
+                else self._gradient_sketch.grads_at_step
+            )
             for parameter in self._dist_optimizers[index].parameters:
                 if parameter.grad is not None:
                     gradients[self._parameter_name(parameter)] = random_projection(parameter.grad)
-        if len(self._stepped_optimizers) == len(self._dist_optimizers):
+        if len(self._stepped_optimizer_indices) == len(self._dist_optimizers):
             if self._make_second_batch is None or self._is_second_step:
-                self._send_and_exit()
+                self._send_sketch_and_exit()
             self._send_sketch()
-            self._is_second_step, self._num_batches = True, 0
-            self._stepped_optimizers.clear()
+            self._is_second_step, self._num_batches_fed = True, 0
+            self._stepped_optimizer_indices.clear()
             # Limit the time for the second step: the script may do something slow first, such as an evaluation.
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.setitimer(signal.ITIMER_REAL, 0.5 + 2 * (time.monotonic() - self._start_s))
 
     def _parameter_name(self, parameter: Tensor) -> str:
-        return self._tensor_names.get(id(parameter), f"parameter {id(parameter)}")
+        return self._name_by_tensor_id.get(id(parameter), f"parameter {id(parameter)}")
 
-    def _send_and_exit(self) -> NoReturn:
+    def _send_sketch_and_exit(self) -> NoReturn:
         if self._is_second_step and (
-            len(self._stepped_optimizers) < len(self._dist_optimizers) or self.has_called_all_reduce
+            len(self._stepped_optimizer_indices) < len(self._dist_optimizers) or self.has_called_all_reduce
         ):
             # Skip the second step's gradient: not all optimizers have stepped, or the script has called ``run.sum`` or
             # ``run.mean``, which may synchronize its state across workers.
             os._exit(0)
-        if self.gets_whole_batches and not (self._stepped_optimizers or self._has_run_backward):
+        if self.gets_whole_batches and not (self._stepped_optimizer_indices or self._has_run_backward):
             exit_fork_with_reason(NO_BACKWARD_REASON)
-        if not self._stepped_optimizers:
-            exit_fork_with_reason(f"the script took no optimizer step in {self._num_batches} batches of its loader")
+        if not self._stepped_optimizer_indices:
+            exit_fork_with_reason(f"the script took no optimizer step in {self._num_batches_fed} batches of its loader")
         self._send_sketch()
         os._exit(0)
 
@@ -235,18 +245,20 @@ class ForkGradientRecorder:
         """Sends the gradients recorded so far to the parent process."""
         if not self._is_second_step:
             # Keep only the gradients of optimizers that have stepped; the others may be incomplete.
-            self._sketch.grads_after_backward = {
-                name: self._sketch.grads_after_backward.get(name, sums)
-                for name, sums in self._sketch.grads_at_step.items()
+            self._gradient_sketch.grads_after_backward = {
+                name: self._gradient_sketch.grads_after_backward.get(name, sums)
+                for name, sums in self._gradient_sketch.grads_at_step.items()
             }
             changed = {
                 name: tensor
                 for name, tensor in self._model_tensors.items()
-                if _sample_values(tensor) != self._initial_value_samples[name]
+                if _evenly_spaced_values(tensor) != self._initial_value_samples[name]
             }
-            self._sketch.modified_tensors = {name: random_projection(tensor) for name, tensor in changed.items()}
+            self._gradient_sketch.modified_tensors = {
+                name: random_projection(tensor) for name, tensor in changed.items()
+            }
         with open(self._result_fd, "wb", closefd=False) as pipe:
-            data = msgspec.msgpack.encode(self._sketch)
+            data = msgspec.msgpack.encode(self._gradient_sketch)
             pipe.write(len(data).to_bytes(8, "big") + data)
 
 
@@ -275,7 +287,7 @@ def cannot_fork_reason(worker: Worker, sharder: BatchSharder) -> str:
 
 def uses_embedding_servers(worker: Worker) -> bool:
     """True if the script trains a ``paceline.Embedding``."""
-    return isinstance(worker.runtime, LocalRuntime) and bool(worker.runtime.embedding_calls.last_reported_steps)
+    return isinstance(worker.runtime, LocalRuntime) and bool(worker.runtime.embedding_calls.reported_step_by_optimizer)
 
 
 def clone_sparse_tables(worker: Worker, models: Sequence[nn.Module]) -> None:
@@ -330,12 +342,12 @@ def _disable_amp_and_compile(before_backward: Any) -> None:
 
     torch.autograd.backward = observed_backward
     torch.amp.autocast_mode.autocast.__init__ = init_disabled  # type: ignore[method-assign]
-    dataloader._MultiProcessingDataLoaderIter.__next__ = _fetch_in_this_process  # type: ignore[method-assign, assignment]
+    dataloader._MultiProcessingDataLoaderIter.__next__ = _fetch_batch_in_this_process  # type: ignore[method-assign, assignment]
     if lazy_dynamo.is_dynamo_imported():
         torch.compiler.set_stance("force_eager")
 
 
-def _fetch_in_this_process(iterator: Any) -> Any:
+def _fetch_batch_in_this_process(iterator: Any) -> Any:
     """Loads a DataLoader iterator's next batch in this fork, since its loader processes belong to the real worker."""
     fetcher_args = (
         iterator._dataset_kind,
@@ -347,7 +359,7 @@ def _fetch_in_this_process(iterator: Any) -> Any:
     return dataloader._DatasetKind.create_fetcher(*fetcher_args).fetch(next(iterator._sampler_iter))
 
 
-def _is_loss_divided(loss: Tensor, divisor: float) -> bool:
+def _is_loss_divided_by_value(loss: Tensor, divisor: float) -> bool:
     """True if the loss is something divided by ``divisor``, perhaps with other terms added."""
     nodes: list[Any] = [loss.grad_fn]
     while nodes:
@@ -361,7 +373,7 @@ def _is_loss_divided(loss: Tensor, divisor: float) -> bool:
     return False
 
 
-def _sample_values(tensor: Tensor) -> list[float]:
+def _evenly_spaced_values(tensor: Tensor) -> list[float]:
     """Returns an evenly spaced sample of the tensor's values, to detect cheaply whether the script changes it."""
     values = tensor.detach().flatten() if not tensor.is_contiguous() else tensor.detach().view(-1)
     return values[:: max(len(values) // 16, 1)].tolist()

@@ -22,7 +22,7 @@ from paceline.paces import Sync
 GradientCheck: TypeAlias = "Callable[[BatchSharder], Iterator[Any] | None]"
 
 
-class GradientChecks(Extension):
+class GradientCheckExtension(Extension):
     def __init__(self, worker: Worker, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]) -> None:
         self._checks = _select_checks(worker, models, notify_user)
 
@@ -44,18 +44,20 @@ def _select_checks(
         return []
     if restart := runtime.variable_calls.restart_reason:
         if restart == RESUMED and worker.rank == 0:  # no error: the run's first step is past
-            worker.before_first_step = partial(notify_user, "first step not compared: the run is resumed", "compared")
+            worker.before_first_step_callback = partial(
+                notify_user, "first step not compared: the run is resumed", "compared"
+            )
         return []  # if worker 0 was lost before it had compared, the launcher has said so
     if not isinstance(runtime, LocalRuntime) or job.stages > 1 or job.parties:
         if worker.rank == 0:
             why = "worker 0 is not on the coordinator's machine"
             why = "the run has --layout" if job.stages > 1 else "the run has --local-parties" if job.parties else why
-            worker.before_first_step = partial(report_skipped_check, worker, why, notify_user)
+            worker.before_first_step_callback = partial(report_skipped_check, worker, why, notify_user)
         return []
     first_step_check = FirstStepCheck(worker, models, notify_user) if worker.rank == 0 else None
     checks: list[GradientCheck] = [] if first_step_check is None else [first_step_check]
     if first_step_check is not None:
-        worker.before_first_step = first_step_check.before_step
+        worker.before_first_step_callback = first_step_check.before_step
     # Skipped with --assign hash or block: scripts may then keep per-sample state, so workers' gradients may differ.
     if not is_single_worker and isinstance(job.pace, Sync) and job.data == "shared" and job.assign == "round_robin":
         # This check runs first, so that it is not started inside a process that the other check has forked.

@@ -44,7 +44,7 @@ class GradientSketch(msgspec.Struct):
 
 
 @dataclass(frozen=True)
-class GradientRelation:
+class WholeVsHalvesComparison:
     """How the gradient of a whole batch relates to the gradients of its two halves.
 
     ``kind`` is "equal" (it is their mean, weighted by samples), "sum" (their sum), "divisor" (their sum, divided by the
@@ -53,14 +53,14 @@ class GradientRelation:
     batch), "carries" (equal, but the next gradient depends on this batch) or "unknown" (gradients are not finite).
     "pads" is "mixes" with batches of unequal length.
 
-    ``relative_difference``: relative difference from the mean over samples. ``half_weights``: the fitted weights of the
-    two halves. ``suspect_names``: for "weights", Python expressions over the batch that yield these weights; otherwise
-    names of parameters or buffers, beginning with those that differ most.
+    ``relative_difference``: relative difference from the mean over samples. ``fitted_half_batch_weights``: the fitted
+    weights of the two halves. ``suspect_names``: for "weights", Python expressions over the batch that yield these
+    weights; otherwise names of parameters or buffers, beginning with those that differ most.
     """
 
     kind: str
     relative_difference: float = 0.0
-    half_weights: tuple[float, float] = (0.5, 0.5)
+    fitted_half_batch_weights: tuple[float, float] = (0.5, 0.5)
     suspect_names: tuple[str, ...] = ()
 
 
@@ -89,23 +89,23 @@ def _random_signs(count: int) -> Tensor:
     return torch.randint(0, 2, (count,), generator=torch.Generator().manual_seed(0), dtype=torch.int8) * 2 - 1
 
 
-def classify_gradients(
+def compare_whole_to_halves(
     full_batch: GradientSketch, first: GradientSketch, second: GradientSketch, swapped: GradientSketch | None = None
-) -> GradientRelation:
+) -> WholeVsHalvesComparison:
     """Compares the gradient of a batch with those of its halves. ``swapped``: the result for the same batch with its
     halves swapped. Its difference from ``full_batch`` measures the noise from rounding and random numbers.
     """
     names = sorted({*full_batch.grads_after_backward, *first.grads_after_backward, *second.grads_after_backward})
     w, a, b = (_concatenate_projections(sketch.grads_after_backward, names) for sketch in (full_batch, first, second))
     if not all(np.isfinite(vector).all() for vector in (w, a, b)):
-        return GradientRelation("unknown")
+        return WholeVsHalvesComparison("unknown")
     size = max(map(_norm, (w, a, b))) or 1.0
     if written := [
         name
         for name in {**first.modified_tensors, **second.modified_tensors}
         if _modified_values_differ(first, second, name)
     ]:
-        return GradientRelation("writes", suspect_names=tuple(written))
+        return WholeVsHalvesComparison("writes", suspect_names=tuple(written))
     first_fraction = first.num_samples / (first.num_samples + second.num_samples)
     noise = 0.0 if swapped is None else _norm(_concatenate_projections(swapped.grads_after_backward, names) - w) / size
     tolerance = max(_RELATIVE_TOLERANCE, 8 * full_batch.dtype_epsilon)
@@ -115,9 +115,9 @@ def classify_gradients(
         w, a, b = (_concatenate_projections(sketch.grads_at_step, names) for sketch in (full_batch, first, second))
         changed = _norm(w - first_fraction * a - (1 - first_fraction) * b) / (max(map(_norm, (w, a, b))) or 1.0)
         return (
-            GradientRelation("changes", changed)
+            WholeVsHalvesComparison("changes", changed)
             if changed > limit and noise <= tolerance
-            else GradientRelation("equal", difference)
+            else WholeVsHalvesComparison("equal", difference)
         )
     used = (
         [sketch.grads_at_step, sketch.grads_at_clip or sketch.grads_at_step] for sketch in (full_batch, first, second)
@@ -126,17 +126,17 @@ def classify_gradients(
         np.concatenate([_concatenate_projections(projections, names) for projections in both]) for both in used
     )
     if _norm(of_whole - first_fraction * of_first - (1 - first_fraction) * of_second) < tolerance * _norm(of_whole):
-        return GradientRelation("equal")  # the script averages by dividing the gradients
+        return WholeVsHalvesComparison("equal")  # the script averages by dividing the gradients
     (p, q), *_ = np.linalg.lstsq(np.stack([a, b], 1), w, rcond=1e-9)
     half_weights = float(p), float(q)
     if _norm(w - p * a - q * b) / size <= max(tolerance, 0.01 * difference):
         # Fitted factors of 1 mean a summed loss, which the script may have divided by a constant batch size.
         if max(abs(p - 1), abs(q - 1)) < 0.01:
-            return GradientRelation(
+            return WholeVsHalvesComparison(
                 "divisor" if full_batch.is_loss_divided_by_samples else "sum", difference, half_weights
             )
         if abs(p + q - 1) < 1e-3:
-            return GradientRelation(
+            return WholeVsHalvesComparison(
                 "weights",
                 difference,
                 half_weights,
@@ -145,18 +145,18 @@ def classify_gradients(
                 ),
             )
         if abs(p - q) > 1e-3 and min(p, q) > 0:  # for example, a loss that is a sum divided by max(1, number of labels)
-            return GradientRelation("weights", difference, half_weights)
+            return WholeVsHalvesComparison("weights", difference, half_weights)
     residual = (w - first_fraction * a - (1 - first_fraction) * b).reshape(-1, PROJECTION_SIZE)
     ranked = sorted(zip(names, residual, strict=True), key=lambda pair: -_norm(pair[1]))
-    return GradientRelation("mixes", difference, half_weights, tuple(name for name, _ in ranked))
+    return WholeVsHalvesComparison("mixes", difference, half_weights, tuple(name for name, _ in ranked))
 
 
-def exceeds_rounding(relation: GradientRelation, full_batch: GradientSketch) -> bool:
+def exceeds_rounding_error(relation: WholeVsHalvesComparison, full_batch: GradientSketch) -> bool:
     """True if a difference is too large to come from rounding, even in a badly conditioned model."""
     return relation.relative_difference > 100 * max(_RELATIVE_TOLERANCE, 8 * full_batch.dtype_epsilon)
 
 
-def approximate_norm(sketch: GradientSketch) -> float:
+def approximate_gradient_norm(sketch: GradientSketch) -> float:
     return _norm(_concatenate_projections(sketch.grads_after_backward, list(sketch.grads_after_backward)))
 
 

@@ -29,7 +29,7 @@ WHOLE_BATCH, SWAPPED_HALVES, FIRST_HALF, SECOND_HALF, UNSEEN_SAMPLES = (
     "others",
 )
 _ARRAY_TYPES = (Tensor, np.ndarray)
-_MIN_POOL_SIZE = 64  # least number of samples to read, from which two dissimilar halves are chosen
+_MIN_SAMPLE_POOL_SIZE = 64  # least number of samples to read, from which two dissimilar halves are chosen
 _MAX_EPOCHS = 40  # most epochs, for a script that needs many batches per step
 _SINGLE_PROCESS_LOADER_OPTIONS = {"num_workers": 0, "persistent_workers": False, "pin_memory": False, "timeout": 0}
 
@@ -39,25 +39,26 @@ class SampleSelection:
     """Selects which samples of a batch a forked copy of the script gets.
 
     ``is_sorted``: True to make the halves as different as possible, False to keep the loader's order.
-    ``repeat_samples``: True to repeat each sample of a half, for scripts that need a fixed batch size. ``is_reseeded``:
-    True to give the script other random numbers than the other copies get. ``use_one_sample_per_half``: True to fill
-    each half with one sample. ``sort_by_length``: True to put short samples into one half and long ones into the other.
+    ``should_repeat_samples``: True to repeat each sample of a half, for scripts that need a fixed batch size.
+    ``is_reseeded``: True to give the script other random numbers than the other copies get.
+    ``use_one_sample_per_half``: True to fill each half with one sample. ``should_sort_by_length``: True to put short
+    samples into one half and long ones into the other.
     """
 
     subset: str = WHOLE_BATCH
     is_sorted: bool = True
-    repeat_samples: bool = False
+    should_repeat_samples: bool = False
     is_reseeded: bool = False
     use_one_sample_per_half: bool = False
-    sort_by_length: bool = False
+    should_sort_by_length: bool = False
 
     def select_indices(self, sort_keys: Sequence[list[float]], size: int) -> list[int]:
         """Returns the indices of the selected samples, for batch size ``size``. ``sort_keys``: each sample's sort
         key."""
         sorted_rows = sorted(range(len(sort_keys)), key=sort_keys.__getitem__) if self.is_sorted else list(range(size))
-        if self.sort_by_length:
+        if self.should_sort_by_length:
             sorted_rows = sorted(range(len(sort_keys)), key=lambda row: sort_keys[row][-1])
-        half, repeats = max(1, size // 2), 1 + self.repeat_samples
+        half, repeats = max(1, size // 2), 1 + self.should_repeat_samples
         first, second, unseen = sorted_rows[:half], sorted_rows[-half:], sorted_rows[half:-half][:half]
         if self.use_one_sample_per_half:
             first, second = first[:1] * half, second[-1:] * half
@@ -101,12 +102,12 @@ def iter_selected_batches(
 
                 return make_batch(select(make_batch))
 
-            vars(loader).update(batch_sampler=_PoolingBatchSampler(loader.batch_sampler, sizes), collate_fn=collate)
+            vars(loader).update(batch_sampler=_BatchMergingSampler(loader.batch_sampler, sizes), collate_fn=collate)
             for batch in loader:
                 yield batch, float(count(batch) if count else count_collated_samples(batch, sizes[-1]))
             return
     for batch in loader:
-        selected = _select_from_collated(batch, select)
+        selected = _select_from_collated_batch(batch, select)
         yield selected, float((count or count_samples)(selected))
 
 
@@ -122,7 +123,7 @@ def _single_process_loader(loader: DataLoader[Any]) -> Any:
     return twin
 
 
-def _select_from_collated(batch: Any, select: Callable[[MakeBatchFn], SampleSelection]) -> Any:
+def _select_from_collated_batch(batch: Any, select: Callable[[MakeBatchFn], SampleSelection]) -> Any:
     size = count_samples(batch)
     sort_keys = [_sample_sort_key(select_samples(batch, size, [row])) for row in range(size)]
 
@@ -132,13 +133,13 @@ def _select_from_collated(batch: Any, select: Callable[[MakeBatchFn], SampleSele
     return make_batch(select(make_batch))
 
 
-class _PoolingBatchSampler:
+class _BatchMergingSampler:
     """A batch sampler that merges consecutive batches into a pool of samples, and restarts after each epoch. It stores
     the size of each pool's first batch in the list ``sizes``.
     """
 
     def __init__(self, sampler: Any, sizes: list[int]) -> None:
-        self._sampler, self._batch_size_out = sampler, sizes
+        self._sampler, self._first_batch_size_holder = sampler, sizes
 
     def __len__(self) -> int:
         return len(self._sampler)
@@ -148,8 +149,8 @@ class _PoolingBatchSampler:
             batch_iterator = iter(self._sampler)
             for batch in batch_iterator:
                 pool = list(batch)
-                self._batch_size_out[:] = [len(pool)]
-                while len(pool) < _MIN_POOL_SIZE and (more := next(batch_iterator, None)) is not None:
+                self._first_batch_size_holder[:] = [len(pool)]
+                while len(pool) < _MIN_SAMPLE_POOL_SIZE and (more := next(batch_iterator, None)) is not None:
                     pool += more
                 yield pool
 
@@ -168,10 +169,10 @@ def _sample_sort_key(sample: Any) -> list[float]:
             sort_key += [float(values)] if values.numel() == 1 else []  # a scalar, such as a target or a reward
         elif isinstance(value, int | float | str | bytes):
             sort_key.append(float(value if isinstance(value, int | float) else len(value)))
-    return [*sort_key, _count_values(sample)]
+    return [*sort_key, _count_elements_and_chars(sample)]
 
 
-def _count_values(data: Any) -> int:
+def _count_elements_and_chars(data: Any) -> int:
     """Returns the number of values and characters in a sample or a batch."""
     return sum(
         len(value) if isinstance(value, str | bytes) else prod(value.shape) if isinstance(value, _ARRAY_TYPES) else 1
@@ -179,12 +180,13 @@ def _count_values(data: Any) -> int:
     )
 
 
-def has_unequal_lengths(make_batch: MakeBatchFn, selection: SampleSelection) -> bool:
+def has_unequal_sample_lengths(make_batch: MakeBatchFn, selection: SampleSelection) -> bool:
     """True if a batch of short samples is smaller than one of long samples, as when each batch is padded on its own."""
     short, long = (
-        make_batch(replace(selection, subset=samples, sort_by_length=True)) for samples in (FIRST_HALF, SECOND_HALF)
+        make_batch(replace(selection, subset=samples, should_sort_by_length=True))
+        for samples in (FIRST_HALF, SECOND_HALF)
     )
-    return _count_values(short) != _count_values(long)
+    return _count_elements_and_chars(short) != _count_elements_and_chars(long)
 
 
 def candidate_loss_divisors(batch: Any) -> dict[str, float]:

@@ -22,9 +22,9 @@ from torch import nn
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.seeds import seed_all
-from paceline.core.process.run_in_fork import CRASH_REASON, ScriptFork, script_fork
+from paceline.core.process.run_in_fork import CRASH_REASON, ScriptFork, forked_script_copy
 from paceline.core.variables.object_attributes import state_attributes
-from paceline.core.variables.stack_frames import running_scopes
+from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.first_step.first_step_check import RECHECK_EPOCHS, FirstStepCheck
@@ -77,19 +77,19 @@ class ReplicaConsistencyCheck:
         ):
             return None
         if unwrapped_check is not None and (
-            unwrapped_check.script_read_rank or unwrapped_check.has_warned_of_partial_epoch
+            unwrapped_check.has_script_read_rank or unwrapped_check.has_warned_of_shard_only_loop
         ):
             return None
         if cannot_fork_reason(self._worker, sharder) or not is_any_model_training(self._models):
             return None
         try:
-            with script_fork() as fork:
+            with forked_script_copy() as fork:
                 if not fork.pid:
-                    return self._batches_in_fork(sharder, fork)
+                    return self._isolate_fork_and_feed_batches(sharder, fork)
                 response, why = fork.wait_for_result(time.monotonic() + _TIMEOUT_S), fork.read_failure_reason()
         except OSError as error:
             response, why = b"", f"no copy could be started: {error.strerror}"
-        self._runtime.progress.after_grad_check()
+        self._runtime.progress.exclude_grad_check_time()
         sketch = decode_last_sketch(response) if isinstance(response, bytes) else None
         if sketch is None:
             self._attempts_remaining -= 1
@@ -112,7 +112,7 @@ class ReplicaConsistencyCheck:
             )
         return None
 
-    def _batches_in_fork(self, sharder: BatchSharder, fork: ScriptFork) -> Iterator[Any]:
+    def _isolate_fork_and_feed_batches(self, sharder: BatchSharder, fork: ScriptFork) -> Iterator[Any]:
         try:
             isolate_fork(fork, allow_writes=False, uses_embedding_servers=uses_embedding_servers(self._worker))
             clone_sparse_tables(self._worker, self._models)
@@ -141,7 +141,7 @@ class ReplicaConsistencyCheck:
 def _seed_all_generators() -> None:
     """Seeds all random generators, also the script's own: it may choose at random what to do with each batch."""
     seed_all(0)
-    holders = [value for scope in running_scopes().values() for value in scope.read_variables().values()]
+    holders = [value for scope in user_scopes_on_stack().values() for value in scope.read_variables().values()]
     # Such as those of ``self``.
     holders += [attribute for outer in holders for attribute in (state_attributes(outer) or {}).values()]
     for holder in holders:

@@ -28,7 +28,7 @@ _SHARED_MAPPING_PATTERN = re.compile(
 )
 
 
-def open_descriptors() -> dict[int, os.stat_result]:
+def stat_open_descriptors() -> dict[int, os.stat_result]:
     """Returns the open file descriptors of this process."""
     statuses = {}
     for fd in map(int, os.listdir("/proc/self/fd")):
@@ -45,13 +45,13 @@ def is_reopenable(status: os.stat_result) -> bool:
     return stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFBLK)
 
 
-def reopen_files() -> None:
+def reopen_files_privately() -> None:
     """Opens each open file again at the same position, so that reads and writes do not reach the parent process.
     Raises OSError.
     """
     import fcntl  # imported late, since Windows does not have it
 
-    for fd, status in open_descriptors().items():
+    for fd, status in stat_open_descriptors().items():
         link, flags = f"/proc/self/fd/{fd}", fcntl.fcntl(fd, fcntl.F_GETFL)
         if not is_reopenable(status) or stat.S_ISCHR(status.st_mode) or flags & os.O_PATH:
             continue
@@ -77,12 +77,13 @@ def unshare_mappings() -> None:
     """Replaces the writable shared mappings, such as of ``numpy.memmap``, ``RawTensor.share_memory_`` and
     ``multiprocessing.Value``, by private ones with the same content. Raises OSError.
     """
-    opened = {os.readlink(f"/proc/self/fd/{fd}"): fd for fd in open_descriptors()}
+    opened = {os.readlink(f"/proc/self/fd/{fd}"): fd for fd in stat_open_descriptors()}
     remaining_bytes = _MAX_MAPPED_BYTES
     for mapping in _SHARED_MAPPING_PATTERN.finditer(Path("/proc/self/smaps").read_text(errors="surrogateescape")):
         start, stop, offset = (int(text, 16) for text in mapping.group(1, 2, 3))
         inode, path, size_bytes = int(mapping[4]), mapping[5], stop - start
-        # ``segment.map_aligned`` leaves unused address space, marked "no reserve". Reading it would allocate memory.
+        # ``segment.map_huge_page_aligned`` leaves unused address space, marked "no reserve". Reading it would allocate
+        # memory.
         if path.startswith(_PACELINE_MEMFD_PREFIX) or (path.startswith("/dev/zero") and "nr" in mapping[6].split()):
             continue
         if (file := _open_mapped_file(f"/proc/self/fd/{opened[path]}" if path in opened else path, inode)) is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from paceline.extensions.first_step.gradient_sketches import GradientRelation
+from paceline.extensions.first_step.gradient_sketches import WholeVsHalvesComparison
 
 _USE_MEAN_FIX = "loss / len(inputs), which is a mean; or multiply SGD's learning rate by the number of workers"
 _PER_SAMPLE_LOSS_FIX = 'the loss of each sample (reduction="none"), then .mean(); or run.wrap(loader, count=...)'
@@ -23,7 +23,11 @@ class WarningText(msgspec.Struct, frozen=True):
 
 
 def build_warning_text(
-    relation: GradientRelation, *, is_batch_norm: bool, split_batches: bool = False, batches_per_step: int | None = None
+    relation: WholeVsHalvesComparison,
+    *,
+    is_batch_norm: bool,
+    split_batches: bool = False,
+    batches_per_step: int | None = None,
 ) -> WarningText:
     """Returns the warning for a result of the gradient check. ``is_batch_norm``: True if batch norm alone causes the
     difference. ``split_batches``, ``batches_per_step``: the values of ``--split-batches`` and ``--batches-per-step``.
@@ -37,7 +41,7 @@ def build_warning_text(
 
 
 def _reword_for_batches_per_step(
-    relation: GradientRelation, text: WarningText, count: int, *, is_batch_norm: bool
+    relation: WholeVsHalvesComparison, text: WarningText, count: int, *, is_batch_norm: bool
 ) -> WarningText:
     """Rewords the warning ``text`` for ``--batches-per-step count``, where gradients are averaged over the batches of a
     step instead of over the workers.
@@ -64,17 +68,20 @@ def _reword_for_batches_per_step(
         return WarningText(what, "batch norm normalizes each batch alone, with any number of workers", text.fix)
     return WarningText(
         what,
-        f"the loss or a layer compares the samples of each batch alone; most in {_top_suspect_name(relation)}",
+        f"the loss or a layer compares the samples of each batch alone; most in "
+        f"{_top_suspect_tensor_or_divisor(relation)}",
         text.fix,
     )
 
 
-def _top_suspect_name(relation: GradientRelation) -> str:
+def _top_suspect_tensor_or_divisor(relation: WholeVsHalvesComparison) -> str:
     return relation.suspect_names[0] if relation.suspect_names else ""
 
 
-def _multi_worker_warning(relation: GradientRelation, *, is_batch_norm: bool, split_batches: bool) -> WarningText:
-    suspect = _top_suspect_name(relation)
+def _multi_worker_warning(
+    relation: WholeVsHalvesComparison, *, is_batch_norm: bool, split_batches: bool
+) -> WarningText:
+    suspect = _top_suspect_tensor_or_divisor(relation)
     percent = (
         f"{100 * relation.relative_difference:.2g}"
         if relation.relative_difference < 0.995
@@ -94,7 +101,10 @@ def _multi_worker_warning(relation: GradientRelation, *, is_batch_norm: bool, sp
             why = "with --split-batches or --balance, a worker's batch does not have the loader's batch_size"
             return WarningText(what, why, "divide by the size of the batch at hand: loss / len(inputs)")
         case "weights":
-            halves = " to ".join(f"{100 * weight / sum(relation.half_weights):.0f}" for weight in relation.half_weights)
+            halves = " to ".join(
+                f"{100 * weight / sum(relation.fitted_half_batch_weights):.0f}"
+                for weight in relation.fitted_half_batch_weights
+            )
             why = f"the loss is a mean, but not over samples: two halves of a batch count as {halves} in it"
             return WarningText(
                 what, why, f"run.wrap(loader, count=lambda batch: {suspect})" if suspect else _PER_SAMPLE_LOSS_FIX

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from paceline.extensions.layouts.layer_calls import (
     PipelineLayer,
+    all_layer_submodules,
     has_hooks,
-    layer_modules,
     layer_parameters,
     shareable_buffers,
 )
-from paceline.extensions.layouts.reachable_state import PRIMITIVE_TYPES, iter_children, iter_reachable_values
+from paceline.extensions.layouts.reachable_state import PRIMITIVE_TYPES, iter_named_child_values, iter_reachable_values
 
 _MAX_TRACKED_OBJECTS = 10_000  # maximum number of tracked objects; comparing more before each batch would be too slow
 
@@ -27,27 +27,27 @@ class CapturedValuesSnapshot:
     batch."""
 
     def __init__(self, layers: Sequence[PipelineLayer]) -> None:
-        self._module_ids = {id(module) for module in layer_modules(layers)}
-        self._hooked_modules = [module for module in layer_modules(layers) if has_hooks(module)]
+        self._layer_module_ids = {id(module) for module in all_layer_submodules(layers)}
+        self._hooked_modules = [module for module in all_layer_submodules(layers) if has_hooks(module)]
         shared = {id(tensor) for tensor in (*layer_parameters(layers), *shareable_buffers(layers).values())}
-        self._tracked_objects = list[tuple[str, Any, list[tuple[str, Any]]]]()
+        self._tracked_object_snapshots = list[tuple[str, Any, list[tuple[str, Any]]]]()
         # Name of a non-leaf tensor that the layers read; in another process, its gradient would be lost.
         self.non_leaf_tensor_name = ""
         for name, value in iter_reachable_values({layer.recorded_call.module_name: layer.module for layer in layers}):
             if (
                 not isinstance(value, PRIMITIVE_TYPES)
                 and id(value) not in shared
-                and len(self._tracked_objects) < _MAX_TRACKED_OBJECTS
+                and len(self._tracked_object_snapshots) < _MAX_TRACKED_OBJECTS
             ):
-                self._tracked_objects.append((name, value, self._snapshot_contents(value)))
+                self._tracked_object_snapshots.append((name, value, self._snapshot_contents(value)))
                 if isinstance(value, Tensor) and value.grad_fn is not None:
                     self.non_leaf_tensor_name = name
 
-    def find_changed_name(self) -> str:
+    def find_changed_value_name(self) -> str:
         """Returns the name of a value that has changed since this object was made; "" if there is none."""
         if not all(map(has_hooks, self._hooked_modules)):
             return "hooks"
-        for name, value, previous in self._tracked_objects:
+        for name, value, previous in self._tracked_object_snapshots:
             current = self._snapshot_contents(value)
             if changed_keys := dict(current).keys() ^ dict(previous).keys():
                 return f"{name}.{min(changed_keys)}"
@@ -60,9 +60,9 @@ class CapturedValuesSnapshot:
         if isinstance(value, Tensor):
             address = value.data_ptr() if value.layout is torch.strided else 0
             return [("values", 0 if value.is_inference() else value._version), ("place", address)]
-        if id(value) in self._module_ids:
-            return [pair for pair in iter_children(value) if type(pair[1]) not in PRIMITIVE_TYPES]
-        return [*iter_children(value)]
+        if id(value) in self._layer_module_ids:
+            return [pair for pair in iter_named_child_values(value) if type(pair[1]) not in PRIMITIVE_TYPES]
+        return [*iter_named_child_values(value)]
 
 
 def _is_equivalent(new: Any, old: Any) -> bool:
@@ -77,6 +77,6 @@ def _is_equivalent(new: Any, old: Any) -> bool:
         has_same_format = (new.dtype, new.device, new.layout) == (old.dtype, old.device, torch.strided)
         return has_same_format and new.grad_fn is None and torch.equal(new, old)
     if isinstance(new, list | tuple | dict):
-        pairs = zip(iter_children(new), iter_children(old), strict=False)
+        pairs = zip(iter_named_child_values(new), iter_named_child_values(old), strict=False)
         return all(key == old_key and _is_equivalent(item, previous) for (key, item), (old_key, previous) in pairs)
     return False

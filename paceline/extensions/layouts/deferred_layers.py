@@ -43,12 +43,12 @@ class DeferredTensor(Tensor):
     Reports the ``device`` of the layer's input, because models move masks to that device between two layers.
     """
 
-    call_sequence: _CallSequence
+    call_sequence: _DeferredLayerCalls
     layer_index: int
     materialize: Callable[[], Tensor]
 
     @staticmethod
-    def create(sequence: _CallSequence, layer_index: int, materialize: Callable[[], Tensor]) -> DeferredTensor:
+    def create(sequence: _DeferredLayerCalls, layer_index: int, materialize: Callable[[], Tensor]) -> DeferredTensor:
         placeholder: DeferredTensor = torch.empty(0).as_subclass(DeferredTensor)
         placeholder.call_sequence, placeholder.layer_index, placeholder.materialize = sequence, layer_index, materialize
         return placeholder
@@ -115,14 +115,14 @@ def run_with_deferred_layers(
     """
     with _LayerCallRecorder(layers, compute, recompute) as recorder:
         output = materialize_placeholders(run())
-        for placeholder in recorder.placeholders:
+        for placeholder in recorder.placeholder_refs:
             # Computes the outputs of placeholders that are still referenced, before the parameters change.
             if (live := placeholder()) is not None:
                 live.materialize()
     return output
 
 
-class _CallSequence:
+class _DeferredLayerCalls:
     """A sequence of deferred layer calls, in which each layer takes the output of the previous one."""
 
     def __init__(self, x: Tensor) -> None:
@@ -130,7 +130,7 @@ class _CallSequence:
         self.inputs: list[Tensor] = [x]  # the first layer's input, then all other tensors that these layers got
         # Layer index -> number of input tensors recorded up to and including that layer's call.
         self.num_inputs_by_layer: dict[int, int] = {}
-        self.outputs: dict[int, Tensor] = {}
+        self.output_by_layer: dict[int, Tensor] = {}
         # The autograd and autocast state, which is the same for all calls of the sequence.
         self.grad_and_autocast_state = _grad_and_autocast_state(x)
 
@@ -144,9 +144,9 @@ class _LayerCallRecorder:
         self._layers, self._compute_layers, self._recompute_layers = layers, compute, recompute
         self._modules = list(dict.fromkeys(layer.module for layer in layers))
         # The recorded calls that are not computed yet; the next layer may extend them.
-        self._pending_sequence: _CallSequence | None = None
+        self._uncomputed_call_sequence: _DeferredLayerCalls | None = None
         self._is_recording_closed = False
-        self.placeholders: list[weakref.ref[DeferredTensor]] = []
+        self.placeholder_refs: list[weakref.ref[DeferredTensor]] = []
 
     def __enter__(self) -> _LayerCallRecorder:
         self._original_forwards = [module.__dict__.get("forward") for module in self._modules]
@@ -168,20 +168,24 @@ class _LayerCallRecorder:
             and all(leaf is x for leaf in placeholders)
             and (layer_index := self._match_layer_index(module, x)) is not None
         ):
-            sequence = self._pending_sequence or _CallSequence(x)
+            sequence = self._uncomputed_call_sequence or _DeferredLayerCalls(x)
             if (call := self._record_call(layer_index, sequence, x, (args, kwargs))) is not None:
-                sequence.calls[layer_index], sequence.num_inputs_by_layer[layer_index], self._pending_sequence = (
+                (
+                    sequence.calls[layer_index],
+                    sequence.num_inputs_by_layer[layer_index],
+                    self._uncomputed_call_sequence,
+                ) = (
                     call,
                     len(sequence.inputs),
                     sequence,
                 )
                 if layer_index == len(self._layers) - 1:
-                    output = self._compute_output(sequence, layer_index)
+                    output = self._compute_layer_output(sequence, layer_index)
                 else:
                     output = DeferredTensor.create(
                         sequence, layer_index, partial(self._materialize_placeholder, sequence, layer_index)
                     )
-                    self.placeholders.append(weakref.ref(output))
+                    self.placeholder_refs.append(weakref.ref(output))
                 return output if call.num_trailing_nones < 0 else (output, *[None] * call.num_trailing_nones)
         if not placeholders or self._recompute_layers is None:
             return original(*args, **kwargs)
@@ -198,17 +202,17 @@ class _LayerCallRecorder:
         """Returns the index of the pipelined layer that this call of ``module`` corresponds to, or None if the call
         cannot be deferred."""
         first = 0
-        if self._pending_sequence is not None:
-            first = max(self._pending_sequence.calls) + 1
+        if self._uncomputed_call_sequence is not None:
+            first = max(self._uncomputed_call_sequence.calls) + 1
             follows = (
                 isinstance(x, DeferredTensor)
-                and x.call_sequence is self._pending_sequence
+                and x.call_sequence is self._uncomputed_call_sequence
                 and x.layer_index == first - 1
             )
             if (
                 not follows
-                or _grad_and_autocast_state(self._pending_sequence.inputs[0])
-                != self._pending_sequence.grad_and_autocast_state
+                or _grad_and_autocast_state(self._uncomputed_call_sequence.inputs[0])
+                != self._uncomputed_call_sequence.grad_and_autocast_state
             ):
                 return None
         elif self._is_recording_closed or isinstance(x, DeferredTensor):
@@ -216,12 +220,14 @@ class _LayerCallRecorder:
         last = len(self._layers) if self._recompute_layers is not None else first + 1
         return next((n for n in range(first, last) if self._layers[n].module is module), None)
 
-    def _record_call(self, layer_index: int, sequence: _CallSequence, x: Tensor, arguments: Any) -> LayerCall | None:
+    def _record_call(
+        self, layer_index: int, sequence: _DeferredLayerCalls, x: Tensor, arguments: Any
+    ) -> LayerCall | None:
         """Records a layer call in a serializable form. Returns None if the layer's arguments, hooks or parameters have
         changed since the layers were chosen. Raises LayerCannotMove if the call cannot be deferred and there is no
         fallback."""
         traced_call, num_inputs = self._layers[layer_index].recorded_call, len(sequence.inputs)
-        if not self._layers[layer_index].is_unmodified():
+        if not self._layers[layer_index].has_same_params_and_no_hooks():
             if self._recompute_layers is None:
                 raise LayerNotDeferrableError(layer_index, "a layer has hooks, or gets its parameters from elsewhere")
             return None
@@ -236,32 +242,32 @@ class _LayerCallRecorder:
             return None
         return replace(traced_call, encoded_arguments=encoded, checkpoint_use_reentrant=active_checkpoint_reentrancy())
 
-    def _materialize_placeholder(self, sequence: _CallSequence, layer_index: int) -> Tensor:
+    def _materialize_placeholder(self, sequence: _DeferredLayerCalls, layer_index: int) -> Tensor:
         if self._recompute_layers is None:
             raise LayerNotDeferrableError(layer_index)
-        return self._compute_output(sequence, layer_index)
+        return self._compute_layer_output(sequence, layer_index)
 
-    def _compute_output(self, sequence: _CallSequence, layer_index: int) -> Tensor:
+    def _compute_layer_output(self, sequence: _DeferredLayerCalls, layer_index: int) -> Tensor:
         """Returns the real output of layer ``layer_index``. Computes the deferred layers up to it, unless the output is
         cached."""
-        if layer_index not in sequence.outputs:
-            if sequence is self._pending_sequence:
-                self._pending_sequence, self._is_recording_closed = None, self._recompute_layers is None
-            start = max((index for index in sequence.outputs if index < layer_index), default=-1)
-            is_first = layer_index > max(sequence.outputs, default=-1)
+        if layer_index not in sequence.output_by_layer:
+            if sequence is self._uncomputed_call_sequence:
+                self._uncomputed_call_sequence, self._is_recording_closed = None, self._recompute_layers is None
+            start = max((index for index in sequence.output_by_layer if index < layer_index), default=-1)
+            is_first = layer_index > max(sequence.output_by_layer, default=-1)
             calls = {index: call for index, call in sequence.calls.items() if start < index <= layer_index}
             inputs = [
-                sequence.outputs.get(start, sequence.inputs[0]),
+                sequence.output_by_layer.get(start, sequence.inputs[0]),
                 *sequence.inputs[1 : sequence.num_inputs_by_layer[layer_index]],
             ]
             compute = self._compute_layers if is_first or self._recompute_layers is None else self._recompute_layers
             self.__exit__()
             try:
                 with _restore_grad_and_autocast(sequence):
-                    sequence.outputs[layer_index] = compute(calls, inputs)
+                    sequence.output_by_layer[layer_index] = compute(calls, inputs)
             finally:
                 self.__enter__()
-        return sequence.outputs[layer_index]
+        return sequence.output_by_layer[layer_index]
 
 
 def _grad_and_autocast_state(x: Tensor) -> tuple[bool, bool, torch.dtype]:
@@ -274,7 +280,7 @@ def _grad_and_autocast_state(x: Tensor) -> tuple[bool, bool, torch.dtype]:
 
 
 @contextmanager
-def _restore_grad_and_autocast(sequence: _CallSequence) -> Iterator[None]:
+def _restore_grad_and_autocast(sequence: _DeferredLayerCalls) -> Iterator[None]:
     """Restores the autograd and autocast state under which the model called the deferred layers in ``sequence``."""
     x = sequence.inputs[0]
     needs_grad, uses_autocast, dtype = sequence.grad_and_autocast_state

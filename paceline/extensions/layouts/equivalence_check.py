@@ -23,7 +23,7 @@ from paceline.core.process.constant_rng import ConstantRandomMode
 from paceline.extensions.layouts.layer_calls import force_eager_mode, remove_post_accumulate_hooks, surrogate_loss
 from paceline.extensions.layouts.reachable_state import PRIMITIVE_TYPES, iter_reachable_values
 
-BatchObservation = dict[
+BatchFingerprints = dict[
     str, str | list[float]
 ]  # name of an observed value -> text that must match exactly, or floats that may differ by rounding
 
@@ -48,9 +48,9 @@ class _CountingConstantRng(ConstantRandomMode):
         self._draws_per_process[os.getpid() % _NUM_COUNTER_SLOTS] += numel
 
 
-def observe_forward_backward(
+def fingerprint_forward_backward(
     model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], *, use_float64: bool
-) -> BatchObservation:
+) -> BatchFingerprints:
     """Runs the model forward and backward on one batch. Returns fingerprints of all outputs and gradients, and of all
     other values that the model's code may have changed. ``use_float64``: computes in float64.
 
@@ -81,7 +81,7 @@ def observe_forward_backward(
         losses.append(surrogate_loss(output, gradient / (1 + output.detach().norm())))
     with constant_rng:
         torch.autograd.backward(losses)
-    observation: BatchObservation = {f"{GRAD_TENSOR_PREFIX}{name}": "" for name in graph_outputs}
+    observation: BatchFingerprints = {f"{GRAD_TENSOR_PREFIX}{name}": "" for name in graph_outputs}
     observation["the random numbers of torch"] = str(constant_rng.num_values_drawn)
     observation["the random numbers of Python"] = str(hash(random.getstate()))
     # The RNG state shows whether the model has drawn random numbers.
@@ -96,7 +96,7 @@ def observe_forward_backward(
     return observation
 
 
-def find_differences(expected: BatchObservation, actual: BatchObservation, tolerance: float) -> list[str]:
+def names_of_differing_values(expected: BatchFingerprints, actual: BatchFingerprints, tolerance: float) -> list[str]:
     sizes = [
         _norm(value)
         for name, value in expected.items()
@@ -131,7 +131,7 @@ def _seeded_randn(count: int, seed: int) -> Tensor:
     return torch.randn(count, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
 
 
-def _fingerprint_tensor(name: str, tensor: Tensor) -> BatchObservation:
+def _fingerprint_tensor(name: str, tensor: Tensor) -> BatchFingerprints:
     """Returns a fingerprint of the tensor for comparing two runs: its shape, and 16 randomly weighted sums of its
     values."""
     values = (tensor.detach().to_dense() if tensor.layout != torch.strided else tensor.detach()).cpu().flatten()

@@ -21,13 +21,13 @@ from paceline.extensions.layouts.layer_calls import (
     PipelineLayer,
     layer_parameters,
     shareable_buffers,
-    suspend_activation_checkpoint,
+    suspend_activation_checkpointing,
 )
 from paceline.extensions.layouts.pipeline_stage import PipelineStage, StageAssignment
 from paceline.network.tensor_channel import TensorChannel
 from paceline.system import segment
 from paceline.system.prctl import set_process_name
-from paceline.system.process_memory import release_freed_memory
+from paceline.system.process_memory import return_freed_memory_to_os
 
 _ALIGNMENT_BYTES = 64
 # Descriptor that sets ``tensor.data`` even if the tensor's class overrides ``data``.
@@ -40,11 +40,11 @@ class ForkedStages:
     values."""
 
     def __init__(self, layers: Sequence[PipelineLayer], bounds: Sequence[int]) -> None:
-        self._layers, self._assignments = layers, list[StageAssignment]()
+        self._layers, self._stage_assignments = layers, list[StageAssignment]()
         self._offloaded_layers = layers[bounds[1] :]
         for start, stop in pairwise(bounds[1:]):
             stage_parameters = layer_parameters(layers[start:stop])
-            self._assignments.append(
+            self._stage_assignments.append(
                 StageAssignment(
                     layers[start:stop],
                     stage_parameters,
@@ -57,7 +57,7 @@ class ForkedStages:
         self._shared_buffer_storage: list[Tensor] = []
         self._buffer_signatures: dict[str, object] = {}  # a buffer's name -> its ``id``, shape and dtype
         self._share_new_buffers()
-        self._captured_values: CapturedValuesSnapshot | None = None
+        self._captured_values_snapshot: CapturedValuesSnapshot | None = None
         self.running_stages: RunningStages | None = None
 
     @property
@@ -83,11 +83,15 @@ class ForkedStages:
             for tensor, storage in zip(tensors, storages, strict=True):
                 if tensor.data_ptr() != storage.data_ptr():
                     _tensor_data_descriptor.__set__(tensor, storage.copy_(tensor))
-        changed = replaced or (self._captured_values.find_changed_name() if self._captured_values is not None else "")
+        changed = replaced or (
+            self._captured_values_snapshot.find_changed_value_name()
+            if self._captured_values_snapshot is not None
+            else ""
+        )
         if restart or changed or not self.pids:
-            self._captured_values = CapturedValuesSnapshot(self._offloaded_layers)
-            if self._captured_values.non_leaf_tensor_name:
-                return None, self._captured_values.non_leaf_tensor_name
+            self._captured_values_snapshot = CapturedValuesSnapshot(self._offloaded_layers)
+            if self._captured_values_snapshot.non_leaf_tensor_name:
+                return None, self._captured_values_snapshot.non_leaf_tensor_name
             self.running_stages = self._fork_stages()
         return self.running_stages, changed
 
@@ -109,7 +113,7 @@ class ForkedStages:
     def grad_overwrite_flags(self) -> bytes:
         """Returns one flag byte for each parameter of the stages. All are 1, which tells the stages to overwrite their
         gradient buffers instead of accumulating."""
-        return bytes([1]) * sum(len(assignment.parameters) for assignment in self._assignments)
+        return bytes([1]) * sum(len(assignment.parameters) for assignment in self._stage_assignments)
 
     def collect_gradients(self, has_gradient: bytes) -> dict[Tensor, Tensor]:
         """Returns the gradients of the stages' parameters after a backward pass. ``has_gradient``: one byte for each
@@ -117,7 +121,7 @@ class ForkedStages:
         gradients: dict[Tensor, Tensor] = {}
         pairs = (
             pair
-            for assignment in self._assignments
+            for assignment in self._stage_assignments
             for pair in zip(assignment.parameters, assignment.gradients, strict=True)
         )
         # Copies the gradient: the next batch overwrites the shared memory.
@@ -127,11 +131,12 @@ class ForkedStages:
 
     def _fork_stages(self) -> RunningStages:
         # A ring: worker -> stages -> worker.
-        channel_pairs = [TensorChannel.create_pair() for _ in range(len(self._assignments) + 1)]
+        channel_pairs = [TensorChannel.create_pair() for _ in range(len(self._stage_assignments) + 1)]
         worker_channels = channel_pairs[0][0], channel_pairs[-1][1]
         # Idle OpenMP threads keep spinning on their cores while a stage waits. GOMP_SPINCOUNT=0 would prevent this, but
         # is not set: with it, an MLP took 4 times as long on 2 threads as on 1.
-        release_freed_memory()  # returns freed memory to the kernel, so that the forked stages do not keep copies of it
+        # Returns freed memory to the kernel, so that the forked stages do not keep copies of it.
+        return_freed_memory_to_os()
         pids = [
             fork_and_run(partial(self._run_stage_process, stage_index, channel_pairs))
             for stage_index in range(1, len(channel_pairs))
@@ -147,11 +152,13 @@ class ForkedStages:
         stage_channels = prev_channel, next_channel = channel_pairs[stage_index - 1][1], channel_pairs[stage_index][0]
         for channel in (end for pair in channel_pairs for end in pair if end not in stage_channels):
             channel.close()
-        stage = PipelineStage(stage_index, self._assignments[stage_index - 1], self._layers, prev_channel, next_channel)
+        stage = PipelineStage(
+            stage_index, self._stage_assignments[stage_index - 1], self._layers, prev_channel, next_channel
+        )
         set_process_name(f"{Path('/proc/self/comm').read_text().strip()}.{stage_index}")
         stage.free_other_stages_parameters()
         torch.set_autocast_enabled("cpu", False)  # each batch enables autocast again if it needs it
-        with suspend_activation_checkpoint():
+        with suspend_activation_checkpointing():
             stage.serve()
 
 

@@ -43,7 +43,7 @@ class PipelineLayer:
         self._original_parameters = [*module.parameters()]
         self._argument_leaves, self._argument_treespec = pytree.tree_flatten(unpack(call.encoded_arguments, {}))
 
-    def is_unmodified(self) -> bool:
+    def has_same_params_and_no_hooks(self) -> bool:
         """True if the layer has no hooks and still has its original parameter objects. ``torch.func.functional_call``,
         for example, swaps the parameters."""
         parameters = [*self.module.parameters()]
@@ -82,7 +82,7 @@ def run_layers(layers: Sequence[PipelineLayer], x: Tensor, extra_inputs: Sequenc
 
 def recompute_preserving_buffers(layers: Sequence[PipelineLayer], x: Tensor, extra_inputs: Sequence[Tensor]) -> Tensor:
     """Recomputes the layers' output without updating their buffers, such as batch-norm statistics, a second time."""
-    saved = [(module._buffers, dict(module._buffers)) for module in layer_modules(layers)]
+    saved = [(module._buffers, dict(module._buffers)) for module in all_layer_submodules(layers)]
     try:
         for buffers, tensors in saved:
             buffers.update({name: None if tensor is None else tensor.clone() for name, tensor in tensors.items()})
@@ -157,13 +157,13 @@ if not hasattr(torch._C._autograd, "_top_saved_tensors_default_hooks"):
     _backport_top_saved_hooks(torch._C._autograd)
 
 
-def allow_reentrant_checkpoints() -> None:
+def patch_reentrant_checkpointing() -> None:
     """Patches ``checkpoint(use_reentrant=True)`` for the rest of this process, so that it works with pipelined
     layers."""
     torch.utils.checkpoint.CheckpointFunction = _NonReentrantCheckpoint  # type: ignore[assignment,misc]
 
 
-def suspend_activation_checkpoint() -> AbstractContextManager[Any]:
+def suspend_activation_checkpointing() -> AbstractContextManager[Any]:
     """Returns a context in which autograd saves activations normally, even inside a checkpoint(), which would discard
     them."""
     return (
@@ -200,7 +200,7 @@ def read_layer_settings(layers: Sequence[PipelineLayer]) -> LayerSettings:
     """Returns the layers' settings that the script may change between batches: each module's scalar and string
     attributes, such as ``training``, and each parameter's ``requires_grad`` (under the key ".<parameter name>")."""
     settings: LayerSettings = {}
-    for module_index, module in enumerate(layer_modules(layers)):
+    for module_index, module in enumerate(all_layer_submodules(layers)):
         settings |= {
             (module_index, name): value for name, value in vars(module).items() if type(value) in _SCALAR_TYPES
         }
@@ -211,7 +211,7 @@ def read_layer_settings(layers: Sequence[PipelineLayer]) -> LayerSettings:
 
 
 def apply_layer_settings(layers: Sequence[PipelineLayer], settings: LayerSettings) -> None:
-    modules = layer_modules(layers) if settings else []
+    modules = all_layer_submodules(layers) if settings else []
     for (module_index, name), value in settings.items():
         if name.startswith("."):
             modules[module_index]._parameters[name[1:]].requires_grad_(bool(value))  # type: ignore[union-attr]
@@ -219,7 +219,7 @@ def apply_layer_settings(layers: Sequence[PipelineLayer], settings: LayerSetting
             vars(modules[module_index])[name] = value
 
 
-def layer_modules(layers: Sequence[PipelineLayer]) -> list[nn.Module]:
+def all_layer_submodules(layers: Sequence[PipelineLayer]) -> list[nn.Module]:
     return [module for layer in layers for module in layer.module.modules()]
 
 

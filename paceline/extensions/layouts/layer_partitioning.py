@@ -12,7 +12,11 @@ from torch import nn
 
 from paceline.core.process.run_in_fork import ForkFailedError, IsolatedRunner, call_in_fork
 from paceline.errors import ConfigError, format_warning
-from paceline.extensions.layouts.equivalence_check import GRAD_TENSOR_PREFIX, BatchObservation, find_differences
+from paceline.extensions.layouts.equivalence_check import (
+    GRAD_TENSOR_PREFIX,
+    BatchFingerprints,
+    names_of_differing_values,
+)
 from paceline.extensions.layouts.layer_tracing import LayerChain
 from paceline.system.host_limits import available_memory_bytes, ulimit_headroom_bytes
 
@@ -23,7 +27,7 @@ _TRIAL_MEMORY_FACTOR = 8
 def choose_verified_layers(
     model: nn.Module,
     propose: Callable[[Collection[type]], LayerChain],
-    observe: Callable[[LayerChain | None, bool], BatchObservation],
+    observe: Callable[[LayerChain | None, bool], BatchFingerprints],
     notify_user: Callable[[str], None],
     run_isolated: IsolatedRunner = call_in_fork,
     previous_chain: LayerChain | None = None,
@@ -41,7 +45,7 @@ def choose_verified_layers(
 
     def differs(chain: LayerChain) -> list[str]:
         try:
-            return find_differences(reference, run_isolated(partial(observe, chain, use_float64)), tolerance)
+            return names_of_differing_values(reference, run_isolated(partial(observe, chain, use_float64)), tolerance)
         except ForkFailedError as error:
             return [str(error)]
 

@@ -52,11 +52,11 @@ class LayerChain(msgspec.Struct, frozen=True):
 
 
 @dataclass(eq=False)
-class _TracedCall:
+class _TracedModuleCall:
     """A call of a module, recorded while the model runs."""
 
     module: nn.Module
-    input_producers: Sequence[_TracedCall]  # the module calls whose output is this call's input
+    input_producer_calls: Sequence[_TracedModuleCall]  # the module calls whose output is this call's input
     flops: int
     activation_bytes: int  # bytes of the tensors that the call's operations return
     # Number of Nones after the tensor in the returned tuple; -1 if the module returns no tuple.
@@ -113,7 +113,7 @@ def propose_layer_chain(
         )
         return torch.zeros(**best_calls[-1].output_size_and_dtype, device=x.device)
 
-    while len(best_calls := _best_call_chain(calls, num_stages)) >= num_stages:
+    while len(best_calls := _best_chain_to_pipeline(calls, num_stages)) >= num_stages:
         try:
             layers = [
                 PipelineLayer(call.module, LayerCall(names[call.module], call.num_trailing_nones))
@@ -147,22 +147,22 @@ def _tied_or_hooked_modules(modules: Collection[nn.Module]) -> set[nn.Module]:
     return {module for module in modules if not bound.isdisjoint(module.parameters(recurse=False))}
 
 
-def _best_call_chain(calls: Sequence[_TracedCall], num_stages: int) -> list[_TracedCall]:
+def _best_chain_to_pipeline(calls: Sequence[_TracedModuleCall], num_stages: int) -> list[_TracedModuleCall]:
     """Returns the chain of module calls that saves the most time when pipelined over ``num_stages`` processes. In a
     chain, each call takes the output of the previous call."""
-    best = dict[_TracedCall, list[_TracedCall]]()
+    best = dict[_TracedModuleCall, list[_TracedModuleCall]]()
 
-    def chain_score(path: Sequence[_TracedCall]) -> tuple[bool, int, int]:
+    def chain_score(path: Sequence[_TracedModuleCall]) -> tuple[bool, int, int]:
         return len(path) >= num_stages, sum(call.flops for call in path), len(path)
 
-    def time_saved(path: Sequence[_TracedCall]) -> tuple[bool, float, int, int]:
+    def time_saved(path: Sequence[_TracedModuleCall]) -> tuple[bool, float, int, int]:
         is_enough, total, length = chain_score(path)
         busiest = max(max((call.flops for call in path), default=0), total / num_stages)  # FLOPs of the slowest stage
         return is_enough, total - busiest, total, length
 
     for call in calls:
         prefixes = [
-            best[producer] for producer in call.input_producers if producer in best and not producer.must_end_chain
+            best[producer] for producer in call.input_producer_calls if producer in best and not producer.must_end_chain
         ]
         best[call] = [*max(prefixes, key=chain_score, default=[]), call]
     return max(best.values(), key=time_saved, default=[])
@@ -189,7 +189,9 @@ class _FlopCounter(TorchDispatchMode):
         return output
 
 
-def _trace_with_most_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_TracedCall], int, dict[str, Any]]:
+def _trace_with_most_calls(
+    model: nn.Module, run: Callable[[], Any]
+) -> tuple[list[_TracedModuleCall], int, dict[str, Any]]:
     """Runs the model and returns its module calls, its FLOPs, and the RNG states from before that run. A model that
     uses Python's or NumPy's RNG may skip layers at random, so it is run several times, and the run with the most calls
     is returned."""
@@ -203,20 +205,20 @@ def _trace_with_most_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[li
     return max(traces, key=lambda trace: len(trace[0]))
 
 
-def _trace_module_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_TracedCall], int]:
+def _trace_module_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_TracedModuleCall], int]:
     """Runs the model. Returns its modules' calls in the order in which they began, and the model's FLOPs."""
-    calls, stack, counter = list[_TracedCall](), list[_TracedCall](), _FlopCounter()  # type: ignore[no-untyped-call]
+    calls, stack, counter = list[_TracedModuleCall](), list[_TracedModuleCall](), _FlopCounter()  # type: ignore[no-untyped-call]
     states = list[Tensor]()
 
-    def producers(tensor: Any) -> list[_TracedCall]:
-        producer_calls: list[_TracedCall] = (
+    def producers(tensor: Any) -> list[_TracedModuleCall]:
+        producer_calls: list[_TracedModuleCall] = (
             tensor.__dict__.setdefault("_paceline_made_by", []) if isinstance(tensor, Tensor) else []
         )
         return producer_calls
 
     def before_forward(module: nn.Module, inputs: tuple[Any, ...]) -> None:
         calls.append(
-            _TracedCall(
+            _TracedModuleCall(
                 module, [*producers(first_tensor_argument(inputs))], -counter.total_flops, -counter.total_output_bytes
             )
         )

@@ -17,10 +17,10 @@ from paceline.core.worker.extension import Extension
 from paceline.core.worker.worker import Worker
 from paceline.errors import format_warning
 from paceline.extensions.layouts.multi_gpu_pipeline import MultiGpuPipeline, select_stage_devices
-from paceline.extensions.layouts.pipelined_model import PipelinedModel, pipeline_model
+from paceline.extensions.layouts.pipelined_model import PipelinedModel, install_model_pipeline
 
 
-class LocalPipeline(Extension):
+class LocalPipelineExtension(Extension):
     def __init__(self, worker: Worker, context: ProcessContext, notify_user: Callable[[str], None]) -> None:
         self._worker, self._context, self._notify_user = worker, context, notify_user
 
@@ -30,17 +30,17 @@ class LocalPipeline(Extension):
         pipeline: PipelinedModel
         if devices := select_stage_devices(model, num_stages):
             pipeline = MultiGpuPipeline(
-                model, devices, num_microbatches, self._notify_user, self._on_device_move, waiting
+                model, devices, num_microbatches, self._notify_user, self._notify_parameters_moved, waiting
             )
         else:
-            pipeline = pipeline_model(model, num_stages, num_microbatches, self._notify_user, waiting)
-        atexit.register(self._report_usage, pipeline)
+            pipeline = install_model_pipeline(model, num_stages, num_microbatches, self._notify_user, waiting)
+        atexit.register(self._report_peak_memory_or_nonuse, pipeline)
 
-    def _on_device_move(self) -> None:
+    def _notify_parameters_moved(self) -> None:
         for dist_optimizer in self._worker.dist_optimizers:
-            dist_optimizer.replica.on_parameters_moved()
+            dist_optimizer.replica.move_state_to_param_devices()
 
-    def _report_usage(self, pipeline: PipelinedModel) -> None:
+    def _report_peak_memory_or_nonuse(self, pipeline: PipelinedModel) -> None:
         """Shows the peak memory of worker 0 and its stages. Warns if the script never used the stages."""
         with suppress(RunAbortedError, ChannelClosedError):
             if self._worker.runtime.step_number and not pipeline.is_planned:

@@ -19,7 +19,7 @@ from paceline.errors import ConfigError
 from paceline.extensions.layouts.layer_calls import LayerCall, run_layers
 from paceline.extensions.layouts.layer_tracing import propose_layer_chain
 from paceline.extensions.layouts.layout_memory import MemoryEstimate, param_and_grad_bytes_by_process
-from paceline.extensions.layouts.pipelined_model import PipelinedModel, pipeline_model, remove_call_overrides
+from paceline.extensions.layouts.pipelined_model import PipelinedModel, install_model_pipeline, remove_call_overrides
 
 
 class StopAtBackward(SystemExit):
@@ -70,14 +70,16 @@ class MemoryEstimator:
             for model, _ in self._pipelined_models:
                 remove_call_overrides(model)
 
-    def simulate_pipeline(self, model: nn.Module, notify_user: Callable[[str], None]) -> None:
+    def install_simulated_pipeline(self, model: nn.Module, notify_user: Callable[[str], None]) -> None:
         """Assigns the model's layers to pipeline stages as in a real run, but computes all layers in this process.
         Raises ConfigError."""
         if any(parameter.device.type != "cpu" for parameter in model.parameters()):
             raise ConfigError(f"{type(model).__name__} is on a GPU, and only the memory of CPUs is planned")
-        pipeline = pipeline_model(model, self._num_stages, 1, notify_user)
-        pipeline.compute_layers = partial(self._compute_and_record, pipeline)  # type: ignore[method-assign]
-        pipeline.choose_layers = partial(propose_layer_chain, num_stages=self._num_stages, has_separate_memory=False)  # type: ignore[method-assign]
+        pipeline = install_model_pipeline(model, self._num_stages, 1, notify_user)
+        pipeline.compute_layers = partial(self._run_layers_tracking_activations, pipeline)  # type: ignore[method-assign]
+        pipeline.choose_layers_to_pipeline = partial(  # type: ignore[method-assign]
+            propose_layer_chain, num_stages=self._num_stages, has_separate_memory=False
+        )
         self._pipelined_models.append((model, pipeline))
 
     def measure_activations(self) -> None:
@@ -124,7 +126,7 @@ class MemoryEstimator:
             for stage in range(self._num_stages)
         ]
 
-    def _compute_and_record(
+    def _run_layers_tracking_activations(
         self, pipeline: PipelinedModel, calls: Mapping[int, LayerCall], inputs: Sequence[Tensor]
     ) -> Tensor:
         """Replaces ``PipelinedModel.compute_layers``: records which process would save which activations."""

@@ -24,16 +24,16 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from paceline.core.memory.run_state import ReportWaiting
-from paceline.core.process.gpu_assignment import devices_from_env, uses_in_process_layout
+from paceline.core.process.gpu_assignment import devices_from_env, splits_model_within_process
 from paceline.errors import ConfigError
 from paceline.extensions.layouts.deferred_layers import DeferredTensor, patch_autograd_function
-from paceline.extensions.layouts.equivalence_check import BatchObservation, observe_forward_backward
+from paceline.extensions.layouts.equivalence_check import BatchFingerprints, fingerprint_forward_backward
 from paceline.extensions.layouts.layer_calls import (
     LayerCall,
     PipelineLayer,
-    allow_reentrant_checkpoints,
+    patch_reentrant_checkpointing,
     run_layers,
-    suspend_activation_checkpoint,
+    suspend_activation_checkpointing,
 )
 from paceline.extensions.layouts.layer_partitioning import (
     cannot_pipeline_error,
@@ -59,7 +59,7 @@ def select_stage_devices(model: nn.Module, num_stages: int) -> list[torch.device
     """Returns one device for each of the ``num_stages`` pipeline stages, the model's own device first. Returns an empty
     list if the model is on the CPU, where forked processes serve as stages. Raises ConfigError."""
     model_devices = {parameter.device for parameter in model.parameters()}
-    if not uses_in_process_layout(model_devices):
+    if not splits_model_within_process(model_devices):
         if torch.backends.cuda.is_built() and count_gpus():
             raise ConfigError(
                 "--layout needs the GPU hidden if the model is on the CPU",
@@ -68,7 +68,7 @@ def select_stage_devices(model: nn.Module, num_stages: int) -> list[torch.device
             )
         return []
     check_not_compiled(model)
-    devices = devices_from_env() or _rotated_device_list(min(model_devices, key=str))
+    devices = devices_from_env() or _devices_beginning_with_first(min(model_devices, key=str))
     if len(devices) < num_stages:
         raise ConfigError(
             f"pipeline:{num_stages} needs {num_stages} GPUs for each worker, and this process has {len(devices)}",
@@ -82,7 +82,7 @@ def select_stage_devices(model: nn.Module, num_stages: int) -> list[torch.device
     return devices[:num_stages]
 
 
-def _rotated_device_list(first: torch.device) -> list[torch.device]:
+def _devices_beginning_with_first(first: torch.device) -> list[torch.device]:
     """Returns all visible devices of the same type as ``first``, beginning with ``first``."""
     count = torch.get_device_module(first).device_count()
     return [torch.device(first.type, (first.index + offset) % count) for offset in range(count)]
@@ -107,14 +107,14 @@ class MultiGpuPipeline(PipelinedModel):
         super().__init__(len(devices), num_micro_batches, notify_user, report_waiting, None)
         self.stage_names = [*map(str, devices)]
         self._devices, self._on_parameters_moved = devices, on_parameters_moved
-        allow_reentrant_checkpoints()
+        patch_reentrant_checkpointing()
         patch_autograd_function()
         override_model_call(model, self.call_model)
 
     def peak_memory_bytes(self) -> list[int]:
         return [torch.cuda.max_memory_allocated(device) for device in self._devices if device.type == "cuda"]
 
-    def choose_layers(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> LayerChain:
+    def choose_layers_to_pipeline(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> LayerChain:
         saved_attributes = dict(vars(self))
 
         def run_isolated(work: Callable[[], T]) -> T:
@@ -137,17 +137,17 @@ class MultiGpuPipeline(PipelinedModel):
 
         unsplit_chain = replace(run_isolated(partial(propose_layers, ())), is_input_batched=None)
 
-        def observe_batch(chain: LayerChain | None, exact: bool) -> BatchObservation:
+        def observe_batch(chain: LayerChain | None, exact: bool) -> BatchFingerprints:
             """Runs the trial batch. The reference run (``chain`` is None) also uses all devices, because the model may
             not fit on one, but it does not split the batch."""
             self.is_planned, self._report_waiting, self._notify_user = True, nullcontext, raise_runtime_error
-            self.apply_chain(model, chain or unsplit_chain)
-            return observe_forward_backward(model, args, kwargs, use_float64=exact)
+            self.partition_layer_chain(model, chain or unsplit_chain)
+            return fingerprint_forward_backward(model, args, kwargs, use_float64=exact)
 
         return choose_verified_layers(model, propose_layers, observe_batch, self._notify_user, run_isolated)
 
-    def apply_chain(self, model: nn.Module, chain: LayerChain) -> None:
-        super().apply_chain(model, chain)
+    def partition_layer_chain(self, model: nn.Module, chain: LayerChain) -> None:
+        super().partition_layer_chain(model, chain)
         weights = [_parameter_bytes(layer.module) for layer in self._layers]
         # Parameter bytes outside the pipelined layers, kept on the first device.
         rest = _parameter_bytes(model) - sum(weights)
@@ -200,7 +200,7 @@ class MultiGpuPipeline(PipelinedModel):
             self._num_micro_batches if torch.is_grad_enabled() else 1,
         )
         called, outputs = [self._layers[layer_index] for layer_index in calls], []
-        with suspend_activation_checkpoint():
+        with suspend_activation_checkpointing():
             for x, *extra_inputs in split_into_micro_batches(inputs, is_batched, num_micro_batches):
                 for layers, device in self._layers_and_devices():
                     x, *extra_inputs = (tensor.to(device, non_blocking=True) for tensor in (x, *extra_inputs))

@@ -27,7 +27,7 @@ from paceline.extensions.layouts.layer_calls import (
     layer_parameters,
     read_layer_settings,
     run_layers,
-    suspend_activation_checkpoint,
+    suspend_activation_checkpointing,
 )
 from paceline.extensions.layouts.layer_tracing import LayerChain
 from paceline.network.tensor_channel import TensorHeader
@@ -59,26 +59,27 @@ class GPipeSchedule:
             num_micro_batches,
         )
         self._notify_user, self._report_waiting, self._remote_stages = notify_user, report_waiting, remote
-        self._stages: Any = remote  # handle to the stages, remote or forked; None until local stages are first needed
-        self.num_batches = 0
-        self.released_batch_ids: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
+        # Handle to the stages, remote or forked; None until local stages are first needed.
+        self._stages_handle: Any = remote
+        self.num_batches_started = 0
+        self.batch_ids_to_free: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
         self._num_pending_gradients = 0  # micro-batches whose gradients the worker has not received yet
-        self._sent_layer_settings = read_layer_settings(layers)
+        self._last_sent_layer_settings = read_layer_settings(layers)
         # A dummy input, so that backward reaches the remote stages even if no local parameter needs a gradient.
         self._dummy_grad_input = torch.zeros((), requires_grad=remote is not None)
         # Number of the last batch at which a value that the layers read, such as a global, had changed.
-        self._last_changed_batch = 0
-        self._has_warned_of_change = False
+        self._last_batch_with_value_change = 0
+        self._has_warned_of_changed_value = False
         self._should_refork_every_batch = False
 
     def peak_memory_bytes(self) -> list[int]:
         """Returns the peak memory of the worker and of each stage in bytes. Empty if there are no stages."""
-        return peak_bytes_per_process(self._stages.pids) if isinstance(self._stages, ForkedStages) else []
+        return peak_bytes_per_process(self._stages_handle.pids) if isinstance(self._stages_handle, ForkedStages) else []
 
     def close(self) -> None:
         """Ends the stage processes. The next training batch starts new ones."""
-        if self._stages is not None:
-            self._stages.close()
+        if self._stages_handle is not None:
+            self._stages_handle.close()
 
     def forward(self, calls: Mapping[int, LayerCall], inputs: Sequence[Tensor]) -> Tensor:
         """Passes a batch through the layers in ``calls``. ``inputs``: the first layer's input, then all other tensors
@@ -93,19 +94,19 @@ class GPipeSchedule:
         # All called layers belong to a single stage.
         elif len({bisect(self._layer_boundaries, index) for index in calls}) == 1:
             return run_layers(layers, inputs[0], inputs[1:])
-        stages, previous_stages = self._start_batch()
+        stages, previous_stages = self._prepare_stages_for_batch()
         if stages is None:
             return run_layers(layers, inputs[0], inputs[1:])
         trains = torch.is_grad_enabled()
         slices = split_into_micro_batches(inputs, self._layer_chain.is_input_batched, self._max_micro_batches)
         num_micro_batches = len(slices)
-        settings, sent_settings = read_layer_settings(self._layers), self._sent_layer_settings
+        settings, sent_settings = read_layer_settings(self._layers), self._last_sent_layer_settings
         # A default seed, in case a layer begins to use the RNG later.
-        seed = torch.initial_seed() % 2**62 + self.num_batches
+        seed = torch.initial_seed() % 2**62 + self.num_batches_started
         if self._layer_chain.uses_rng:
             seed = int(torch.randint(1, 2**62, ()))
         header = TensorHeader(
-            self.num_batches,
+            self.num_batches_started,
             0,
             num_micro_batches,
             trains,
@@ -113,17 +114,17 @@ class GPipeSchedule:
             changed_attributes={
                 key: value for key, value in settings.items() if key not in sent_settings or sent_settings[key] != value
             },
-            dropped_forward_ids=tuple(self.released_batch_ids),
+            dropped_forward_ids=tuple(self.batch_ids_to_free),
             autocast_dtype=str(torch.get_autocast_dtype("cpu"))[6:] if torch.is_autocast_enabled("cpu") else "",
             used_layers_mask=b""
             if len(calls) == len(self._layers)
             else bytes(n in calls for n in range(len(self._layers))),
         )
-        self.released_batch_ids.clear()
-        batch, token = _InFlightBatch(self, stages, self.num_batches, num_micro_batches), self._dummy_grad_input
+        self.batch_ids_to_free.clear()
+        batch, token = _InFlightBatch(self, stages, self.num_batches_started, num_micro_batches), self._dummy_grad_input
         trainable = [p for p in layer_parameters(layers[len(local_layers) :]) if p.requires_grad and not is_remote(p)]
         expected: Tensor | None = None
-        with self._report_waiting(), stages as (first_stage, last_stage), suspend_activation_checkpoint():
+        with self._report_waiting(), stages as (first_stage, last_stage), suspend_activation_checkpointing():
             for micro_batch_index, (x, *extra_inputs) in enumerate(slices):
                 sent = [run_layers(local_layers, x, extra_inputs), *extra_inputs]
                 needs_grad, values = (
@@ -136,17 +137,18 @@ class GPipeSchedule:
                     )
                 first_stage.send(replace(header, microbatch=micro_batch_index, requires_grad_mask=needs_grad), values)
                 if trains:
-                    token = _SendMicroBatch.apply(
+                    token = _SendMicroBatchFunction.apply(
                         batch, token, len(sent), *sent, *([] if micro_batch_index else trainable)
                     )  # type: ignore[no-untyped-call]
             outputs = [_raise_if_stage_failed(*last_stage.receive())[1][0] for _ in range(num_micro_batches)]
-            self._sent_layer_settings = settings
-            output: Tensor = _ConcatOutputs.apply(batch, token, outputs)  # type: ignore[no-untyped-call]
+            self._last_sent_layer_settings = settings
+            output: Tensor = _ConcatMicroBatchesFunction.apply(batch, token, outputs)  # type: ignore[no-untyped-call]
         if previous_stages is not None and not _are_close(expected, outputs[0]):
             self._should_refork_every_batch = True
             self._notify_user(
                 format_warning(
-                    f"in batch {self.num_batches} or before, the script has changed something that layers in other "
+                    f"in batch {self.num_batches_started} or before, the script has changed something that layers in "
+                    f"other "
                     f"processes "
                     "read, and they computed with the old value",
                     why="these processes are copies of the worker. From now on they are restarted for each batch",
@@ -155,26 +157,26 @@ class GPipeSchedule:
             )
         return output
 
-    def _start_batch(self) -> tuple[Any, Any]:
+    def _prepare_stages_for_batch(self) -> tuple[Any, Any]:
         """Returns (the stages for this batch, the previous stages). The first is None if the worker must compute alone.
 
         Forked stages can miss a change that the script makes to its state. To detect this, new stages are forked at
         batches 2, 4, 8, ..., and the previous stages compute one micro-batch for comparison. For all other batches, the
         second value is None.
         """
-        if self._stages is None:
-            self._stages = ForkedStages(self._layers, self._layer_boundaries)
+        if self._stages_handle is None:
+            self._stages_handle = ForkedStages(self._layers, self._layer_boundaries)
         if self._num_pending_gradients:  # the last backward pass failed, so the stages must be restarted
-            self._stages.close()
+            self._stages_handle.close()
             self._num_pending_gradients = 0
-        self.num_batches += 1
-        is_due = self._remote_stages is None and self.num_batches & (self.num_batches - 1) == 0
+        self.num_batches_started += 1
+        is_due = self._remote_stages is None and self.num_batches_started & (self.num_batches_started - 1) == 0
         previous_stages = (
-            self._stages.running_stages
-            if is_due and self._stages.pids and not self._should_refork_every_batch
+            self._stages_handle.running_stages
+            if is_due and self._stages_handle.pids and not self._should_refork_every_batch
             else None
         )
-        stages, changed = self._stages.stages_for_batch(restart=is_due or self._should_refork_every_batch)
+        stages, changed = self._stages_handle.stages_for_batch(restart=is_due or self._should_refork_every_batch)
         if changed:
             if stages is None:
                 self._warn_of_changed_value(
@@ -182,26 +184,26 @@ class GPipeSchedule:
                 )
             elif stages is self._remote_stages:
                 self._warn_of_changed_value(changed, "the processes on other hosts still compute with the old value")
-            elif self._last_changed_batch == self.num_batches - 1:
+            elif self._last_batch_with_value_change == self.num_batches_started - 1:
                 self._warn_of_changed_value(changed, "the processes that compute layers are restarted for each batch")
-            self._last_changed_batch = self.num_batches
+            self._last_batch_with_value_change = self.num_batches_started
         return stages, None if changed else previous_stages
 
     def _warn_of_changed_value(self, changed: str, why: str) -> None:
-        if not self._has_warned_of_change:
-            self._has_warned_of_change = True
+        if not self._has_warned_of_changed_value:
+            self._has_warned_of_changed_value = True
             what = f"the model's layers read {changed}, which changes between batches"
             self._notify_user(format_warning(what, why=why, fix="pass it to the layers as an argument"))
 
     def _run_reference_micro_batch(self, stages: Any, header: TensorHeader, tensors: list[Tensor]) -> Tensor | None:
         """Runs one micro-batch through ``stages`` for comparison. Returns the output, or None if a stage fails.
         Restores the layers' buffers afterwards."""
-        saved_buffers = [buffer.clone() for buffer in self._stages.buffers]
+        saved_buffers = [buffer.clone() for buffer in self._stages_handle.buffers]
         with stages as (first_stage, last_stage):
             first_stage.send(header, tensors)
             response, outputs = last_stage.receive()
         with torch.no_grad():
-            for buffer, value in zip(self._stages.buffers, saved_buffers, strict=True):
+            for buffer, value in zip(self._stages_handle.buffers, saved_buffers, strict=True):
                 buffer.copy_(value)
         return None if response.failure else outputs[0]
 
@@ -225,7 +227,7 @@ class GPipeSchedule:
         batch.has_run_backward, self._num_pending_gradients, overwrite_flags = (
             True,
             batch.num_micro_batches,
-            self._stages.grad_overwrite_flags(),
+            self._stages_handle.grad_overwrite_flags(),
         )
         slices = gradient.tensor_split(batch.num_micro_batches) if batch.num_micro_batches > 1 else [gradient]
         with batch.stages as (_, last_stage):
@@ -246,7 +248,9 @@ class GPipeSchedule:
         with self._report_waiting(), batch.stages as (first_stage, _):
             header, tensors = _raise_if_stage_failed(*first_stage.receive())
         self._num_pending_gradients -= 1
-        return tensors, {} if self._num_pending_gradients else self._stages.collect_gradients(header.has_grad_mask)
+        return tensors, {} if self._num_pending_gradients else self._stages_handle.collect_gradients(
+            header.has_grad_mask
+        )
 
 
 class _InFlightBatch:
@@ -262,10 +266,10 @@ class _InFlightBatch:
         )
 
     def __del__(self) -> None:
-        self.schedule.released_batch_ids.append(self.batch_id)
+        self.schedule.batch_ids_to_free.append(self.batch_id)
 
 
-class _SendMicroBatch(torch.autograd.Function):
+class _SendMicroBatchFunction(torch.autograd.Function):
     """Autograd node for a micro-batch that was sent to the first stage. Its backward pass waits for that stage's
     gradients.
 
@@ -290,7 +294,7 @@ class _SendMicroBatch(torch.autograd.Function):
         return None, token, None, *input_gradients, *map(stage_gradients.get, ctx.parameters)
 
 
-class _ConcatOutputs(torch.autograd.Function):
+class _ConcatMicroBatchesFunction(torch.autograd.Function):
     """Autograd node that concatenates the last stage's micro-batch outputs. Its backward pass sends the gradient to the
     last stage."""
 

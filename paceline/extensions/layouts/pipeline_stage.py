@@ -23,7 +23,7 @@ from paceline.extensions.layouts.layer_calls import (
     surrogate_loss,
 )
 from paceline.network.tensor_channel import TensorChannel, TensorHeader
-from paceline.system.process_memory import release_freed_memory
+from paceline.system.process_memory import return_freed_memory_to_os
 
 if TYPE_CHECKING:
     from paceline.network.remote_tensor_channel import RemoteTensorChannel
@@ -52,23 +52,23 @@ class PipelineStage:
         prev_channel: TensorChannel | RemoteTensorChannel,
         next_channel: TensorChannel | RemoteTensorChannel,
     ) -> None:
-        self._stage_index, self._assignment, self._all_layers = stage_index, assignment, all_layers
+        self._stage_index, self._layer_assignment, self._all_layers = stage_index, assignment, all_layers
         self._prev_channel, self._next_channel = prev_channel, next_channel
         first = all_layers.index(assignment.layers[0])
         self._layer_range = slice(first, first + len(assignment.layers))
         # (ID of the forward pass, micro-batch index) -> this stage's inputs and output, kept for the backward pass
         self._saved_activations: dict[tuple[int, int], tuple[list[Tensor], Tensor]] = {}
-        self._gradient_versions: list[int] = []
+        self._grad_versions_before_backward: list[int] = []
 
     def serve(self) -> None:
         """Computes micro-batches until the worker ends. Then raises Closed."""
-        for parameter in self._assignment.parameters:
+        for parameter in self._layer_assignment.parameters:
             remove_post_accumulate_hooks(parameter)
         while True:
             # Handles one ready connection only: ``_handle_message`` may also drain the others.
-            self._handle_message(wait(self._channels())[0])
+            self._handle_message(wait(self._channels_to_poll())[0])
 
-    def _channels(self) -> list[Any]:
+    def _channels_to_poll(self) -> list[Any]:
         return [self._prev_channel, self._next_channel]
 
     def _handle_message(self, channel: Any) -> None:
@@ -88,15 +88,15 @@ class PipelineStage:
 
     def free_other_stages_parameters(self) -> None:
         """Frees this process's copies of the parameters and gradients of other processes' layers."""
-        local_parameters = set(self._assignment.parameters)
+        local_parameters = set(self._layer_assignment.parameters)
         for parameter in {p for layer in self._all_layers for p in layer.module.parameters()} - local_parameters:
             parameter.grad = None
             _tensor_data_descriptor.__set__(parameter, torch.empty(0, dtype=parameter.dtype))
-        release_freed_memory()
+        return_freed_memory_to_os()
 
     def _forward(self, header: TensorHeader, x: Tensor, *extra_inputs: Tensor) -> tuple[TensorHeader, list[Tensor]]:
         if header.microbatch == 0:
-            self._start_batch(header)
+            self._apply_batch_settings(header)
         inputs = [
             tensor.requires_grad_(bool(flag))
             for tensor, flag in zip((x, *extra_inputs), header.requires_grad_mask, strict=True)
@@ -104,8 +104,8 @@ class PipelineStage:
         with torch.set_grad_enabled(header.needs_backward):
             torch.set_autocast_enabled("cpu", bool(header.autocast_dtype))
             try:
-                used = header.used_layers_mask[self._layer_range] or bytes([1]) * len(self._assignment.layers)
-                y = run_layers([*compress(self._assignment.layers, used)], x, extra_inputs)
+                used = header.used_layers_mask[self._layer_range] or bytes([1]) * len(self._layer_assignment.layers)
+                y = run_layers([*compress(self._layer_assignment.layers, used)], x, extra_inputs)
             finally:
                 torch.set_autocast_enabled("cpu", False)  # the backward pass reuses the forward pass's dtypes
         if header.needs_backward:
@@ -113,7 +113,7 @@ class PipelineStage:
         header = replace(header, requires_grad_mask=bytes([y.requires_grad]) + header.requires_grad_mask[1:])
         return header, [tensor.detach() for tensor in (y, *extra_inputs)]
 
-    def _start_batch(self, header: TensorHeader) -> None:
+    def _apply_batch_settings(self, header: TensorHeader) -> None:
         # Does not use torch.autocast(), which would convert the parameters again for each micro-batch.
         torch.clear_autocast_cache()  # the cache still has copies of the old parameters
         if header.autocast_dtype:
@@ -127,20 +127,21 @@ class PipelineStage:
     def _backward(
         self, header: TensorHeader, gradient: Tensor, *extra_gradients: Tensor
     ) -> tuple[TensorHeader, list[Tensor]]:
-        parameters, gradients = self._assignment.parameters, self._assignment.gradients
+        parameters, gradients = self._layer_assignment.parameters, self._layer_assignment.gradients
         if header.microbatch == 0:
             first = len(header.grad_reset_mask) - len(parameters)
             for parameter, buffer, overwrite in zip(parameters, gradients, header.grad_reset_mask[first:], strict=True):
                 parameter.grad = buffer.zero_() if overwrite else buffer
             header = replace(header, grad_reset_mask=header.grad_reset_mask[:first])
-            self._gradient_versions = [buffer._version for buffer in gradients]
+            self._grad_versions_before_backward = [buffer._version for buffer in gradients]
         # micro-batches return in reverse order.
         inputs, y = self._saved_activations.pop((header.forward_id, header.num_microbatches - 1 - header.microbatch))
         if y.requires_grad:
             surrogate_loss(y, gradient).backward()
         if header.microbatch == header.num_microbatches - 1:
             has_gradient = [
-                buffer._version != version for buffer, version in zip(gradients, self._gradient_versions, strict=True)
+                buffer._version != version
+                for buffer, version in zip(gradients, self._grad_versions_before_backward, strict=True)
             ]
             header = replace(header, has_grad_mask=bytes(has_gradient) + header.has_grad_mask)
         input_gradients = [

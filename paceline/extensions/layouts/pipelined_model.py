@@ -28,14 +28,14 @@ from paceline.extensions.layouts.deferred_layers import (
     patch_autograd_function,
     run_with_deferred_layers,
 )
-from paceline.extensions.layouts.equivalence_check import BatchObservation, observe_forward_backward
+from paceline.extensions.layouts.equivalence_check import BatchFingerprints, fingerprint_forward_backward
 from paceline.extensions.layouts.layer_calls import (
     LayerCall,
     PipelineLayer,
-    allow_reentrant_checkpoints,
     build_layers,
     is_compiled,
     layer_parameters,
+    patch_reentrant_checkpointing,
     recompute_preserving_buffers,
 )
 from paceline.extensions.layouts.layer_partitioning import (
@@ -63,7 +63,7 @@ _LAYER_USE_CHANGED_TEXT = "the model uses its layers in another way than with it
 _call_overrides: weakref.WeakKeyDictionary[nn.Module, ModelCallOverride] = weakref.WeakKeyDictionary()
 
 
-def pipeline_model(
+def install_model_pipeline(
     model: nn.Module,
     num_stages: int,
     # Number of micro-batches for each batch; 0: up to MICRO_BATCHES, depending on the layers' work.
@@ -79,7 +79,7 @@ def pipeline_model(
             model, "it is on a GPU, and only paceline run spreads layers over GPUs, those of one machine"
         )
     check_not_compiled(model)
-    allow_reentrant_checkpoints()
+    patch_reentrant_checkpointing()
     patch_autograd_function()
     pipeline = PipelinedModel(num_stages, num_micro_batches, notify_user, report_waiting, remote_starter)
     override_model_call(model, pipeline.call_model)
@@ -143,7 +143,13 @@ class PipelinedModel:
         report_waiting: ReportWaiting,
         remote_starter: RemoteStageStarter | None,
     ) -> None:
-        self._num_stages, self._num_micro_batches, self._notify_user, self._report_waiting, self._remote_starter = (
+        (
+            self._num_stages,
+            self._num_micro_batches,
+            self._notify_user,
+            self._report_waiting,
+            self._remote_stage_starter,
+        ) = (
             num_stages,
             num_micro_batches,
             notify_user,
@@ -156,8 +162,8 @@ class PipelinedModel:
         self._layer_chain: LayerChain | None = None
         self._layers: Sequence[PipelineLayer] = ()
         self._schedule: GPipeSchedule | None = None
-        self._has_warned_of_fallback = False
-        self._num_batches = 0
+        self._has_warned_of_unpipelined_batch = False
+        self._num_batches_seen = 0
         self._is_eval_pipelined = remote_starter is not None  # True if evaluation batches also go through the pipeline
 
     def peak_memory_bytes(self) -> list[int]:
@@ -177,16 +183,16 @@ class PipelinedModel:
         if not self.is_planned:
             self._plan_pipeline(model, args, kwargs, original_call)
             self.is_planned = True
-        self._num_batches += 1
+        self._num_batches_seen += 1
         if (
-            self._num_batches in _RECHECK_BATCH_INDICES
+            self._num_batches_seen in _RECHECK_BATCH_INDICES
             and self._layer_chain is not None
             and not self._is_eval_pipelined
         ):
             self._recheck_equivalence(model, args, kwargs)
         if self._layer_chain is None:
             return original_call()
-        if self._remote_starter is not None:
+        if self._remote_stage_starter is not None:
             try:
                 return run_with_deferred_layers(self._layers, original_call, self.compute_layers)
             except LayerNotDeferrableError:
@@ -194,8 +200,8 @@ class PipelinedModel:
                 raise ConfigError(_LAYER_USE_CHANGED_TEXT, why=why, fix="run without --layout") from None
         self.was_batch_pipelined = False
         output = run_with_deferred_layers(self._layers, original_call, self.compute_layers, self.recompute_layers)
-        if not self.was_batch_pipelined and not self._has_warned_of_fallback and torch.is_grad_enabled():
-            self._has_warned_of_fallback = True
+        if not self.was_batch_pipelined and not self._has_warned_of_unpipelined_batch and torch.is_grad_enabled():
+            self._has_warned_of_unpipelined_batch = True
             why = "these batches are not computed in parallel: the result is correct, but slower"
             self._notify_user(format_warning(_LAYER_USE_CHANGED_TEXT, why=why))
         return output
@@ -207,10 +213,14 @@ class PipelinedModel:
     ) -> None:
         """Decides which process gets which layers. If the layers of the script's largest model cannot be spread, raises
         ConfigError. A smaller model that cannot be spread stays in the worker."""
-        choice = partial(self.choose_layers, model, args, kwargs)
+        choice = partial(self.choose_layers_to_pipeline, model, args, kwargs)
         try:
             with self._report_waiting():
-                chain = choice() if self._remote_starter is None else self._remote_starter.agree_on_layers(choice)
+                chain = (
+                    choice()
+                    if self._remote_stage_starter is None
+                    else self._remote_stage_starter.agree_on_layers(choice)
+                )
         except ForkFailedError as error:
             # Calls the model in this process: if the script itself fails, raises the script's own error.
             original_call()
@@ -220,20 +230,20 @@ class PipelinedModel:
                 raise
             self._notify_user(f"{error.what}; each worker computes it alone")
             return
-        self.apply_chain(model, chain)
+        self.partition_layer_chain(model, chain)
         self._report_stage_assignments(chain)
-        if self._remote_starter is not None:
-            self._create_schedule(self._remote_starter.start_stages(model, self._layers, self._layer_boundaries))
+        if self._remote_stage_starter is not None:
+            self._create_schedule(self._remote_stage_starter.start_stages(model, self._layers, self._layer_boundaries))
 
     def _recheck_equivalence(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Checks again that the pipeline computes the same as a single process. A layer may begin to mix the samples of
         a batch only later in training, which micro-batches would break."""
         try:
             with self._report_waiting():
-                chain = self.choose_layers(model, args, kwargs)
+                chain = self.choose_layers_to_pipeline(model, args, kwargs)
         except ForkFailedError as error:
             self._notify_user(
-                format_warning(f"batch {self._num_batches} could not be compared with one process", why=str(error))
+                format_warning(f"batch {self._num_batches_seen} could not be compared with one process", why=str(error))
             )
             return
         except ConfigError as error:
@@ -243,7 +253,7 @@ class PipelinedModel:
             self._layer_chain = self._schedule = None
             return
         if chain != self._layer_chain:
-            self.apply_chain(model, chain)
+            self.partition_layer_chain(model, chain)
             self._report_stage_assignments(chain)
 
     def _report_stage_assignments(self, chain: LayerChain) -> None:
@@ -260,15 +270,15 @@ class PipelinedModel:
             what = f"{busiest} has {max_work:.0%} of the work, so a batch takes about as long as without a layout"
             self._notify_user(format_warning(what, why="its layers cannot be spread", fix="run without --layout"))
 
-    def choose_layers(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> LayerChain:
+    def choose_layers_to_pipeline(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> LayerChain:
         rng_states = random.getstate(), np.random.get_state()  # each forked copy then draws the same random numbers
 
-        def observe_batch(chain: LayerChain | None, use_float64: bool) -> BatchObservation:
+        def observe_batch(chain: LayerChain | None, use_float64: bool) -> BatchFingerprints:
             """Runs the trial batch with ``chain`` pipelined, or unpipelined if None. Is called only in forked copies of
             this process, so it may change ``self``."""
             random.setstate(rng_states[0])
             np.random.set_state(rng_states[1])
-            self.is_planned, self._remote_starter, self._report_waiting, self._notify_user = (
+            self.is_planned, self._remote_stage_starter, self._report_waiting, self._notify_user = (
                 True,
                 None,
                 nullcontext,
@@ -277,8 +287,8 @@ class PipelinedModel:
             self._layer_chain = chain
             if chain is not None:
                 # Keeps the pipeline from drawing a seed from the RNG.
-                self.apply_chain(model, replace(chain, uses_rng=False))
-            return observe_forward_backward(model, args, kwargs, use_float64=use_float64)
+                self.partition_layer_chain(model, replace(chain, uses_rng=False))
+            return fingerprint_forward_backward(model, args, kwargs, use_float64=use_float64)
 
         propose_layers = partial(
             propose_layer_chain,
@@ -286,13 +296,13 @@ class PipelinedModel:
             args,
             kwargs,
             num_stages=self._num_stages,
-            has_separate_memory=self._remote_starter is not None,
+            has_separate_memory=self._remote_stage_starter is not None,
         )
         return choose_verified_layers(
             model, propose_layers, observe_batch, self._notify_user, previous_chain=self._layer_chain
         )
 
-    def apply_chain(self, model: nn.Module, chain: LayerChain) -> None:
+    def partition_layer_chain(self, model: nn.Module, chain: LayerChain) -> None:
         self._layer_chain, self._layers = chain, build_layers(model, chain.layers)
         weights = sum(parameter.numel() for parameter in layer_parameters(self._layers))
         self._num_micro_batches = self._num_micro_batches or min(

@@ -45,7 +45,7 @@ def iter_reachable_values(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]
             visited[id(value)] = value
             yield name, value
             if not isinstance(value, Tensor):
-                todo.extend((f"{name}.{key}", item) for key, item in iter_children(value))
+                todo.extend((f"{name}.{key}", item) for key, item in iter_named_child_values(value))
 
 
 def reachable_containers(model: nn.Module) -> list[Any]:
@@ -67,7 +67,7 @@ def reachable_containers(model: nn.Module) -> list[Any]:
     return [item for item in values if isinstance(item, list | dict | set | deque)] + attributes
 
 
-def iter_children(value: Any) -> Iterator[tuple[str, Any]]:
+def iter_named_child_values(value: Any) -> Iterator[tuple[str, Any]]:
     """Yields (name, child) for the items, attributes and variables that ``value`` directly refers to."""
     match value:
         case nn.Module():

@@ -28,11 +28,12 @@ class ReadyBucketPublisher:
     def __init__(self, memory: OptimizerMemory, rank: int, num_buckets: int) -> None:
         self._memory, self._rank, self._num_buckets = memory, rank, num_buckets
         self._published_buckets: set[int] = set()
-        self._is_unchanged = True  # False once a bucket has changed after it was published in this step
+        # False once a bucket has changed after it was published in this step.
+        self._are_published_buckets_unchanged = True
         self._last_published_step = 0
         # A step number that may be in use for the second time, after a skipped step or a crash. Gradients that were
         # published earlier under this number are stale.
-        self._reused_step = self._next_step
+        self._possibly_repeated_step = self._next_step
 
     @property
     def _next_step(self) -> int:
@@ -42,11 +43,13 @@ class ReadyBucketPublisher:
         """Publishes that these buckets are complete. ``is_final``: all buckets and sparse gradients are complete."""
         self._last_published_step = self._next_step
         if is_final:
-            self._is_unchanged = self._is_unchanged and self._published_buckets.isdisjoint(buckets)
+            self._are_published_buckets_unchanged = (
+                self._are_published_buckets_unchanged and self._published_buckets.isdisjoint(buckets)
+            )
             self._published_buckets.update(range(self._num_buckets))
             num_ready = self._num_buckets + (
                 ALL_READY_UNCHANGED
-                if self._is_unchanged and self._last_published_step != self._reused_step
+                if self._are_published_buckets_unchanged and self._last_published_step != self._possibly_repeated_step
                 else ALL_READY_CHANGED
             )
         else:
@@ -56,21 +59,21 @@ class ReadyBucketPublisher:
 
     def reset_for_next_step(self) -> None:
         self._published_buckets.clear()
-        self._is_unchanged = True
-        self._reused_step = self._last_published_step
+        self._are_published_buckets_unchanged = True
+        self._possibly_repeated_step = self._last_published_step
 
 
 class OverlappedGradientPusher(MultiHostPusher):
     """Publishes a worker's gradients during backward. Used by workers on the coordinator's host."""
 
-    is_sent_remotely = True
+    is_gradient_sent_remotely = True
 
     def __init__(
         self, replica: ParameterReplica, memory: OptimizerMemory, spec: OptimizerSpec, run_state: RunState, rank: int
     ) -> None:
         super().__init__(replica, memory, spec, run_state, rank)
         self._buckets = make_buckets(spec.param_layout)
-        self._publisher, self._clipping = (
+        self._ready_bucket_publisher, self._clip_coef_tracker = (
             ReadyBucketPublisher(memory, rank, len(self._buckets)),
             ClipCoefTracker(replica.matches_written_gradients),
         )
@@ -80,25 +83,25 @@ class OverlappedGradientPusher(MultiHostPusher):
     def copy_gradients_to_slot(self) -> bool:
         if self._bucket_hooks is None:
             return super().copy_gradients_to_slot()
-        self._publisher.publish(self._bucket_hooks.write_remaining_gradients(), is_final=True)
-        return self._bucket_hooks.was_finite
+        self._ready_bucket_publisher.publish(self._bucket_hooks.write_remaining_gradients(), is_final=True)
+        return self._bucket_hooks.were_gradients_finite
 
-    def write_for_norm(self) -> bool:
+    def write_gradients_for_norm(self) -> bool:
         is_finite = self.copy_gradients_to_slot()
-        self._clipping.on_norm_computed(is_reusable=self._bucket_hooks is not None and is_finite)
+        self._clip_coef_tracker.on_norm_computed(is_reusable=self._bucket_hooks is not None and is_finite)
         return is_finite
 
-    def on_clipped(self, clip_coef: torch.Tensor) -> None:
-        self._clipping.on_clipped(clip_coef)
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
+        self._clip_coef_tracker.record_clip_coef(clip_coef)
 
     def reusable_clip_coef(self) -> float | None:
-        return self._clipping.reusable_clip_coef()
+        return self._clip_coef_tracker.reusable_clip_coef()
 
     def reset_after_step(self) -> None:
-        self._clipping.reset()
-        self._publisher.reset_for_next_step()
+        self._clip_coef_tracker.reset()
+        self._ready_bucket_publisher.reset_for_next_step()
         if self._bucket_hooks is None:
             self._bucket_hooks = BucketHooks(
-                self._replica, self._buckets, lambda bucket_index: self._publisher.publish([bucket_index])
+                self._replica, self._buckets, lambda bucket_index: self._ready_bucket_publisher.publish([bucket_index])
             )
         self._bucket_hooks.reset_for_next_step()

@@ -33,11 +33,11 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         flush: Callable[[], None],
     ) -> None:
         super().__init__(rank, reducer_ranks, buckets, averages, use_all_gather=False)
-        self._codec, self._flush = codec, flush
+        self._codec, self._wait_until_delivered = codec, flush
         self._compressed_sub_buckets = {
             sub_bucket
             for sub_bucket in range(len(self.sub_buckets))
-            if self.local_average(sub_bucket).dtype == torch.float32
+            if self.owned_average_shard(sub_bucket).dtype == torch.float32
         }
         sizes = {
             (sub_bucket, member): len(self.shard_view(averages, sub_bucket, member))
@@ -46,7 +46,7 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         }
         # (gradient chunk, rank) -> encoder for the gradients sent to that rank. The entries with this worker's own rank
         # encode the averages that it computes.
-        self._encoders = {key: ErrorFeedback(codec, size) for key, size in sizes.items() if size}
+        self._error_feedback_by_shard = {key: ErrorFeedback(codec, size) for key, size in sizes.items() if size}
         for (sub_bucket, peer), size in sizes.items():
             if peer == rank:
                 continue
@@ -56,28 +56,28 @@ class CompressedReduceBuffers(DenseReduceBuffers):
                     codec.encoded_size_bytes(local_size), dtype=torch.uint8
                 )
         max_size = max((sizes[sub_bucket, rank] for sub_bucket in self._compressed_sub_buckets), default=0)
-        self._decoded_gradients = {peer: torch.zeros(max_size) for peer in self._peer_ranks}
+        self._decode_buffer_by_peer = {peer: torch.zeros(max_size) for peer in self._other_reducer_ranks}
         self._scratch = torch.zeros(max(sizes.values(), default=0))
 
     def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
-        feedback = self._encoders.get((sub_bucket, reducer))
+        feedback = self._error_feedback_by_shard.get((sub_bucket, reducer))
         if feedback is None:
             return super().gradient_payload(sub_bucket, reducer, step)
         if feedback.encoded_step == step:
-            self._flush()  # blocks until the earlier gradient has arrived: its buffer is overwritten now
+            self._wait_until_delivered()  # blocks until the earlier gradient has arrived: its buffer is overwritten now
         gradient = self.shard_view(self._local_gradients, sub_bucket, reducer)
         feedback.encode(gradient, step, self._scratch[: len(gradient)])
-        return as_bytes(feedback.encoded)
+        return as_bytes(feedback.encoded_gradient)
 
     def average_payload(self, sub_bucket: int, step: int) -> memoryview:
-        feedback = self._encoders.get((sub_bucket, self._rank))
+        feedback = self._error_feedback_by_shard.get((sub_bucket, self._rank))
         if feedback is None:
             return super().average_payload(sub_bucket, step)
-        average = self.local_average(sub_bucket)
+        average = self.owned_average_shard(sub_bucket)
         feedback.encode(average, step, average)
-        return as_bytes(feedback.encoded)
+        return as_bytes(feedback.encoded_gradient)
 
-    def on_average_received(self, sender: int, sub_bucket: int) -> None:
+    def decode_received_average(self, sender: int, sub_bucket: int) -> None:
         if sub_bucket in self._compressed_sub_buckets:
             self._codec.decode(
                 self._received_averages[sender, sub_bucket], self.shard_view(self.averages, sub_bucket, sender)
@@ -87,11 +87,11 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         gradients = super().gradients_to_average(sub_bucket, step)
         for index, member in enumerate(self._reducer_ranks):
             if sub_bucket in self._compressed_sub_buckets and member != self._rank:
-                decoded = self._decoded_gradients[member][: len(self.local_average(sub_bucket))]
+                decoded = self._decode_buffer_by_peer[member][: len(self.owned_average_shard(sub_bucket))]
                 self._codec.decode(gradients[index], decoded)
                 gradients[index] = decoded
         return gradients
 
-    def on_step_applied(self, step: int) -> None:
-        for feedback in self._encoders.values():
-            feedback.on_step_applied(step)
+    def commit_error_feedback(self, step: int) -> None:
+        for feedback in self._error_feedback_by_shard.values():
+            feedback.commit_residual(step)

@@ -28,21 +28,21 @@ class _BucketCompressor:
     def __init__(
         self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, recv_prefix: str
     ) -> None:
-        self._codec, self._name = codec, name
-        self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector) == torch.float32]
-        self.compressed_vectors = {bucket.vector for bucket in self._buckets}
+        self._codec, self._tensor_name_prefix = codec, name
+        self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector_name) == torch.float32]
+        self.compressed_vector_names = {bucket.vector_name for bucket in self._buckets}
         self._decode_buffer = torch.zeros(max((bucket.stop - bucket.start for bucket in self._buckets), default=0))
-        self._recv_buffers = self._allocate_buffers()
+        self._recv_buffers = self._allocate_encoded_buffers()
         for index, buffer in enumerate(self._recv_buffers):
             inbox.register_destination(f"{recv_prefix}/{name}/{index}", buffer)
 
-    def _allocate_buffers(self) -> list[torch.Tensor]:
+    def _allocate_encoded_buffers(self) -> list[torch.Tensor]:
         sizes = [self._codec.encoded_size_bytes(bucket.stop - bucket.start) for bucket in self._buckets]
         return [torch.zeros(size, dtype=torch.uint8) for size in sizes]
 
     def _iter_bucket_views(self, vectors: FlatVectors) -> Iterator[tuple[int, torch.Tensor]]:
         for index, bucket in enumerate(self._buckets):
-            yield index, vectors[bucket.vector][bucket.start : bucket.stop]
+            yield index, vectors[bucket.vector_name][bucket.start : bucket.stop]
 
 
 class WorkerCompressor(_BucketCompressor):
@@ -52,26 +52,27 @@ class WorkerCompressor(_BucketCompressor):
         self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, flush: Callable[[], None]
     ) -> None:
         super().__init__(codec, buckets, name, inbox, "difference")
-        self._flush, self._step = flush, 1
-        self._encoders = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
+        self._wait_until_delivered, self._step = flush, 1
+        self._error_feedback_by_bucket = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
 
     def encode_gradients(self, buckets: Sequence[Bucket], vectors: FlatVectors) -> Iterator[NamedPayload]:
         for index, gradient in self._iter_bucket_views(vectors):
-            bucket, feedback = self._buckets[index], self._encoders[index]
+            bucket, feedback = self._buckets[index], self._error_feedback_by_bucket[index]
             if not any(
-                requested.vector == bucket.vector and requested.start <= bucket.start < requested.stop
+                requested.vector_name == bucket.vector_name and requested.start <= bucket.start < requested.stop
                 for requested in buckets
             ):
                 continue
             if feedback.encoded_step == self._step:
-                self._flush()  # blocks until the earlier gradient has arrived: its buffer is overwritten now
+                # Blocks until the earlier gradient has arrived: its buffer is overwritten now.
+                self._wait_until_delivered()
             feedback.encode(gradient, self._step, self._decode_buffer[: len(gradient)])
-            yield f"coded/{self._name}/{index}", feedback.encoded
+            yield f"coded/{self._tensor_name_prefix}/{index}", feedback.encoded_gradient
 
     def end_step(self, *, applied: bool) -> None:
         """Ends an optimizer step. ``applied``: True if the step used this worker's gradient."""
-        for feedback in self._encoders if applied else ():
-            feedback.on_step_applied(self._step)
+        for feedback in self._error_feedback_by_bucket if applied else ():
+            feedback.commit_residual(self._step)
         self._step += 1
 
     def apply_parameter_deltas(self, parameters: FlatVectors) -> None:
@@ -86,10 +87,13 @@ class CoordinatorCompressor(_BucketCompressor):
 
     def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
         super().__init__(codec, buckets, name, inbox, "coded")
-        self._send_buffers, self._residual = self._allocate_buffers(), torch.zeros_like(self._decode_buffer)
+        self._send_buffers, self._residual_scratch = (
+            self._allocate_encoded_buffers(),
+            torch.zeros_like(self._decode_buffer),
+        )
         # The negated parameters of the worker: adding them to the latest parameters gives the difference to send.
         self._negated_worker_params = [torch.zeros(bucket.stop - bucket.start) for bucket in self._buckets]
-        self.has_worker_params = False  # True once this process knows the worker's parameters
+        self.has_worker_params_copy = False  # True once this process knows the worker's parameters
 
     def decode_gradients(self, vectors: FlatVectors) -> None:
         for index, gradient in self._iter_bucket_views(vectors):
@@ -97,7 +101,7 @@ class CoordinatorCompressor(_BucketCompressor):
 
     def record_worker_params(self, latest: FlatVectors) -> None:
         """Records that the worker has exactly these parameters."""
-        self.has_worker_params = True
+        self.has_worker_params_copy = True
         for index, values in self._iter_bucket_views(latest):
             torch.neg(values, out=self._negated_worker_params[index])
 
@@ -108,8 +112,8 @@ class CoordinatorCompressor(_BucketCompressor):
             negated_params, decoded, residual = (
                 self._negated_worker_params[index],
                 self._decode_buffer[: len(values)],
-                self._residual[: len(values)],
+                self._residual_scratch[: len(values)],
             )
             self._codec.encode_with_residual(values, negated_params, residual, decoded, self._send_buffers[index])
             negated_params.sub_(decoded)
-            yield f"difference/{self._name}/{index}", self._send_buffers[index]
+            yield f"difference/{self._tensor_name_prefix}/{index}", self._send_buffers[index]

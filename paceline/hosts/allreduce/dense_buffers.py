@@ -26,7 +26,7 @@ MAX_SHARD_BYTES = 3 * 2**19  # the most bytes of gradients that one worker avera
 class SubBucket:
     """A chunk of gradients: values ``[start, stop)`` of a flat vector. Each host averages one shard of the chunk."""
 
-    vector: str
+    vector_name: str
     start: int
     stop: int
 
@@ -52,22 +52,22 @@ class DenseReduceBuffers:
             averages,
             use_all_gather,
         )
-        self._peer_ranks = [member for member in reducer_ranks if member != rank]
+        self._other_reducer_ranks = [member for member in reducer_ranks if member != rank]
         # This host's gradients; a placeholder until ``bind_gradients`` is called.
         self._local_gradients: FlatVectors = averages
         self.sub_buckets, self.sub_buckets_by_bucket = _split_buckets(buckets, len(reducer_ranks))
         self.owned_sub_buckets = [
-            sub_bucket for sub_bucket in range(len(self.sub_buckets)) if len(self.local_average(sub_bucket))
+            sub_bucket for sub_bucket in range(len(self.sub_buckets)) if len(self.owned_average_shard(sub_bucket))
         ]
         self._received_gradients = {  # received gradients, by sender, chunk and buffer (0 or 1)
-            (peer, sub_bucket, parity): torch.zeros_like(self.local_average(sub_bucket))
-            for peer in self._peer_ranks
+            (peer, sub_bucket, parity): torch.zeros_like(self.owned_average_shard(sub_bucket))
+            for peer in self._other_reducer_ranks
             for sub_bucket in self.owned_sub_buckets
             for parity in range(1 + use_all_gather)
         }
         self._received_averages = {  # memory for the averages of other hosts, by sender and gradient chunk
             (peer, sub_bucket): self.shard_view(averages, sub_bucket, peer)
-            for peer in (() if use_all_gather else self._peer_ranks)
+            for peer in (() if use_all_gather else self._other_reducer_ranks)
             for sub_bucket in range(len(self.sub_buckets))
         }
 
@@ -82,9 +82,9 @@ class DenseReduceBuffers:
             start, stop = reduce_scatter.shard_range(
                 start, stop, self._reducer_ranks.index(reducer), len(self._reducer_ranks)
             )
-        return vectors[span.vector][start:stop]
+        return vectors[span.vector_name][start:stop]
 
-    def local_average(self, sub_bucket: int) -> torch.Tensor:
+    def owned_average_shard(self, sub_bucket: int) -> torch.Tensor:
         """Returns the memory for the average that this worker computes."""
         return self.shard_view(self.averages, sub_bucket, self._rank)
 
@@ -98,7 +98,7 @@ class DenseReduceBuffers:
 
     def average_payload(self, sub_bucket: int, step: int) -> memoryview:
         """Returns the average that this worker has computed for gradient chunk ``sub_bucket``, as bytes to send."""
-        return as_bytes(self.local_average(sub_bucket))
+        return as_bytes(self.owned_average_shard(sub_bucket))
 
     def gradient_recv_buffer(self, sender: int, sub_bucket: int, step: int) -> memoryview | None:
         """Returns the memory for another host's gradients, or None if the message is invalid."""
@@ -109,7 +109,7 @@ class DenseReduceBuffers:
         buffer = self._received_averages.get((sender, sub_bucket))
         return None if buffer is None else as_bytes(buffer)
 
-    def on_average_received(self, sender: int, sub_bucket: int) -> None:
+    def decode_received_average(self, sender: int, sub_bucket: int) -> None:
         """Called when another host's average of a gradient chunk has arrived. A compressing subclass decodes it."""
 
     def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
@@ -123,7 +123,7 @@ class DenseReduceBuffers:
             for member in self._reducer_ranks
         ]
 
-    def on_step_applied(self, step: int) -> None:
+    def commit_error_feedback(self, step: int) -> None:
         """Called after optimizer step ``step``, which has used the averages. Only codecs need this."""
 
 
@@ -133,8 +133,8 @@ def _split_buckets(buckets: Sequence[Bucket], num_hosts: int) -> tuple[list[SubB
     sub_buckets: list[SubBucket] = []
     by_bucket: list[list[int]] = []
     for bucket in buckets:
-        max_size = num_hosts * MAX_SHARD_BYTES // vector_dtype(bucket.vector).itemsize
+        max_size = num_hosts * MAX_SHARD_BYTES // vector_dtype(bucket.vector_name).itemsize
         ranges = reduce_scatter.split_range(bucket.start, bucket.stop, max_size)
         by_bucket.append(list(range(len(sub_buckets), len(sub_buckets) + len(ranges))))
-        sub_buckets += [SubBucket(bucket.vector, start, stop) for start, stop in ranges]
+        sub_buckets += [SubBucket(bucket.vector_name, start, stop) for start, stop in ranges]
     return sub_buckets, by_bucket

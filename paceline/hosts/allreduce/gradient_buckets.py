@@ -28,9 +28,10 @@ MIN_OVERLAP_BYTES = 128 * 1024  # smaller models send no gradients before ``opti
 
 @dataclass(frozen=True)
 class Bucket:
-    """Dense parameters whose gradients are sent together: values ``[start, stop)`` of the flat gradient ``vector``."""
+    """Dense parameters whose gradients are sent together: values ``[start, stop)`` of the flat gradient
+    ``vector_name``."""
 
-    vector: str
+    vector_name: str
     start: int
     stop: int
     param_indices: tuple[int, ...]
@@ -56,13 +57,13 @@ def merge_buckets(small_buckets: Sequence[Bucket], num_hosts: int) -> tuple[Buck
     The last buckets stay small: they are complete only when backward ends, so nothing hides the time to send them.
     """
     result: list[Bucket] = []
-    for _, same_vector in groupby(small_buckets, key=lambda bucket: bucket.vector):
+    for _, same_vector in groupby(small_buckets, key=lambda bucket: bucket.vector_name):
         remaining = list(same_vector)
         while remaining:
             size = max(1, min(num_hosts, len(remaining) // 2))
             group, remaining = remaining[:size], remaining[size:]
             params = tuple(param for bucket in group for param in bucket.param_indices)
-            result.append(Bucket(group[0].vector, group[-1].start, group[0].stop, params))
+            result.append(Bucket(group[0].vector_name, group[-1].start, group[0].stop, params))
     return tuple(result)
 
 
@@ -77,48 +78,49 @@ class BucketHooks:
         self._bucket_by_param = {
             param: bucket_index for bucket_index, bucket in enumerate(all_buckets) for param in bucket.param_indices
         }
-        self._num_pending_params = [len(bucket.param_indices) for bucket in all_buckets]
+        self._num_pending_params_by_bucket = [len(bucket.param_indices) for bucket in all_buckets]
         self._published_buckets: set[int] = set()  # buckets that were reported as complete in this step
         # Number of backward passes since the last step, by parameter.
-        self._backward_counts = [0] * len(replica.parameters)
+        self._backward_count_by_param = [0] * len(replica.parameters)
         self._expected_backward_count = 1  # the guessed number of backward passes before the next step
-        # ``_pause_steps_remaining``: steps left until gradients are sent during backward again.
-        # ``_num_mispredictions``: consecutive steps in which most buckets changed after they were sent.
-        self._pause_steps_remaining = self._num_mispredictions = 0
-        self.was_finite = True  # False if the last step's gradients had NaN or infinity
-        self.is_muted: Callable[[], bool] = lambda: False  # True while the gradients of backward are for no step
-        self._hooks: list[RemovableHandle] = []
-        size_bytes = sum((b.stop - b.start) * vector_dtype(b.vector).itemsize for b in all_buckets)
+        # ``_overlap_pause_steps_left``: steps left until gradients are sent during backward again.
+        # ``_num_consecutive_resend_steps``: consecutive steps in which most buckets changed after they were sent.
+        self._overlap_pause_steps_left = self._num_consecutive_resend_steps = 0
+        self.were_gradients_finite = True  # False if the last step's gradients had NaN or infinity
+        # True while the gradients of backward are for no step.
+        self.should_ignore_backward: Callable[[], bool] = lambda: False
+        self._hook_handles: list[RemovableHandle] = []
+        size_bytes = sum((b.stop - b.start) * vector_dtype(b.vector_name).itemsize for b in all_buckets)
         for param in self._bucket_by_param if size_bytes >= MIN_OVERLAP_BYTES else ():
             parameter = replica.parameters[param]
             if parameter.requires_grad and parameter.is_leaf and parameter.device.type == "cpu":
                 hook = parameter.register_post_accumulate_grad_hook(
                     lambda _, param=param: self._on_grad_accumulated(param)
                 )
-                self._hooks.append(hook)
+                self._hook_handles.append(hook)
 
     def remove_hooks(self) -> None:
-        while self._hooks:
-            self._hooks.pop().remove()
+        while self._hook_handles:
+            self._hook_handles.pop().remove()
 
     def set_replica(self, replica: ParameterReplica) -> None:
         self._replica = replica
         self._published_buckets = set()
-        self._num_pending_params = [len(bucket.param_indices) for bucket in self._buckets]
+        self._num_pending_params_by_bucket = [len(bucket.param_indices) for bucket in self._buckets]
 
     def _on_grad_accumulated(self, param: int) -> None:
-        if self.is_muted():
+        if self.should_ignore_backward():
             return
-        self._backward_counts[param] += 1
+        self._backward_count_by_param[param] += 1
         bucket_index = self._bucket_by_param[param]
         if (
-            self._backward_counts[param] != self._expected_backward_count
-            or self._pause_steps_remaining
+            self._backward_count_by_param[param] != self._expected_backward_count
+            or self._overlap_pause_steps_left
             or bucket_index in self._published_buckets
         ):
             return
-        self._num_pending_params[bucket_index] -= 1
-        if not self._num_pending_params[bucket_index]:
+        self._num_pending_params_by_bucket[bucket_index] -= 1
+        if not self._num_pending_params_by_bucket[bucket_index]:
             self._replica.write_gradients_early(self._buckets[bucket_index].param_indices)
             self._published_buckets.add(bucket_index)
             self._on_bucket_ready(bucket_index)
@@ -126,11 +128,11 @@ class BucketHooks:
     def write_remaining_gradients(self) -> list[int]:
         """Writes all gradients to shared memory. Returns the buckets to send: those not sent yet, or changed since."""
         replica, num_published = self._replica, len(self._published_buckets)
-        self.was_finite = replica.write_gradients()
+        self.were_gradients_finite = replica.write_gradients()
         rewritten = {
             bucket_index
             for bucket_index, bucket in enumerate(self._buckets)
-            if not replica.written_indices.isdisjoint(bucket.param_indices)
+            if not replica.written_grad_indices.isdisjoint(bucket.param_indices)
         }
         unsent = [
             bucket_index
@@ -138,19 +140,21 @@ class BucketHooks:
             if bucket_index not in self._published_buckets or bucket_index in rewritten
         ]
         num_resent = num_published + len(unsent) - len(self._buckets)
-        self._num_mispredictions = self._num_mispredictions + 1 if 2 * num_resent > num_published else 0
+        self._num_consecutive_resend_steps = (
+            self._num_consecutive_resend_steps + 1 if 2 * num_resent > num_published else 0
+        )
         # Count all buckets as published: the next call in the same step then returns only buckets that have changed.
-        self._published_buckets, replica.early_written_indices = (
+        self._published_buckets, replica.early_written_grad_indices = (
             set(range(len(self._buckets))),
             set(self._bucket_by_param),
         )
         return unsent
 
     def reset_for_next_step(self) -> None:
-        self._published_buckets, self._replica.early_written_indices = set(), set()
-        self._num_pending_params = [len(bucket.param_indices) for bucket in self._buckets]
-        self._expected_backward_count = max([1, *self._backward_counts])
-        self._backward_counts = [0] * len(self._backward_counts)
-        self._pause_steps_remaining = (
-            _PAUSE_STEPS if self._num_mispredictions > 1 else max(self._pause_steps_remaining - 1, 0)
+        self._published_buckets, self._replica.early_written_grad_indices = set(), set()
+        self._num_pending_params_by_bucket = [len(bucket.param_indices) for bucket in self._buckets]
+        self._expected_backward_count = max([1, *self._backward_count_by_param])
+        self._backward_count_by_param = [0] * len(self._backward_count_by_param)
+        self._overlap_pause_steps_left = (
+            _PAUSE_STEPS if self._num_consecutive_resend_steps > 1 else max(self._overlap_pause_steps_left - 1, 0)
         )

@@ -42,15 +42,15 @@ class HierarchicalAllReduce(AveragingSender):
         inter_host_allreduce: AllReduce,
         private_gradient: PrivateGradientBuffer | None,
     ) -> None:
-        self._inter_host_allreduce, self._private_gradient, self._local_root, self._layout = (
+        self._inter_host_allreduce, self._private_gradient_buffer, self._local_root, self._layout = (
             inter_host_allreduce,
             private_gradient,
             workers[0],
             layout,
         )
-        self._averaged_rows: dict[int, EncodedSparseGradient] = {}
+        self._sparse_average_by_param: dict[int, EncodedSparseGradient] = {}
         # The last step in which buckets went to the all-reduce between hosts, and the indices of these buckets.
-        self._submitted_buckets: tuple[int, set[int]] = (0, set())
+        self._step_and_submitted_buckets: tuple[int, set[int]] = (0, set())
         self._current_step = -1
         super().__init__(memory, layout, all_buckets, workers, "", link, step, publisher)
         self.workers = inter_host_allreduce.workers
@@ -64,11 +64,11 @@ class HierarchicalAllReduce(AveragingSender):
         return self._inter_host_allreduce.has_ended
 
     @property
-    def dense_averages(self) -> FlatVectors:
+    def host_dense_averages(self) -> FlatVectors:
         return self._sent_averages
 
-    def sparse_average(self, param: int) -> EncodedSparseGradient:
-        return self._averaged_rows[param]
+    def host_sparse_average(self, param: int) -> EncodedSparseGradient:
+        return self._sparse_average_by_param[param]
 
     def start_average(self, step: int, *, is_enabled: bool) -> None:
         self._inter_host_allreduce.start_average(step, is_enabled=is_enabled)
@@ -86,7 +86,7 @@ class HierarchicalAllReduce(AveragingSender):
         for param, entry in enumerate(self._layout.entries):
             if entry.sparse_row_length:
                 sources = [read_sparse_gradient(self._gradient_slot(worker), param, entry) for worker in local_weights]
-                self._averaged_rows[param] = EncodedSparseGradient.from_gradient(
+                self._sparse_average_by_param[param] = EncodedSparseGradient.from_gradient(
                     average_sparse_gradients(sources, coefs, entry)
                 )
         self._inter_host_allreduce.reduce_buckets((), is_final=True)
@@ -102,15 +102,15 @@ class HierarchicalAllReduce(AveragingSender):
     def _gradient_slot(self, worker: int) -> SlotGradient:
         return (
             self._memory.worker_slots[worker]
-            if self._private_gradient is None or worker != self._local_root
-            else self._private_gradient
+            if self._private_gradient_buffer is None or worker != self._local_root
+            else self._private_gradient_buffer
         )
 
     def _worker_gradients(self, worker: int) -> Mapping[str, torch.Tensor]:
         return self._gradient_slot(worker).gradient
 
     def _must_send_bucket(self, step: int, bucket_index: int) -> bool:
-        return self._submitted_buckets[0] != step or bucket_index not in self._submitted_buckets[1]
+        return self._step_and_submitted_buckets[0] != step or bucket_index not in self._step_and_submitted_buckets[1]
 
     def _bucket_slices(self, bucket_index: int) -> Iterator[tuple[int, int]]:
         bucket = self._buckets[bucket_index]
@@ -119,7 +119,7 @@ class HierarchicalAllReduce(AveragingSender):
     def _send_slice(self, step: int, bucket_index: int, start: int, stop: int) -> None:
         if self._current_step != step:
             return  # the all-reduce of this step has not begun; ``finish_average`` sends this bucket later
-        if self._submitted_buckets[0] != step:
-            self._submitted_buckets = step, set()
-        self._submitted_buckets[1].add(bucket_index)
+        if self._step_and_submitted_buckets[0] != step:
+            self._step_and_submitted_buckets = step, set()
+        self._step_and_submitted_buckets[1].add(bucket_index)
         self._inter_host_allreduce.reduce_buckets([bucket_index])

@@ -16,9 +16,9 @@ import torch
 from torch import optim
 
 from paceline.core.exchange.shard_updater import ShardUpdater
-from paceline.core.exchange.shards import ShardCache, effective_weights
+from paceline.core.exchange.shards import ShardCache, effective_averaging_weights
 from paceline.core.memory.optimizer_layout import OptimizerSpec
-from paceline.core.memory.optimizer_memory import OptimizerMemory, per_worker_regions, size_bytes
+from paceline.core.memory.optimizer_memory import OptimizerMemory, lazily_reserved_regions, size_bytes
 from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.core.params import compiled
 from paceline.core.params.flat_layout import FlatLayout
@@ -47,7 +47,7 @@ def arithmetic_fingerprint() -> str:
     return f"{torch.backends.cpu.get_cpu_capability()}, torch {torch.__version__}, rows {sparse_kernels}"
 
 
-def register_state_destinations(
+def register_param_and_state_buffers(
     inbox: TensorInbox,
     optimizer_index: int,
     memory: OptimizerMemory,
@@ -57,7 +57,7 @@ def register_state_destinations(
     """Makes the parameters and state of optimizer ``optimizer_index`` arrive directly in ``memory``."""
     for vector in layout.vector_sizes:
         inbox.register_destination(f"parameters/{optimizer_index}/{vector}", memory.params[vector], on_fragment)
-    inbox.register_destination(f"state/{optimizer_index}", memory.state_bytes(), on_fragment)
+    inbox.register_destination(f"state/{optimizer_index}", memory.optimizer_state_byte_view(), on_fragment)
 
 
 def describe_contributors(
@@ -66,13 +66,13 @@ def describe_contributors(
     weights = [slots[worker].averaging_weight(step) for worker in contributors]
     return [
         (worker, weight, slots[worker].clip_coef(step), b"" if coef is None else bytes(slots[worker].gradient_mask))
-        for worker, weight, coef in zip(contributors, weights, effective_weights(weights), strict=True)
+        for worker, weight, coef in zip(contributors, weights, effective_averaging_weights(weights), strict=True)
     ]
 
 
 def write_step_metadata(memory: OptimizerMemory, command: mirror_messages.ApplyStep) -> None:
     """Copies a step's averaging coefficients, clipping factors, gradient masks and hyper-parameters to ``memory``."""
-    memory.num_checkpoint_loads[0] = command.num_loads
+    memory.num_checkpoint_loads[0] = command.num_checkpoints_loaded
     for worker, weight, clip_coef, mask in command.contributors:
         slot = memory.worker_slots[worker]
         slot.write_weight(command.step, weight)
@@ -117,10 +117,10 @@ class Mirror:
     def _mark_inconsistent(self) -> None:
         self.memory.replica_versions[self._rank] = 0
 
-    def register_destinations(self, inbox: TensorInbox) -> None:
+    def register_receive_buffers(self, inbox: TensorInbox) -> None:
         """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""
         layout, memory, optimizer_index = self._spec.param_layout, self.memory, self._optimizer_index
-        register_state_destinations(inbox, optimizer_index, memory, layout, self._mark_inconsistent)
+        register_param_and_state_buffers(inbox, optimizer_index, memory, layout, self._mark_inconsistent)
         for worker, slot in enumerate(memory.worker_slots):
             if worker == self._rank:
                 continue
@@ -136,10 +136,10 @@ class Mirror:
     def apply_step(self, command: mirror_messages.ApplyStep, optimizer: optim.Optimizer) -> None:
         """Applies the optimizer step that ``command`` describes. Its gradients have arrived before. Raises
         MirrorBrokenError."""
-        self._prepare_step(command)
+        self._await_average_and_set_weights(command)
         self._update_shard(command, optimizer, 0, 1)
 
-    def _prepare_step(self, command: mirror_messages.ApplyStep) -> None:
+    def _await_average_and_set_weights(self, command: mirror_messages.ApplyStep) -> None:
         """Records in ``memory`` how the step averages the workers' gradients.
 
         If the hosts all-reduce their gradients, first waits for the average. Raises MirrorBrokenError if it does not
@@ -188,7 +188,7 @@ class HostMirror(Mirror):
         allreduce: AllReduce | None = None,
     ) -> None:
         super().__init__(spec, optimizer_index, rank, memory, allreduce)
-        self.member_ranks, self._local_root, self._remote_slot_rank, self._is_host_healthy = (
+        self.member_ranks, self._local_root, self._remote_average_slot_rank, self._is_host_healthy = (
             tuple(members),
             members[0],
             remote_slot_rank,
@@ -198,7 +198,7 @@ class HostMirror(Mirror):
     @staticmethod
     def allocate_memory(spec: OptimizerSpec) -> tuple[int, OptimizerMemory]:
         """Allocates shared memory for the parameters of a host. Returns its file descriptor, too. Raises HostError."""
-        size, stripes = size_bytes(spec), per_worker_regions(spec)
+        size, stripes = size_bytes(spec), lazily_reserved_regions(spec)
         descriptor = segment.create("mirror", size, stripes, spec.max_workers)
         memory = segment.attach(descriptor)
         segment.use_huge_pages(memory, segment.reserved_ranges(size, stripes, spec.max_workers))
@@ -215,7 +215,7 @@ class HostMirror(Mirror):
         """
         memory, step, local_root = self.memory, command.step, self._local_root
         if self.is_local_root and memory.last_pushed_step[local_root] < step:
-            self._prepare_step(command)
+            self._await_average_and_set_weights(command)
             memory.write_word_and_wake(memory.last_pushed_step, local_root, step)
         self._wait_for_counter(memory.last_pushed_step, local_root, step)  # wait until all gradients have arrived
         if memory.last_applied_step[self._rank] < step:
@@ -225,18 +225,20 @@ class HostMirror(Mirror):
             self._wait_for_counter(memory.last_applied_step, member, step)
         if self.is_local_root:
             memory.write_word_and_wake(
-                memory.host_param_version, local_root, host_aggregation_rules.parameter_version(step, command.num_loads)
+                memory.host_param_version,
+                local_root,
+                host_aggregation_rules.parameter_version(step, command.num_checkpoints_loaded),
             )
 
     def _average_slot_rank(self, worker: int) -> int | None:
-        return None if worker in self.member_ranks else self._remote_slot_rank
+        return None if worker in self.member_ranks else self._remote_average_slot_rank
 
     def wait_for_parameters(self, announcement: mirror_messages.ParametersSent) -> None:
         """Waits until this host's copy of the parameters has the coordinator's newest values. Raises
         MirrorBrokenError."""
         memory, version = (
             self.memory,
-            host_aggregation_rules.parameter_version(announcement.step, announcement.num_loads),
+            host_aggregation_rules.parameter_version(announcement.step, announcement.num_checkpoints_loaded),
         )
         # Set only this worker's step number: the other workers may already be in a later step.
         memory.last_applied_step[self._rank] = announcement.step

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.shards import effective_weights
-from paceline.core.params.average import scaled_weights
+from paceline.core.exchange.shards import effective_averaging_weights
+from paceline.core.params.average import weights_times_clip_coefs
 from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror import describe_contributors
 from paceline.hosts.allreduce.send_buffer import AveragingSender
-from paceline.hosts.allreduce.sparse_allgather import shared_sparse_gradient
+from paceline.hosts.allreduce.sparse_allgather import view_encoded_sparse_gradient
 from paceline.network.link import Link
 from paceline.network.tensor_inbox import MAX_COALESCED_BYTES, CoalescingSender
 from paceline.protocol.hosts import mirror_messages
@@ -40,20 +40,21 @@ class MirrorForwarder:
         link: Link | None,
         on_step_complete: Callable[[mirror_messages.ApplyStep], None],
     ) -> None:
-        self._on_step_complete = on_step_complete
+        self._send_step_command = on_step_complete
         self._memory, self._layout, self._optimizer_index = (
             dist_optimizer.memory,
             dist_optimizer.spec.param_layout,
             optimizer_index,
         )
         self._source_ranks, self._mirror_ranks = tuple(source_ranks), frozenset(mirror_ranks)
-        self._step_command: mirror_messages.ApplyStep | None = None
-        self._sent_settings_version = (-1, -1)  # the worker whose hyper-parameters were sent last, and their version
+        self._last_step_command: mirror_messages.ApplyStep | None = None
+        # The worker whose hyper-parameters were sent last, and their version.
+        self._sent_hyperparameters_version = (-1, -1)
         self._sparse_sent_bytes = 0
-        self._send_buffer: AveragingSender | None = None
+        self._averaging_sender: AveragingSender | None = None
         if link is not None:
             name = f"push/{optimizer_index}/{self._source_ranks[0]}"
-            self._send_buffer = AveragingSender(
+            self._averaging_sender = AveragingSender(
                 self._memory,
                 self._layout,
                 make_buckets(self._layout),
@@ -65,63 +66,71 @@ class MirrorForwarder:
             )
         synchronizer = dist_optimizer.step_synchronizer
         assert synchronizer is not None
-        synchronizer.mirror_feed = self
+        synchronizer.remote_step_forwarder = self
 
     @property
     def sent_bytes(self) -> int:
-        return self._sparse_sent_bytes + (0 if self._send_buffer is None else self._send_buffer.sent_bytes)
+        return self._sparse_sent_bytes + (0 if self._averaging_sender is None else self._averaging_sender.sent_bytes)
 
     def stop(self) -> None:
-        if self._send_buffer is not None:
-            self._send_buffer.stop()
+        if self._averaging_sender is not None:
+            self._averaging_sender.stop()
 
-    def on_step_applied(self, step: int) -> None:
+    def allow_sending_next_step(self, step: int) -> None:
         """Called when the remote copy of the parameters has applied a step. Allows sending the next gradients."""
-        if self._send_buffer is not None:
-            self._send_buffer.allow_step(step + 1)
+        if self._averaging_sender is not None:
+            self._averaging_sender.allow_sending_step(step + 1)
 
     def get_step_command(self, step: int) -> mirror_messages.ApplyStep | None:
         """Returns the request to repeat step ``step`` on the other host. None: send new parameters instead."""
-        return self._step_command if self._step_command is not None and self._step_command.step == step else None
+        return (
+            self._last_step_command
+            if self._last_step_command is not None and self._last_step_command.step == step
+            else None
+        )
 
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Called when it is decided which gradients step ``step`` uses. Makes the mirror apply the step."""
         slots = self._memory.worker_slots
         weights = [slots[worker].averaging_weight(step) for worker in contributors]
-        coef_by_worker = {w: s for w, s in zip(contributors, effective_weights(weights), strict=True) if s is not None}
+        coef_by_worker = {
+            w: s for w, s in zip(contributors, effective_averaging_weights(weights), strict=True) if s is not None
+        }
         can_mirror = not self._mirror_ranks or all(
             slots[w].aggregator_rank(step) is not None for w in self._mirror_ranks
         )
         # if a script has changed parameters itself, for example with ``clamp_``, the remote copy lacks the changes
-        can_mirror = can_mirror and not any(slots[w].has_edits(step) for w in contributors)
-        if self._send_buffer is not None:
+        can_mirror = can_mirror and not any(slots[w].has_manual_param_edits(step) for w in contributors)
+        if self._averaging_sender is not None:
             source_ranks = [
                 w
                 for w in coef_by_worker
                 if (w not in self._mirror_ranks if self._mirror_ranks else w in self._source_ranks)
             ]
             clip_coefs = [slots[w].clip_coef(step) for w in source_ranks]
-            as_one = scaled_weights([coef_by_worker[w] for w in source_ranks], clip_coefs)
-            self._send_buffer.finish_average(step, dict(zip(source_ranks, as_one, strict=True)) if can_mirror else {})
-        self._step_command = None
+            as_one = weights_times_clip_coefs([coef_by_worker[w] for w in source_ranks], clip_coefs)
+            self._averaging_sender.finish_average(
+                step, dict(zip(source_ranks, as_one, strict=True)) if can_mirror else {}
+            )
+        self._last_step_command = None
         if not can_mirror:
             return
         first = contributors[0]
         settings_version = (first, slots[first].hyperparameters_version)
-        settings = b"" if settings_version == self._sent_settings_version else slots[first].hyperparameters
-        self._sent_settings_version = settings_version
+        settings = b"" if settings_version == self._sent_hyperparameters_version else slots[first].hyperparameters
+        self._sent_hyperparameters_version = settings_version
         sources = describe_contributors(slots, step, contributors)
         # Reads each worker's count of loaded checkpoints at this step. ``memory.loads`` may include a later load.
         num_loads = max(slots[worker].num_checkpoint_loads(step) for worker in contributors)
-        self._step_command = mirror_messages.ApplyStep(step, num_loads, sources, settings)
-        self._on_step_complete(self._step_command)
+        self._last_step_command = mirror_messages.ApplyStep(step, num_loads, sources, settings)
+        self._send_step_command(self._last_step_command)
 
     def _send_sparse_rows(self, coalescer: CoalescingSender) -> None:
         (worker,) = self._source_ranks
         slot, name = self._memory.worker_slots[worker], f"push/{self._optimizer_index}/{worker}"
         # Also sends tables without a gradient; their row count is 0.
         for param, row_buffer in slot.sparse_indices.items():
-            row_indices, values, _ = shared_sparse_gradient(slot, param, self._layout.entries[param])
+            row_indices, values, _ = view_encoded_sparse_gradient(slot, param, self._layout.entries[param])
             # Large arrays are sent later, when the worker may have overwritten them: send a copy.
             for field, tensor in (("count", row_buffer[:1]), ("numbers", row_indices), ("values", values.view(-1))):
                 stable_tensor = tensor.clone() if tensor.nbytes > MAX_COALESCED_BYTES else tensor

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.core.exchange.gradient_push import GradientPusher, GradientSources
+from paceline.core.exchange.gradient_push import GradientPusher, GradientsToAverage
 from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.core.params.average import LazyAverage, SlotGradient, normalize_weights
 from paceline.protocol.hosts import host_aggregation_rules
@@ -20,7 +20,7 @@ def group_sources_by_host(
     clip_coefs: Sequence[float],
     slots: Sequence[WorkerSlot],
     step: int,
-) -> GradientSources:
+) -> GradientsToAverage:
     """Returns the gradients to average in step ``step``, with their coefficients and clipping factors.
 
     If a host has averaged the gradients of its workers, the average replaces them.
@@ -48,7 +48,7 @@ def group_sources_by_host(
 
 
 class MultiHostPusher(GradientPusher):
-    gradient_sources = staticmethod(group_sources_by_host)
+    select_gradients_to_average = staticmethod(group_sources_by_host)
 
     def last_pushed_step(self, worker: int) -> int:
         memory = self._memory
@@ -58,9 +58,9 @@ class MultiHostPusher(GradientPusher):
 
     def last_norm_request(self, worker: int) -> int:
         memory = self._memory
-        return host_aggregation_rules.last_requested_norm(
+        return host_aggregation_rules.dead_worker_last_norm_request(
             worker, memory.ready_for_aggregation, memory.last_norm_request, memory.worker_slots
         )
 
-    def is_blocking_worker(self, worker: int, step: int) -> bool:
+    def is_awaited_by_worker(self, worker: int, step: int) -> bool:
         return host_aggregation_rules.is_waiting_for_rank(worker, self._rank, step, self._memory)

@@ -21,7 +21,7 @@ from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, P
 from paceline.network.listener import Listener
 from paceline.network.tensor_inbox import Coalescer
 from paceline.protocol.hosts import reduce_scatter
-from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 
 _CONNECT_TIMEOUT_S = 20.0
 _POLL_INTERVAL_S = 0.01
@@ -31,7 +31,7 @@ PEER_ROLE = "peer"
 NO_ADDRESS = "- 0 -"  # published instead of an address by a worker that does not average with other hosts
 
 
-class PeerListener(Protocol):
+class PeerMessageHandler(Protocol):
     """Receives the peers' messages for one optimizer. ``InterHostAllReduce`` implements it, and documents the
     methods."""
 
@@ -46,7 +46,7 @@ class PeerSender:
     """Sends messages about one optimizer to the other hosts. Joins small messages into one. Not thread-safe."""
 
     def __init__(self, peers: PeerLinks, optimizer_index: int) -> None:
-        self._peers, self._optimizer_index = peers, optimizer_index
+        self._peer_links, self._optimizer_index = peers, optimizer_index
         self._coalescers: dict[int, Coalescer[reduce_scatter.InlineMessage]] = {
             peer: Coalescer(partial(self._send_coalesced, peer)) for peer in peers.peer_ranks
         }
@@ -57,13 +57,13 @@ class PeerSender:
         """Sends a message to worker ``peer``. Do not change a large payload before it has arrived: it is not
         copied."""
         coalescer, size = self._coalescers[peer], len(payload or b"")
-        if coalescer.try_reserve(size):
+        if coalescer.make_room_if_item_fits(size):
             coalescer.append(reduce_scatter.InlineMessage(message, bytes(payload or b"")), size)
         else:
-            self._peers.send(peer, message, payload)
+            self._peer_links.send(peer, message, payload)
 
     def enqueue_for_all(self, message: reduce_scatter.SingleReducerMessage) -> None:
-        for peer in self._peers.peer_ranks:
+        for peer in self._peer_links.peer_ranks:
             self.enqueue(peer, message)
 
     def flush(self) -> None:
@@ -73,9 +73,9 @@ class PeerSender:
     def _send_coalesced(self, peer: int, inline_messages: list[reduce_scatter.InlineMessage]) -> None:
         match inline_messages:
             case [reduce_scatter.InlineMessage(message=message, payload=b"")]:
-                self._peers.send(peer, message)
+                self._peer_links.send(peer, message)
             case _:
-                self._peers.send(
+                self._peer_links.send(
                     peer,
                     reduce_scatter.CoalescedMessages(
                         self._optimizer_index, inline_messages[-1].message.step, inline_messages
@@ -92,17 +92,17 @@ class PeerLinks:
     def __init__(self, rank: int, topology: Topology, coordinator: Link) -> None:
         """Starts to listen for connections from other hosts. Raises HostError, LinkEndedError."""
         self.rank, self._topology = rank, topology
-        local_roots = topology.local_roots
+        local_roots = topology.first_rank_per_host
         next_index = local_roots.index(rank) + 1
         # Rotated, so that not all workers send to the same host first.
         self.peer_ranks = local_roots[next_index:] + local_roots[: next_index - 1]
         self._links: dict[int, Link] = {}
-        self._allreduces: dict[int, PeerListener] = {}  # optimizer index -> its all-reduce
+        self._allreduce_by_optimizer: dict[int, PeerMessageHandler] = {}  # optimizer index -> its all-reduce
         self.sent_bytes = 0
-        self._first_link_closed_s = math.inf  # monotonic time at which the first connection to another host ended
+        self._first_link_closed_at_s = math.inf  # monotonic time at which the first connection to another host ended
         self._link_settings = dataclasses.replace(
             coordinator.settings,
-            identity=Peer(rank, PEER_ROLE),
+            identity=PeerIdentity(rank, PEER_ROLE),
             message_types=reduce_scatter.AnyReducerMessage,
             on_event=self._on_event,
             get_buffer=self._get_buffer,
@@ -112,7 +112,7 @@ class PeerLinks:
 
     def wait_for_links(self) -> bool:
         """Waits for links to all other hosts. Returns False if a link fails, or if a host's CPU or torch differs."""
-        self._topology.publish(
+        self._topology.publish_to_store(
             f"peer/{self.rank}", f"{self._local_address} {self._listener.port} {arithmetic_fingerprint()}"
         )
         deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
@@ -151,11 +151,11 @@ class PeerLinks:
         host.
         """
         closed_peers = [peer for peer, link in list(self._links.items()) if link.end_reason is not None]
-        is_late = time.monotonic() > self._first_link_closed_s + _DRAIN_TIMEOUT_S
+        is_late = time.monotonic() > self._first_link_closed_at_s + _DRAIN_TIMEOUT_S
         return self.has_failed_link or is_late or any(host in closed_peers for host in hosts)
 
-    def register_allreduce(self, optimizer_index: int, allreduce: PeerListener) -> None:
-        self._allreduces[optimizer_index] = allreduce
+    def register_allreduce(self, optimizer_index: int, allreduce: PeerMessageHandler) -> None:
+        self._allreduce_by_optimizer[optimizer_index] = allreduce
 
     def send(self, peer: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None:
         """Sends a message. Does nothing if the link has ended: threads that wait for an answer notice that."""
@@ -192,13 +192,17 @@ class PeerLinks:
                 )
             case PeerConnected(link=link) if link.peer.rank > self.rank:
                 self._links[link.peer.rank] = link
-            case PeerMessage(link=link, message=message, payload=payload) if message.dist_optimizer in self._allreduces:
-                self._allreduces[message.dist_optimizer].on_message(link.peer.rank, message, len(payload or b""))
+            case PeerMessage(link=link, message=message, payload=payload) if (
+                message.dist_optimizer in self._allreduce_by_optimizer
+            ):
+                self._allreduce_by_optimizer[message.dist_optimizer].on_message(
+                    link.peer.rank, message, len(payload or b"")
+                )
             case LinkClosed():
-                self._first_link_closed_s = min(self._first_link_closed_s, time.monotonic())
-                for allreduce in self._allreduces.values():
+                self._first_link_closed_at_s = min(self._first_link_closed_at_s, time.monotonic())
+                for allreduce in self._allreduce_by_optimizer.values():
                     allreduce.on_link_closed()
 
     def _get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        allreduce = self._allreduces.get(message.dist_optimizer)
+        allreduce = self._allreduce_by_optimizer.get(message.dist_optimizer)
         return None if allreduce is None else allreduce.get_buffer(link.peer.rank, message, size_bytes)

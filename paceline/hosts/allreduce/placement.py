@@ -35,13 +35,13 @@ def has_sparse_params(spec: OptimizerSpec) -> bool:
 
 
 @dataclass(frozen=True)
-class ParameterPlacement:
+class ParameterPlacementPolicy:
     job: Job
     topology: Topology
     rank: int
     coordinator_host: str
     can_map_shared_memory: bool  # True if this process can map the coordinator's shared memory
-    has_same_arithmetic: bool  # True if the same computation gives the same bits here and on the coordinator's host
+    has_same_cpu_and_torch: bool  # True if the same computation gives the same bits here and on the coordinator's host
     is_late_joiner: bool
 
     @property
@@ -82,7 +82,7 @@ class ParameterPlacement:
             return PRIVATE_COPY
         if self.can_map_shared_memory:
             return COORDINATOR_MEMORY
-        if not self.topology.is_multi_host or not self.has_same_arithmetic:
+        if not self.topology.is_multi_host or not self.has_same_cpu_and_torch:
             return PRIVATE_COPY
         members = self.topology.colocated_ranks(self.rank)
         if uses_allreduce:

@@ -63,7 +63,7 @@ class InterHostAllReduce:
         use_all_gather: bool,
         codec: Codec | None = None,
     ) -> None:
-        self._optimizer_index, self._peers, self._rank, self._is_any_host_lost = (
+        self._optimizer_index, self._peer_links, self._rank, self._is_any_host_lost = (
             optimizer_index,
             peers,
             peers.rank,
@@ -89,16 +89,19 @@ class InterHostAllReduce:
         # chunk index -> buffers of a sparse gradient; these indices follow those of the dense gradient chunks
         self._sparse_gathers = dict(enumerate(sparse_gathers, len(self._dense_buffers.sub_buckets)))
         lock = threading.RLock()
-        self._result_ready = threading.Condition(lock)  # notified when all averages have arrived, or will not arrive
-        self._averager_wakeup = threading.Condition(lock)  # notified when the averaging thread has something to do
+        # Notified when all averages have arrived, or will not arrive.
+        self._result_ready_condition = threading.Condition(lock)
+        # Notified when the averaging thread has something to do.
+        self._averager_wakeup_condition = threading.Condition(lock)
         sub_buckets = [*self._dense_buffers.owned_sub_buckets, *self._sparse_gathers]
-        self._tracker = reduce_scatter.ReduceScatterTracker(
+        self._reduce_scatter_tracker = reduce_scatter.ReduceScatterTracker(
             self._rank, self.reducer_ranks, sub_buckets, use_all_gather=self._use_all_gather
         )
         self.has_ended = False
         self.is_enabled = False
-        self._average_sent_steps: dict[int, int] = {}  # gradient chunk -> the last step whose average was sent
-        self._rows_sent_step = 0  # the last step whose sparse rows were sent
+        # Gradient chunk -> the last step whose average was sent.
+        self._last_sent_step_by_sub_bucket: dict[int, int] = {}
+        self._last_sparse_sent_step = 0  # the last step whose sparse rows were sent
         # sends averages to the other hosts; used only by the averaging thread
         self._average_sender = PeerSender(peers, optimizer_index)
         self._averaging_thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
@@ -112,7 +115,7 @@ class InterHostAllReduce:
     ) -> None:
         """Sets the source of this host's gradients. ``get_local_rows(param)`` returns a sparse gradient.
         ``output_slot``: a second buffer for the averages, or None."""
-        self._get_local_rows, self._output_slot = get_local_rows, output_slot
+        self._get_local_sparse_gradient, self._average_copy_slot = get_local_rows, output_slot
         self._dense_buffers.bind_gradients(local_gradients)
         if not self._use_all_gather:
             self._averaging_thread.start()
@@ -122,68 +125,70 @@ class InterHostAllReduce:
         self._mark_ended()
 
     def _mark_ended(self) -> None:
-        with self._result_ready:
+        with self._result_ready_condition:
             self.has_ended = True
-            self._result_ready.notify_all()
-            self._averager_wakeup.notify_all()
+            self._result_ready_condition.notify_all()
+            self._averager_wakeup_condition.notify_all()
 
     def start_average(self, step: int, *, is_enabled: bool) -> None:
-        with self._result_ready:
+        with self._result_ready_condition:
             self.is_enabled = is_enabled
-            if step != self._tracker.step:
-                if self._tracker.is_average_usable:
-                    self._dense_buffers.on_step_applied(self._tracker.step)
-                self._tracker.start_step(step)
-                self._result_ready.notify_all()
+            if step != self._reduce_scatter_tracker.step:
+                if self._reduce_scatter_tracker.is_average_usable:
+                    self._dense_buffers.commit_error_feedback(self._reduce_scatter_tracker.step)
+                self._reduce_scatter_tracker.start_step(step)
+                self._result_ready_condition.notify_all()
                 self._notify_waiters()
 
     def _notify_waiters(self) -> None:
         """Wakes only threads that have something to do, since a needless wake-up takes longer than this check."""
-        tracker, step = self._tracker, self._tracker.step
+        tracker, step = self._reduce_scatter_tracker, self._reduce_scatter_tracker.step
         if not self._use_all_gather and (tracker.has_ready_sub_bucket or tracker.should_announce_averages):
-            self._averager_wakeup.notify_all()
+            self._averager_wakeup_condition.notify_all()
         is_done = tracker.has_all_gradients(step) if self._use_all_gather else tracker.is_complete(step)
         if is_done or tracker.is_cancelled(step):
-            self._result_ready.notify_all()
+            self._result_ready_condition.notify_all()
 
     # --- own gradients ---
 
     def reduce_buckets(self, buckets: Iterable[int], *, is_final: bool = False) -> None:
         """Sends these buckets of gradients to the hosts that average them. ``is_final``: also sends all sparse rows."""
-        peer_sender = PeerSender(self._peers, self._optimizer_index)
+        peer_sender = PeerSender(self._peer_links, self._optimizer_index)
         self._send_gradient_shards(peer_sender, buckets)
         if is_final:
             self._send_sparse_rows(peer_sender)
-            final_message = reduce_scatter.GradientsSent(self._optimizer_index, self._tracker.step)
+            final_message = reduce_scatter.GradientsSent(self._optimizer_index, self._reduce_scatter_tracker.step)
             peer_sender.enqueue_for_all(final_message)
         peer_sender.flush()
         if is_final:
             self.on_message(self._rank, final_message, 0)
 
     def _send_gradient_shards(self, peer_sender: PeerSender, bucket_indices: Iterable[int]) -> None:
-        step = self._tracker.step
+        step = self._reduce_scatter_tracker.step
         for bucket_index in bucket_indices:
             for sub_bucket in self._dense_buffers.sub_buckets_by_bucket[bucket_index]:
                 message = reduce_scatter.GradientShard(self._optimizer_index, step, sub_bucket)
-                for peer in self._peers.peer_ranks:
+                for peer in self._peer_links.peer_ranks:
                     if shard := self._dense_buffers.gradient_payload(sub_bucket, peer, step):
                         peer_sender.enqueue(peer, message, shard)
                 self.on_message(self._rank, message, 0)
 
     def _send_sparse_rows(self, peer_sender: PeerSender) -> None:
-        step = self._tracker.step
-        if self._sparse_gathers and self._rows_sent_step == step:
-            self._peers.flush()  # blocks until the earlier rows have arrived: their buffer is overwritten now
-        self._rows_sent_step = step
+        step = self._reduce_scatter_tracker.step
+        if self._sparse_gathers and self._last_sparse_sent_step == step:
+            self._peer_links.flush()  # blocks until the earlier rows have arrived: their buffer is overwritten now
+        self._last_sparse_sent_step = step
         for sub_bucket, sparse_gather in self._sparse_gathers.items():
-            count, payload = sparse_gather.pack_local_gradient(self._get_local_rows(sparse_gather.param_index), step)
+            count, payload = sparse_gather.pack_local_gradient(
+                self._get_local_sparse_gradient(sparse_gather.param_index), step
+            )
             size = len(payload)
             for start in range(0, max(size, 1), FRAGMENT_BYTES):
                 stop = min(start + FRAGMENT_BYTES, size)
                 message = reduce_scatter.SparseRowsFragment(
                     self._optimizer_index, step, sub_bucket, count, start, stop == size
                 )
-                for peer in self._peers.peer_ranks:
+                for peer in self._peer_links.peer_ranks:
                     peer_sender.enqueue(peer, message, payload[start:stop])
             self.on_message(self._rank, message, 0)
 
@@ -192,56 +197,58 @@ class InterHostAllReduce:
             return False
         host_weights = [sum(weights.get(worker, 0.0) for worker in host) for host in self._ranks_per_host]
         total = sum(host_weights)
-        with self._result_ready:
-            self._tracker.set_host_weights(step, [weight / total for weight in host_weights])
+        with self._result_ready_condition:
+            self._reduce_scatter_tracker.set_host_weights(step, [weight / total for weight in host_weights])
             self._notify_waiters()
         has_arrived = self._wait_for_average(step)
-        if has_arrived and self._output_slot is not None:
+        if has_arrived and self._average_copy_slot is not None:
             for vector, averages in self._dense_buffers.averages.items():
-                self._output_slot.gradient[vector].copy_(averages)
+                self._average_copy_slot.gradient[vector].copy_(averages)
             for sparse_gather in self._sparse_gathers.values():
-                sparse_gather.write_average(self._output_slot)
+                sparse_gather.copy_average_to_slot(self._average_copy_slot)
         return has_arrived
 
     def _wait_for_average(self, step: int) -> bool:
-        with self._result_ready:
+        with self._result_ready_condition:
             # Checks for cancellation first: even a complete average may have been cancelled.
-            while not self._tracker.is_cancelled(step):
-                if self._tracker.is_complete(step):
+            while not self._reduce_scatter_tracker.is_cancelled(step):
+                if self._reduce_scatter_tracker.is_complete(step):
                     return True
-                if self.has_ended or self._is_any_host_lost(self._tracker.missing_ranks(step)):
+                if self.has_ended or self._is_any_host_lost(self._reduce_scatter_tracker.missing_ranks(step)):
                     return False
                 if (
                     self._use_all_gather
-                    and self._tracker.has_ready_sub_bucket
-                    and self._tracker.has_all_gradients(step)
+                    and self._reduce_scatter_tracker.has_ready_sub_bucket
+                    and self._reduce_scatter_tracker.has_all_gradients(step)
                 ):
                     # no need to release the lock: all gradients of this step have arrived
-                    self._average_and_record(
-                        self._tracker.step, self._tracker.host_weights, *self._tracker.pop_ready_sub_bucket()
+                    self._average_and_mark_sub_bucket(
+                        self._reduce_scatter_tracker.step,
+                        self._reduce_scatter_tracker.host_weights,
+                        *self._reduce_scatter_tracker.pop_ready_sub_bucket(),
                     )
                 else:
-                    self._result_ready.wait(_POLL_INTERVAL_S)
+                    self._result_ready_condition.wait(_POLL_INTERVAL_S)
             return False
 
     def cancel_step(self) -> None:
         """Tells all hosts that this step's average is not used, and waits until they know."""
         if not self.is_enabled:
             return
-        message = reduce_scatter.AverageCancelled(self._optimizer_index, self._tracker.step)
-        for peer in self._peers.peer_ranks:
-            self._peers.send(peer, message)
+        message = reduce_scatter.AverageCancelled(self._optimizer_index, self._reduce_scatter_tracker.step)
+        for peer in self._peer_links.peer_ranks:
+            self._peer_links.send(peer, message)
         self.on_message(self._rank, message, 0)
         self.flush()
 
     def flush(self) -> None:
-        self._peers.flush()
+        self._peer_links.flush()
 
     # --- messages of other reducers; called by the links' threads ---
 
     def on_link_closed(self) -> None:
-        with self._result_ready:
-            self._result_ready.notify_all()
+        with self._result_ready_condition:
+            self._result_ready_condition.notify_all()
 
     def get_buffer(self, sender: int, message: Any, size_bytes: int) -> memoryview | None:
         """Returns the memory for a message's payload, or None if the message is invalid."""
@@ -264,7 +271,7 @@ class InterHostAllReduce:
             for inline in message.messages:
                 self._handle_inline_message(sender, inline)
             return
-        is_local, tracker = sender == self._rank, self._tracker
+        is_local, tracker = sender == self._rank, self._reduce_scatter_tracker
         if isinstance(message, reduce_scatter.GradientShard | reduce_scatter.AveragedShard) and not (
             size_bytes or is_local
         ):
@@ -272,9 +279,9 @@ class InterHostAllReduce:
                 f"worker {sender} sent a {type(message).__name__} of part {message.sub_bucket} without values"
             )
         if isinstance(message, reduce_scatter.AveragedShard):
-            self._dense_buffers.on_average_received(sender, message.sub_bucket)
+            self._dense_buffers.decode_received_average(sender, message.sub_bucket)
             return  # wakes no thread: threads wait only for the message that all averages were sent
-        with self._result_ready:
+        with self._result_ready_condition:
             match message:
                 case reduce_scatter.SparseRowsFragment(step=step, sub_bucket=sub_bucket):
                     if sub_bucket not in self._sparse_gathers:
@@ -282,7 +289,7 @@ class InterHostAllReduce:
                             f"worker {sender} sent rows of part {sub_bucket}, which is not sparse"
                         )
                     if not is_local:
-                        self._sparse_gathers[sub_bucket].on_fragment(sender, message, size_bytes)
+                        self._sparse_gathers[sub_bucket].validate_and_record_fragment(sender, message, size_bytes)
                     if is_local or message.is_last:
                         tracker.on_gradient_shard(sender, step, sub_bucket)
                 case reduce_scatter.GradientShard(step=step, sub_bucket=sub_bucket):
@@ -308,17 +315,17 @@ class InterHostAllReduce:
 
     def _average_forever(self) -> None:
         while (work := self._wait_for_sub_bucket()) is not None:
-            self._average_and_record(*work)
+            self._average_and_mark_sub_bucket(*work)
 
-    def _average_and_record(self, step: int, coefs: Sequence[float], sub_bucket: int, version: int) -> None:
+    def _average_and_mark_sub_bucket(self, step: int, coefs: Sequence[float], sub_bucket: int, version: int) -> None:
         try:
             self._average_sub_bucket(step, sub_bucket, coefs)
         except Exception:  # the coordinator continues without this host's averages
             logger.exception("averaging the gradients of all machines has failed")
             self._mark_ended()
         else:
-            with self._result_ready:
-                self._tracker.mark_averaged(step, sub_bucket, version, coefs)
+            with self._result_ready_condition:
+                self._reduce_scatter_tracker.mark_averaged(step, sub_bucket, version, coefs)
 
     def _wait_for_sub_bucket(self) -> tuple[int, Sequence[float], int, int] | None:
         """Waits for a gradient chunk that all hosts have sent.
@@ -326,9 +333,9 @@ class InterHostAllReduce:
         Returns the step number, the hosts' averaging coefficients, the chunk's index and a token for recording its
         average. Returns None when the all-reduce has ended.
         """
-        tracker = self._tracker
+        tracker = self._reduce_scatter_tracker
         while True:
-            with self._averager_wakeup:
+            with self._averager_wakeup_condition:
                 if self.has_ended:
                     return None
                 step = tracker.step
@@ -340,27 +347,27 @@ class InterHostAllReduce:
             self._average_sender.flush()
             if is_averaged:
                 self.on_message(self._rank, reduce_scatter.AveragesSent(self._optimizer_index, step), 0)
-            with self._averager_wakeup:
+            with self._averager_wakeup_condition:
                 while not (self.has_ended or tracker.has_ready_sub_bucket or tracker.should_announce_averages):
-                    self._averager_wakeup.wait()
+                    self._averager_wakeup_condition.wait()
 
     def _average_sub_bucket(self, step: int, sub_bucket: int, coefs: Sequence[float]) -> None:
         if sub_bucket in self._sparse_gathers:
             self._sparse_gathers[sub_bucket].compute_average(coefs, step)
             return
-        if self._average_sent_steps.get(sub_bucket) == step:
-            self._peers.flush()  # blocks until the earlier average has arrived: its memory is overwritten now
+        if self._last_sent_step_by_sub_bucket.get(sub_bucket) == step:
+            self._peer_links.flush()  # blocks until the earlier average has arrived: its memory is overwritten now
         write_weighted_sum(
-            self._dense_buffers.local_average(sub_bucket),
+            self._dense_buffers.owned_average_shard(sub_bucket),
             self._dense_buffers.gradients_to_average(sub_bucket, step),
             coefs,
         )
         if self._use_all_gather:
             return
-        self._average_sent_steps[sub_bucket] = step
+        self._last_sent_step_by_sub_bucket[sub_bucket] = step
         message, average = (
             reduce_scatter.AveragedShard(self._optimizer_index, step, sub_bucket),
             self._dense_buffers.average_payload(sub_bucket, step),
         )
-        for peer in self._peers.peer_ranks:
+        for peer in self._peer_links.peer_ranks:
             self._average_sender.enqueue(peer, message, average)

@@ -29,17 +29,17 @@ _FIRST_SLICE_BYTES = 256 * 1024
 _STOP_TIMEOUT_S = 1.0  # how long ``stop`` waits for the sending thread
 
 
-class PublishingAllReduce(AllReduce):
+class PublishOnlyAllReduce(AllReduce):
     """Publishes which gradients of a worker are complete. The host's first worker sends the average to other hosts."""
 
     workers: Sequence[int] = ()
 
     def __init__(self, publisher: ReadyBucketPublisher | None) -> None:
-        self._publisher = publisher
+        self._ready_bucket_publisher = publisher
 
     def reduce_buckets(self, buckets: Iterable[int], *, is_final: bool = False) -> None:
-        assert self._publisher is not None
-        self._publisher.publish(buckets, is_final=is_final)
+        assert self._ready_bucket_publisher is not None
+        self._ready_bucket_publisher.publish(buckets, is_final=is_final)
 
     def start_average(self, step: int, *, is_enabled: bool) -> None: ...
 
@@ -50,7 +50,7 @@ class PublishingAllReduce(AllReduce):
     def stop(self) -> None: ...
 
 
-class AveragingSender(PublishingAllReduce):
+class AveragingSender(PublishOnlyAllReduce):
     """Averages the gradients of ``workers``, and sends the average to another host.
 
     ``name_prefix``: prefix of the tensors' names. ``step``: the first step to send. ``send_sparse_rows()`` sends sparse
@@ -70,7 +70,7 @@ class AveragingSender(PublishingAllReduce):
         send_sparse_rows: Callable[[CoalescingSender], None] = lambda coalescer: None,
     ) -> None:
         super().__init__(publisher)
-        self._memory, self._name_prefix, self._link, self._send_sparse_rows = (
+        self._memory, self._tensor_name_prefix, self._link, self._send_sparse_rows = (
             memory,
             name_prefix,
             link,
@@ -82,9 +82,11 @@ class AveragingSender(PublishingAllReduce):
         self._sent_averages = {
             v: torch.zeros(size, dtype=vector_dtype(v)) for v, size in layout.dense_vector_sizes.items()
         }
-        self._worker_coefs = dict.fromkeys(workers, 1 / len(workers))  # each worker's weight in the last average
-        # ``_allowed_step``: the step whose gradients may be sent. ``_finished_step``: the last finished step.
-        self._allowed_step, self._finished_step = step, step - 1
+        # Each worker's weight in the last average.
+        self._averaging_weight_by_worker = dict.fromkeys(workers, 1 / len(workers))
+        # ``_step_allowed_to_send``: the step whose gradients may be sent. ``_last_finished_step``: the last finished
+        # step.
+        self._step_allowed_to_send, self._last_finished_step = step, step - 1
         self._last_overlapped_step = 0  # the last step whose buckets were all sent during backward
         self._send_lock = threading.Lock()
         self._is_stopped = False
@@ -98,28 +100,31 @@ class AveragingSender(PublishingAllReduce):
         """Ends the sending thread. A thread that is blocked in sending ends later, when the link closes."""
         self._is_stopped = True
         for worker in self._source_ranks:
-            self._memory.wake_word_waiters(self._memory.ready_buckets, worker)
+            self._memory.wake_word_waiters(self._memory.ready_bucket_counts, worker)
         self._sender_thread.join(_STOP_TIMEOUT_S)
 
-    def allow_step(self, step: int) -> None:
+    def allow_sending_step(self, step: int) -> None:
         """Allows sending the gradients of step ``step``, which overwrite those of the last step at the receiver."""
-        self._allowed_step = max(self._allowed_step, step)
+        self._step_allowed_to_send = max(self._step_allowed_to_send, step)
         for worker in self._source_ranks:
-            self._memory.wake_word_waiters(self._memory.ready_buckets, worker)  # wakes the sending thread
+            self._memory.wake_word_waiters(self._memory.ready_bucket_counts, worker)  # wakes the sending thread
 
     def start_average(self, step: int, *, is_enabled: bool) -> None:
-        self.allow_step(max(self._memory.last_applied_step) + 1)
+        self.allow_sending_step(max(self._memory.last_applied_step) + 1)
 
     def finish_average(self, step: int, weights: Mapping[int, float]) -> bool:
         """Recomputes the weighted average and sends the buckets that changed. Sends nothing if ``weights`` is empty."""
         total = sum(weights.values())
         with self._send_lock, suppress(LinkEndedError):
-            self._finished_step = step
+            self._last_finished_step = step
             if not weights:
                 return False
             coefs = {worker: weight / total for worker, weight in weights.items()}
-            if not (self._are_all_buckets_sent(step) and list(coefs.items()) == list(self._worker_coefs.items())):
-                self._worker_coefs = coefs
+            if not (
+                self._are_all_buckets_sent(step)
+                and list(coefs.items()) == list(self._averaging_weight_by_worker.items())
+            ):
+                self._averaging_weight_by_worker = coefs
                 self._average_and_send(step, 0, len(self._buckets))
                 if len(self._source_ranks) == 1:
                     self._send_sparse_rows(self._coalescer)
@@ -144,12 +149,14 @@ class AveragingSender(PublishingAllReduce):
                 sent.copy_(self._worker_gradients(self._source_ranks[0])[vector])
 
     def _average_and_send(self, step: int, first_bucket: int, num_ready: int) -> None:
-        coefs = list(self._worker_coefs.values())
+        coefs = list(self._averaging_weight_by_worker.values())
         for bucket_index in range(first_bucket, min(num_ready, len(self._buckets))):
-            vector = self._buckets[bucket_index].vector
+            vector = self._buckets[bucket_index].vector_name
             sent = self._sent_averages[vector]
             for start, stop in self._bucket_slices(bucket_index):
-                gradients = [self._worker_gradients(worker)[vector][start:stop] for worker in self._worker_coefs]
+                gradients = [
+                    self._worker_gradients(worker)[vector][start:stop] for worker in self._averaging_weight_by_worker
+                ]
                 if store_average_if_changed(sent[start:stop], gradients, coefs) or self._must_send_bucket(
                     step, bucket_index
                 ):
@@ -158,7 +165,7 @@ class AveragingSender(PublishingAllReduce):
     def _bucket_slices(self, bucket_index: int) -> Iterator[tuple[int, int]]:
         """Yields a bucket's ``(start, stop)`` slices. A step's first slices are small, so that sending starts soon."""
         bucket = self._buckets[bucket_index]
-        start, size = bucket.start, _FIRST_SLICE_BYTES // self._sent_averages[bucket.vector].element_size()
+        start, size = bucket.start, _FIRST_SLICE_BYTES // self._sent_averages[bucket.vector_name].element_size()
         while bucket_index == 0 and start + 2 * size < bucket.stop:
             yield start, start + size
             start, size = start + size, 2 * size
@@ -169,9 +176,9 @@ class AveragingSender(PublishingAllReduce):
         return False
 
     def _send_slice(self, step: int, bucket_index: int, start: int, stop: int) -> None:
-        vector = self._buckets[bucket_index].vector
+        vector = self._buckets[bucket_index].vector_name
         self.sent_bytes += self._coalescer.send_range(
-            f"{self._name_prefix}/{vector}", self._sent_averages[vector], start, stop
+            f"{self._tensor_name_prefix}/{vector}", self._sent_averages[vector], start, stop
         )
 
     def _worker_gradients(self, worker: int) -> Mapping[str, torch.Tensor]:
@@ -181,13 +188,13 @@ class AveragingSender(PublishingAllReduce):
         memory, workers, progress = self._memory, self._source_ranks, (0, 0)
         is_alone = len(workers) == 1
         while not (self._is_stopped or self._link.end_reason):
-            seen, step = [memory.ready_buckets[worker] for worker in workers], self._allowed_step
+            seen, step = [memory.ready_bucket_counts[worker] for worker in workers], self._step_allowed_to_send
             counts = [memory.num_ready_buckets(worker, step) for worker in workers]
             num_ready = min(counts)
             first_bucket = progress[1] if progress[0] == step else 0
             if num_ready > first_bucket:
                 with self._send_lock, suppress(LinkEndedError):
-                    if step > self._finished_step:  # workers may overwrite the gradients of finished steps
+                    if step > self._last_finished_step:  # workers may overwrite the gradients of finished steps
                         is_final = num_ready > len(self._buckets)
                         self._average_and_send(
                             step, 0 if num_ready == len(self._buckets) + ALL_READY_CHANGED else first_bucket, num_ready
@@ -199,4 +206,6 @@ class AveragingSender(PublishingAllReduce):
                 progress = (step, num_ready)
             else:
                 slowest = counts.index(num_ready)
-                memory.wait_for_word_change(memory.ready_buckets, workers[slowest], seen[slowest], _POLL_INTERVAL_S)
+                memory.wait_for_word_change(
+                    memory.ready_bucket_counts, workers[slowest], seen[slowest], _POLL_INTERVAL_S
+                )

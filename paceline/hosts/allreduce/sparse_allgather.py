@@ -34,12 +34,14 @@ class SparseAllGather:
         empty = EncodedSparseGradient(
             torch.zeros(0, dtype=self._index_dtype), self._average_values[:0], is_coalesced=True
         )
-        self._host_gradients = {(member, parity): empty for member in self._reducer_ranks for parity in (0, 1)}
+        self._gradient_by_host_and_parity = {
+            (member, parity): empty for member in self._reducer_ranks for parity in (0, 1)
+        }
         # sender's rank -> (announced row count, number of bytes received so far)
-        self._receive_progress = dict.fromkeys(self._reducer_ranks, (0, 0))
+        self._receive_progress_by_sender = dict.fromkeys(self._reducer_ranks, (0, 0))
         # Two buffers for each host: its rows of the next step may arrive while this step is averaged.
         max_bytes = self._values_offset_bytes(entry.num_sparse_rows) + self._average_values.nbytes
-        self._host_buffers = {
+        self._buffer_by_host_and_parity = {
             (member, parity): torch.zeros(max_bytes, dtype=torch.uint8)
             for member in self._reducer_ranks
             for parity in (0, 1)
@@ -51,45 +53,52 @@ class SparseAllGather:
         count = (
             len(local_gradient.encoded_indices) if local_gradient.is_coalesced else -len(local_gradient.encoded_indices)
         )
-        buffer = self._host_buffers[self._rank, step % 2]
-        row_indices, values = self._buffer_views(buffer, count)
+        buffer = self._buffer_by_host_and_parity[self._rank, step % 2]
+        row_indices, values = self._index_and_value_views(buffer, count)
         row_indices.copy_(local_gradient.encoded_indices)
         values[: len(local_gradient.values)].copy_(local_gradient.values)
-        self._host_gradients[self._rank, step % 2] = EncodedSparseGradient(
+        self._gradient_by_host_and_parity[self._rank, step % 2] = EncodedSparseGradient(
             row_indices, values[: len(local_gradient.values)], local_gradient.is_coalesced
         )
-        return count, as_bytes(buffer[: self._size_bytes(count, len(local_gradient.values))])
+        return count, as_bytes(buffer[: self._packed_size_bytes(count, len(local_gradient.values))])
 
     def get_buffer(
         self, sender: int, fragment: reduce_scatter.SparseRowsFragment, size_bytes: int
     ) -> memoryview | None:
         """Returns the memory for a chunk of another host's sparse gradient, or None if the chunk is invalid."""
-        buffer, stop = self._host_buffers.get((sender, fragment.step % 2)), fragment.offset_bytes + size_bytes
+        buffer, stop = (
+            self._buffer_by_host_and_parity.get((sender, fragment.step % 2)),
+            fragment.offset_bytes + size_bytes,
+        )
         if buffer is None or abs(fragment.signed_num_rows) > self._param_entry.num_sparse_rows:
             return None
         if (
             not 0
             <= fragment.offset_bytes
             < stop
-            <= self._size_bytes(fragment.signed_num_rows, abs(fragment.signed_num_rows))
+            <= self._packed_size_bytes(fragment.signed_num_rows, abs(fragment.signed_num_rows))
         ):
             return None
         return as_bytes(buffer[fragment.offset_bytes : stop])
 
-    def on_fragment(self, sender: int, fragment: reduce_scatter.SparseRowsFragment, size_bytes: int) -> None:
+    def validate_and_record_fragment(
+        self, sender: int, fragment: reduce_scatter.SparseRowsFragment, size_bytes: int
+    ) -> None:
         """Handles received rows of another host. Raises InvalidMessageError if rows are missing or outside the
         table."""
         count, entry = fragment.signed_num_rows, self._param_entry
         if abs(count) > entry.num_sparse_rows:
             raise InvalidMessageError(f"received {abs(count)} rows of a table with {entry.num_sparse_rows}")
         is_next, stop = (
-            fragment.offset_bytes == 0 or self._receive_progress[sender] == (count, fragment.offset_bytes),
+            fragment.offset_bytes == 0 or self._receive_progress_by_sender[sender] == (count, fragment.offset_bytes),
             fragment.offset_bytes + size_bytes,
         )
-        self._receive_progress[sender] = count, stop
+        self._receive_progress_by_sender[sender] = count, stop
         if is_next and not fragment.is_last:
             return
-        row_indices, values = self._buffer_views(self._host_buffers[sender, fragment.step % 2], count)
+        row_indices, values = self._index_and_value_views(
+            self._buffer_by_host_and_parity[sender, fragment.step % 2], count
+        )
         incomplete_error = InvalidMessageError(f"of {abs(count)} rows only some have come, or in no order")
         if not is_next or stop < row_indices.nbytes:
             raise incomplete_error
@@ -100,12 +109,14 @@ class SparseAllGather:
         ) is not None:
             raise InvalidMessageError(f"received row {invalid_row} of a table with {self._param_entry.num_sparse_rows}")
         size = sparse_gradients.count_value_rows(row_indices)
-        if stop != self._size_bytes(count, size):
+        if stop != self._packed_size_bytes(count, size):
             raise incomplete_error
-        self._host_gradients[sender, fragment.step % 2] = EncodedSparseGradient(row_indices, values[:size], count >= 0)
+        self._gradient_by_host_and_parity[sender, fragment.step % 2] = EncodedSparseGradient(
+            row_indices, values[:size], count >= 0
+        )
 
     def compute_average(self, coefs: Sequence[float], step: int) -> None:
-        gradients = [self._host_gradients[member, step % 2] for member in self._reducer_ranks]
+        gradients = [self._gradient_by_host_and_parity[member, step % 2] for member in self._reducer_ranks]
         total, offset, stop = sum(gradient.encoded_indices.shape[0] for gradient in gradients), 0, 0
         if any(gradient.is_coalesced for gradient in gradients) or total > self._param_entry.num_sparse_rows:
             sources = [gradient.decoded for gradient in gradients]
@@ -123,7 +134,7 @@ class SparseAllGather:
             offset, stop = offset + count, stop + size
         self._average_indices[0] = -total
 
-    def write_average(self, slot: SlotGradient) -> None:
+    def copy_average_to_slot(self, slot: SlotGradient) -> None:
         write_sparse_gradient(
             read_sparse_gradient(self._average_slot, self.param_index, self._param_entry),
             slot,
@@ -131,13 +142,13 @@ class SparseAllGather:
             self._param_entry,
         )
 
-    def _buffer_views(self, buffer: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def _index_and_value_views(self, buffer: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns views of a receive buffer: the row indices, and the rows' values."""
         if not count:
             return torch.zeros(0, dtype=self._index_dtype), self._average_values[:0]
         values_offset = self._values_offset_bytes(count)
         values = (
-            buffer[values_offset : self._size_bytes(count, abs(count))]
+            buffer[values_offset : self._packed_size_bytes(count, abs(count))]
             .view(self._average_values.dtype)
             .view(-1, self._param_entry.sparse_row_length)
         )
@@ -147,14 +158,16 @@ class SparseAllGather:
         """Returns the offset in bytes of the rows' values in a buffer that begins with ``count`` row indices."""
         return -(-abs(count) * self._index_dtype.itemsize // 16) * 16
 
-    def _size_bytes(self, count: int, num_value_rows: int) -> int:
+    def _packed_size_bytes(self, count: int, num_value_rows: int) -> int:
         return (
             self._values_offset_bytes(count)
             + num_value_rows * self._param_entry.sparse_row_length * self._average_values.itemsize
         )
 
 
-def shared_sparse_gradient(gradient_slot: SlotGradient, param: int, entry: ParameterEntry) -> EncodedSparseGradient:
+def view_encoded_sparse_gradient(
+    gradient_slot: SlotGradient, param: int, entry: ParameterEntry
+) -> EncodedSparseGradient:
     return EncodedSparseGradient.from_buffers(
         gradient_slot.sparse_indices[param],
         gradient_slot.gradient[entry.vector_name][entry.offset :][: entry.numel],
@@ -163,13 +176,13 @@ def shared_sparse_gradient(gradient_slot: SlotGradient, param: int, entry: Param
 
 
 def read_sparse_gradient(gradient_slot: SlotGradient, param: int, entry: ParameterEntry) -> SparseGradient:
-    return shared_sparse_gradient(gradient_slot, param, entry).decoded
+    return view_encoded_sparse_gradient(gradient_slot, param, entry).decoded
 
 
 def write_sparse_gradient(
     gradient: SparseGradient, gradient_slot: SlotGradient, param: int, entry: ParameterEntry
 ) -> None:
-    sparse_gradients.store_rows(
+    sparse_gradients.write_rows_to_buffers(
         gradient_slot.sparse_indices[param],
         gradient_slot.gradient[entry.vector_name][entry.offset :][: entry.numel],
         gradient,

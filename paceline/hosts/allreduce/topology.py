@@ -32,11 +32,11 @@ class Topology:
         return [other_rank for other_rank, host in enumerate(self.host_by_rank) if host == self.host_by_rank[rank]]
 
     @property
-    def local_roots(self) -> list[int]:
+    def first_rank_per_host(self) -> list[int]:
         """The lowest rank of each host."""
         return [rank for rank, host in enumerate(self.host_by_rank) if self.host_by_rank.index(host) == rank]
 
-    def publish(self, name: str, value: str) -> None:
+    def publish_to_store(self, name: str, value: str) -> None:
         """Publishes a value for all other workers."""
         assert self.store is not None
         self.store.set(name, value)
@@ -51,11 +51,11 @@ class Topology:
             time.sleep(_POLL_INTERVAL_S)
         return str(self.store.get(name), "utf-8")
 
-    def publish_mirror(self, rank: int, optimizer_index: int, descriptor: int) -> None:
+    def publish_mirror_handle(self, rank: int, optimizer_index: int, descriptor: int) -> None:
         """Publishes where this host's workers find the copy of the parameters that they share."""
-        self.publish(f"mirror/{rank}/{optimizer_index}", f"{os.getpid()} {descriptor}")
+        self.publish_to_store(f"mirror/{rank}/{optimizer_index}", f"{os.getpid()} {descriptor}")
 
-    def find_mirror(self, local_root: int, optimizer_index: int) -> tuple[int, int] | None:
+    def find_mirror_handle(self, local_root: int, optimizer_index: int) -> tuple[int, int] | None:
         """Returns the process ID and file descriptor of the parameters that worker ``local_root`` shares with its host,
         or None."""
         name = f"mirror/{local_root}/{optimizer_index}"

@@ -59,25 +59,25 @@ class Bf16Codec(Codec):
 
 
 class ErrorFeedback:
-    """Compresses gradients of ``numel`` float32 values to ``encoded``, and adds the encoding error to the next
+    """Compresses gradients of ``numel`` float32 values to ``encoded_gradient``, and adds the encoding error to the next
     gradient.
 
     A gradient may be encoded several times before its step is applied, or the step may be dropped. So the error is
-    carried over only after a call of ``on_step_applied``.
+    carried over only after a call of ``commit_residual``.
     """
 
     def __init__(self, codec: Codec, numel: int) -> None:
         self._codec = codec
-        self.encoded = torch.zeros(codec.encoded_size_bytes(numel), dtype=torch.uint8)
+        self.encoded_gradient = torch.zeros(codec.encoded_size_bytes(numel), dtype=torch.uint8)
         self.residual, self._next_residual = torch.zeros(numel), torch.zeros(numel)
-        self.encoded_step = 0  # the step whose gradient is in ``encoded``
+        self.encoded_step = 0  # the step whose gradient is in ``encoded_gradient``
 
     def encode(self, values: torch.Tensor, step: int, decoded: torch.Tensor) -> None:
         """Encodes the gradient of step ``step``. Writes to ``decoded`` the values that receivers will decode."""
         self.encoded_step = step
-        self._codec.encode_with_residual(values, self.residual, self._next_residual, decoded, self.encoded)
+        self._codec.encode_with_residual(values, self.residual, self._next_residual, decoded, self.encoded_gradient)
 
-    def on_step_applied(self, step: int) -> None:
+    def commit_residual(self, step: int) -> None:
         """Called when step ``step`` was applied. ``encode`` then adds its encoding error to the next gradient."""
         if self.encoded_step == step:
             self.residual, self._next_residual = self._next_residual, self.residual

@@ -58,11 +58,11 @@ class BlockQuantizer(Codec):
 
     def encoded_size_bytes(self, numel: int) -> int:
         num_blocks, remainder = divmod(numel, BLOCK_SIZE)
-        return num_blocks * (4 + self._packed_bytes(BLOCK_SIZE)) + (
-            4 + self._packed_bytes(remainder) if remainder else 0
+        return num_blocks * (4 + self._packed_size_bytes(BLOCK_SIZE)) + (
+            4 + self._packed_size_bytes(remainder) if remainder else 0
         )
 
-    def _packed_bytes(self, size: int) -> int:
+    def _packed_size_bytes(self, size: int) -> int:
         return -(-size * self.bits // 8)
 
     def encode(self, values: torch.Tensor, data: torch.Tensor) -> None:

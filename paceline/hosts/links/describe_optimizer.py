@@ -17,7 +17,7 @@ from paceline.protocol.hosts.rpc_methods import OptimizerDescription, ParameterD
 
 def check_rebuildable(optimizer: optim.Optimizer) -> None:
     """Raises ConfigError if the coordinator cannot rebuild this optimizer from its class and ``param_groups``."""
-    optimizers.check_optimizer(optimizer)
+    optimizers.check_optimizer_supported(optimizer)
     optimizer_class = type(optimizer)
     extra_attributes = optimizers.custom_attribute_names(optimizer)
     if extra_attributes:

@@ -31,7 +31,7 @@ class ProxyEndpoints(msgspec.Struct, frozen=True):
         """Returns what messages to the user call a worker: ``worker 1 on desktop``."""
         return f"worker {rank} on {self.worker_host_names[rank]}" if self.worker_host_names else f"worker {rank}"
 
-    def proxy_roles(self) -> dict[str, RoleOverride]:
+    def proxy_role_overrides(self) -> dict[str, RoleOverride]:
         """Returns the functions that the launcher runs instead of workers and servers: their proxies."""
         payload = msgspec.msgpack.encode(self)
         return {

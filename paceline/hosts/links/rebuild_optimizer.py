@@ -16,7 +16,7 @@ from paceline.core.params.flat_layout import (
     zeros_strided,
 )
 from paceline.errors import ConfigError
-from paceline.network.tensor_inbox import MAX_INBOX_BYTES, ReceivedOptimizerState, make_meta_state
+from paceline.network.tensor_inbox import MAX_INBOX_BYTES, ReceivedOptimizerState, make_meta_optimizer_state
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription, ParameterDescription
 
 
@@ -29,7 +29,7 @@ def rebuild_optimizer(description: OptimizerDescription) -> tuple[optim.Optimize
     groups = optimizers.decode_hyperparameters(description.hyperparameters)
     for group in groups:
         group["params"] = []
-    validate_descriptions(description.parameters)
+    validate_tensor_descriptions(description.parameters)
     parameters, names, sparse_param_ids = [], {}, set()
     for param_description in description.parameters:
         if param_description.param_group >= len(groups):
@@ -45,7 +45,7 @@ def rebuild_optimizer(description: OptimizerDescription) -> tuple[optim.Optimize
         if param_description.is_sparse:
             sparse_param_ids.add(id(parameter))
     optimizer = optimizers.clone_optimizer({}, _import_optimizer_class(description.class_path), groups)
-    set_optimizer_state(optimizer, make_meta_state("state", description.state, parameters))
+    set_optimizer_state(optimizer, make_meta_optimizer_state("state", description.state, parameters))
     return optimizer, names, sparse_param_ids
 
 
@@ -71,7 +71,7 @@ def set_optimizer_state(optimizer: optim.Optimizer, state: ReceivedOptimizerStat
         optimizer.state[parameter] = values
 
 
-def validate_descriptions(entries: Sequence[ParameterDescription | ParameterEntry]) -> int:
+def validate_tensor_descriptions(entries: Sequence[ParameterDescription | ParameterEntry]) -> int:
     """Returns the total size of these tensors in bytes. Raises ConfigError for an invalid description."""
     size_bytes = 0
     for entry in entries:
@@ -92,7 +92,7 @@ def validate_descriptions(entries: Sequence[ParameterDescription | ParameterEntr
 
 def make_zero_tensors(entries: Sequence[ParameterEntry]) -> list[torch.Tensor]:
     """Returns a tensor of zeros for each description in ``entries``. Raises ConfigError for an invalid description."""
-    validate_descriptions(entries)
+    validate_tensor_descriptions(entries)
     return [zeros_strided(entry.shape, entry.stride, entry.dtype) for entry in entries]
 
 

@@ -27,7 +27,7 @@ ProxyRequest: TypeAlias = (
     | remote_messages.GetCallSite
     | mirror_messages.SendAverage
     | mirror_messages.SendLocalGradient
-    | mirror_messages.CommitStep
+    | mirror_messages.ApplyMirrorStep
 )
 STOPPED_EXIT_CODE = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
 _KILL_GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
@@ -49,7 +49,7 @@ class ProxyChannel:
         self.is_aborting = False  # True once this process was told to stop, or has lost the coordinator
         self.link: Link  # set when the connection is made
         # while a thread holds this lock, a lost connection does not end the process
-        self.exit_delay_lock = threading.Lock()
+        self.exit_blocking_lock = threading.Lock()
         self._print_once_lock = threading.Lock()
         self.start_compute_timer()
         # Tests run workers as threads, which must not kill the process.
@@ -73,10 +73,10 @@ class ProxyChannel:
         try:
             yield
         except LinkEndedError as error:
-            self._on_connection_lost(str(error))
+            self._exit_on_connection_lost(str(error))
 
     @contextmanager
-    def track_call(self) -> Iterator[None]:
+    def track_blocking_call(self) -> Iterator[None]:
         was_in_call, self.is_in_call, start_s = self.is_in_call, True, time.monotonic()
         try:
             yield
@@ -120,9 +120,9 @@ class ProxyChannel:
                 case PeerMessage(message=remote_messages.RunEnded(reason=reason)):
                     self.exit_with_reason(reason)
                 case LinkClosed(reason=reason):
-                    self._on_connection_lost(reason)
+                    self._exit_on_connection_lost(reason)
 
-    def _on_connection_lost(self, reason: str) -> NoReturn:
+    def _exit_on_connection_lost(self, reason: str) -> NoReturn:
         if not self.is_accepted:
             raise RankInUseError(reason)
         self.exit_with_reason(reason)
@@ -131,7 +131,7 @@ class ProxyChannel:
         """Ends the process with SystemExit. Prints the reason unless another thread has."""
         self._print_stop_reason(f"it lost the connection to the run: {reason}")
         self.finished = self.is_aborting = True
-        with self.exit_delay_lock:
+        with self.exit_blocking_lock:
             raise SystemExit(STOPPED_EXIT_CODE)
 
     def _schedule_exit(self, reason: str) -> None:
@@ -149,6 +149,6 @@ class ProxyChannel:
                 sys.stderr.flush()
 
     def _force_exit(self) -> None:
-        with self.exit_delay_lock:
+        with self.exit_blocking_lock:
             if not self.finished:
                 os._exit(STOPPED_EXIT_CODE)

@@ -33,7 +33,7 @@ from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS, TensorInbox
 from paceline.network.tls import TlsCredentials
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.system.system_calls import pidfd_kill, pidfd_open
 
 _POLL_INTERVAL_S = 0.1  # how often a waiting proxy checks whether the run is being stopped
@@ -43,7 +43,7 @@ _KILL_TIMEOUT_S = 1.0  # how long to wait for a killed process to end
 _MessageT = TypeVar("_MessageT", remote_messages.RpcRequest, remote_messages.WorkerResponse)
 
 
-def next_event(inbox: TensorInbox, run_state: RunState) -> LinkEvent | None:
+def poll_link_event(inbox: TensorInbox, run_state: RunState) -> LinkEvent | None:
     """Returns the next event, or None if none arrives within _POLL_INTERVAL_S. Raises Aborted if the run is being
     stopped."""
     try:
@@ -88,7 +88,7 @@ def listen_as_proxy(
     messages. ``on_event`` handles messages and the ends of links. ``get_buffer`` returns memory for received data.
     Raises HostError."""
     settings = LinkSettings(
-        identity=Peer(context.rank, "proxy"),
+        identity=PeerIdentity(context.rank, "proxy"),
         job_name=endpoints.job_name,
         message_types=message_types,
         on_event=on_event,
@@ -101,7 +101,7 @@ def listen_as_proxy(
     try:
         yield
     finally:
-        listener.close_all()
+        listener.close_with_all_links()
 
 
 @contextmanager
@@ -135,9 +135,9 @@ class WorkerConnection:
             context.job.hang_timeout,
         )
         self.worker_pidfd = -1  # descriptor (pidfd) of the worker's process, if it is on this host
-        self.worker_maps_memory = False  # True if the worker uses the coordinator's memory
+        self.worker_uses_shared_memory = False  # True if the worker uses the coordinator's memory
 
-    def register_process(self, pid: int) -> None:
+    def open_worker_pidfd(self, pid: int) -> None:
         """Records the worker's pid, if it runs on this host."""
         with suppress(OSError, OverflowError):
             self.worker_pidfd = pidfd_open(pid)
@@ -146,7 +146,7 @@ class WorkerConnection:
         """Raises WorkersLost if another process has connected as this worker."""
         while not self.inbox.events.empty():
             if isinstance(self.inbox.events.get(), PeerConnected):
-                raise self.worker_lost_error("another process has taken its place")
+                raise self.kill_and_make_lost_error("another process has taken its place")
 
     def receive_request(self) -> remote_messages.RpcRequest:
         """Waits for the worker's next call. Raises Aborted."""
@@ -168,7 +168,7 @@ class WorkerConnection:
         try:
             yield
         except LinkEndedError as error:
-            raise self.worker_lost_error(str(error)) from None
+            raise self.kill_and_make_lost_error(str(error)) from None
 
     def flush(self) -> None:
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER), self.raise_on_disconnect():
@@ -177,10 +177,10 @@ class WorkerConnection:
     def _receive_message(self, message_type: type[_MessageT]) -> _MessageT:
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER):
             while True:
-                event = next_event(self.inbox, self._run_state)
+                event = poll_link_event(self.inbox, self._run_state)
                 if event is not None and event.link is not self.link:
                     if isinstance(event, PeerConnected):  # the worker was restarted: its new process needs a new proxy
-                        raise self.worker_lost_error("another process has taken its place")
+                        raise self.kill_and_make_lost_error("another process has taken its place")
                     continue
                 match event:
                     case PeerMessage(message=message) if isinstance(message, message_type):
@@ -188,26 +188,28 @@ class WorkerConnection:
                     case PeerMessage(message=remote_messages.ScriptOutput(data=data)):
                         os.write(1, data)  # the proxy's stdout is the worker's log
                     case PeerMessage(message=remote_messages.IdleReport(idle_s=idle_s)):
-                        if idle_s >= self._hang_timeout_s and self._run_state.is_awaited(self.rank):
+                        if idle_s >= self._hang_timeout_s and self._run_state.is_blocking_other_workers(self.rank):
                             why = f"it made no progress for {idle_s:.0f} s while other workers waited for it"
-                            raise self.worker_lost_error(why)
+                            raise self.kill_and_make_lost_error(why)
                     case PeerMessage(message=remote_messages.SigtermReceived(may_restart=may_restart)):
                         if may_restart and self._run_state.has_unreplaced_worker:
-                            raise self.worker_lost_error("the worker is restarted together with another missing worker")
+                            raise self.kill_and_make_lost_error(
+                                "the worker is restarted together with another missing worker"
+                            )
                         self._launcher_channel.send(messages.Interrupt(1))
                     case Disconnected(reason=reason):
                         self._disconnect_reason = f"{reason}, then "
                     case Reconnected():
                         self._disconnect_reason = ""
                     case LinkClosed(reason=reason):
-                        raise self.worker_lost_error(
+                        raise self.kill_and_make_lost_error(
                             (self._disconnect_reason + reason).replace(str(self.link.peer), "it")
                         )
 
-    def worker_lost_error(self, reason: str) -> WorkersLost:
+    def kill_and_make_lost_error(self, reason: str) -> WorkersLost:
         """Returns the error for a lost worker. Kills the worker if it maps the coordinator's memory, so that it cannot
         write there later."""
-        if self.worker_pidfd >= 0 and self.worker_maps_memory:
+        if self.worker_pidfd >= 0 and self.worker_uses_shared_memory:
             with suppress(ProcessLookupError):
                 pidfd_kill(self.worker_pidfd)
             select.select([self.worker_pidfd], [], [], _KILL_TIMEOUT_S)

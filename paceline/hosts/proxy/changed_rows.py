@@ -18,11 +18,11 @@ class ChangedRowTracker:
     def __init__(self, memory: OptimizerMemory, spec: OptimizerSpec) -> None:
         self._memory, self._spec = memory, spec
         # Table -> (step, number of loaded checkpoints) at the last call.
-        self._last_sent_versions: dict[int, tuple[int, int]] = {}
+        self._sent_version_by_table: dict[int, tuple[int, int]] = {}
         # table -> the values sent last, for tables that do not record when each row changed
-        self._last_sent_values: dict[int, torch.Tensor] = {}
+        self._sent_values_by_table: dict[int, torch.Tensor] = {}
 
-    def take_changes(
+    def take_changed_rows(
         self, param: int, weight: torch.Tensor, row_ranges: Sequence[tuple[int, int]] = ()
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the indices and values of the rows of ``weight`` that have changed since the last call.
@@ -32,8 +32,8 @@ class ChangedRowTracker:
             return self._diff_with_last_sent(param, weight, ranges)
         # read before the rows, so that the next call finds rows that change meanwhile
         applied_step, num_loads = self._last_applied_step(), self._memory.num_checkpoint_loads[0]
-        sent_step, sent_loads = self._last_sent_versions.get(param, (-1, -1))
-        self._last_sent_versions[param] = applied_step, num_loads
+        sent_step, sent_loads = self._sent_version_by_table.get(param, (-1, -1))
+        self._sent_version_by_table[param] = applied_step, num_loads
         stamps = self._memory.row_versions[param].numpy()
         since_step = sent_step if sent_loads == num_loads else -1
         changed = [np.flatnonzero(stamps[first:end] > since_step) + first for first, end in ranges]
@@ -51,11 +51,11 @@ class ChangedRowTracker:
     def _diff_with_last_sent(
         self, param: int, weight: torch.Tensor, ranges: Sequence[tuple[int, int]]
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        last_sent = self._last_sent_values.get(param)
+        last_sent = self._sent_values_by_table.get(param)
         if last_sent is None:
-            self._last_sent_values[param] = weight.clone()
+            self._sent_values_by_table[param] = weight.clone()
             row_indices = torch.cat([torch.arange(first, end) for first, end in ranges])
-            return row_indices, self._last_sent_values[param][row_indices]
+            return row_indices, self._sent_values_by_table[param][row_indices]
         changed = [weight[first:end].ne(last_sent[first:end]).any(1).nonzero()[:, 0] + first for first, end in ranges]
         row_indices = torch.cat(changed)
         last_sent[row_indices] = rows = weight[row_indices]

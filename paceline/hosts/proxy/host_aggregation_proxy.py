@@ -50,31 +50,31 @@ class AggregatingPusher:
         use_all_gather: bool,
     ) -> None:
         self._memory, self._run_state, self._lock, self._rank = memory, context.run_state, context.lock, context.rank
-        self._group_ranks, self._uses_allreduce, self._check_wait_result = (
+        self._averaging_group_ranks, self._uses_allreduce, self._raise_if_deadlocked = (
             tuple(allreduce_ranks or host_ranks),
             bool(allreduce_ranks),
             synchronizer.raise_if_deadlocked,
         )
         # Lowest rank in the average; lowest rank on this host.
-        self._group_root, self._local_root = self._group_ranks[0], host_ranks[0]
+        self._averaging_root_rank, self._local_root = self._averaging_group_ranks[0], host_ranks[0]
         # True if the worker computes an average only when this proxy requests it.
-        averages_on_request = self._rank == self._group_root or not use_all_gather or len(host_ranks) > 1
+        averages_on_request = self._rank == self._averaging_root_rank or not use_all_gather or len(host_ranks) > 1
         self._should_fetch_average = self._rank == self._local_root and averages_on_request
         self._fetch_average, self._fetch_local_gradient = fetch_average, fetch_local_gradient
-        self.is_aggregatable = False  # True if the worker's next gradient can be averaged with others
+        self.can_average_next_gradient = False  # True if the worker's next gradient can be averaged with others
         # The last average that this proxy has requested, as (step number, each worker's averaging coefficient).
         self._last_average_request: tuple[int, list[float]] | None = None
 
     @property
     def is_group_intact(self) -> bool:
         return host_aggregation_rules.is_group_intact(
-            self._group_ranks, self._memory.ready_for_aggregation, self._run_state.num_deaths
+            self._averaging_group_ranks, self._memory.ready_for_aggregation, self._run_state.num_deaths
         )
 
     def have_all_contributed(self, step: int) -> bool:
         """True if the last step, ``step``, has used the gradients of all workers that average together."""
         return self.is_group_intact and all(
-            self._memory.worker_slots[member].has_pushed(step) for member in self._group_ranks
+            self._memory.worker_slots[member].has_pushed_gradient(step) for member in self._averaging_group_ranks
         )
 
     def claim_parameter_transfer(self, step: int, num_loads: int) -> bool:
@@ -85,24 +85,24 @@ class AggregatingPusher:
         Raises Aborted.
         """
         counters, latest = self._memory.host_param_version, host_aggregation_rules.parameter_version(step, num_loads)
-        while self._run_state.wait_until(self._can_claim_transfer):
+        while self._run_state.wait_until(self._check_can_claim_transfer):
             with self._lock:
-                if host_aggregation_rules.has_version(counters[self._local_root], latest):
+                if host_aggregation_rules.has_param_version(counters[self._local_root], latest):
                     return False
-                if host_aggregation_rules.has_transfer_finished(counters[self._local_root]) is True:
-                    counters[self._local_root] = host_aggregation_rules.encode_in_transit(latest, self._rank)
+                if host_aggregation_rules.check_transfer_finished(counters[self._local_root]) is True:
+                    counters[self._local_root] = host_aggregation_rules.encode_version_in_transit(latest, self._rank)
                     return True
         return False  # the workers of this host no longer share a copy of the parameters
 
-    def _can_claim_transfer(self) -> bool | Waiting:
+    def _check_can_claim_transfer(self) -> bool | Waiting:
         return (
-            host_aggregation_rules.has_transfer_finished(self._memory.host_param_version[self._local_root])
+            host_aggregation_rules.check_transfer_finished(self._memory.host_param_version[self._local_root])
             if self.is_group_intact
             else False
         )
 
     def mark_parameters_arrived(self, step: int, num_loads: int) -> None:
-        self._memory.host_param_version[self._local_root] = host_aggregation_rules.encode_arrived(
+        self._memory.host_param_version[self._local_root] = host_aggregation_rules.encode_version_arrived(
             host_aggregation_rules.parameter_version(step, num_loads)
         )
         self._run_state.notify(self._rank)
@@ -114,36 +114,36 @@ class AggregatingPusher:
         that norm. Raises Aborted, WorkersLost, ConfigError.
         """
         memory, run_state, rank = self._memory, self._run_state, self._rank
-        is_aggregatable = self.is_aggregatable and weight > 0  # a gradient with weight 0 is never averaged
+        is_aggregatable = self.can_average_next_gradient and weight > 0  # a gradient with weight 0 is never averaged
         memory.ready_for_aggregation[rank] = (
-            host_aggregation_rules.ready_status(step, norm_id)
+            host_aggregation_rules.ready_to_aggregate_status(step, norm_id)
             if is_aggregatable
             else host_aggregation_rules.unaggregated_status(step, norm_id)
         )
         run_state.notify(rank)
         if not (is_aggregatable and self._wait_for_average(step, norm_id)):
             self._last_average_request = None
-            if self.is_aggregatable:
+            if self.can_average_next_gradient:
                 self._fetch_local_gradient()
             memory.worker_slots[rank].write_aggregator_rank(step, None)
-        counters, value = self._progress_counter(step, norm_id)
+        counters, value = self._ready_column_and_value(step, norm_id)
         counters[rank] = value
         run_state.notify(rank)
 
-    def _progress_counter(self, step: int, norm_id: int | None) -> tuple[memoryview[int], int]:
+    def _ready_column_and_value(self, step: int, norm_id: int | None) -> tuple[memoryview[int], int]:
         """Returns the shared array in which each rank marks its gradient as ready, and the value to write there."""
         return (self._memory.last_pushed_step, step) if norm_id is None else (self._memory.last_norm_request, norm_id)
 
     def _wait_for_average(self, step: int, norm_id: int | None) -> bool:
         """Waits for the averaged gradient. Returns False if the average will not include this worker's gradient."""
-        is_root = self._rank == self._group_root
-        has_average = bool(self._run_state.wait_until(lambda: self._are_all_ready(step, norm_id)))
+        is_root = self._rank == self._averaging_root_rank
+        has_average = bool(self._run_state.wait_until(lambda: self._check_all_gradients_ready(step, norm_id)))
         if has_average and self._should_fetch_average:
-            has_average = self._ensure_average(step, norm_id)
+            has_average = self._fetch_average_if_needed(step, norm_id)
         if has_average and not is_root:
-            self._run_state.wait_until(lambda: self._is_average_ready(step, norm_id))
+            self._run_state.wait_until(lambda: self._check_average_ready(step, norm_id))
         with self._lock:
-            if is_root and has_average and self._can_aggregate(step, norm_id) is True:
+            if is_root and has_average and self._check_can_aggregate(step, norm_id) is True:
                 self._publish_average(step, norm_id)
             if self._is_average_published(step, norm_id):
                 return True
@@ -151,9 +151,9 @@ class AggregatingPusher:
         self._run_state.notify(self._rank)
         return False
 
-    def _ensure_average(self, step: int, norm_id: int | None) -> bool:
+    def _fetch_average_if_needed(self, step: int, norm_id: int | None) -> bool:
         """Makes the worker average the gradients, if not done yet. Returns whether shared memory has the average."""
-        slots = [self._memory.worker_slots[member] for member in self._group_ranks]
+        slots = [self._memory.worker_slots[member] for member in self._averaging_group_ranks]
         average = (step, [slot.averaging_weight(step) for slot in slots])
         is_unchanged = average == self._last_average_request and all(slot.was_norm_computed(step) for slot in slots)
         # Gradients are averaged only once.
@@ -164,65 +164,66 @@ class AggregatingPusher:
         self._last_average_request = average
         return self._fetch_average(*average)
 
-    def _is_average_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
-        result = self._are_all_ready(step, norm_id)
-        if result is True and self._rank != self._group_root and not self._is_average_published(step, norm_id):
+    def _check_average_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
+        result = self._check_all_gradients_ready(step, norm_id)
+        if result is True and self._rank != self._averaging_root_rank and not self._is_average_published(step, norm_id):
             return Waiting(
-                self._group_root, f"worker {self._group_root} has not sent what its host brings to step {step}"
+                self._averaging_root_rank,
+                f"worker {self._averaging_root_rank} has not sent what its host brings to step {step}",
             )
         return result
 
-    def _are_all_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
+    def _check_all_gradients_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
         """Returns whether all workers' gradients can be averaged, or a ``Waiting`` object while that is unknown."""
         if self._is_average_published(step, norm_id):
             return True
         if norm_id is not None:
-            for member in self._group_ranks:
+            for member in self._averaging_group_ranks:
                 if (
                     host_aggregation_rules.has_gradient_for_step(step, member, self._memory.ready_for_aggregation)
                     and self._memory.last_norm_request[member] < norm_id
                 ):
                     raise missing_clip_call_error(self._rank, member, step)
-            return self._check_wait_result(self._can_aggregate(step, norm_id))
-        return self._can_aggregate(step, norm_id)
+            return self._raise_if_deadlocked(self._check_can_aggregate(step, norm_id))
+        return self._check_can_aggregate(step, norm_id)
 
     def _publish_average(self, step: int, norm_id: int | None) -> None:
-        memory, root = self._memory, self._group_root
-        for member in self._group_ranks:
+        memory, root = self._memory, self._averaging_root_rank
+        for member in self._averaging_group_ranks:
             memory.worker_slots[member].write_aggregator_rank(step, root)
             # only an optimizer step updates the host's copy of the parameters; a gradient norm does not
             if norm_id is None:
-                memory.host_param_version[member] = host_aggregation_rules.encode_arrived(
+                memory.host_param_version[member] = host_aggregation_rules.encode_version_arrived(
                     host_aggregation_rules.parameter_version(step, memory.num_checkpoint_loads[0])
                 )
-        counters, value = self._progress_counter(step, norm_id)
+        counters, value = self._ready_column_and_value(step, norm_id)
         counters[root] = value
 
     def _is_average_published(self, step: int, norm_id: int | None) -> bool:
-        counters, value = self._progress_counter(step, norm_id)
+        counters, value = self._ready_column_and_value(step, norm_id)
         return host_aggregation_rules.is_in_pushed_average(self._rank, step, counters, self._memory.worker_slots, value)
 
-    def _can_aggregate(self, step: int, norm_id: int | None) -> bool | Waiting:
+    def _check_can_aggregate(self, step: int, norm_id: int | None) -> bool | Waiting:
         memory, run_state = self._memory, self._run_state
-        result = host_aggregation_rules.can_aggregate(
-            step, self._group_ranks, memory.ready_for_aggregation, run_state.num_deaths, run_state, norm_id
+        result = host_aggregation_rules.check_can_aggregate(
+            step, self._averaging_group_ranks, memory.ready_for_aggregation, run_state.num_deaths, run_state, norm_id
         )
         if norm_id is None and result is True:
             # An average has only one clipping factor, so all gradients must have been clipped by the same factor.
-            return len({memory.worker_slots[member].clip_coef(step) for member in self._group_ranks}) == 1
+            return len({memory.worker_slots[member].clip_coef(step) for member in self._averaging_group_ranks}) == 1
         return result
 
 
 class ProxyGradientPusher(MultiHostPusher):
     # 1 for each parameter with a gradient; None: gradients are in ``ParameterDescription.grad``.
-    grad_mask: bytes | None = None
+    has_grad_mask: bytes | None = None
     received_clip_coef: float | None = None  # the factor by which the script has clipped the gradient after it was sent
     # Lets a host's workers send only their average; None: each sends its own.
-    host_pusher: AggregatingPusher | None = None
+    aggregating_pusher: AggregatingPusher | None = None
 
     def write_gradient(self, *, skip_gradient: bool, is_local_step: bool) -> tuple[bool, float | None]:
-        if self.grad_mask is not None:
-            self._replica.write_has_grad_mask(self.grad_mask)
+        if self.has_grad_mask is not None:
+            self._replica.write_has_grad_mask(self.has_grad_mask)
             return True, self.received_clip_coef
         return (
             (True, self.received_clip_coef)
@@ -230,17 +231,19 @@ class ProxyGradientPusher(MultiHostPusher):
             else super().write_gradient(skip_gradient=False, is_local_step=is_local_step)
         )
 
-    def write_for_norm(self) -> bool:
-        if self.grad_mask is None:
-            return super().write_for_norm()
-        self._replica.write_has_grad_mask(self.grad_mask)
+    def write_gradients_for_norm(self) -> bool:
+        if self.has_grad_mask is None:
+            return super().write_gradients_for_norm()
+        self._replica.write_has_grad_mask(self.has_grad_mask)
         return True
 
     def write_batch_gradient(self, batch: int) -> bool:
-        is_finite = self.write_for_norm()
+        is_finite = self.write_gradients_for_norm()
         self._memory.batch_slots[batch].zero_block_flags.zero_()
         for component, received in zip(
-            self._memory.batch_slots[batch].iter_transfer_views(), self._replica.slot.iter_transfer_views(), strict=True
+            self._memory.batch_slots[batch].iter_transfer_views(),
+            self._replica.worker_slot.iter_transfer_views(),
+            strict=True,
         ):
             component.copy_(received)
         return is_finite
@@ -249,10 +252,12 @@ class ProxyGradientPusher(MultiHostPusher):
         return self.received_clip_coef
 
     def announce_gradient(self, step: int, weight: float) -> None:
-        (super().announce_gradient if self.host_pusher is None else self.host_pusher.push)(step, weight)
+        (super().announce_gradient if self.aggregating_pusher is None else self.aggregating_pusher.push)(step, weight)
 
     def request_norm(self, step: int, weight: float, request_seq: int) -> None:
-        (super().request_norm if self.host_pusher is None else self.host_pusher.push)(step, weight, request_seq)
+        (super().request_norm if self.aggregating_pusher is None else self.aggregating_pusher.push)(
+            step, weight, request_seq
+        )
 
     def fetch_from_servers(self, *, parameters: bool, state: bool) -> None:
         memory, run_state, spec = self._memory, self._run_state, self._spec
@@ -264,7 +269,7 @@ class ProxyGradientPusher(MultiHostPusher):
         memory.remote_fetch_ids[0] = fetch_id = next_fetch_id(
             memory.remote_fetch_ids[0], parameters=parameters, state=state
         )
-        run_state.wake_all()  # wakes the servers, which sleep until a worker sends a gradient
+        run_state.wake_all_futex_waiters()  # wakes the servers, which sleep until a worker sends a gradient
         for server in remote_servers:
             while (seen := memory.remote_fetch_ids[1 + server]) < fetch_id:
                 if run_state.is_aborting:

@@ -28,14 +28,16 @@ class ProxyModelBuffers:
         tensors = make_zero_tensors(layout.entries)
         self._buffers.append(tensors)
         self.receive_buffers()
-        runtime.average_buffers([(e.name, tensor) for e, tensor in zip(layout.entries, tensors, strict=True)])
+        runtime.register_buffers_to_average(
+            [(e.name, tensor) for e, tensor in zip(layout.entries, tensors, strict=True)]
+        )
 
     def receive_buffers(self) -> None:
         for index, tensors in enumerate(self._buffers):
             for position, tensor in enumerate(tensors):
                 self._channel.inbox.take_into(f"buffers/{index}/{position}", tensor)
 
-    def send_if_due(self, num_epochs: int, *, force: bool) -> bool:
+    def send_averaged_buffers_if_due(self, num_epochs: int, *, force: bool) -> bool:
         """Sends the models' averaged buffers if an epoch has ended since they were last sent, or if ``force`` is set.
 
         Returns True if they were sent. ``num_epochs``: the number of finished epochs.
@@ -66,16 +68,16 @@ class ProxyEpochHandler:
         self._runtime, self._epoch_tracker, self.model_buffers = runtime, runtime.epoch_tracker, buffers
         self._started_loaders: set[int] = set()  # data loaders that the script has begun to iterate
         # loaders that have begun a real epoch, not only one that is skipped after a resume
-        self._reading_loaders: set[int] = set()
+        self._loaders_past_replay: set[int] = set()
 
     def handle_loop_call(self, call: RpcCall) -> Any:
         """Validates a call about the script's loop over a data loader, and returns the answer to it."""
         loader: Any = getattr(call, "loader", None)
         if call.is_call_to(RpcMethods.begin_loop, RpcMethods.report_data_fingerprint):
-            self._validate_loader(loader)
+            self._validate_loader_index(loader)
         elif loader is not None:
             self._require_started_epoch(
-                loader, self._reading_loaders if call.is_call_to(*_CALLS_NEEDING_BATCHES) else self._started_loaders
+                loader, self._loaders_past_replay if call.is_call_to(*_CALLS_NEEDING_BATCHES) else self._started_loaders
             )
         if call.is_call_to(RpcMethods.end_loop, RpcMethods.on_loop_break):
             self.model_buffers.receive_buffers()
@@ -83,7 +85,7 @@ class ProxyEpochHandler:
         if call.is_call_to(RpcMethods.begin_loop):
             self._started_loaders.add(loader)
             if result[0]:
-                self._reading_loaders.add(loader)
+                self._loaders_past_replay.add(loader)
         return result
 
     def wrap_loader(self, fingerprint: int, batch_size: int) -> int:
@@ -94,46 +96,46 @@ class ProxyEpochHandler:
         sizes_of = (
             None
             if sizes is None
-            else sizes.global_batch_splitter(
-                self._require_started_epoch(loader, self._started_loaders), epoch, sharding
-            )
+            else sizes.make_batch_sizes_fn(self._require_started_epoch(loader, self._started_loaders), epoch, sharding)
         )
         return [] if sizes_of is None else list(sizes_of(global_batch))
 
     def get_split_history(self, loader: int, epoch: int, sharding: int) -> list[tuple[int, list[int]]]:
         sizes = self._runtime.batch_balancer
-        history = () if sizes is None else sizes.split_sizes(self._validate_loader(loader), epoch, sharding)
+        history = (
+            () if sizes is None else sizes.batch_size_changes(self._validate_loader_index(loader), epoch, sharding)
+        )
         return [(first, list(split_sizes)) for first, split_sizes in history]
 
     def acquire_lease(self, loader: int, total: int | None, min_index: int, should_begin: bool) -> int | None:
-        leases = self._get_leases(loader)
+        leases = self._get_lease_source(loader)
         while True:
             ordinal = leases.acquire(total, min_index)
             if ordinal is None or not should_begin or leases.start_lease():
                 return ordinal
 
     def cancel_last_lease(self, loader: int) -> None:
-        self._get_leases(loader).cancel_last_lease()
+        self._get_lease_source(loader).cancel_last_lease()
 
     def start_lease(self, loader: int) -> bool:
-        return self._get_leases(loader).start_lease()
+        return self._get_lease_source(loader).start_lease()
 
     def current_epoch(self, loader: int) -> int:
-        return self._runtime.stored_variables.current_epoch(self._validate_loader(loader))
+        return self._runtime.stored_variables.current_epoch(self._validate_loader_index(loader))
 
     def num_missed_batches(self) -> int | None:
-        return self._runtime.stored_variables.num_missed_batches()
+        return self._runtime.stored_variables.num_batches_since_snapshot()
 
     def wait_for_peer_snapshot(self, loader: int) -> int | None:
-        return self._runtime.stored_variables.wait_for_peer_snapshot(self._validate_loader(loader))
+        return self._runtime.stored_variables.wait_for_peer_snapshot(self._validate_loader_index(loader))
 
     def forbid_replay(self) -> None:
         self._runtime.stored_variables.forbid_replay()
 
     def set_muted(self, is_muted: bool) -> None:
-        self._runtime.stored_variables.set_muted(is_muted)
+        self._runtime.stored_variables.set_replay_muted(is_muted)
 
-    def _validate_loader(self, loader: Any) -> int:
+    def _validate_loader_index(self, loader: Any) -> int:
         if not 0 <= loader < self._epoch_tracker.num_loaders:
             raise ConfigError(
                 f"received a request for loader {loader}; {self._epoch_tracker.num_loaders} have been wrapped"
@@ -145,7 +147,7 @@ class ProxyEpochHandler:
             raise ConfigError(f"received a request for loader {loader} before its epoch has begun")
         return loader
 
-    def _get_leases(self, loader: int) -> LeaseSource:
+    def _get_lease_source(self, loader: int) -> LeaseSource:
         leases = self._epoch_tracker.leases(loader)
         if leases is None:
             raise ConfigError(f"received a request for a lease, but loader {loader} has none")

@@ -15,7 +15,7 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.errors import ConfigError
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.network.tensor_bytes import as_bytes, to_safetensors_entry
-from paceline.protocol.hosts.remote_messages import FinalTensor, FinalWeights, GetFinalWeights
+from paceline.protocol.hosts.remote_messages import FinalWeightDescription, FinalWeights, GetFinalWeights
 
 
 def write_final_weights(
@@ -32,10 +32,10 @@ def write_final_weights(
     try:
         weights = msgspec.convert(description, FinalWeights)
         for index, entry in enumerate(weights.tensors):
-            if entry.shared_param is None:
+            if entry.optimizer_and_param_index is None:
                 group[entry.name] = _to_safetensors_entry(entry, channel.inbox.take(f"final/{index}", torch.uint8))
             else:
-                dist_optimizer, parameter = entry.shared_param
+                dist_optimizer, parameter = entry.optimizer_and_param_index
                 group[entry.name] = to_safetensors_entry(
                     latest[id(dist_optimizers[dist_optimizer].parameters[parameter])]
                 )
@@ -44,7 +44,7 @@ def write_final_weights(
     write_weights(path, group, weights.metadata)
 
 
-def _to_safetensors_entry(description: FinalTensor, data: torch.Tensor) -> safetensors.RawTensor:
+def _to_safetensors_entry(description: FinalWeightDescription, data: torch.Tensor) -> safetensors.RawTensor:
     _, item_bytes = safetensors.DTYPES.get(description.dtype, ("", 0))
     if math.prod(description.shape) * item_bytes != len(data):
         raise ConfigError(

@@ -19,10 +19,10 @@ from paceline.hosts.allreduce.reducers import should_all_gather
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.host_aggregation_proxy import AggregatingPusher, ProxyGradientPusher, opt_out_of_aggregation
-from paceline.hosts.servers.server_sharding import combined_range
+from paceline.hosts.servers.server_sharding import param_range_of_servers
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol.hosts import mirror_messages
-from paceline.protocol.hosts.rpc_methods import OptimizerDescription, PushedGradients
+from paceline.protocol.hosts.rpc_methods import OptimizerDescription, PushedGradientsInfo
 
 
 class ProxyGradientReceiver:
@@ -41,36 +41,40 @@ class ProxyGradientReceiver:
         channel: WorkerConnection,
     ) -> None:
         spec, job = dist_optimizer.spec, context.job
-        self.dist_optimizer, self.index, self._placement, self._context = (
+        self.dist_optimizer, self.index, self._param_placement, self._context = (
             dist_optimizer,
             index,
-            description.placement,
+            description.param_placement,
             context,
         )
         self._channel, self._inbox = channel, channel.inbox
-        self._layout, self._slot = spec.param_layout, dist_optimizer.memory.worker_slots[context.rank]
+        self._layout, self._worker_slot = spec.param_layout, dist_optimizer.memory.worker_slots[context.rank]
         self.has_remote_servers = spec.num_server_hosts > 1  # True if several hosts have parameter servers
         # The parameters that servers on the coordinator's host update. None if these servers update all parameters.
-        self._local_server_range = (
-            combined_range(spec, range(0, spec.max_servers, spec.num_server_hosts)) if self.has_remote_servers else None
+        self._local_servers_param_range = (
+            param_range_of_servers(spec, range(0, spec.max_servers, spec.num_server_hosts))
+            if self.has_remote_servers
+            else None
         )
-        self._is_sync = job.pace.averages_gradients
-        in_slot = self._is_sync or self.has_remote_servers
-        self._received_gradients = ReceivedGradients(self._inbox, index, self._layout, self._slot, in_slot=in_slot)
+        self._is_sync_pace = job.pace.averages_gradients
+        in_slot = self._is_sync_pace or self.has_remote_servers
+        self._received_gradients = ReceivedGradients(
+            self._inbox, index, self._layout, self._worker_slot, in_slot=in_slot
+        )
         self._codec = codec_registry.make_codec(job.codec)
         # Compresses parameters for the worker; None: no compression.
         self._compressor: CoordinatorCompressor | None = None
         self._create_compressor()
         self._sent_bytes = 0
-        self._host_ranks = description.host_ranks or [context.rank]
+        self._same_host_ranks = description.same_host_ranks or [context.rank]
         # Lets a host's workers send only their average; None: each sends its own.
-        self._host_pusher: AggregatingPusher | None = None
-        if description.host_ranks and dist_optimizer.step_synchronizer is not None:
-            self._host_pusher = AggregatingPusher(
+        self._aggregating_pusher: AggregatingPusher | None = None
+        if description.same_host_ranks and dist_optimizer.step_synchronizer is not None:
+            self._aggregating_pusher = AggregatingPusher(
                 dist_optimizer.step_synchronizer,
                 dist_optimizer.memory,
                 context,
-                self._host_ranks,
+                self._same_host_ranks,
                 description.allreduce_ranks,
                 self._fetch_average,
                 self._fetch_local_gradient,
@@ -80,11 +84,11 @@ class ProxyGradientReceiver:
             opt_out_of_aggregation(dist_optimizer.memory, context)
 
     def _create_compressor(self) -> None:
-        if self._codec is not None and self._placement == mirror_messages.PRIVATE_COPY:
+        if self._codec is not None and self._param_placement == mirror_messages.PRIVATE_COPY:
             dense_buckets = (
                 make_buckets(self._layout)
-                if self._local_server_range is None
-                else self._local_server_range.intersect_buckets(make_buckets(self._layout))
+                if self._local_servers_param_range is None
+                else self._local_servers_param_range.intersect_buckets(make_buckets(self._layout))
             )
             self._compressor = CoordinatorCompressor(self._codec, dense_buckets, f"{self.index}", self._inbox)
 
@@ -94,46 +98,50 @@ class ProxyGradientReceiver:
         assert isinstance(pusher, ProxyGradientPusher), "the context of a proxy has its hooks"
         return pusher
 
-    def receive_gradients(self, pushed: PushedGradients, *, is_compressed: bool = True) -> None:
+    def receive_gradients(self, pushed: PushedGradientsInfo, *, is_compressed: bool = True) -> None:
         """Prepares a remote worker's gradients for an optimizer step, or to compute their norm. Raises ConfigError.
 
         Pass ``is_compressed=False`` if the worker has sent them uncompressed although the run has a codec."""
         self._pusher.received_clip_coef = pushed.clip_coef
-        if pushed.is_deferred:
-            self._use_deferred_gradients(pushed.grad_mask, pushed.sparse_row_counts)
+        if pushed.is_sent_on_request:
+            self._use_deferred_gradients(pushed.has_grad_mask, pushed.sparse_row_counts)
             if self._compressor is not None and is_compressed:
                 self._compressor.decode_gradients(self._received_gradients.flat_gradients)
-        elif self._is_sync and not self.has_remote_servers and pushed.is_finite:
-            self._use_slot_gradients(pushed.grad_mask, pushed.sparse_row_counts)
+        elif self._is_sync_pace and not self.has_remote_servers and pushed.is_finite:
+            self._use_slot_gradients(pushed.has_grad_mask, pushed.sparse_row_counts)
         else:
-            self._set_gradients(pushed.grad_mask, pushed.sparse_row_counts)
+            self._assign_param_grads(pushed.has_grad_mask, pushed.sparse_row_counts)
 
     def _use_slot_gradients(self, mask: bytes, row_counts: dict[int, int]) -> None:
         """Uses the gradients that arrived in shared memory. The worker has checked them for NaN and infinity."""
-        self._prepare_gradients(mask)
+        self._reset_and_decode_gradients(mask)
         for param_index in (
-            self._slot.sparse_indices if mask and self._placement != mirror_messages.COORDINATOR_MEMORY else ()
+            self._worker_slot.sparse_indices
+            if mask and self._param_placement != mirror_messages.COORDINATOR_MEMORY
+            else ()
         ):
             if mask[param_index]:
                 self._received_gradients.read_sparse_rows(param_index, row_counts)
             else:
                 # Else the rows of an earlier step would be averaged again.
                 self._received_gradients.write_row_count(param_index, 0)
-        self._pusher.grad_mask = mask or None
+        self._pusher.has_grad_mask = mask or None
 
     def _use_deferred_gradients(self, mask: bytes, row_counts: dict[int, int]) -> None:
         """Prepares a step with gradients that the worker averages on its host, or sends directly to servers."""
-        if (self._host_pusher is None and not self.has_remote_servers) or len(mask) != len(
+        if (self._aggregating_pusher is None and not self.has_remote_servers) or len(mask) != len(
             self.dist_optimizer.parameters
         ):
             raise ConfigError(f"worker {self._channel.rank} sent the average gradient of {len(mask)} parameters")
         self._clear_gradients()
-        for param_index in self._slot.sparse_indices if self._placement != mirror_messages.COORDINATOR_MEMORY else ():
+        for param_index in (
+            self._worker_slot.sparse_indices if self._param_placement != mirror_messages.COORDINATOR_MEMORY else ()
+        ):
             # Stores only the number of sparse rows. After an all-reduce, the worker sends the rows only on request.
             self._received_gradients.write_row_count(param_index, row_counts.get(param_index, 0))
-        self._pusher.grad_mask = mask
-        if self._host_pusher is not None:
-            self._host_pusher.is_aggregatable = True
+        self._pusher.has_grad_mask = mask
+        if self._aggregating_pusher is not None:
+            self._aggregating_pusher.can_average_next_gradient = True
 
     def _fetch_average(self, step: int, weights: list[float]) -> bool:
         sent_bytes = self._channel.call_worker(mirror_messages.SendAverage(self.index, step, weights)).value
@@ -145,22 +153,22 @@ class ProxyGradientReceiver:
     def _fetch_local_gradient(self) -> None:
         self._channel.call_worker(mirror_messages.SendLocalGradient(self.index))
 
-    def _set_gradients(self, mask: bytes, row_counts: dict[int, int]) -> None:
+    def _assign_param_grads(self, mask: bytes, row_counts: dict[int, int]) -> None:
         """Sets ``grad`` of the parameters in ``mask`` to the received gradients, and ``grad`` of all others to None.
         ``row_counts``: index of an embedding table -> number of rows in its gradient. Raises ConfigError."""
-        self._prepare_gradients(mask)
+        self._reset_and_decode_gradients(mask)
         for param_index, has_gradient in enumerate(mask):
             if has_gradient:
                 self.dist_optimizer.parameters[param_index].grad = self._received_gradients.get_gradient(
                     param_index, row_counts
                 )
 
-    def _prepare_gradients(self, mask: bytes) -> None:
+    def _reset_and_decode_gradients(self, mask: bytes) -> None:
         """Clears the last step's gradients. ``mask``: 1 for each parameter with a new gradient. Raises ConfigError."""
         self._clear_gradients()
-        self._pusher.grad_mask = None
-        if self._host_pusher is not None:
-            self._host_pusher.is_aggregatable = False
+        self._pusher.has_grad_mask = None
+        if self._aggregating_pusher is not None:
+            self._aggregating_pusher.can_average_next_gradient = False
         if mask and len(mask) != len(self.dist_optimizer.parameters):
             raise ConfigError(f"received {len(mask)} gradients for {len(self.dist_optimizer.parameters)} parameters")
         if mask and self._compressor is not None and not self.has_remote_servers:
@@ -179,13 +187,13 @@ class ProxyGradientReceiver:
             if self._compressor is not None:
                 latest, vectors = self.dist_optimizer.latest_flat_parameters(), self._received_gradients.flat_gradients
                 self._compressor.decode_gradients(vectors)
-                for vector in self._compressor.compressed_vectors:
+                for vector in self._compressor.compressed_vector_names:
                     vectors[vector].add_(latest[vector])  # the worker has sent its difference from the latest values
             with torch.no_grad():
                 for param_index, parameter in enumerate(parameters):
                     parameter.copy_(self._received_gradients.dense_gradient(param_index))
         elif has_update:
-            self._set_gradients(mask, {})
+            self._assign_param_grads(mask, {})
         if nonfinite_param is not None:
             if nonfinite_param >= len(parameters):
                 raise ConfigError(f"received the number {nonfinite_param} of a parameter; there are {len(parameters)}")
@@ -205,7 +213,7 @@ class ReceivedGradients:
     """
 
     def __init__(self, inbox: TensorInbox, index: int, layout: FlatLayout, slot: WorkerSlot, *, in_slot: bool) -> None:
-        self._inbox, self._optimizer_index, self._layout, self._slot, self._arrives_in_slot = (
+        self._inbox, self._optimizer_index, self._layout, self._worker_slot, self._arrives_in_shared_memory = (
             inbox,
             index,
             layout,
@@ -244,11 +252,11 @@ class ReceivedGradients:
         if param_index not in row_counts:
             raise ConfigError(f"received rows of {entry.name} without their count")
         count, unique = abs(row_counts[param_index]), row_counts[param_index] >= 0
-        if self._arrives_in_slot:
+        if self._arrives_in_shared_memory:
             row_indices = self.write_row_count(param_index, row_counts[param_index])[1 : count + 1]
-            values = self._slot.gradient[entry.vector_name][entry.offset :][: count * entry.sparse_row_length].view(
-                -1, entry.sparse_row_length
-            )
+            values = self._worker_slot.gradient[entry.vector_name][entry.offset :][
+                : count * entry.sparse_row_length
+            ].view(-1, entry.sparse_row_length)
             values = values[: sparse_gradients.count_value_rows(row_indices)]
         else:
             row_indices = self._inbox.take(f"numbers/{index}/{param_index}", torch.int64)
@@ -269,7 +277,7 @@ class ReceivedGradients:
 
     def write_row_count(self, param_index: int, signed_count: int) -> torch.Tensor:
         """Writes a sparse gradient's row count to shared memory. Returns this memory: the count, then row indices."""
-        row_buffer = self._slot.sparse_indices[param_index]
+        row_buffer = self._worker_slot.sparse_indices[param_index]
         if abs(signed_count) >= len(row_buffer):
             raise ConfigError(f"received {abs(signed_count)} rows of a table with {len(row_buffer) - 1}")
         row_buffer[0] = signed_count

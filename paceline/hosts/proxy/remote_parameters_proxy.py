@@ -33,7 +33,7 @@ from paceline.hosts.proxy.changed_rows import ChangedRowTracker
 from paceline.hosts.proxy.host_aggregation_proxy import opt_out_of_aggregation
 from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradientReceiver
 from paceline.hosts.proxy.standby_checkpoint_proxy import StandbyMetadataBuilder
-from paceline.hosts.servers.server_sharding import send_span
+from paceline.hosts.servers.server_sharding import send_parameter_span
 from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import send_nested_dict, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
@@ -44,7 +44,7 @@ _PARAMETER_SYNC_CALLS = (
     RpcMethods.wait_for_more_batches,
     RpcMethods.end_loop,
     RpcMethods.begin_loop,
-    RpcMethods.is_participating,
+    RpcMethods.join_run_unless_replaying,
     RpcMethods.barrier,
     RpcMethods.broadcast,
     RpcMethods.wrap_loader,
@@ -58,36 +58,42 @@ def wrap_remote_optimizer(
 
     Returns the wrapper and, if the worker maps the coordinator's memory, the process ID and file descriptor for that.
     """
-    collectives, shares_memory = runtime.collectives, description.placement == mirror_messages.COORDINATOR_MEMORY
-    index = len(runtime.dist_optimizers) if description.replaced_index is None else description.replaced_index
+    collectives, shares_memory = runtime.collectives, description.param_placement == mirror_messages.COORDINATOR_MEMORY
+    index = (
+        len(runtime.dist_optimizers)
+        if description.replaced_optimizer_index is None
+        else description.replaced_optimizer_index
+    )
     if index > len(runtime.dist_optimizers):
         raise ConfigError(f"worker {runtime.rank} wants to replace exchange {index}, which does not exist")
     optimizer, names, sparse_param_ids = rebuild_optimizer(description)
     if not description.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
         add_embedding_placeholder(optimizer)
     validate_averaging_ranks(description, runtime.rank, runtime.context.job.workers)
-    collectives.keeps_descriptor = shares_memory
+    collectives.should_keep_memory_fd_open = shares_memory
     fetch = partial(fetch_initial_values, channel, non_embedding_parameters(optimizer), optimizer)
     dist_optimizer = runtime.register_optimizer(
         optimizer,
         names,
         sparse_param_ids,
         use_shared_memory=True,
-        replaces=description.replaced_index,
+        replaces=description.replaced_optimizer_index,
         fingerprint=description.fingerprint,
         fetch=fetch,
     )
-    collectives.keeps_descriptor = False
+    collectives.should_keep_memory_fd_open = False
     if msgspec.msgpack.encode(dist_optimizer.spec) != description.spec:
         raise ConfigError(
             f"{type(optimizer).__name__} has other state on worker {runtime.rank} than on the coordinator's machine",
             why="the machines have different versions of torch, or of the module with the optimizer",
             fix="install the same versions on all machines; paceline doctor shows them",
         )
-    channel.worker_maps_memory = channel.worker_maps_memory or shares_memory
+    channel.worker_uses_shared_memory = channel.worker_uses_shared_memory or shares_memory
     proxy_optimizer = ProxyOptimizer(dist_optimizer, index, description, runtime.context, channel)
-    proxy_optimizer.standby_metadata = StandbyMetadataBuilder(runtime, index) if description.is_standby else None
-    return proxy_optimizer, (os.getpid(), collectives.open_descriptor) if shares_memory else None
+    proxy_optimizer.standby_metadata_builder = (
+        StandbyMetadataBuilder(runtime, index) if description.is_on_standby_host else None
+    )
+    return proxy_optimizer, (os.getpid(), collectives.open_memory_fd) if shares_memory else None
 
 
 class ProxyOptimizer(ProxyGradientReceiver):
@@ -103,39 +109,42 @@ class ProxyOptimizer(ProxyGradientReceiver):
     ) -> None:
         super().__init__(dist_optimizer, index, description, context, channel)
         self._link = channel.link
-        self._worker_version = -1  # the last step that the worker's parameters include; -1: it has no parameters
-        self._worker_num_loads = 0  # how many loaded checkpoints the worker's parameters include
-        self._worker_has_state = False  # True if the worker has the latest optimizer state
+        self._worker_param_step = -1  # the last step that the worker's parameters include; -1: it has no parameters
+        self._worker_num_checkpoint_loads = 0  # how many loaded checkpoints the worker's parameters include
+        self._worker_has_optimizer_state = False  # True if the worker has the latest optimizer state
         # True if the worker's parameters are inexact, since they were sent compressed.
         self.has_lossy_parameters = False
-        self._changed_rows = ChangedRowTracker(dist_optimizer.memory, dist_optimizer.spec)
-        self._is_local_root = context.rank == self._host_ranks[0]
-        self._forwarder: MirrorForwarder | None = None
+        self._changed_row_tracker = ChangedRowTracker(dist_optimizer.memory, dist_optimizer.spec)
+        self._is_local_root = context.rank == self._same_host_ranks[0]
+        self._mirror_forwarder: MirrorForwarder | None = None
         # reports the data position with each step; None unless the worker is on the backup machine
-        self.standby_metadata: StandbyMetadataBuilder | None = None
-        if description.placement in (
+        self.standby_metadata_builder: StandbyMetadataBuilder | None = None
+        if description.param_placement in (
             mirror_messages.WORKER_MIRROR,
             mirror_messages.HOST_MIRROR,
             mirror_messages.REDUCER_MIRROR,
         ):
-            source_ranks = [worker for worker in range(context.job.workers) if worker not in self._host_ranks]
+            source_ranks = [worker for worker in range(context.job.workers) if worker not in self._same_host_ranks]
             link = channel.link if self._is_local_root and not description.allreduce_ranks else None
-            self._forwarder = MirrorForwarder(
+            self._mirror_forwarder = MirrorForwarder(
                 dist_optimizer,
                 index,
                 source_ranks,
-                description.allreduce_ranks or description.host_ranks,
+                description.allreduce_ranks or description.same_host_ranks,
                 link,
                 self._send_commit_step,
             )
         self._configure_pusher()
 
     def _configure_pusher(self) -> None:
-        self._pusher.host_pusher, self._pusher.is_mirrored = self._host_pusher, self._forwarder is not None
+        self._pusher.aggregating_pusher, self._pusher.applies_step_to_host_replica = (
+            self._aggregating_pusher,
+            self._mirror_forwarder is not None,
+        )
 
     def stop(self) -> None:
-        if self._forwarder is not None:
-            self._forwarder.stop()
+        if self._mirror_forwarder is not None:
+            self._mirror_forwarder.stop()
 
     # --- the copy of the parameters on the worker's host ---
 
@@ -145,22 +154,28 @@ class ProxyOptimizer(ProxyGradientReceiver):
         That happens if a script changes parameters outside the optimizer, or if only other workers load a checkpoint.
         To keep the copy, the coordinator would have to send all parameters after each step.
         """
-        if self._host_pusher is None or self._forwarder is None or self._placement != mirror_messages.HOST_MIRROR:
+        if (
+            self._aggregating_pusher is None
+            or self._mirror_forwarder is None
+            or self._param_placement != mirror_messages.HOST_MIRROR
+        ):
             return
         slots, step = self.dist_optimizer.memory.worker_slots, self.dist_optimizer.step
-        command = self._forwarder.get_step_command(step)
-        are_edited = self.dist_optimizer.has_pulled_peer_edits or any(slot.has_edits(step) for slot in slots)
-        if are_edited or (self._worker_version == step - 1 and self._has_missed_load(command)):
+        command = self._mirror_forwarder.get_step_command(step)
+        are_edited = self.dist_optimizer.has_pulled_peer_param_edits or any(
+            slot.has_manual_param_edits(step) for slot in slots
+        )
+        if are_edited or (self._worker_param_step == step - 1 and self._has_missed_checkpoint_load(command)):
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
 
-    def _has_missed_load(self, command: mirror_messages.ApplyStep | None) -> bool:
+    def _has_missed_checkpoint_load(self, command: mirror_messages.ApplyStep | None) -> bool:
         """True if step ``command`` began from a checkpoint that other workers have loaded, but this worker has not."""
-        return command is not None and command.num_loads != self._worker_num_loads
+        return command is not None and command.num_checkpoints_loaded != self._worker_num_checkpoint_loads
 
     @property
     def is_group_intact(self) -> bool | None:
         """True while all workers that average gradients with this worker are alive. None if it averages with none."""
-        return None if self._host_pusher is None else self._host_pusher.is_group_intact
+        return None if self._aggregating_pusher is None else self._aggregating_pusher.is_group_intact
 
     def leave_allreduce(self) -> None:
         """Called when the worker has left the all-reduce, and sends only its own gradients from now on."""
@@ -169,45 +184,47 @@ class ProxyOptimizer(ProxyGradientReceiver):
         opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
         synchronizer = self.dist_optimizer.step_synchronizer
         assert synchronizer is not None
-        synchronizer.mirror_feed = None
-        self._host_pusher = self._forwarder = None
-        if self._placement != mirror_messages.COORDINATOR_MEMORY:
-            self._placement, self._worker_version = mirror_messages.PRIVATE_COPY, -1
+        synchronizer.remote_step_forwarder = None
+        self._aggregating_pusher = self._mirror_forwarder = None
+        if self._param_placement != mirror_messages.COORDINATOR_MEMORY:
+            self._param_placement, self._worker_param_step = mirror_messages.PRIVATE_COPY, -1
             self._create_compressor()
         self._configure_pusher()
 
     def refresh_mirror(self) -> mirror_messages.ParametersSent | None:
         """Sends the latest parameters to the copy on the worker's host, unless that copy is up to date. Returns the
         version of the copy. Returns None if the host does not average gradients."""
-        host_pusher, dist_optimizer = self._host_pusher, self.dist_optimizer
+        host_pusher, dist_optimizer = self._aggregating_pusher, self.dist_optimizer
         if host_pusher is None:
             return None
         step, num_loads = dist_optimizer.step, dist_optimizer.memory.num_checkpoint_loads[0]
-        self._worker_num_loads, dist_optimizer.has_pulled_peer_edits = num_loads, False
-        if self._placement != mirror_messages.HOST_MIRROR:
+        self._worker_num_checkpoint_loads, dist_optimizer.has_pulled_peer_param_edits = num_loads, False
+        if self._param_placement != mirror_messages.HOST_MIRROR:
             # The worker needs the optimizer's state only if the hosts average the next step's gradients. Hosts do this
             # only after a step that has used the gradients of all workers.
-            is_up_to_date = self._worker_version == step and self._worker_has_state
-            is_sent = self._worker_has_state = not step or is_up_to_date or host_pusher.have_all_contributed(step)
-            if self._placement != mirror_messages.COORDINATOR_MEMORY:
+            is_up_to_date = self._worker_param_step == step and self._worker_has_optimizer_state
+            is_sent = self._worker_has_optimizer_state = (
+                not step or is_up_to_date or host_pusher.have_all_contributed(step)
+            )
+            if self._param_placement != mirror_messages.COORDINATOR_MEMORY:
                 self._send_all_parameters(with_state=is_sent)
-            self._worker_version = step
+            self._worker_param_step = step
             return mirror_messages.ParametersSent(step, num_loads, is_sent)
         # The host's lowest rank creates the shared copy when it wraps its optimizer; other workers open it later.
-        is_sent = (self._worker_version >= 0 or self._is_local_root) and host_pusher.claim_parameter_transfer(
+        is_sent = (self._worker_param_step >= 0 or self._is_local_root) and host_pusher.claim_parameter_transfer(
             step, num_loads
         )
         if is_sent:
             self._send_all_parameters()
             self._channel.flush()
             host_pusher.mark_parameters_arrived(step, num_loads)
-        self._worker_version = step
-        self.on_step_applied(step)
+        self._worker_param_step = step
+        self.allow_sending_next_step(step)
         return mirror_messages.ParametersSent(step, num_loads, is_sent)
 
     @property
     def sent_bytes(self) -> int:
-        return self._sent_bytes + (0 if self._forwarder is None else self._forwarder.sent_bytes)
+        return self._sent_bytes + (0 if self._mirror_forwarder is None else self._mirror_forwarder.sent_bytes)
 
     # --- what the script has set or changed ---
 
@@ -224,9 +241,9 @@ class ProxyOptimizer(ProxyGradientReceiver):
             for param_index, parameter in enumerate(parameters)
         ]
         # starts the tracking anew: the load may have changed any embedding row
-        self._changed_rows = ChangedRowTracker(self.dist_optimizer.memory, self.dist_optimizer.spec)
+        self._changed_row_tracker = ChangedRowTracker(self.dist_optimizer.memory, self.dist_optimizer.spec)
         if replica.has_shared_views:
-            replica.received_parameters = loaded_values
+            replica.remote_loaded_parameters = loaded_values
         else:
             with torch.no_grad():
                 for parameter, value in zip(parameters, loaded_values, strict=True):
@@ -234,7 +251,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
         try:
             yield
         finally:
-            replica.received_parameters = None
+            replica.remote_loaded_parameters = None
 
     def apply_parameter_edits(self, mask: bytes, *, at_epoch_end: bool = False) -> None:
         """Applies the script's own changes of parameters, such as ``clamp_``.
@@ -259,9 +276,9 @@ class ProxyOptimizer(ProxyGradientReceiver):
         with self._context.lock:
             num_loads = self.dist_optimizer.memory.num_checkpoint_loads[0]
         # drops the changes: another worker has loaded a checkpoint that this worker does not have yet
-        if num_loads != self._worker_num_loads:
+        if num_loads != self._worker_num_checkpoint_loads:
             return
-        self.dist_optimizer.store_remote_edits(mask, values, at_epoch_end=at_epoch_end)
+        self.dist_optimizer.store_remote_param_edits(mask, values, at_epoch_end=at_epoch_end)
 
     def load_received_state(self, description: Any) -> None:
         set_optimizer_state(
@@ -274,7 +291,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
         """The scalars that the last step has computed for the script's ``param_groups``, such as Prodigy's ``d``."""
         dist_optimizer = self.dist_optimizer
         param_indices = (
-            unsharded_step.group_value_holders(dist_optimizer.spec.state_items)
+            unsharded_step.first_param_index_per_group(dist_optimizer.spec.state_items)
             if dist_optimizer.spec.needs_unsharded_step and dist_optimizer.step_synchronizer is not None
             else ()
         )
@@ -289,20 +306,20 @@ class ProxyOptimizer(ProxyGradientReceiver):
         ``has_waited``: the worker has waited for the other workers at the end of its epoch.
         """
         is_newer = (
-            self.dist_optimizer.synchronizer.version != self._worker_version
+            self.dist_optimizer.synchronizer.version != self._worker_param_step
             or self.has_lossy_parameters
-            or self.dist_optimizer.has_pulled_peer_edits
+            or self.dist_optimizer.has_pulled_peer_param_edits
         )
         is_for_this = getattr(call, "dist_optimizer", None) == self.index
         if call.is_call_to(RpcMethods.step_optimizer):
-            return is_for_this and (self._forwarder is None or is_newer)
+            return is_for_this and (self._mirror_forwarder is None or is_newer)
         if call.is_call_to(RpcMethods.load_checkpoint, RpcMethods.leave_allreduce):
             return is_for_this
         if call.is_call_to(RpcMethods.wrap_optimizer):
-            return self._worker_version < 0
+            return self._worker_param_step < 0
         if call.is_call_to(RpcMethods.flush) and not getattr(call, "settings", None):
             return False  # this call only delivers queued reports, and the script may be between forward and backward
-        if not self._is_sync and (
+        if not self._is_sync_pace and (
             call.is_call_to(RpcMethods.flush)
             or (call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop) and has_waited)
         ):
@@ -311,51 +328,55 @@ class ProxyOptimizer(ProxyGradientReceiver):
             return True  # other workers may have changed rows of embedding tables
         return is_newer and call.is_call_to(*_PARAMETER_SYNC_CALLS)
 
-    def take_mirror_step(self) -> mirror_messages.ApplyStep | None:
+    def take_mirror_step_command(self) -> mirror_messages.ApplyStep | None:
         """Returns the last step, for the worker to apply to its host's copy of the parameters. Returns None if the host
         has no copy, or if the copy lacks an earlier step."""
-        if self._forwarder is None or self._worker_version != self.dist_optimizer.step - 1:
+        if self._mirror_forwarder is None or self._worker_param_step != self.dist_optimizer.step - 1:
             return None
-        command = self._forwarder.get_step_command(self.dist_optimizer.step)
-        if command is None or self._has_missed_load(command):
+        command = self._mirror_forwarder.get_step_command(self.dist_optimizer.step)
+        if command is None or self._has_missed_checkpoint_load(command):
             return None
-        self._worker_version = self.dist_optimizer.step
+        self._worker_param_step = self.dist_optimizer.step
         return command
 
     def _send_commit_step(self, command: mirror_messages.ApplyStep) -> None:
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
-        if self._worker_version == command.step - 1 and not self._has_missed_load(command):
-            self._worker_version = command.step
-            metadata = None if self.standby_metadata is None else self.standby_metadata.build_for_step(command.step)
+        if self._worker_param_step == command.step - 1 and not self._has_missed_checkpoint_load(command):
+            self._worker_param_step = command.step
+            metadata = (
+                None
+                if self.standby_metadata_builder is None
+                else self.standby_metadata_builder.build_for_step(command.step)
+            )
             with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
-                self._link.send(mirror_messages.CommitStep(self.index, command, metadata))
+                self._link.send(mirror_messages.ApplyMirrorStep(self.index, command, metadata))
 
     def add_sent_bytes(self, size_bytes: int) -> None:
         self._sent_bytes += size_bytes
 
-    def on_step_applied(self, step: int) -> None:
+    def allow_sending_next_step(self, step: int) -> None:
         """Called by the link's thread when the worker has applied step ``step`` to its copy of the parameters."""
-        if self._forwarder is not None:
-            self._forwarder.on_step_applied(step)
+        if self._mirror_forwarder is not None:
+            self._mirror_forwarder.allow_sending_next_step(step)
 
     def send_latest_parameters(self, call: RpcCall) -> list[int]:
         """Sends the worker the latest parameters, but only changed rows of embedding tables. Returns the indices of the
         tables with changed rows."""
-        self._worker_num_loads, self.dist_optimizer.has_pulled_peer_edits = (
+        self._worker_num_checkpoint_loads, self.dist_optimizer.has_pulled_peer_param_edits = (
             self.dist_optimizer.memory.num_checkpoint_loads[0],
             False,
         )
         vectors = self.dist_optimizer.latest_flat_parameters()
         has_parameters, is_step = (
-            self._worker_version >= 0,
+            self._worker_param_step >= 0,
             call.is_call_to(RpcMethods.step_optimizer, RpcMethods.flush),
         )
-        self._worker_version = self.dist_optimizer.synchronizer.version
-        if self._placement == mirror_messages.COORDINATOR_MEMORY:
+        self._worker_param_step = self.dist_optimizer.synchronizer.version
+        if self._param_placement == mirror_messages.COORDINATOR_MEMORY:
             return []  # nothing to send: the worker maps the same memory
-        if self._forwarder is not None:
+        if self._mirror_forwarder is not None:
             self._send_all_parameters()
-            self._forwarder.on_step_applied(self.dist_optimizer.step)
+            self._mirror_forwarder.allow_sending_next_step(self.dist_optimizer.step)
             return []
         compressor, self.has_lossy_parameters = (
             self._compressor,
@@ -363,7 +384,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
         )
         sent_vectors: Collection[str] = ()
         if compressor is not None and self.has_lossy_parameters:
-            sent_vectors = compressor.compressed_vectors
+            sent_vectors = compressor.compressed_vector_names
             for name, data in compressor.encode_parameter_deltas(vectors):
                 self._send_tensor(name, data)
         elif compressor is not None:
@@ -374,23 +395,24 @@ class ProxyOptimizer(ProxyGradientReceiver):
         tables: dict[int, list[tuple[int, int]]] = {
             p: [] for p, entry in enumerate(self._layout.entries) if entry.sparse_row_length
         }
-        if self._local_server_range is not None:  # send only these parameters: servers on other hosts send the rest
+        # Send only these parameters: servers on other hosts send the rest.
+        if self._local_servers_param_range is not None:
             spans, tables = (
-                self._local_server_range.dense_spans,
-                {param_index: [] for param_index, _, _ in self._local_server_range.sparse_row_ranges},
+                self._local_servers_param_range.dense_spans,
+                {param_index: [] for param_index, _, _ in self._local_servers_param_range.sparse_row_ranges},
             )
-            for param_index, first, end in self._local_server_range.sparse_row_ranges:
+            for param_index, first, end in self._local_servers_param_range.sparse_row_ranges:
                 tables[param_index].append((first, end))
         for vector, start, stop in spans:
             if vector not in sent_vectors:
-                self._sent_bytes += send_span(self._link, self.index, vectors, vector, start, stop)
+                self._sent_bytes += send_parameter_span(self._link, self.index, vectors, vector, start, stop)
         return [
             param_index
             for param_index, row_ranges in tables.items()
             if self._send_changed_rows(param_index, vectors, row_ranges)
         ]
 
-    def make_server_wait(self, call: RpcCall) -> remote_messages.WaitForServers:
+    def make_wait_for_servers_message(self, call: RpcCall) -> remote_messages.WaitForServers:
         """Returns which new parameters the worker must wait for. After a step, servers on other hosts send new
         parameters to each worker whose gradient was used."""
         dist_optimizer = self.dist_optimizer
@@ -399,13 +421,13 @@ class ProxyOptimizer(ProxyGradientReceiver):
                 RpcMethods.step_optimizer, RpcMethods.flush
             )
             return remote_messages.WaitForServers(
-                dist_optimizer.synchronizer.last_pulled_entry,
+                dist_optimizer.synchronizer.last_pulled_log_entry_seq,
                 True,
                 dist_optimizer.memory.num_checkpoint_loads[0],
                 needs_exact_values,
             )
         step = dist_optimizer.step
-        is_sent = 0 <= self._worker_version < step and self._slot.has_pushed(step)
+        is_sent = 0 <= self._worker_param_step < step and self._worker_slot.has_pushed_gradient(step)
         return remote_messages.WaitForServers(step, is_sent, dist_optimizer.memory.num_checkpoint_loads[0])
 
     def _send_all_parameters(self, *, with_state: bool = True) -> None:
@@ -413,7 +435,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
         for vector in self._layout.vector_sizes:
             self._send_tensor(f"parameters/{self.index}/{vector}", vectors[vector])
         if with_state:
-            self._send_tensor(f"state/{self.index}", self.dist_optimizer.memory.state_bytes())
+            self._send_tensor(f"state/{self.index}", self.dist_optimizer.memory.optimizer_state_byte_view())
 
     def _send_changed_rows(
         self, param_index: int, vectors: dict[str, torch.Tensor], row_ranges: Sequence[tuple[int, int]] = ()
@@ -421,7 +443,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
         """Sends the changed rows of an embedding table. ``row_ranges``: row ranges to search; empty for the whole
         table. Returns False if no row has changed."""
         entry = self._layout.entries[param_index]
-        row_indices, values = self._changed_rows.take_changes(
+        row_indices, values = self._changed_row_tracker.take_changed_rows(
             param_index, self._layout.param_view(entry, vectors[entry.vector_name]), row_ranges
         )
         self._send_tensor(f"numbers/{self.index}/{param_index}", row_indices)
@@ -444,7 +466,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
 
 
 def validate_averaging_ranks(description: OptimizerDescription, rank: int, num_workers: int) -> None:
-    for ranks in (description.host_ranks, description.allreduce_ranks):
+    for ranks in (description.same_host_ranks, description.allreduce_ranks):
         if ranks and not (rank in ranks and set(ranks) <= set(range(num_workers))):
             raise ConfigError(f"worker {rank} cannot average gradients with workers {list(ranks)} of {num_workers}")
 

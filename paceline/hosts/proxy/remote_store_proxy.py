@@ -34,7 +34,7 @@ class ProxyStore:
         for parameter in self._store.parameters:
             parameter.grad = None
         for index, sparse_dim in sparse_dims.items():
-            self._store.parameters[index].grad = self._take_gradient(index, sparse_dim)
+            self._store.parameters[index].grad = self._take_received_gradient(index, sparse_dim)
         if settings:
             self._store.load_hyperparameters(optimizers.decode_hyperparameters(settings))
         self._store.push()
@@ -48,7 +48,7 @@ class ProxyStore:
     def wait_until_applied(self) -> None:
         self._store.wait_until_applied()
 
-    def _take_gradient(self, index: int, sparse_dim: int) -> torch.Tensor:
+    def _take_received_gradient(self, index: int, sparse_dim: int) -> torch.Tensor:
         parameter, inbox = self._store.parameters[self._validate_index(index)], self._channel.inbox
         label = f"push of {self._tensor_names[index]}"
         values = inbox.take(f"pushed/{index}", parameter.dtype)
@@ -64,7 +64,7 @@ class ProxyStore:
             gradient = torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=False)
         except RuntimeError as error:
             raise ConfigError(f"{label} does not fit {list(parameter.shape)}: {error}") from None
-        sparse_gradients.check_gradient(gradient, parameter.shape, label)
+        sparse_gradients.check_gradient_shape_and_indices(gradient, parameter.shape, label)
         return gradient
 
     def _validate_index(self, index: int) -> int:

@@ -24,7 +24,7 @@ import msgspec
 
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
-from paceline.core.launcher.forked_process import ForkArguments, report_script_exit, use_worker_sys_path
+from paceline.core.launcher.forked_process import ForkArguments, report_script_error_exit, use_worker_sys_path
 from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
 from paceline.core.params.packing import TensorsByKey, unpack
 from paceline.core.process import process_context as contexts
@@ -36,14 +36,14 @@ from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_LOST, ST
 from paceline.hosts.links.worker_link_proxy import (
     WorkerConnection,
     listen_as_proxy,
-    next_event,
+    poll_link_event,
     report_state_to_starter,
     send_run_end_on_error,
 )
 from paceline.hosts.proxy.host_aggregation_proxy import ProxyGradientPusher
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyModelBuffers
 from paceline.hosts.proxy.rpc_server import WorkerProxy
-from paceline.hosts.remote.adopted_worker import can_adopt_worker, monitor_adopted_worker, send_run_descriptors
+from paceline.hosts.remote.adopted_worker import can_adopt_worker, send_run_descriptors, wait_for_adopted_worker_exit
 from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.network.link import Link, PeerConnected
 from paceline.network.tensor_inbox import TensorInbox, send_packed
@@ -69,15 +69,15 @@ def run_worker_proxy(forked: ForkArguments) -> None:
     key = None if endpoints.insecure else job_key_from_env(os.environ)
     send_descriptors = partial(send_run_descriptors, setup=forked.encoded_config, descriptors=forked.descriptors)
     try:
-        proxy_remote_worker(
+        serve_remote_worker(
             context, endpoints, forked.payload_fd, key, partial(setattr, contexts, "worker"), send_descriptors
         )
-    except SystemExit as exit_request:  # ``proxy_remote_worker`` raises it if the worker's script has failed
-        report_script_exit(context, exit_request.code)
+    except SystemExit as exit_request:  # ``serve_remote_worker`` raises it if the worker's script has failed
+        report_script_error_exit(context, exit_request.code)
         raise
 
 
-def proxy_remote_worker(
+def serve_remote_worker(
     context: ProcessContext,
     endpoints: ProxyEndpoints,
     report_fd: int,
@@ -122,16 +122,16 @@ def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_d
     process: RemoteProcessInfo = msgspec.structs.astuple(call)[0]
     sock = None
     if can_adopt_worker(process, context.job):
-        channel.register_process(process.pid)
+        channel.open_worker_pidfd(process.pid)
         sock = send_descriptors(process) if channel.worker_pidfd >= 0 else None
-        channel.worker_maps_memory = sock is not None
+        channel.worker_uses_shared_memory = sock is not None
     with channel.raise_on_disconnect():
         channel.link.send(remote_messages.RpcResponse(remote_messages.RemoteStatus(), sock is not None))
     if sock is None:
         return False
     channel.link.close()
     with sock:
-        monitor_adopted_worker(sock, channel)
+        wait_for_adopted_worker_exit(sock, channel)
     return True
 
 
@@ -143,7 +143,7 @@ def _serve_calls(
 
     buffers = ProxyModelBuffers(channel)
     runtime = LocalRuntime(
-        replace(context, pusher_class=ProxyGradientPusher), _RemoteScriptState(channel, buffers), get_call_site
+        replace(context, gradient_pusher_class=ProxyGradientPusher), _RemoteScriptState(channel, buffers), get_call_site
     )
     on_runtime_created(runtime)
     report_call_site_on_wakeup(context, get_call_site)
@@ -156,7 +156,7 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
     start_s, name, has_notified = time.monotonic(), endpoints.worker_display_name(rank), False
     with context.run_state.report_waiting(AWAITS_SERVED_WORKER):
         while True:
-            event = next_event(inbox, context.run_state)
+            event = poll_link_event(inbox, context.run_state)
             if isinstance(event, PeerConnected):
                 if event.link.peer.rank == rank and event.link.peer.role == "worker":
                     return event.link
@@ -191,7 +191,7 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
 class _RemoteScriptState(ScriptState):
     """Saves and restores the objects of a remote worker's script, such as learning rate schedulers."""
 
-    is_script_local = False
+    is_script_on_this_host = False
 
     def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
         super().__init__()

@@ -43,7 +43,7 @@ from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import (
     OptimizerDescription,
     ProxyCalls,
-    PushedGradients,
+    PushedGradientsInfo,
     RemoteProcessInfo,
     RpcCall,
     RpcMethods,
@@ -62,32 +62,32 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     ) -> None:
         super().__init__(runtime, buffers)
         self._context, self._channel = context, channel
-        self._dist_optimizers: dict[int, ProxyOptimizer] = {}
+        self._proxy_optimizer_by_index: dict[int, ProxyOptimizer] = {}
         self._stores: list[ProxyStore] = []
-        self._finished = False
-        self._had_joined = runtime.has_joined
-        self._reported_bytes = 0  # number of sent and received bytes that were reported to the launcher
-        channel.inbox.on_step_applied = self._on_step_applied
+        self._is_script_finished = False
+        self._had_joined_at_last_reply = runtime.has_joined
+        self._reported_traffic_bytes = 0  # number of sent and received bytes that were reported to the launcher
+        channel.inbox.on_step_applied = self._route_step_applied_message
         if context.job.leave is not None:
             runtime.save_final_weights = partial(
                 write_final_weights, Path(context.job.leave), runtime.dist_optimizers, channel
             )
 
-    def _on_step_applied(self, message: mirror_messages.StepApplied) -> None:
-        if message.dist_optimizer in self._dist_optimizers:
-            self._dist_optimizers[message.dist_optimizer].on_step_applied(message.step)
+    def _route_step_applied_message(self, message: mirror_messages.StepApplied) -> None:
+        if message.dist_optimizer in self._proxy_optimizer_by_index:
+            self._proxy_optimizer_by_index[message.dist_optimizer].allow_sending_next_step(message.step)
 
     def serve(self) -> None:
         """Answers the worker's calls until its script has ended."""
         try:
-            while not self._finished:
+            while not self._is_script_finished:
                 request = self._channel.receive_request()
                 with self._channel.raise_on_disconnect():
                     response = self._handle_request(request)
-                with suppress(LinkEndedError) if self._finished else self._channel.raise_on_disconnect():
+                with suppress(LinkEndedError) if self._is_script_finished else self._channel.raise_on_disconnect():
                     self._channel.link.send(response)
         finally:
-            for dist_optimizer in self._dist_optimizers.values():
+            for dist_optimizer in self._proxy_optimizer_by_index.values():
                 dist_optimizer.stop()
 
     def _handle_request(self, request: remote_messages.RpcRequest) -> remote_messages.RpcResponse:
@@ -112,7 +112,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             if request.call.is_call_to(RpcMethods.report_exception):
                 raise
             failure = messages.ProcessFailed("SystemExit", "training is over")
-        return remote_messages.RpcResponse(self._sync_and_build_status(request.call), value, failure)
+        return remote_messages.RpcResponse(self._send_updates_and_build_status(request.call), value, failure)
 
     # --- calls of the worker; ``ProxyEpochHandler`` answers those about data loaders ---
 
@@ -138,11 +138,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def wrap_optimizer(self, description: OptimizerDescription) -> tuple[int, int] | None:
         dist_optimizer, memory_handle = wrap_remote_optimizer(self._runtime, description, self._channel)
-        self._dist_optimizers[dist_optimizer.index] = dist_optimizer
+        self._proxy_optimizer_by_index[dist_optimizer.index] = dist_optimizer
         return memory_handle
 
     def step_optimizer(
-        self, dist_optimizer: int, skip_gradient: bool, pushed: PushedGradients, settings: bytes, edits: bytes
+        self, dist_optimizer: int, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes, edits: bytes
     ) -> bool:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
         proxy_optimizer.receive_gradients(pushed)
@@ -160,7 +160,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self.model_buffers.receive_buffers()
         return self._runtime.claim_batch(num_batches, prefetches)
 
-    def store_batch_gradient(self, skip_gradient: bool, pushed: PushedGradients, settings: bytes) -> BatchClaim | None:
+    def store_batch_gradient(
+        self, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes
+    ) -> BatchClaim | None:
         proxy_optimizer = self._get_optimizer(0)
         proxy_optimizer.receive_gradients(pushed)
         proxy_optimizer.set_hyperparameters(settings)
@@ -175,24 +177,24 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         for index, changed in settings.items():
             self._get_optimizer(index).set_hyperparameters(changed)
 
-    def grad_norm(self, dist_optimizer: int, pushed: PushedGradients, param_mask: bytes, norm_type: float) -> float:
+    def grad_norm(self, dist_optimizer: int, pushed: PushedGradientsInfo, param_mask: bytes, norm_type: float) -> float:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
         proxy_optimizer.receive_gradients(pushed, is_compressed=False)
         if len(param_mask) != len(proxy_optimizer.dist_optimizer.parameters):
             raise ConfigError(f"received a request for the norm of {len(param_mask)} parameters")
-        return self._runtime.grad_norm(dist_optimizer, param_mask, norm_type)
+        return self._runtime.averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
 
     def load_checkpoint(self, dist_optimizer: int, parameters: bool, state: Any, num_undone_loads: int = 0) -> None:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
         if parameters:
-            proxy_optimizer.dist_optimizer.load_broadcaster.num_loads += num_undone_loads
+            proxy_optimizer.dist_optimizer.load_broadcaster.num_checkpoints_loaded += num_undone_loads
             with proxy_optimizer.expose_loaded_parameters():
-                self._runtime.after_load(dist_optimizer)
+                self._runtime.broadcast_loaded_parameters(dist_optimizer)
                 # At once, since the reply must contain the loaded parameters.
                 proxy_optimizer.dist_optimizer.load_broadcaster.broadcast_pending_load()
         else:
             proxy_optimizer.load_received_state(state)
-            self._runtime.after_state_load(dist_optimizer)
+            self._runtime.broadcast_loaded_optim_state(dist_optimizer)
 
     def get_optimizer_state(self, dist_optimizer: int) -> Any:
         return self._get_optimizer(dist_optimizer).send_optimizer_state()
@@ -220,14 +222,14 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self._get_store(store).wait_until_applied()
 
     def set_if_absent(self, name: str, value: bytes) -> bytes:
-        return self._runtime.embedding_calls.set_if_absent(name, value)
+        return self._runtime.embedding_calls.set_shared_value_if_absent(name, value)
 
-    def subscribe_to_steps(self, index: int) -> int:
+    def register_embedding_optimizer(self, index: int) -> int:
         self._runtime.script_state.snapshot_embeddings = self._snapshot_embeddings
-        return self._runtime.embedding_calls.subscribe_to_steps(index)
+        return self._runtime.embedding_calls.register_embedding_optimizer(index)
 
     def report_servers(self, payload: bytes) -> None:
-        self._runtime.embedding_calls.report_servers(payload)
+        self._runtime.embedding_calls.report_servers_to_launcher(payload)
 
     def _snapshot_embeddings(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
         return EmbeddingManifest.from_documents(
@@ -241,7 +243,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def save_variables(self, loader: int) -> None:
         snapshot = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
         self._runtime.stored_variables.save_variables(
-            self._require_started_epoch(loader, self._reading_loaders), snapshot.numpy().data
+            self._require_started_epoch(loader, self._loaders_past_replay), snapshot.numpy().data
         )
 
     def load_variables(self, rank: int) -> None:
@@ -254,28 +256,28 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             self._context, script_read_rank=has_read_rank, has_store=has_store, remote_warnings=unwrapped_warnings
         )
         self._runtime.finish()
-        self._finished = True
+        self._is_script_finished = True
 
     def get_run_config(self, host: str, pid: int) -> dict[str, Any]:
         is_colocated = host == host_id()
         if is_colocated and pid != os.getpid():
-            self._channel.register_process(pid)
+            self._channel.open_worker_pidfd(pid)
         return {
             "job": encode_job(self._context.job),
             "directory": str(self._context.directory),
             "arithmetic": arithmetic_fingerprint(),
             "host": host_id(),
             "trained": self._context.trained_batches,
-            "servers": self._wait_for_servers(),
-            "resumes": self._runtime.fast_forward.resume_state is not None,
+            "servers": self._wait_for_server_addresses(),
+            "resumes": self._runtime.fast_forward.resume_checkpoint is not None,
             "restart": self._runtime.stored_variables.restart_reason,
-            "setup": self._runtime.saved_setup,
+            "setup": self._runtime.saved_setup_record,
             "scalings": table_scalings.saved_scalings,
             # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.
             "try": (os.getpid(), memfd_create("paceline-door")) if is_colocated else None,
         }
 
-    def _wait_for_servers(self) -> dict[int, tuple[str, int]]:
+    def _wait_for_server_addresses(self) -> dict[int, tuple[str, int]]:
         job, run_state = self._context.job, self._context.run_state
         while (server_addresses := read_server_addresses(self._context.directory, job.servers_elsewhere)) is None:
             if run_state.is_aborting:
@@ -284,9 +286,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         return server_addresses
 
     def _get_optimizer(self, index: int) -> ProxyOptimizer:
-        if index not in self._dist_optimizers:
+        if index not in self._proxy_optimizer_by_index:
             raise ConfigError(f"worker {self._context.rank} named exchange {index}, which does not exist")
-        return self._dist_optimizers[index]
+        return self._proxy_optimizer_by_index[index]
 
     def _get_store(self, index: int) -> ProxyStore:
         if not 0 <= index < len(self._stores):
@@ -325,20 +327,20 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     # --- the status in each answer ---
 
-    def _sync_and_build_status(self, call: RpcCall) -> remote_messages.RemoteStatus:
+    def _send_updates_and_build_status(self, call: RpcCall) -> remote_messages.RemoteStatus:
         """Sends the parameters and buffers that the worker needs after this call. Returns the status for the answer."""
         runtime, epoch_tracker = self._runtime, self._runtime.epoch_tracker
-        if self._finished:
+        if self._is_script_finished:
             return remote_messages.RemoteStatus(
                 finished=runtime.finished,
                 step=runtime.step_number,
                 num_workers=runtime.num_workers,
                 is_main=runtime.is_main,
             )
-        has_just_joined = runtime.has_joined and not self._had_joined
-        self._had_joined = runtime.has_joined
+        has_just_joined = runtime.has_joined and not self._had_joined_at_last_reply
+        self._had_joined_at_last_reply = runtime.has_joined
         updated, mirror_steps, parameters_sent, unshared, server_waits = {}, {}, {}, [], {}
-        for index, dist_optimizer in self._dist_optimizers.items():
+        for index, dist_optimizer in self._proxy_optimizer_by_index.items():
             if dist_optimizer.dist_optimizer.has_unsent_local_steps or not (
                 has_just_joined
                 or dist_optimizer.should_send_parameters(call, has_waited=epoch_tracker.has_waited_for_peers)
@@ -348,33 +350,33 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             if dist_optimizer.is_group_intact is False:
                 # the worker must leave the all-reduce, and then requests its own copy of the parameters
                 unshared.append(index)
-            elif (result := dist_optimizer.take_mirror_step()) is not None:
+            elif (result := dist_optimizer.take_mirror_step_command()) is not None:
                 mirror_steps[index] = result
             elif (announcement := dist_optimizer.refresh_mirror()) is not None:
                 parameters_sent[index] = announcement
             else:
                 if dist_optimizer.has_remote_servers:
-                    server_waits[index] = dist_optimizer.make_server_wait(call)
+                    server_waits[index] = dist_optimizer.make_wait_for_servers_message(call)
                 updated[index] = dist_optimizer.send_latest_parameters(call)
-        sent = sum(e.sent_bytes for e in self._dist_optimizers.values()) + sum(
+        sent = sum(e.sent_bytes for e in self._proxy_optimizer_by_index.values()) + sum(
             store.sent_bytes for store in self._stores
         )
         total = self._channel.inbox.received_bytes + sent
-        runtime.progress.step_metrics.bytes_sent += total - self._reported_bytes
-        self._reported_bytes = total
+        runtime.progress.step_metrics.bytes_sent += total - self._reported_traffic_bytes
+        self._reported_traffic_bytes = total
         # Buffers are averaged once more at the end of training. The epoch count does not show that.
         is_averaged_again = runtime.finished and call.is_call_to(RpcMethods.end_loop)
         is_batch_call = runtime.batch_gradients is not None and call.is_call_to(
             RpcMethods.claim_batch, RpcMethods.store_batch_gradient, RpcMethods.end_loop
         )
-        buffers = self.model_buffers.send_if_due(
+        buffers = self.model_buffers.send_averaged_buffers_if_due(
             self._runtime.progress.num_finished_epochs, force=has_just_joined or is_averaged_again or is_batch_call
         )
         batches_applied = {
             loader: epoch_tracker.was_gradient_applied(loader) for loader in range(epoch_tracker.num_loaders)
         }
         stepped = (
-            self._dist_optimizers.get(getattr(call, "dist_optimizer", -1))
+            self._proxy_optimizer_by_index.get(getattr(call, "dist_optimizer", -1))
             if call.is_call_to(RpcMethods.step_optimizer)
             else None
         )
@@ -383,31 +385,35 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             schedulers_frozen=runtime.schedulers_frozen,
             step=runtime.step_number,
             loader_epochs=[epoch_tracker.epoch(loader) for loader in range(epoch_tracker.num_loaders)],
-            batches_applied={loader: result for loader, result in batches_applied.items() if result is not None},
-            local_step_counts=[
-                0 if e.inner_optimizer is None else e.inner_optimizer.steps_in_period for e in runtime.dist_optimizers
+            was_batch_applied_by_loader={
+                loader: result for loader, result in batches_applied.items() if result is not None
+            },
+            num_local_steps_by_optimizer=[
+                0 if e.inner_optimizer is None else e.inner_optimizer.steps_since_sync for e in runtime.dist_optimizers
             ],
-            updated_optimizers=updated,
+            changed_tables_by_optimizer=updated,
             has_averaged_buffers=buffers,
-            mirror_steps=mirror_steps,
-            parameters_sent=parameters_sent,
-            unshared_optimizers=unshared,
+            mirror_step_by_optimizer=mirror_steps,
+            sent_version_by_optimizer=parameters_sent,
+            optimizers_leaving_allreduce=unshared,
             shardings=[epoch_tracker.shard_assignment(loader) for loader in range(epoch_tracker.num_loaders)],
             num_workers=runtime.num_workers,
             is_main=runtime.is_main,
             has_joined=runtime.has_joined,
             is_replaying=runtime.is_replaying,
-            needs_restore=runtime.fast_forward.is_restore_pending,
-            num_edit_discards=runtime.fast_forward.num_discards,
+            needs_script_state_restore=runtime.fast_forward.is_restore_pending,
+            num_param_edit_discards=runtime.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.checkpointer.is_due,
-            server_waits=server_waits,
-            compressed_optimizers=[index for index in updated if self._dist_optimizers[index].has_lossy_parameters],
-            gradient_weights=runtime.gradient_weights
-            if self._context.job.layout != "none" or runtime.embedding_calls.last_reported_steps
+            server_wait_by_optimizer=server_waits,
+            optimizers_sent_compressed=[
+                index for index in updated if self._proxy_optimizer_by_index[index].has_lossy_parameters
+            ],
+            gradient_weights=runtime.gradient_weight_by_rank
+            if self._context.job.layout != "none" or runtime.embedding_calls.reported_step_by_optimizer
             else {},
             param_group_scalars=[] if stepped is None else stepped.param_group_scalars,
             recent_steps={
-                index: runtime.embedding_calls.take_new_steps(index)
-                for index in runtime.embedding_calls.last_reported_steps
+                index: runtime.embedding_calls.take_unreported_steps(index)
+                for index in runtime.embedding_calls.reported_step_by_optimizer
             },
         )

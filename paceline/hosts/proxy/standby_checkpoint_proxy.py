@@ -22,7 +22,10 @@ class StandbyMetadataBuilder:
 
     def __init__(self, runtime: LocalRuntime, index: int) -> None:
         self._runtime, self._optimizer_index = runtime, index
-        self._reduce_history_path, self._sent_bytes = str(runtime.directory / reduce_history.FILE_NAME), 0
+        self._reduce_history_path, self._sent_reduce_history_bytes = (
+            str(runtime.directory / reduce_history.FILE_NAME),
+            0,
+        )
 
     def build_for_step(self, step: int) -> mirror_messages.CheckpointMetadata:
         """Returns the position in the data after step ``step``.
@@ -30,11 +33,11 @@ class StandbyMetadataBuilder:
         Called when all gradients of the step have arrived, before this worker has applied it.
         """
         with self._runtime.context.lock:
-            state = self._runtime.state_after_step(self._optimizer_index, step)
-        start, end, data = self._sent_bytes, self._sent_bytes, b""
+            state = self._runtime.checkpoint_state_after_step(self._optimizer_index, step)
+        start, end, data = self._sent_reduce_history_bytes, self._sent_reduce_history_bytes, b""
         with suppress(OSError):  # there is no file before the first ``run.sum``
             if (end := os.stat(self._reduce_history_path).st_size) > start:
                 with open(self._reduce_history_path, "rb") as file:
                     data = os.pread(file.fileno(), min(end - start, _MAX_HISTORY_BYTES_PER_STEP), start)
-        self._sent_bytes += len(data)
+        self._sent_reduce_history_bytes += len(data)
         return mirror_messages.CheckpointMetadata(msgspec.json.encode(state), start, data, end)

@@ -79,7 +79,7 @@ def send_run_descriptors(
     return sock
 
 
-def monitor_adopted_worker(sock: socket.socket, proxy_channel: WorkerConnection) -> None:
+def wait_for_adopted_worker_exit(sock: socket.socket, proxy_channel: WorkerConnection) -> None:
     """Waits for the worker's end. Raises WorkersLost if its process has died, and SystemExit if its script has raised
     an exception."""
     poll = select.poll()
@@ -95,7 +95,7 @@ def monitor_adopted_worker(sock: socket.socket, proxy_channel: WorkerConnection)
     if exit_status == _EXIT_FAILED:
         raise SystemExit(1)
     if exit_status != _EXIT_OK:
-        raise proxy_channel.worker_lost_error("its process has ended")
+        raise proxy_channel.kill_and_make_lost_error("its process has ended")
 
 
 # --- the worker's side ---
@@ -130,7 +130,8 @@ def request_adoption(proxy_channel: ProxyChannel, rank: int, topology: Topology)
     if topology.is_multi_host:
         context.run_state.usable_cores = 0  # no busy-waiting: threads for links to other hosts need the cores
         context = replace(
-            context, pusher_class=OverlappedGradientPusher if context.job.pace.averages_gradients else MultiHostPusher
+            context,
+            gradient_pusher_class=OverlappedGradientPusher if context.job.pace.averages_gradients else MultiHostPusher,
         )
     return AdoptedWorker(context, sock, log)
 
@@ -150,7 +151,7 @@ class AdoptedWorker:
         _kill_self_on_peer_close(sock)
 
     @property
-    def _worker(self) -> contexts.CurrentWorker:
+    def _current_worker_or_runtime(self) -> contexts.CurrentWorker:
         return contexts.current_worker or LocalRuntime(self.context)
 
     def notify_user(self, text: str) -> None:
@@ -175,24 +176,24 @@ class AdoptedWorker:
     def finish(self) -> None:
         if not self.finished:
             with self._exit_if_stopped():
-                self._worker.finish()
+                self._current_worker_or_runtime.finish()
             self._report_exit(_EXIT_OK)
 
     def report_exception(self, failure: messages.ProcessFailed) -> None:
         if not self.finished:
             with self._exit_if_stopped():
-                self._worker.flush_metrics()
+                self._current_worker_or_runtime.flush_metrics()
                 self.context.channel.send(failure)
             self._report_exit(_EXIT_FAILED)
 
-    def on_run_stopped(self, reason: str) -> None:
+    def report_run_stopped(self, reason: str) -> None:
         """Prints why the run is being stopped: the launcher's reason, or else ``reason``."""
         if not self.finished:
             stop_reason = read_stop_reason(self.context.channel, reason)
             sys.stderr.write(f"paceline: worker {self.rank} stopped, as the run has ended: {stop_reason}\n")
             sys.stderr.flush()
             with suppress(RunAbortedError, ChannelClosedError):
-                self._worker.flush_metrics()
+                self._current_worker_or_runtime.flush_metrics()
             self.abandon()
 
     def abandon(self) -> None:
@@ -204,7 +205,7 @@ class AdoptedWorker:
         try:
             yield
         except (RunAbortedError, ChannelClosedError) as stopped:
-            self.on_run_stopped(str(stopped))
+            self.report_run_stopped(str(stopped))
             raise SystemExit(STOPPED_EXIT_CODE) from None
 
     def _report_exit(self, exit_status: bytes) -> None:

@@ -26,7 +26,7 @@ from paceline.hosts.allreduce.mirror import (
     arithmetic_fingerprint,
 )
 from paceline.hosts.allreduce.peers import NO_ADDRESS, PeerLinks
-from paceline.hosts.allreduce.placement import ParameterPlacement
+from paceline.hosts.allreduce.placement import ParameterPlacementPolicy
 from paceline.hosts.allreduce.reducers import InterHostAllReduce, should_all_gather
 from paceline.hosts.allreduce.send_buffer import AveragingSender
 from paceline.hosts.allreduce.topology import Topology
@@ -50,7 +50,7 @@ class HostAggregator:
     sends its own gradients to the coordinator."""
 
     def __init__(self, rank: int, topology: Topology, channel: ProxyChannel, proxy: RpcMethods) -> None:
-        self._rank, self._topology, self._channel, self._link, self._proxy = (
+        self._rank, self._topology, self._channel, self._coordinator_link, self._proxy = (
             rank,
             topology,
             channel,
@@ -60,53 +60,53 @@ class HostAggregator:
         # Links to workers on other hosts; None if this worker has no such links.
         self._peer_links: PeerLinks | None = None
         self._ranks_by_local_root = {
-            local_root: topology.colocated_ranks(local_root) for local_root in topology.local_roots
+            local_root: topology.colocated_ranks(local_root) for local_root in topology.first_rank_per_host
         }
         # The ranks of this host's workers, lowest first.
-        self._host_ranks = topology.colocated_ranks(rank) if topology.host_by_rank else []
+        self._same_host_ranks = topology.colocated_ranks(rank) if topology.host_by_rank else []
         self._has_tried_to_join = False  # True once this worker has tried to join the all-reduce between hosts
         self._is_in_allreduce = False  # True if this worker's gradients are averaged between hosts
         self._dist_optimizers: list[RemoteOptimizer] = []  # optimizers whose gradients may be averaged before sending
         # indices of optimizers for which this worker failed to repeat the coordinator's step
-        self._stale_optimizers: set[int] = set()
-        self._reported_bytes = 0  # number of bytes sent to other hosts before the last ``take_sent_bytes()``
+        self._stale_mirror_indices: set[int] = set()
+        self._reported_sent_bytes = 0  # number of bytes sent to other hosts before the last ``take_sent_bytes()``
 
-    def choose_averaging(self, job: Job, run_config: Any, *, is_late_joiner: bool) -> None:
+    def configure_gradient_averaging(self, job: Job, run_config: Any, *, is_late_joiner: bool) -> None:
         """Decides how this worker's gradients are averaged, and may join the all-reduce between hosts.
 
         ``run_config``: the coordinator's description of its host, from the worker's first call.
         """
         self._codec = codec_registry.make_codec(job.codec)
-        self._placement = ParameterPlacement(
+        self._placement_policy = ParameterPlacementPolicy(
             job,
             self._topology,
             self._rank,
             run_config["host"],
             can_map_shared_memory=run_config["try"] is not None and can_map_process_fd(*run_config["try"]),
-            has_same_arithmetic=run_config["arithmetic"] == arithmetic_fingerprint(),
+            has_same_cpu_and_torch=run_config["arithmetic"] == arithmetic_fingerprint(),
             is_late_joiner=is_late_joiner,
         )
-        if self._placement.can_join_allreduce and self._placement.uses_reduce_scatter:
+        if self._placement_policy.can_join_allreduce and self._placement_policy.uses_reduce_scatter:
             self._join_allreduce()
 
     def _join_allreduce(self) -> None:
         """Joins the all-reduce between hosts if all workers of this host can. The lowest rank opens the connections."""
         self._has_tried_to_join = True
-        local_root, *other_ranks = self._host_ranks
-        can_join = self._placement.choose_placement(uses_allreduce=True) != mirror_messages.PRIVATE_COPY
+        local_root, *other_ranks = self._same_host_ranks
+        can_join = self._placement_policy.choose_placement(uses_allreduce=True) != mirror_messages.PRIVATE_COPY
         if self._rank == local_root:
-            can_join = can_join and all(self._wait_for_vote(f"member/{other_rank}") for other_rank in other_ranks)
+            can_join = can_join and all(self._wait_for_join_vote(f"member/{other_rank}") for other_rank in other_ranks)
             self._peer_links = self._connect_peers() if can_join else None
             if self._peer_links is None:
-                self._topology.publish(f"peer/{self._rank}", NO_ADDRESS)
+                self._topology.publish_to_store(f"peer/{self._rank}", NO_ADDRESS)
                 logger.warning("worker %d cannot reach all hosts: gradients go through the coordinator", self._rank)
             self._is_in_allreduce = self._peer_links is not None
-            self._topology.publish(f"crew/{self._rank}", VOTE_YES if self._is_in_allreduce else VOTE_NO)
+            self._topology.publish_to_store(f"crew/{self._rank}", VOTE_YES if self._is_in_allreduce else VOTE_NO)
         else:
-            self._topology.publish(f"member/{self._rank}", VOTE_YES if can_join else VOTE_NO)
-            self._is_in_allreduce = can_join and self._wait_for_vote(f"crew/{local_root}")
+            self._topology.publish_to_store(f"member/{self._rank}", VOTE_YES if can_join else VOTE_NO)
+            self._is_in_allreduce = can_join and self._wait_for_join_vote(f"crew/{local_root}")
 
-    def _wait_for_vote(self, name: str) -> bool:
+    def _wait_for_join_vote(self, name: str) -> bool:
         try:
             return self._topology.wait_for_value(name, _VOTE_TIMEOUT_S) == VOTE_YES
         except TimeoutError:
@@ -114,7 +114,7 @@ class HostAggregator:
 
     def _connect_peers(self) -> PeerLinks | None:
         try:
-            peers = PeerLinks(self._rank, self._topology, self._link)
+            peers = PeerLinks(self._rank, self._topology, self._coordinator_link)
         except (HostError, LinkEndedError):
             return None
         if not peers.wait_for_links():
@@ -122,10 +122,10 @@ class HostAggregator:
             return None
         return peers
 
-    def averaging_ranks(self, dist_optimizer: RemoteOptimizer, placement: str) -> tuple[list[int], list[int]]:
+    def host_and_allreduce_ranks(self, dist_optimizer: RemoteOptimizer, placement: str) -> tuple[list[int], list[int]]:
         """Returns which workers average this optimizer's gradients: those of this host, and those of all hosts."""
         host_ranks = (
-            self._host_ranks if placement == mirror_messages.HOST_MIRROR or dist_optimizer.is_in_allreduce else []
+            self._same_host_ranks if placement == mirror_messages.HOST_MIRROR or dist_optimizer.is_in_allreduce else []
         )
         return host_ranks, list(range(len(self._topology.host_by_rank))) if dist_optimizer.is_in_allreduce else []
 
@@ -135,10 +135,10 @@ class HostAggregator:
         if self._peer_links is not None:
             self._peer_links.close_links()
 
-    def allocate_memory(self, dist_optimizer: RemoteOptimizer) -> str:
+    def set_up_memory_and_allreduce(self, dist_optimizer: RemoteOptimizer) -> str:
         """Allocates memory for an optimizer's parameters, and chooses an all-reduce for their gradients. Returns where
         the parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""
-        uses_allreduce = self._placement.should_allreduce(dist_optimizer.spec)
+        uses_allreduce = self._placement_policy.should_allreduce(dist_optimizer.spec)
         if uses_allreduce and not self._has_tried_to_join:
             self._join_allreduce()
         dist_optimizer.is_in_allreduce = uses_allreduce and self._is_in_allreduce
@@ -146,15 +146,17 @@ class HostAggregator:
             dist_optimizer.overlap_buckets = merge_buckets(
                 dist_optimizer.overlap_buckets, len(self._ranks_by_local_root)
             )
-        placement = self._placement.choose_placement(dist_optimizer.spec, uses_allreduce=dist_optimizer.is_in_allreduce)
+        placement = self._placement_policy.choose_placement(
+            dist_optimizer.spec, uses_allreduce=dist_optimizer.is_in_allreduce
+        )
         memory = None
-        if placement == mirror_messages.HOST_MIRROR and self._rank == self._host_ranks[0]:
+        if placement == mirror_messages.HOST_MIRROR and self._rank == self._same_host_ranks[0]:
             descriptor, memory = HostMirror.allocate_memory(dist_optimizer.spec)
-            self._topology.publish_mirror(self._rank, dist_optimizer.index, descriptor)
+            self._topology.publish_mirror_handle(self._rank, dist_optimizer.index, descriptor)
         if dist_optimizer.is_in_allreduce and self._peer_links is not None:
             self._set_up_allreduce(dist_optimizer, placement, self._peer_links, memory)
         elif memory is not None:
-            dist_optimizer.make_allreduce = lambda: self._make_local_allreduce(dist_optimizer)
+            dist_optimizer.make_allreduce = lambda: self._make_intra_host_allreduce(dist_optimizer)
             self._attach_host_mirror(dist_optimizer, memory)
         self._dist_optimizers.append(dist_optimizer)
         dist_optimizer.allocate_memory(placement)
@@ -164,7 +166,7 @@ class HostAggregator:
         self, dist_optimizer: RemoteOptimizer, placement: str, peers: PeerLinks, memory: OptimizerMemory | None
     ) -> None:
         """Makes this worker average gradients with other hosts. ``memory``: this host's copy of the parameters."""
-        spec, layout, host_ranks = dist_optimizer.spec, dist_optimizer.spec.param_layout, self._host_ranks
+        spec, layout, host_ranks = dist_optimizer.spec, dist_optimizer.spec.param_layout, self._same_host_ranks
         if placement != mirror_messages.COORDINATOR_MEMORY:
             memory = memory or OptimizerMemory.create_private(spec)
         inter_host_allreduce = InterHostAllReduce(
@@ -180,7 +182,7 @@ class HostAggregator:
         )
 
         def make_allreduce() -> AllReduce:
-            output_slot = dist_optimizer.replica.slot if dist_optimizer.maps_coordinator_memory else None
+            output_slot = dist_optimizer.replica.worker_slot if dist_optimizer.uses_coordinator_memory else None
             if len(host_ranks) == 1:
                 inter_host_allreduce.bind_gradients(
                     dist_optimizer.replica.flat_gradients, dist_optimizer.local_sparse_gradient, output_slot
@@ -192,24 +194,24 @@ class HostAggregator:
                 layout,
                 dist_optimizer.overlap_buckets,
                 host_ranks,
-                self._link,
+                self._coordinator_link,
                 step,
-                dist_optimizer.ready_publisher,
+                dist_optimizer.ready_bucket_publisher,
                 inter_host_allreduce,
-                dist_optimizer.private_gradient,
+                dist_optimizer.private_gradient_buffer,
             )
-            inter_host_allreduce.bind_gradients(average.dense_averages, average.sparse_average, output_slot)
+            inter_host_allreduce.bind_gradients(average.host_dense_averages, average.host_sparse_average, output_slot)
             return average
 
         dist_optimizer.make_allreduce = make_allreduce
         if memory is None:
-            dist_optimizer.private_gradient = PrivateGradientBuffer.allocate(layout)
+            dist_optimizer.private_gradient_buffer = PrivateGradientBuffer.allocate(layout)
         elif len(host_ranks) == 1:
             dist_optimizer.use_mirror(Mirror(spec, dist_optimizer.index, self._rank, memory, inter_host_allreduce))
         else:
             self._attach_host_mirror(dist_optimizer, memory, inter_host_allreduce)
 
-    def _make_local_allreduce(self, dist_optimizer: RemoteOptimizer) -> AllReduce:
+    def _make_intra_host_allreduce(self, dist_optimizer: RemoteOptimizer) -> AllReduce:
         """Returns an all-reduce between the workers of this host. The average is then sent to the coordinator."""
         name, step = f"gradient/{dist_optimizer.index}", max(dist_optimizer.memory.last_applied_step) + 1
         layout, buckets = dist_optimizer.spec.param_layout, dist_optimizer.overlap_buckets
@@ -217,18 +219,18 @@ class HostAggregator:
             dist_optimizer.memory,
             layout,
             buckets,
-            self._host_ranks,
+            self._same_host_ranks,
             name,
-            self._link,
+            self._coordinator_link,
             step,
-            dist_optimizer.ready_publisher,
+            dist_optimizer.ready_bucket_publisher,
         )
 
     def _attach_host_mirror(
         self, dist_optimizer: RemoteOptimizer, memory: OptimizerMemory, inter_host_allreduce: AllReduce | None = None
     ) -> None:
         """Makes this worker use the copy of the parameters that the workers of its host share."""
-        host_ranks = self._host_ranks
+        host_ranks = self._same_host_ranks
         other_rank = next(
             other_rank for other_rank in range(len(self._topology.host_by_rank)) if other_rank not in host_ranks
         )
@@ -251,16 +253,18 @@ class HostAggregator:
             raise CallPendingError
         return self._proxy.is_host_healthy(dist_optimizer.index)
 
-    def on_parameters_sent(self, dist_optimizer: RemoteOptimizer, message: mirror_messages.ParametersSent) -> None:
+    def pull_params_and_begin_step(
+        self, dist_optimizer: RemoteOptimizer, message: mirror_messages.ParametersSent
+    ) -> None:
         """Begins the next step with the latest parameters, which the coordinator has sent to this host."""
         is_enabled = message.is_recipient
-        if not dist_optimizer.maps_coordinator_memory and (
+        if not dist_optimizer.uses_coordinator_memory and (
             dist_optimizer.mirror is None or dist_optimizer.host_mirror is not None
         ):
             is_enabled = True
             try:
                 if dist_optimizer.host_mirror is None:
-                    memory_handle = self._topology.find_mirror(self._host_ranks[0], dist_optimizer.index)
+                    memory_handle = self._topology.find_mirror_handle(self._same_host_ranks[0], dist_optimizer.index)
                     if memory_handle is None:
                         raise MirrorBrokenError
                     self._attach_host_mirror(
@@ -283,7 +287,7 @@ class HostAggregator:
             if not dist_optimizer.is_in_allreduce or self._peer_links is None:
                 self.leave_allreduce(dist_optimizer)
             else:  # ``leave_allreduce_if_failed`` makes this worker leave the all-reduce between hosts after the step
-                self._stale_optimizers.add(dist_optimizer.index)
+                self._stale_mirror_indices.add(dist_optimizer.index)
             return False
         dist_optimizer.start_average(message.step + 1, is_enabled=True)
         return True
@@ -293,7 +297,7 @@ class HostAggregator:
         this worker could not apply the step."""
         if self._peer_links is None or dist_optimizer.allreduce is None or not dist_optimizer.is_in_allreduce:
             return
-        is_stale = dist_optimizer.index in self._stale_optimizers
+        is_stale = dist_optimizer.index in self._stale_mirror_indices
         if is_stale or dist_optimizer.allreduce.has_ended or (self._peer_links.has_failed_link and not finished):
             self.leave_allreduce(dist_optimizer)
 
@@ -302,10 +306,10 @@ class HostAggregator:
         if dist_optimizer.allreduce is not None:
             dist_optimizer.allreduce.finish_average(NEVER_STEP, {})
         dist_optimizer.stop_allreduce()
-        if not dist_optimizer.maps_coordinator_memory:
+        if not dist_optimizer.uses_coordinator_memory:
             dist_optimizer.allocate_memory(mirror_messages.PRIVATE_COPY)
         self._proxy.leave_allreduce(dist_optimizer.index)
-        if dist_optimizer.has_shared_values and not dist_optimizer.maps_coordinator_memory:
+        if dist_optimizer.has_pulled_initial_params and not dist_optimizer.uses_coordinator_memory:
             dist_optimizer.replica.bind_to_shared_parameters()
 
     def handle_gradient_request(
@@ -327,5 +331,5 @@ class HostAggregator:
     def take_sent_bytes(self) -> int:
         if self._peer_links is None:
             return 0
-        previous_bytes, self._reported_bytes = self._reported_bytes, self._peer_links.sent_bytes
-        return self._reported_bytes - previous_bytes
+        previous_bytes, self._reported_sent_bytes = self._reported_sent_bytes, self._peer_links.sent_bytes
+        return self._reported_sent_bytes - previous_bytes

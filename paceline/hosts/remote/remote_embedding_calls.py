@@ -17,25 +17,27 @@ from paceline.protocol.hosts.rpc_methods import RpcMethods
 
 class RemoteEmbeddingCalls(EmbeddingCalls):
     def __init__(self, proxy: RpcMethods) -> None:
-        self._proxy, self._recent_steps = proxy, dict[int, RecentSteps]()
+        self._proxy, self._recent_steps_by_optimizer = proxy, dict[int, RecentSteps]()
 
-    def set_if_absent(self, name: str, value: bytes) -> bytes:
+    def set_shared_value_if_absent(self, name: str, value: bytes) -> bytes:
         return self._proxy.set_if_absent(name, value)
 
-    def subscribe_to_steps(self, index: int) -> int:
-        return self._proxy.subscribe_to_steps(index)
+    def register_embedding_optimizer(self, index: int) -> int:
+        return self._proxy.register_embedding_optimizer(index)
 
-    def report_servers(self, encoded_tables: bytes) -> None:
+    def report_servers_to_launcher(self, encoded_tables: bytes) -> None:
         self._proxy.report_servers(encoded_tables)
 
-    def record_steps(self, recent: dict[int, RecentSteps]) -> None:
+    def merge_recent_steps(self, recent: dict[int, RecentSteps]) -> None:
         """Records the recent steps of each optimizer, which the proxy reports in every answer."""
         for index, newer in recent.items():
-            self._recent_steps[index] = self._recent_steps.get(index, RecentSteps()).merge_newer(newer, MAX_WORKERS)
+            self._recent_steps_by_optimizer[index] = self._recent_steps_by_optimizer.get(
+                index, RecentSteps()
+            ).merge_newer(newer, MAX_WORKERS)
 
-    def take_new_steps(self, index: int) -> RecentSteps:
-        recent = self._recent_steps[index]
-        self._recent_steps[index] = RecentSteps(recent.latest_step)
+    def take_unreported_steps(self, index: int) -> RecentSteps:
+        recent = self._recent_steps_by_optimizer[index]
+        self._recent_steps_by_optimizer[index] = RecentSteps(recent.latest_step)
         return recent
 
 

@@ -8,14 +8,14 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.config import Job
-from paceline.core.data.load_balancing import BatchSizesFn, SplitSizeChanges
+from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.remote_messages import RemoteStatus
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sharding import ShardAssignment
 
 
-class StatusSource(Protocol):
+class RemoteRuntimeView(Protocol):
     """The part of ``RemoteRuntime`` that ``RemoteLoopState`` uses."""
 
     job: Job
@@ -32,10 +32,10 @@ class RemoteLoopState:
     Implements ``LoopState`` (``core/epochs/script_loops.py``).
     """
 
-    def __init__(self, runtime: StatusSource) -> None:
+    def __init__(self, runtime: RemoteRuntimeView) -> None:
         self._runtime = runtime
-        self._epochs: list[int] = []
-        self._batches_applied: dict[int, bool] = {}
+        self._epoch_by_loader: list[int] = []
+        self._was_batch_applied_by_loader: dict[int, bool] = {}
         self._prefetching_loaders: set[int] = set()
 
     def add_loader(self, index: int, loader: Any) -> None:
@@ -45,9 +45,9 @@ class RemoteLoopState:
 
     def update_from_status(self, status: remote_messages.RemoteStatus) -> None:
         if status.loader_epochs:
-            self._epochs = status.loader_epochs
-        for loader, applied in status.batches_applied.items():
-            self._batches_applied[loader] = applied or self._batches_applied.get(loader, False)
+            self._epoch_by_loader = status.loader_epochs
+        for loader, applied in status.was_batch_applied_by_loader.items():
+            self._was_batch_applied_by_loader[loader] = applied or self._was_batch_applied_by_loader.get(loader, False)
 
     @property
     def finished(self) -> bool:
@@ -59,21 +59,21 @@ class RemoteLoopState:
 
     @property
     def needs_restore(self) -> bool:
-        return self._runtime.status.needs_restore
+        return self._runtime.status.needs_script_state_restore
 
     @property
     def may_drop_gradients(self) -> bool:
         return self._runtime.job.pace.quorum > 0
 
     def epoch(self, loader: int) -> int:
-        return self._epochs[loader] if loader < len(self._epochs) else 0
+        return self._epoch_by_loader[loader] if loader < len(self._epoch_by_loader) else 0
 
     def shard_assignment(self, loader: int) -> ShardAssignment | None:
         shardings = self._runtime.status.shardings
         return shardings[loader] if loader < len(shardings) else None
 
     def was_gradient_applied(self, loader: int) -> bool | None:
-        return self._batches_applied.pop(loader, None)
+        return self._was_batch_applied_by_loader.pop(loader, None)
 
     def leases(self, loader: int) -> _RemoteLeases:
         return _RemoteLeases(self._runtime.proxy, loader, prefetches=loader in self._prefetching_loaders)
@@ -86,14 +86,14 @@ class RemoteBatchSizes:
     def __init__(self, proxy: RpcMethods) -> None:
         self._proxy = proxy
         # Cached, since batch sizes that were used earlier in an epoch never change.
-        self.split_sizes = cache(self._fetch_split_history)
+        self.batch_size_changes = cache(self._fetch_split_history)
 
-    def global_batch_splitter(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+    def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
         if not self._proxy.get_split_sizes(loader_id, epoch, sharding_id, 0):
             return None
         return lambda global_batch: tuple(self._proxy.get_split_sizes(loader_id, epoch, sharding_id, global_batch))
 
-    def _fetch_split_history(self, loader: int, epoch: int, sharding: int) -> SplitSizeChanges:
+    def _fetch_split_history(self, loader: int, epoch: int, sharding: int) -> BatchSizeChanges:
         return tuple((first, tuple(sizes)) for first, sizes in self._proxy.get_split_history(loader, epoch, sharding))
 
 
@@ -102,19 +102,19 @@ class _RemoteLeases:
     knows which batches other workers have taken. Implements ``LeaseSource`` (``core/data/loader_iterator.py``)."""
 
     def __init__(self, proxy: RpcMethods, loader: int, *, prefetches: bool) -> None:
-        self._proxy, self._loader, self._prefetches = proxy, loader, prefetches
+        self._proxy, self._loader_index, self._is_prefetching = proxy, loader, prefetches
 
     def acquire(self, total: int | None, min_index: int = 0) -> int | None:
-        return self._proxy.acquire_lease(self._loader, total, min_index, not self._prefetches)
+        return self._proxy.acquire_lease(self._loader_index, total, min_index, not self._is_prefetching)
 
     def enable_prefetch(self) -> None:
-        self._prefetches = True
+        self._is_prefetching = True
 
-    def has_next_batch(self) -> None:
+    def try_reserve_next_batch(self) -> None:
         """Returns None, for unknown: to ask the coordinator would make each ``len(loader)`` a round trip."""
 
     def cancel_last_lease(self) -> None:
-        self._proxy.cancel_last_lease(self._loader)
+        self._proxy.cancel_last_lease(self._loader_index)
 
     def start_lease(self) -> bool:
-        return not self._prefetches or self._proxy.start_lease(self._loader)
+        return not self._is_prefetching or self._proxy.start_lease(self._loader_index)

@@ -12,7 +12,7 @@ from paceline.core.checkpoint.saved_scalings import scalings_to_metadata
 from paceline.core.process import table_scalings
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
-from paceline.protocol.hosts.remote_messages import FinalTensor, FinalWeights
+from paceline.protocol.hosts.remote_messages import FinalWeightDescription, FinalWeights
 
 ParamLocation: TypeAlias = tuple[int, int]  # (index of an optimizer, index of a parameter in that optimizer)
 GetNamedWeights: TypeAlias = Callable[[Mapping[int, ParamLocation]], Mapping[str, torch.Tensor | ParamLocation]]
@@ -31,11 +31,13 @@ def send_final_weights(
         for dist_optimizer in dist_optimizers
         for index, p in enumerate(dist_optimizer.parameters)
     }
-    descriptions = list[FinalTensor]()
+    descriptions = list[FinalWeightDescription]()
     for name, value in get_named_weights(locations).items():
         if isinstance(value, tuple):
-            descriptions.append(FinalTensor(name, value))
+            descriptions.append(FinalWeightDescription(name, value))
         else:
             channel.send_tensor(f"final/{len(descriptions)}", value.detach())
-            descriptions.append(FinalTensor(name, None, str(value.dtype).removeprefix("torch."), tuple(value.shape)))
+            descriptions.append(
+                FinalWeightDescription(name, None, str(value.dtype).removeprefix("torch."), tuple(value.shape))
+            )
     return FinalWeights(descriptions, scalings_to_metadata(table_scalings.fitted_scalings))

@@ -25,18 +25,18 @@ from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.gradient_buckets import Bucket, BucketHooks, make_buckets
 from paceline.hosts.allreduce.mirror import HostMirror
 from paceline.hosts.allreduce.placement import has_sparse_params
-from paceline.hosts.allreduce.sparse_allgather import shared_sparse_gradient, write_sparse_gradient
+from paceline.hosts.allreduce.sparse_allgather import view_encoded_sparse_gradient, write_sparse_gradient
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.servers.server_links import ShardedPushPull
 from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import CoalescingSender, send_range
-from paceline.protocol.hosts.rpc_methods import Notifications, PushedGradients
+from paceline.protocol.hosts.rpc_methods import Notifications, PushedGradientsInfo
 
 # (name, tensor, start, stop): sends values ``[start, stop)``.
 OutgoingRange: TypeAlias = tuple[str, torch.Tensor, int, int]
 
 
-class RpcEndpoint(Protocol):
+class RpcClientView(Protocol):
     """The part of ``RpcClient`` that a remote worker's optimizers use."""
 
     job: Job
@@ -50,11 +50,11 @@ class RemoteGradientSender(DistOptimizerBase):
     """Sends the gradients of one optimizer. The subclass ``RemoteOptimizer`` allocates the gradient buffer."""
 
     clipping: ClipCoefTracker
-    ready_publisher: ReadyBucketPublisher
+    ready_bucket_publisher: ReadyBucketPublisher
 
     def __init__(
         self,
-        runtime: RpcEndpoint,
+        runtime: RpcClientView,
         optimizer: optim.Optimizer,
         names: dict[int, str],
         sparse_param_ids: set[int],
@@ -68,16 +68,16 @@ class RemoteGradientSender(DistOptimizerBase):
         self._compressor: WorkerCompressor | None = None
         # Sends gradients during backward; None: only ``step()`` sends them.
         self.bucket_hooks: BucketHooks | None = None
-        self.maps_coordinator_memory = False
+        self.uses_coordinator_memory = False
         self.host_mirror: HostMirror | None = None  # this host's copy of the parameters, if its workers share one
         self.is_in_allreduce = False  # True if this optimizer's gradients are averaged between hosts
         self.allreduce: AllReduce | None = None  # averages gradients with other workers; None: no all-reduce
         # factory for the all-reduce; set only in a host's lowest rank
         self.make_allreduce: Callable[[], AllReduce] | None = None
         # last arguments of ``start_average``: step number, whether to average
-        self._last_average_args: tuple[int, bool] | None = None
+        self._last_start_average_args: tuple[int, bool] | None = None
         # Private buffer for this worker's own gradients. Used if only averages may go to the coordinator's memory.
-        self.private_gradient: PrivateGradientBuffer | None = None
+        self.private_gradient_buffer: PrivateGradientBuffer | None = None
         # Sends gradients to servers on other hosts; None if there are none.
         self.server_push_pull: ShardedPushPull | None = None
         self.is_finite = True  # False if the last gradient had NaN or infinity
@@ -90,9 +90,9 @@ class RemoteGradientSender(DistOptimizerBase):
         self.overlap_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
 
     @property
-    def is_in_shared_memory(self) -> bool:
+    def has_shared_gradient_buffer(self) -> bool:
         """True if other processes read this worker's gradients from shared memory."""
-        return self.maps_coordinator_memory or self.host_mirror is not None
+        return self.uses_coordinator_memory or self.host_mirror is not None
 
     @property
     def memory(self) -> OptimizerMemory:
@@ -100,7 +100,7 @@ class RemoteGradientSender(DistOptimizerBase):
         return self._memory
 
     def start_average(self, step: int, is_enabled: bool) -> None:
-        self._last_average_args = step, is_enabled
+        self._last_start_average_args = step, is_enabled
         if self.allreduce is not None:
             self.allreduce.start_average(step, is_enabled=is_enabled)
 
@@ -117,44 +117,44 @@ class RemoteGradientSender(DistOptimizerBase):
     def enable_overlap(self, is_muted: Callable[[], bool]) -> None:
         """From now on, sends each bucket of gradients during backward, unless ``is_muted()``."""
         self.active_buckets = self.overlap_buckets
-        self.bucket_hooks = BucketHooks(self.replica, self.active_buckets, self._on_bucket_ready)
-        self.bucket_hooks.is_muted = is_muted
+        self.bucket_hooks = BucketHooks(self.replica, self.active_buckets, self._send_ready_bucket)
+        self.bucket_hooks.should_ignore_backward = is_muted
 
-    def _on_bucket_ready(self, index: int) -> None:
+    def _send_ready_bucket(self, index: int) -> None:
         if self.allreduce is not None and self.allreduce.is_enabled:
             self.allreduce.reduce_buckets([index])
-        elif not self.is_in_shared_memory:
+        elif not self.has_shared_gradient_buffer:
             with suppress(LinkEndedError):  # the next optimizer step raises the error
                 self._send_ranges(self._route_dense_gradients([self.active_buckets[index]]))
 
-    def push(self, *, skip_gradient: bool) -> PushedGradients:
+    def push(self, *, skip_gradient: bool) -> PushedGradientsInfo:
         """Sends the gradients for an optimizer step, unless they were sent when the script requested their norm.
         Returns a description of the gradients for the proxy. ``skip_gradient``: the step must not use them."""
         if skip_gradient:
             if self.is_allreduce_enabled and self.allreduce is not None:
                 self.allreduce.cancel_step()
-            return PushedGradients()
+            return PushedGradientsInfo()
         clip_coef = self.clipping.reusable_clip_coef()
         if clip_coef is not None:
-            return PushedGradients(
-                bytes(self.replica.slot.gradient_mask), {}, self._can_aggregate, clip_coef, self.is_finite
+            return PushedGradientsInfo(
+                bytes(self.replica.worker_slot.gradient_mask), {}, self._can_aggregate, clip_coef, self.is_finite
             )
         mask, row_counts, is_deferred = self._send_remaining_gradients()
-        return PushedGradients(mask, row_counts, is_deferred, is_finite=self.is_finite)
+        return PushedGradientsInfo(mask, row_counts, is_deferred, is_finite=self.is_finite)
 
-    def push_for_norm(self) -> PushedGradients:
+    def push_for_norm(self) -> PushedGradientsInfo:
         """Sends the gradients when the script requests their norm, and returns their description for the proxy."""
         mask, row_counts, is_deferred = self._send_remaining_gradients()
         if self.server_push_pull is not None and is_deferred:
             with self._channel.exit_on_disconnect():
                 # The coordinator needs all gradients to compute the norm.
-                self._send_ranges(self._uncompressed_ranges())
+                self._send_ranges(self._iter_uncompressed_gradients())
             row_counts = self._sparse_row_counts()
         self._was_norm_requested = True
         self.clipping.on_norm_computed(
             is_reusable=self.bucket_hooks is not None and self.is_finite and self.server_push_pull is None
         )
-        return PushedGradients(mask, row_counts, is_deferred)
+        return PushedGradientsInfo(mask, row_counts, is_deferred)
 
     def _send_remaining_gradients(self) -> tuple[bytes, dict[int, int], bool]:
         """Sends the gradients that were not sent during backward, or starts their all-reduce.
@@ -164,12 +164,12 @@ class RemoteGradientSender(DistOptimizerBase):
         """
         if self.bucket_hooks is not None:
             bucket_indices: Sequence[int] = self.bucket_hooks.write_remaining_gradients()
-            self.is_finite = self.bucket_hooks.was_finite
+            self.is_finite = self.bucket_hooks.were_gradients_finite
         else:
             self.is_finite, bucket_indices = self.replica.write_gradients(), range(len(self.active_buckets))
         unsent, slot, allreduce = (
             [self.active_buckets[index] for index in bucket_indices],
-            self.replica.slot,
+            self.replica.worker_slot,
             self.allreduce,
         )
         if self.server_push_pull is not None and self.is_finite:
@@ -182,15 +182,17 @@ class RemoteGradientSender(DistOptimizerBase):
         if self.is_allreduce_enabled and self._was_norm_requested and (unsent or has_sparse_params(self.spec)):
             is_deferred = False  # the gradient was already all-reduced to compute its norm
         # Proxies send the gradients to other hosts.
-        is_read_by_proxies = self.maps_coordinator_memory and not self.is_in_allreduce
+        is_read_by_proxies = self.uses_coordinator_memory and not self.is_in_allreduce
         if allreduce is not None and (is_deferred or is_read_by_proxies):
             allreduce.reduce_buckets(bucket_indices, is_final=True)
-        elif self.is_in_shared_memory or (allreduce is not None and allreduce.is_enabled):
+        elif self.has_shared_gradient_buffer or (allreduce is not None and allreduce.is_enabled):
             self.send_local_gradient()
         else:
             with self._channel.exit_on_disconnect():
                 for outgoing in (
-                    self._gradient_ranges(unsent) if self.server_push_pull is None else self._uncompressed_ranges()
+                    self._iter_gradient_ranges_to_send(unsent)
+                    if self.server_push_pull is None
+                    else self._iter_uncompressed_gradients()
                 ):
                     self._coalescer.send_range(*outgoing)
         return bytes(slot.gradient_mask), self._sparse_row_counts(), is_deferred
@@ -203,14 +205,14 @@ class RemoteGradientSender(DistOptimizerBase):
         """Sends this worker's own gradient to the coordinator, and skips the all-reduce in this step."""
         if self.allreduce is not None:
             self.allreduce.cancel_step()
-        if not self.maps_coordinator_memory:
+        if not self.uses_coordinator_memory:
             self._send_buckets(self.full_vector_buckets)
         # Overwrites the averages in shared memory with this worker's own gradient.
-        elif self.private_gradient is not None:
-            slot, layout = self.replica.slot, self.spec.param_layout
+        elif self.private_gradient_buffer is not None:
+            slot, layout = self.replica.worker_slot, self.spec.param_layout
             for vector in layout.dense_vector_sizes:
-                slot.gradient[vector].copy_(self.private_gradient.gradient[vector])
-            for param in self.private_gradient.sparse_indices:
+                slot.gradient[vector].copy_(self.private_gradient_buffer.gradient[vector])
+            for param in self.private_gradient_buffer.sparse_indices:
                 write_sparse_gradient(self.local_sparse_gradient(param).decoded, slot, param, layout.entries[param])
 
     def push_local_update(self, notifications: list[Any]) -> None:
@@ -229,9 +231,9 @@ class RemoteGradientSender(DistOptimizerBase):
             ):
                 self._write_local_update()
                 self._send_buckets(self.full_vector_buckets)
-                self.prepare_next_gradient()
+                self.reset_for_next_gradient()
                 notifications[index] = msgspec.structs.replace(
-                    notification, has_update=True, mask=bytes(self.replica.slot.gradient_mask)
+                    notification, has_update=True, mask=bytes(self.replica.worker_slot.gradient_mask)
                 )
                 return
 
@@ -243,21 +245,21 @@ class RemoteGradientSender(DistOptimizerBase):
         with self._channel.exit_on_disconnect():
             if self.server_push_pull is not None:
                 self.server_push_pull.flush()
-            if not self.is_in_shared_memory:
+            if not self.has_shared_gradient_buffer:
                 self._channel.link.flush()
 
     def _send_buckets(self, selected_buckets: Sequence[Bucket]) -> None:
         with self._channel.exit_on_disconnect():
-            self._send_ranges(self._gradient_ranges(selected_buckets))
+            self._send_ranges(self._iter_gradient_ranges_to_send(selected_buckets))
 
     def _send_ranges(self, ranges: Iterable[OutgoingRange]) -> None:
         for outgoing in ranges:
             send_range(self._channel.link, *outgoing)
 
-    def _gradient_ranges(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
+    def _iter_gradient_ranges_to_send(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
         """Yields what to send: the dense gradients in these buckets, and the rows of all sparse gradients."""
         yield from self._route_dense_gradients(selected_buckets)
-        slot = self.replica.slot
+        slot = self.replica.worker_slot
         for index, signed_count in self._sparse_row_counts().items():
             entry, row_indices = (
                 self.spec.param_layout.entries[index],
@@ -271,35 +273,40 @@ class RemoteGradientSender(DistOptimizerBase):
     def _route_dense_gradients(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
         """Sends buckets of gradients to servers on other hosts, and yields the gradients for the coordinator.
         Compresses gradients if the run has a codec."""
-        vectors, compressor = self.replica.slot.gradient, self._compressor
+        vectors, compressor = self.replica.worker_slot.gradient, self._compressor
         if self.server_push_pull is not None:
             self.server_push_pull.push_dense(selected_buckets, vectors)
-            selected_buckets = self.server_push_pull.coordinator_range.intersect_buckets(selected_buckets)
+            selected_buckets = self.server_push_pull.coordinator_param_range.intersect_buckets(selected_buckets)
         for name, data in () if compressor is None else compressor.encode_gradients(selected_buckets, vectors):
             yield name, data, 0, len(data)
         for bucket in selected_buckets:
-            if compressor is None or bucket.vector not in compressor.compressed_vectors:
-                yield f"gradient/{self.index}/{bucket.vector}", vectors[bucket.vector], bucket.start, bucket.stop
+            if compressor is None or bucket.vector_name not in compressor.compressed_vector_names:
+                yield (
+                    f"gradient/{self.index}/{bucket.vector_name}",
+                    vectors[bucket.vector_name],
+                    bucket.start,
+                    bucket.stop,
+                )
 
-    def _uncompressed_ranges(self) -> Iterable[OutgoingRange]:
+    def _iter_uncompressed_gradients(self) -> Iterable[OutgoingRange]:
         for vector, size in self.spec.param_layout.dense_vector_sizes.items():
-            yield f"gradient/{self.index}/{vector}", self.replica.slot.gradient[vector], 0, size
-        yield from self._gradient_ranges(())
+            yield f"gradient/{self.index}/{vector}", self.replica.worker_slot.gradient[vector], 0, size
+        yield from self._iter_gradient_ranges_to_send(())
 
     def _sparse_row_counts(self) -> dict[int, int]:
         """Maps each embedding table's index to the row count of its gradient, negative if a row occurs twice."""
-        slot = self.replica.slot
+        slot = self.replica.worker_slot
         return {
             index: int(row_buffer[0]) for index, row_buffer in slot.sparse_indices.items() if slot.gradient_mask[index]
         }
 
     def local_sparse_gradient(self, param: int) -> EncodedSparseGradient:
-        return shared_sparse_gradient(self.replica.gradient_buffer, param, self.spec.param_layout.entries[param])
+        return view_encoded_sparse_gradient(self.replica.gradient_buffer, param, self.spec.param_layout.entries[param])
 
-    def on_clipped(self, clip_coef: torch.Tensor) -> None:
-        self.clipping.on_clipped(clip_coef)
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
+        self.clipping.record_clip_coef(clip_coef)
 
-    def prepare_next_gradient(self, *, skip_gradient: bool = False) -> None:
+    def reset_for_next_gradient(self, *, skip_gradient: bool = False) -> None:
         """Prepares for the next gradient. ``skip_gradient``: the last optimizer step has not used this worker's
         gradient."""
         applied = self.is_finite and not skip_gradient
@@ -308,7 +315,7 @@ class RemoteGradientSender(DistOptimizerBase):
         if self.server_push_pull is not None:
             self.server_push_pull.end_step(applied=applied)
         self._was_norm_requested = False
-        self.ready_publisher.reset_for_next_step()
+        self.ready_bucket_publisher.reset_for_next_step()
         self.clipping.reset()
         if self.bucket_hooks is not None:
             self.bucket_hooks.reset_for_next_step()
@@ -319,11 +326,11 @@ class RemoteGradientSender(DistOptimizerBase):
         if not self._pace.averages_parameters:
             self.inner_optimizer.reset_gradient_sum()
             return
-        entries, vectors = self.spec.param_layout.entries, self.replica.slot.gradient
+        entries, vectors = self.spec.param_layout.entries, self.replica.worker_slot.gradient
         with torch.no_grad():
             for entry, parameter in zip(entries, self.parameters, strict=True):
                 self.spec.param_layout.param_view(entry, vectors[entry.vector_name]).copy_(parameter)
-            for vector in () if self._compressor is None else self._compressor.compressed_vectors:
+            for vector in () if self._compressor is None else self._compressor.compressed_vector_names:
                 vectors[vector].sub_(self.memory.params[vector])  # the parameters' change since the last average
 
     def first_nonfinite_param(self) -> int | None:

@@ -25,10 +25,10 @@ from paceline.hosts.allreduce.bucket_publisher import ReadyBucketPublisher
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.mirror import HostMirror, Mirror
-from paceline.hosts.allreduce.send_buffer import PublishingAllReduce
+from paceline.hosts.allreduce.send_buffer import PublishOnlyAllReduce
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
-from paceline.hosts.remote.remote_gradients import RemoteGradientSender, RpcEndpoint
+from paceline.hosts.remote.remote_gradients import RemoteGradientSender, RpcClientView
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.system.map_via_proc import map_process_fd
 
@@ -39,7 +39,7 @@ class RemoteOptimizer(RemoteGradientSender):
 
     def __init__(
         self,
-        runtime: RpcEndpoint,
+        runtime: RpcClientView,
         optimizer: optim.Optimizer,
         names: dict[int, str],
         sparse_param_ids: set[int],
@@ -50,18 +50,19 @@ class RemoteOptimizer(RemoteGradientSender):
         self._is_multi_host, self._codec = runtime.is_multi_host, codec_registry.make_codec(runtime.job.codec)
         self.mirror: Mirror | None = None
         # How often the script has loaded parameters since they were last sent to all workers.
-        self.num_unshared_loads = 0
+        self.num_loads_since_broadcast = 0
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
         self._checksums_before_load: list[int] | None = None
-        self.has_shared_values = False  # True once the script's parameters have the values that all workers share
-        self._settings = optimizers.HyperparameterWatcher(optimizer)
+        # True once the script's parameters have the values that all workers share.
+        self.has_pulled_initial_params = False
+        self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)
 
     def allocate_memory(self, placement: str) -> None:
         """Allocates private memory for the parameters, if this worker keeps a copy of its own.
 
         ``placement``: where the parameters are stored, a constant of ``protocol/hosts/mirror_messages.py``.
         """
-        self.maps_coordinator_memory = placement == mirror_messages.COORDINATOR_MEMORY
+        self.uses_coordinator_memory = placement == mirror_messages.COORDINATOR_MEMORY
         if placement == mirror_messages.WORKER_MIRROR:
             self.use_mirror(Mirror(self.spec, self.index, self._rank, OptimizerMemory.create_private(self.spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
@@ -76,13 +77,13 @@ class RemoteOptimizer(RemoteGradientSender):
             if self._codec is not None:
                 dense_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
                 if self.server_push_pull is not None:
-                    dense_buckets = self.server_push_pull.coordinator_range.intersect_buckets(dense_buckets)
+                    dense_buckets = self.server_push_pull.coordinator_param_range.intersect_buckets(dense_buckets)
                 channel = self._channel
                 self._compressor = WorkerCompressor(
                     self._codec, dense_buckets, f"{self.index}", channel.inbox, channel.link.flush
                 )
             if self.server_push_pull is not None:
-                self.server_push_pull.register_destinations(memory, self._codec)
+                self.server_push_pull.register_param_receive_buffers(memory, self._codec)
 
     def map_coordinator_memory(self, memory_handle: tuple[int, int]) -> None:
         """Maps the coordinator's memory, which is on this host. ``memory_handle``: the ID of a process, and its file
@@ -91,14 +92,17 @@ class RemoteOptimizer(RemoteGradientSender):
 
     def use_mirror(self, mirror: Mirror) -> None:
         self.mirror, self.host_mirror = mirror, mirror if isinstance(mirror, HostMirror) else None
-        mirror.register_destinations(self._channel.inbox)
+        mirror.register_receive_buffers(self._channel.inbox)
         self._use_memory(mirror.memory, self.spec, self._rank)
 
     def _use_memory(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
         """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""
-        self._memory, self.ready_publisher = memory, ReadyBucketPublisher(memory, rank, len(self.overlap_buckets))
+        self._memory, self.ready_bucket_publisher = (
+            memory,
+            ReadyBucketPublisher(memory, rank, len(self.overlap_buckets)),
+        )
         if self.make_allreduce is None:  # without an all-reduce, this worker needs no private gradient buffer
-            self.private_gradient = None
+            self.private_gradient_buffer = None
         self.replica = ParameterReplica(
             self.optimizer,
             self.parameters,
@@ -106,7 +110,7 @@ class RemoteOptimizer(RemoteGradientSender):
             memory,
             rank,
             use_views=False,
-            private_buffer=self.private_gradient,
+            private_buffer=self.private_gradient_buffer,
             # with ``--batches-per-step``, all hosts must store a batch's gradient in the same format
             is_sent_remotely=self._is_multi_host and not self.spec.batches_per_step,
             before_gradient_rewrite=self.flush,
@@ -115,10 +119,10 @@ class RemoteOptimizer(RemoteGradientSender):
         self.inner_optimizer = make_inner_optimizer(self.replica, self._pace)
         if self.make_allreduce is not None:
             self.allreduce = self.make_allreduce()
-        elif self.is_in_shared_memory and self._is_multi_host:
-            self.allreduce = PublishingAllReduce(self.ready_publisher)
-        if self._last_average_args is not None:  # a step has begun before this memory was mapped
-            self.start_average(*self._last_average_args)
+        elif self.has_shared_gradient_buffer and self._is_multi_host:
+            self.allreduce = PublishOnlyAllReduce(self.ready_bucket_publisher)
+        if self._last_start_average_args is not None:  # a step has begun before this memory was mapped
+            self.start_average(*self._last_start_average_args)
         if self.bucket_hooks is not None:
             self.bucket_hooks.set_replica(self.replica)
 
@@ -136,7 +140,7 @@ class RemoteOptimizer(RemoteGradientSender):
         """Copies the shared parameters into the script's model. ``fetch_state`` is called before the script reads
         ``optimizer.state_dict()``."""
         self.replica.bind_to_shared_parameters()
-        self.has_shared_values = True
+        self.has_pulled_initial_params = True
         self._install_state_dict_hook(fetch_state)
 
     def remove_hooks(self) -> None:
@@ -167,7 +171,7 @@ class RemoteOptimizer(RemoteGradientSender):
                     raise HostError("the coordinator sent compressed parameters, but this run has no codec")
                 self._compressor.apply_parameter_deltas(self._memory.params)
             for param_index in sparse_params:
-                if param_index not in self.replica.slot.sparse_indices:
+                if param_index not in self.replica.worker_slot.sparse_indices:
                     raise ConfigError(f"the coordinator sent rows of parameter {param_index}, which is not sparse")
                 entry = self.spec.param_layout.entries[param_index]
                 row_indices = inbox.take(f"numbers/{self.index}/{param_index}", torch.int64)
@@ -202,12 +206,12 @@ class RemoteOptimizer(RemoteGradientSender):
 
     # --- parameters that the script loads ---
 
-    def before_load(self) -> None:
+    def record_checksums_before_load(self) -> None:
         """Records checksums of the parameters before the script loads new ones, to find out later if they changed."""
         if self._checksums_before_load is None:
             self._checksums_before_load = [checksum(parameter) for parameter in self.parameters]
 
-    def finish_load(self, *, has_joined: bool) -> bool:
+    def take_load_needs_broadcast(self, *, has_joined: bool) -> bool:
         """True if the script has loaded parameters that all workers need; False if it has restored the old ones."""
         old_checksums, self._checksums_before_load = self._checksums_before_load, None
         # Unchanged checksums do not rule out a load in two cases. Another worker of this host may have loaded the same
@@ -222,9 +226,9 @@ class RemoteOptimizer(RemoteGradientSender):
     def load_hyperparameters(self, groups: Sequence[optimizers.ParamGroup]) -> None:
         super().load_hyperparameters(groups)
         # The proxy has loaded these values too, but not the user's edits of them: the next step sends all again.
-        self._settings = optimizers.HyperparameterWatcher(self.optimizer)
+        self._hyperparameter_watcher = optimizers.HyperparameterWatcher(self.optimizer)
 
-    def changed_settings(self) -> bytes:
+    def take_changed_hyperparameters(self) -> bytes:
         """Returns the optimizer's encoded hyper-parameters; empty if they have not changed since the last call."""
-        changed = self._settings.poll_changes() if self.has_shared_state else None
+        changed = self._hyperparameter_watcher.poll_changes() if self.has_shared_optimizer_state else None
         return b"" if changed is None else optimizers.encode_hyperparameters(changed)

@@ -52,7 +52,7 @@ from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages
-from paceline.protocol.hosts.rpc_methods import PushedGradients, RpcMethods, make_rpc_stub
+from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods, make_rpc_stub
 
 
 class RemoteRuntime(RpcClient):
@@ -68,19 +68,19 @@ class RemoteRuntime(RpcClient):
         self.unwrapped_check: UnwrappedCheck | None = UnwrappedCheck(script_read_rank=True)
         self.loop_state, self.loop_calls = RemoteLoopState(self), make_rpc_stub(self._send_loop_call)
         # Indices of data loaders. A loader is included once the script steps an optimizer during its current epoch.
-        self._training_loaders: set[int] = set()
+        self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
-        notifications = self.notifications
+        notifications = self.notification_stub
         self.show_notice, self.on_zero_grad, self.report_gradient_fingerprint = (
             notifications.show_notice,
             notifications.on_zero_grad,
             notifications.report_gradient_fingerprint,
         )
-        self.report_row_order = notifications.report_row_order
+        self.report_row_order_hashes = notifications.report_row_order_hashes
         self.report_batch_norm, self.barrier = notifications.report_batch_norm, self.proxy.barrier
-        self.set_clip_coef, self.release_claim, self.claim_batch = (
+        self.set_clip_coef, self.release_batch_claim, self.claim_batch = (
             notifications.set_clip_coef,
-            notifications.release_claim,
+            notifications.release_batch_claim,
             self.proxy.claim_batch,
         )
         run_config = self.proxy.get_run_config(topology.host_name(rank), os.getpid())
@@ -94,18 +94,18 @@ class RemoteRuntime(RpcClient):
             self.show_notice(
                 determinism_errors.different_cpu_warning(rank, arithmetic_fingerprint(), run_config["arithmetic"])
             )
-        self._aggregator.choose_averaging(self.job, run_config, is_late_joiner=self._is_late_joiner)
+        self._host_aggregator.configure_gradient_averaging(self.job, run_config, is_late_joiner=self._is_late_joiner)
         servers: dict[int, tuple[str, int]] = {
             int(server): tuple(address) for server, address in run_config["servers"].items()
         }
-        self._servers = ServerLinks(channel.link, servers) if servers else None
+        self._server_links = ServerLinks(channel.link, servers) if servers else None
         self.variable_calls = RemoteVariableCalls(self, run_config["restart"])
         self.directory = Path(run_config["directory"])
-        self.saved_setup = run_config["setup"]
+        self.saved_setup_record = run_config["setup"]
         table_scalings.set_saved_scalings(run_config["scalings"])
         trained = msgspec.convert(run_config["trained"], tuple[tuple[TrainedBatches, ...], ...])
         sizes = RemoteBatchSizes(self.proxy) if self.job.balance and self.job.workers > 1 else None
-        self.data_shard = replace(DataShard.for_worker(self.job, rank, trained), balanced_sizes=sizes)
+        self.data_shard = replace(DataShard.for_worker(self.job, rank, trained), balanced_batch_sizes=sizes)
 
     @property
     def num_workers(self) -> int:
@@ -128,13 +128,13 @@ class RemoteRuntime(RpcClient):
         return self.status.schedulers_frozen
 
     @property
-    def gradient_weights(self) -> dict[int, float]:
+    def gradient_weight_by_rank(self) -> dict[int, float]:
         """Each rank's coefficient in the last gradient average. Empty without ``--layout`` or embedding servers."""
         return self.status.gradient_weights
 
     @property
     def step_number(self) -> int:
-        return self.status.step + self._unreported_local_steps
+        return self.status.step + self._num_unreported_local_steps
 
     # --- collectives ---
 
@@ -148,34 +148,36 @@ class RemoteRuntime(RpcClient):
     ) -> RemoteOptimizer:
         index = len(self.dist_optimizers) if replaces is None else replaces
         dist_optimizer = RemoteOptimizer(self, optimizer, names, sparse_param_ids, index)
-        if self._servers is not None:
+        if self._server_links is not None:
             if replaces is not None:
                 raise ConfigError(
                     "parameters were unfrozen, or added to the optimizer, after run.wrap",
                     why="servers on several machines divide the parameters at run.wrap, and cannot do so later",
                     fix="wrap a new optimizer: optimizer = run.wrap(torch.optim.AdamW(model.parameters()))",
                 )
-            dist_optimizer.server_push_pull = ShardedPushPull(dist_optimizer.index, dist_optimizer.spec, self._servers)
+            dist_optimizer.server_push_pull = ShardedPushPull(
+                dist_optimizer.index, dist_optimizer.spec, self._server_links
+            )
         if replaces is None:
-            placement = self._aggregator.allocate_memory(dist_optimizer)
+            placement = self._host_aggregator.set_up_memory_and_allreduce(dist_optimizer)
         else:  # the optimizer is wrapped anew: from now on, this worker sends its own gradients, without an all-reduce
             if self.job.pace.averages_gradients:
-                self._aggregator.leave_allreduce(self.dist_optimizers[index])
+                self._host_aggregator.leave_allreduce(self.dist_optimizers[index])
             else:
                 self.proxy.flush({})  # sends the result of unsynchronized steps before the old wrapper is replaced
             placement = mirror_messages.PRIVATE_COPY
             dist_optimizer.allocate_memory(placement)
-        host_ranks, allreduce_ranks = self._aggregator.averaging_ranks(dist_optimizer, placement)
+        host_ranks, allreduce_ranks = self._host_aggregator.host_and_allreduce_ranks(dist_optimizer, placement)
         description = describe_optimizer(optimizer, dist_optimizer.spec, sparse_param_ids)
         fingerprint = 0 if self.status.has_joined else params_fingerprint(dist_optimizer.parameters)
         description = msgspec.structs.replace(
             description,
-            placement=placement,
-            host_ranks=host_ranks,
+            param_placement=placement,
+            same_host_ranks=host_ranks,
             allreduce_ranks=allreduce_ranks,
-            replaced_index=replaces,
+            replaced_optimizer_index=replaces,
             fingerprint=fingerprint,
-            is_standby=self.standby_checkpointer is not None,
+            is_on_standby_host=self.standby_checkpointer is not None,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]
         self._initial_values_sender = lambda: self._send_initial_values(dist_optimizer.parameters, optimizer)
@@ -196,7 +198,7 @@ class RemoteRuntime(RpcClient):
         store_index = self.proxy.wrap_store(describe_optimizer(optimizer, spec, set()))
         return RemoteStore(optimizer, store_index, self.channel, self.proxy)
 
-    def average_buffers(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
+    def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         self._model_buffers.append(tensors)
         self._send_model_buffers(len(self._model_buffers) - 1)
@@ -205,7 +207,7 @@ class RemoteRuntime(RpcClient):
     def add_loader(self, loader: Any) -> int:
         size = loader_batch_size(loader)
         index = self.proxy.wrap_loader(fingerprint_of_loader(loader), size)
-        self.data_shard = self.data_shard.with_batch_size(index, size)
+        self.data_shard = self.data_shard.adjust_resume_to_batch_size(index, size)
         self.loop_state.add_loader(index, loader)
         return index
 
@@ -233,8 +235,8 @@ class RemoteRuntime(RpcClient):
 
     # --- the training loop ---
 
-    def is_participating(self) -> bool:
-        return self.status.has_joined or self.proxy.is_participating()
+    def join_run_unless_replaying(self) -> bool:
+        return self.status.has_joined or self.proxy.join_run_unless_replaying()
 
     def may_step(self, index: int) -> bool:
         dist_optimizer, self._compute_time_s = self.dist_optimizers[index], self.channel.compute_time_s()
@@ -242,14 +244,14 @@ class RemoteRuntime(RpcClient):
             if dist_optimizer.bucket_hooks is not None:
                 # A script that goes on would send gradients that nobody needs.
                 dist_optimizer.bucket_hooks.remove_hooks()
-            self.proxy.step_optimizer(index, True, PushedGradients(), b"", b"")
-            dist_optimizer.prepare_next_gradient()
+            self.proxy.step_optimizer(index, True, PushedGradientsInfo(), b"", b"")
+            dist_optimizer.reset_for_next_gradient()
             return False
-        if not self.is_participating():
+        if not self.join_run_unless_replaying():
             return False
         if self.standby_checkpointer is not None:
-            self.standby_checkpointer.before_optimizer_step(index)
-        self._training_loaders.update(range(len(self.status.loader_epochs)))
+            self.standby_checkpointer.snapshot_if_step_repeats(index)
+        self._training_loader_indices.update(range(len(self.status.loader_epochs)))
         dist_optimizer.replica.check_parameters_not_moved()
         self._broadcast_loaded_parameters(self.dist_optimizers)
         return True
@@ -259,7 +261,7 @@ class RemoteRuntime(RpcClient):
         if dist_optimizer.inner_optimizer is not None:
             self._local_step(dist_optimizer, skip_gradient=skip_gradient)
             return not skip_gradient
-        settings = dist_optimizer.changed_settings()
+        settings = dist_optimizer.take_changed_hyperparameters()
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
         pushed, edits = (
             dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0),
@@ -267,16 +269,16 @@ class RemoteRuntime(RpcClient):
         )
         pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s)
         is_applied = self.proxy.step_optimizer(index, skip_gradient, pushed, settings, edits)
-        self._aggregator.leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
+        self._host_aggregator.leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
         if group_scalars := self.status.param_group_scalars:
             first_params = [
                 dist_optimizer.parameters[param_index]
-                for param_index in unsharded_step.group_value_holders(dist_optimizer.spec.state_items)
+                for param_index in unsharded_step.first_param_index_per_group(dist_optimizer.spec.state_items)
             ]
-            unsharded_step.copy_values_to_groups(
+            unsharded_step.copy_hyperparams_to_groups(
                 dist_optimizer.optimizer.param_groups, dict(zip(first_params, group_scalars, strict=False))
             )
-        dist_optimizer.prepare_next_gradient(skip_gradient=skip_gradient)
+        dist_optimizer.reset_for_next_gradient(skip_gradient=skip_gradient)
         self.channel.start_compute_timer()
         return is_applied
 
@@ -285,14 +287,14 @@ class RemoteRuntime(RpcClient):
         pushed = msgspec.structs.replace(
             dist_optimizer.push(skip_gradient=skip_gradient), compute_time_s=self.channel.compute_time_s()
         )
-        claim = self.proxy.store_batch_gradient(skip_gradient, pushed, dist_optimizer.changed_settings())
-        dist_optimizer.prepare_next_gradient(skip_gradient=skip_gradient)
+        claim = self.proxy.store_batch_gradient(skip_gradient, pushed, dist_optimizer.take_changed_hyperparameters())
+        dist_optimizer.reset_for_next_gradient(skip_gradient=skip_gradient)
         self.channel.start_compute_timer()
         return claim
 
     def _send_parameter_edits(self, dist_optimizer: RemoteOptimizer) -> bytes:
         """Sends the parameters that the script itself has changed since the last step. Returns a mask of them."""
-        edits = dist_optimizer.replica.find_edited_mask()
+        edits = dist_optimizer.replica.find_edited_params_mask()
         for param_index, is_edited in enumerate(edits):
             if is_edited:
                 self.channel.send_tensor(f"value/{param_index}", dist_optimizer.parameters[param_index])
@@ -303,26 +305,26 @@ class RemoteRuntime(RpcClient):
         if self.standby_checkpointer is not None and call.is_call_to(
             RpcMethods.on_step_boundary, RpcMethods.begin_loop, RpcMethods.end_loop
         ):
-            self.standby_checkpointer.on_step_boundary()
+            self.standby_checkpointer.snapshot_script_state()
         is_due = call.is_call_to(RpcMethods.on_step_boundary) and (
             self.status.is_checkpoint_due or self.is_notification_queue_full
         )
         if call.is_notification and not is_due:
             return self._queued_notifications.append(call)
         if call.is_call_to(RpcMethods.begin_loop):
-            self._training_loaders.discard(call.loader)
+            self._training_loader_indices.discard(call.loader)
             if call.is_training:
                 self._broadcast_loaded_parameters(self.dist_optimizers)
         elif (
             call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop)
-            and call.loader in self._training_loaders
+            and call.loader in self._training_loader_indices
         ):
             self._broadcast_loaded_parameters(self.dist_optimizers)
             if call.is_call_to(RpcMethods.end_loop):
-                self._send_edits_at_epoch_end()
+                self._send_param_edits_at_epoch_end()
         return self._call_proxy(call)
 
-    def _send_edits_at_epoch_end(self) -> None:
+    def _send_param_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""
         for dist_optimizer in (
             self.dist_optimizers if self.job.pace.averages_gradients and self.status.has_joined else ()
@@ -336,17 +338,17 @@ class RemoteRuntime(RpcClient):
         ends_period = dist_optimizer.inner_optimizer.step_locally(
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
-        self.notifications.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
-        self._unreported_local_steps += dist_optimizer.index == 0
+        self.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
+        self._num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
         if ends_period or self.is_notification_queue_full or (steps is not None and self.step_number >= steps):
-            self.proxy.flush({e.index: e.changed_settings() for e in self.dist_optimizers})
+            self.proxy.flush({e.index: e.take_changed_hyperparameters() for e in self.dist_optimizers})
 
-    def grad_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
         dist_optimizer = self.dist_optimizers[index]
         return self.proxy.grad_norm(
             index,
-            PushedGradients() if dist_optimizer.spec.batches_per_step else dist_optimizer.push_for_norm(),
+            PushedGradientsInfo() if dist_optimizer.spec.batches_per_step else dist_optimizer.push_for_norm(),
             param_mask,
             norm_type,
         )
@@ -354,15 +356,15 @@ class RemoteRuntime(RpcClient):
     # --- parameters and optimizer state that the script loads ---
 
     def before_load(self, index: int) -> None:
-        self.dist_optimizers[index].before_load()
+        self.dist_optimizers[index].record_checksums_before_load()
 
-    def after_load(self, index: int) -> None:
+    def broadcast_loaded_parameters(self, index: int) -> None:
         """Records that the script has loaded parameters.
 
         Sending them to the other workers is deferred until the next step, since a script may load EMA weights for an
         evaluation and then restore its own.
         """
-        self.dist_optimizers[index].num_unshared_loads += 1
+        self.dist_optimizers[index].num_loads_since_broadcast += 1
         if not self.status.has_joined:
             # this worker has not joined yet, so the run's parameters overwrite the loaded ones
             self._broadcast_loaded_parameters([self.dist_optimizers[index]])
@@ -370,16 +372,19 @@ class RemoteRuntime(RpcClient):
     def _broadcast_loaded_parameters(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
         """Sends all workers the parameters that the script has loaded, unless it has restored the old values since."""
         for dist_optimizer in dist_optimizers:
-            if dist_optimizer.finish_load(has_joined=self.status.has_joined):
+            if dist_optimizer.take_load_needs_broadcast(has_joined=self.status.has_joined):
                 for param_index, parameter in enumerate(dist_optimizer.parameters):
                     self.channel.send_tensor(f"value/{param_index}", parameter)
-                num_undone_loads, dist_optimizer.num_unshared_loads = dist_optimizer.num_unshared_loads - 1, 0
+                num_undone_loads, dist_optimizer.num_loads_since_broadcast = (
+                    dist_optimizer.num_loads_since_broadcast - 1,
+                    0,
+                )
                 self.proxy.load_checkpoint(dist_optimizer.index, True, None, num_undone_loads)
 
-    def after_state_load(self, index: int) -> None:
+    def broadcast_loaded_optim_state(self, index: int) -> None:
         self._broadcast_loaded_parameters(self.dist_optimizers)
         dist_optimizer = self.dist_optimizers[index]
-        if not dist_optimizer.has_shared_state:
+        if not dist_optimizer.has_shared_optimizer_state:
             if not self.status.has_joined:
                 # reports the load without the state: the script may be resuming from its own checkpoint
                 self.proxy.load_checkpoint(index, False, None)
@@ -402,17 +407,17 @@ class RemoteRuntime(RpcClient):
     # --- reports ---
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
-        self.notifications.log(loss, values)
+        self.notification_stub.log(loss, values)
         if self.is_notification_queue_full:
             self.proxy.flush({})
 
-    def check_unwrapped(self) -> None:
+    def warn_of_unwrapped_objects(self) -> None:
         """Does nothing: the proxy warns the user when the script has ended."""
 
     # --- the end ---
 
-    def set_output_file(self, weights: FinalWeightsWriter) -> None:
-        self._final_file = weights
+    def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
+        self._final_weights_writer = weights
         if self.finished:
             weights.snapshot_buffers()
 
@@ -433,9 +438,9 @@ class RemoteRuntime(RpcClient):
             unwrapped_check = self.unwrapped_check
             assert unwrapped_check is not None
             self.proxy.finish(
-                unwrapped_check.script_read_rank,
-                unwrapped_check.has_store,
-                unwrapped_check.model_warnings(self.dist_optimizers),
+                unwrapped_check.has_script_read_rank,
+                unwrapped_check.has_called_run_store,
+                unwrapped_check.unwrapped_optimizer_warnings(self.dist_optimizers),
             )
             self._disconnect()
 
@@ -453,6 +458,6 @@ class RemoteRuntime(RpcClient):
     def abandon(self) -> None:
         """Ends the worker without waiting for the coordinator's answer."""
         self.channel.finished = True
-        self._aggregator.stop()
-        if self._servers is not None:
-            self._servers.close_links()
+        self._host_aggregator.stop()
+        if self._server_links is not None:
+            self._server_links.close_links()

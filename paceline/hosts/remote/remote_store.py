@@ -17,7 +17,7 @@ class RemoteStore:
     def __init__(self, optimizer: optim.Optimizer, store_index: int, channel: ProxyChannel, proxy: RpcMethods) -> None:
         self._store_index, self._channel, self._proxy = store_index, channel, proxy
         self._parameters: list[nn.Parameter] = [p for g in optimizer.param_groups for p in g["params"]]
-        self._settings = optimizers.HyperparameterWatcher(optimizer)
+        self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)
 
     def push(self) -> None:
         """Sends the gradients of the store's tensors. Returns when the coordinator has received them."""
@@ -31,7 +31,7 @@ class RemoteStore:
                 self._channel.send_tensor(f"indices/{index}", gradient._indices())
                 gradient = gradient._values()
             self._channel.send_tensor(f"pushed/{index}", gradient)
-        changed = self._settings.poll_changes()
+        changed = self._hyperparameter_watcher.poll_changes()
         settings = b"" if changed is None else optimizers.encode_hyperparameters(changed)
         self._proxy.push_store(self._store_index, sparse_dims, settings)
 

@@ -10,23 +10,23 @@ from paceline.hosts.remote.rpc_client import RpcClient
 
 
 class RemoteVariableCalls:
-    """Implements ``VariableCalls`` (``core/epochs/stored_variables.py``)."""
+    """Implements ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``)."""
 
     def __init__(self, rpc_client: RpcClient, restart: str) -> None:
         self._channel, self._proxy, self.restart_reason = rpc_client.channel, rpc_client.proxy, restart
-        self.current_epoch, self.num_missed_batches = (
+        self.current_epoch, self.num_batches_since_snapshot = (
             rpc_client.proxy.current_epoch,
             rpc_client.proxy.num_missed_batches,
         )
         self.wait_for_peer_snapshot, self.forbid_replay = (
             rpc_client.proxy.wait_for_peer_snapshot,
-            rpc_client.notifications.forbid_replay,
+            rpc_client.notification_stub.forbid_replay,
         )
         self._rpc_client = rpc_client
 
-    def set_muted(self, is_muted: bool) -> None:
+    def set_replay_muted(self, is_muted: bool) -> None:
         self._rpc_client.withholds_gradients = is_muted
-        self._rpc_client.notifications.set_muted(is_muted)
+        self._rpc_client.notification_stub.set_muted(is_muted)
 
     def save_variables(self, loader: int, snapshot: bytes) -> None:
         self._channel.send_tensor(VARIABLES_KEY, bytes_to_tensor(snapshot))

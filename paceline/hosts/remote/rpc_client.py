@@ -35,8 +35,8 @@ _MAX_QUEUED_NOTIFICATIONS = 1000
 class RpcClient:
     """The RPC client of a remote worker.
 
-    Methods of ``proxy`` block until the worker's proxy process answers. Methods of ``notifications`` queue a report,
-    which is sent with the next call.
+    Methods of ``proxy`` block until the worker's proxy process answers. Methods of ``notification_stub`` queue a
+    report, which is sent with the next call.
     """
 
     job: Job
@@ -50,18 +50,18 @@ class RpcClient:
         self.status = remote_messages.RemoteStatus()
         self.proxy: RpcMethods = make_rpc_stub(self._call_proxy)
         self._queued_notifications: list[RpcCall] = []
-        self.notifications: Notifications = make_rpc_stub(
+        self.notification_stub: Notifications = make_rpc_stub(
             lambda notification: self._queued_notifications.append(notification)
         )
-        self._aggregator = HostAggregator(rank, topology, channel, self.proxy)
+        self._host_aggregator = HostAggregator(rank, topology, channel, self.proxy)
         self.embedding_calls = RemoteEmbeddingCalls(self.proxy)
-        self._unreported_local_steps = 0  # number of local steps of the first optimizer that were not reported yet
+        self._num_unreported_local_steps = 0  # number of local steps of the first optimizer that were not reported yet
         # the coordinator's optimizer steps, to be repeated on this host once the pending call returns
-        self._deferred_commits: list[mirror_messages.CommitStep] = []
+        self._deferred_mirror_steps: list[mirror_messages.ApplyMirrorStep] = []
         # Sends the initial values of new tensors if the proxy asks.
         self._initial_values_sender: Callable[[], Any] = lambda: None
         # describes the file for the trained weights; None without ``--save-weights``
-        self._final_file: FinalWeightsWriter | None = None
+        self._final_weights_writer: FinalWeightsWriter | None = None
         self.dist_optimizers: list[RemoteOptimizer] = []
         self._model_buffers: list[Sequence[tuple[str, torch.Tensor]]] = []
         self.script_state = ScriptState()
@@ -69,7 +69,7 @@ class RpcClient:
         self.standby_checkpointer: StandbyCheckpointer | None = None
         # True while a restarted script repeats batches, whose gradients must not be sent.
         self.withholds_gradients = False
-        self._is_in_step = False  # True while the script waits for the answer to an optimizer step
+        self._is_awaiting_step_response = False  # True while the script waits for the answer to an optimizer step
 
     @property
     def is_notification_queue_full(self) -> bool:
@@ -79,18 +79,18 @@ class RpcClient:
     def _call_proxy(self, call: RpcCall) -> Any:
         """Sends a call and returns the proxy's answer. Raises the exception that the call has raised in the proxy. Ends
         the process if the run is being stopped, or the coordinator is lost."""
-        with self.channel.track_call():
+        with self.channel.track_blocking_call():
             if not call.is_call_to(
                 RpcMethods.step_optimizer, RpcMethods.grad_norm
             ):  # these two calls have already waited for the GPU, when they sent the gradients
                 for dist_optimizer in self.dist_optimizers:
                     dist_optimizer.wait_for_device()
             self._send_request(call)
-            self._is_in_step = call.is_call_to(RpcMethods.step_optimizer)
-            response = self.channel.wait_for_response(self._handle_request)
-            self._is_in_step = False
-            while self._deferred_commits:
-                commit = self._deferred_commits.pop(0)
+            self._is_awaiting_step_response = call.is_call_to(RpcMethods.step_optimizer)
+            response = self.channel.wait_for_response(self._answer_proxy_request)
+            self._is_awaiting_step_response = False
+            while self._deferred_mirror_steps:
+                commit = self._deferred_mirror_steps.pop(0)
                 self._apply_mirror_step(commit.dist_optimizer, commit.command, commit.checkpoint_metadata)
             self._apply_status(response.status)
         if response.failure is not None:
@@ -105,8 +105,8 @@ class RpcClient:
 
         ``step``: the number of the run's last step. Any thread may call this.
         """
-        if self._is_in_step:
-            self._is_in_step, old_status = False, self.status
+        if self._is_awaiting_step_response:
+            self._is_awaiting_step_response, old_status = False, self.status
             status = remote_messages.RemoteStatus(
                 step=step,
                 shardings=old_status.shardings,
@@ -115,16 +115,16 @@ class RpcClient:
             )
             self._inbox.enqueue_event(PeerMessage(self.channel.link, remote_messages.RpcResponse(status, True), None))
 
-    def _handle_request(self, request: ProxyRequest) -> None:
+    def _answer_proxy_request(self, request: ProxyRequest) -> None:
         """Handles a request of the proxy that arrives while this worker waits for an answer."""
-        if isinstance(request, mirror_messages.CommitStep):
+        if isinstance(request, mirror_messages.ApplyMirrorStep):
             try:
                 self._apply_mirror_step(request.dist_optimizer, request.command, request.checkpoint_metadata)
             except CallPendingError:
-                self._deferred_commits.append(request)
+                self._deferred_mirror_steps.append(request)
             return
         try:
-            response = remote_messages.WorkerResponse(self._execute_request(request))
+            response = remote_messages.WorkerResponse(self._execute_proxy_request(request))
         except PacelineError as error:
             response = remote_messages.WorkerResponse(failure=messages.ProcessFailed.from_error(error))
         except Exception as error:  # noqa: BLE001  of the script's own code. The proxy would wait for ever
@@ -132,15 +132,19 @@ class RpcClient:
             response = remote_messages.WorkerResponse(failure=messages.ProcessFailed.from_error(ConfigError(text)))
         self.channel.send(response)
 
-    def _execute_request(self, request: ProxyRequest) -> Any:
+    def _execute_proxy_request(self, request: ProxyRequest) -> Any:
         """Does what the proxy requests, such as sending tensors. Returns the value for the reply."""
         match request:
             case mirror_messages.SendAverage() | mirror_messages.SendLocalGradient():
-                return self._aggregator.handle_gradient_request(request, self._get_optimizer(request.dist_optimizer))
+                return self._host_aggregator.handle_gradient_request(
+                    request, self._get_optimizer(request.dist_optimizer)
+                )
             case remote_messages.GetInitialParameters():
                 return self._initial_values_sender()
-            case remote_messages.GetFinalWeights() if self._final_file is not None:
-                return send_final_weights(self._final_file.named_entries, self.dist_optimizers, self.channel)
+            case remote_messages.GetFinalWeights() if self._final_weights_writer is not None:
+                return send_final_weights(
+                    self._final_weights_writer.named_tensors_to_save, self.dist_optimizers, self.channel
+                )
             case remote_messages.GetCallSite():
                 return describe_blocking_call()
             case remote_messages.GetScriptState():
@@ -159,7 +163,7 @@ class RpcClient:
         return None
 
     def _send_request(self, call: RpcCall) -> None:
-        notifications, self._queued_notifications, self._unreported_local_steps = self._queued_notifications, [], 0
+        notifications, self._queued_notifications, self._num_unreported_local_steps = self._queued_notifications, [], 0
         if call.is_call_to(RpcMethods.end_loop, RpcMethods.claim_batch, RpcMethods.store_batch_gradient) or any(
             notification.is_call_to(Notifications.on_loop_break) for notification in notifications
         ):
@@ -184,32 +188,32 @@ class RpcClient:
                 dist_optimizer.clear_gradients()
             self._enable_overlap(self.dist_optimizers)
         has_ended = status.finished and not self.status.finished
-        must_discard = status.num_edit_discards != self.status.num_edit_discards
+        must_discard = status.num_param_edit_discards != self.status.num_param_edit_discards
         self.status = status
         self.loop_state.update_from_status(status)
-        self.embedding_calls.record_steps(status.recent_steps)
-        for dist_optimizer, steps in zip(self.dist_optimizers, status.local_step_counts, strict=False):
+        self.embedding_calls.merge_recent_steps(status.recent_steps)
+        for dist_optimizer, steps in zip(self.dist_optimizers, status.num_local_steps_by_optimizer, strict=False):
             if dist_optimizer.inner_optimizer is not None and not steps:
-                dist_optimizer.inner_optimizer.start_period()
-        for index, awaited in status.server_waits.items():
+                dist_optimizer.inner_optimizer.reset_for_next_sync_period()
+        for index, awaited in status.server_wait_by_optimizer.items():
             self._get_optimizer(index).pull_from_servers(awaited)
-        for index, sparse_params in status.updated_optimizers.items():
+        for index, sparse_params in status.changed_tables_by_optimizer.items():
             self._get_optimizer(index).apply_received_parameters(
-                sparse_params, is_compressed=index in status.compressed_optimizers
+                sparse_params, is_compressed=index in status.optimizers_sent_compressed
             )
         if status.has_averaged_buffers:
             for index, tensors in enumerate(self._model_buffers):
                 self._copy_from_inbox([tensor for _, tensor in tensors], f"averaged/{index}")
-        for index, command in status.mirror_steps.items():
+        for index, command in status.mirror_step_by_optimizer.items():
             self._apply_mirror_step(index, command)
-        for index, announcement in status.parameters_sent.items():
-            self._aggregator.on_parameters_sent(self._get_optimizer(index), announcement)
-        for index in status.unshared_optimizers:
-            self._aggregator.leave_allreduce(self._get_optimizer(index))
+        for index, announcement in status.sent_version_by_optimizer.items():
+            self._host_aggregator.pull_params_and_begin_step(self._get_optimizer(index), announcement)
+        for index in status.optimizers_leaving_allreduce:
+            self._host_aggregator.leave_allreduce(self._get_optimizer(index))
         for dist_optimizer in self.dist_optimizers if must_discard else ():
             dist_optimizer.pull()
-        if has_ended and self._final_file is not None:
-            self._final_file.snapshot_buffers()
+        if has_ended and self._final_weights_writer is not None:
+            self._final_weights_writer.snapshot_buffers()
 
     def _apply_mirror_step(
         self,
@@ -219,14 +223,14 @@ class RpcClient:
     ) -> None:
         """Applies the coordinator's step to this host's copy of the parameters, too. Raises CallPendingError."""
         dist_optimizer = self._get_optimizer(index)
-        if not self._aggregator.apply_mirror_step(dist_optimizer, command):
+        if not self._host_aggregator.apply_mirror_step(dist_optimizer, command):
             return
         if self.standby_checkpointer is not None and checkpoint_metadata is not None:
-            self.standby_checkpointer.on_step_applied(checkpoint_metadata)
+            self.standby_checkpointer.record_step_metadata(checkpoint_metadata)
         # After an all-reduce between hosts, the proxy needs no acknowledgement of the step.
         if dist_optimizer.is_in_allreduce:
-            if sent_bytes := self._aggregator.take_sent_bytes():
-                self.notifications.report_sent_bytes(index, sent_bytes)
+            if sent_bytes := self._host_aggregator.take_sent_bytes():
+                self.notification_stub.report_sent_bytes(index, sent_bytes)
         # only the worker that receives other hosts' gradients acknowledges the step
         elif dist_optimizer.host_mirror is None or dist_optimizer.host_mirror.is_local_root:
             self.channel.send(mirror_messages.StepApplied(index, command.step))

@@ -61,48 +61,49 @@ class StandbyCheckpointer:
     def __init__(self, runtime: StandbyRuntime, agent: socket.socket, files: FileSnapshot) -> None:
         self._runtime, self._agent_socket, self._file_snapshot = runtime, agent, files.without_contents()
         # The position in the data after the last step applied here.
-        self._metadata: mirror_messages.CheckpointMetadata | None = None
+        self._last_step_metadata: mirror_messages.CheckpointMetadata | None = None
         # The script's state after the last step.
         self._script_snapshot: tuple[dict[str, Any], TensorsByKey] | None = None
-        self._stepped_optimizers = set[int]()  # optimizers whose ``step()`` the script has called since its last batch
-        self._reduce_history = bytearray()  # a copy of the run's file of ``run.sum`` results
+        # Optimizers whose ``step()`` the script has called since its last batch.
+        self._optimizers_stepped_this_batch = set[int]()
+        self._reduce_history_file_copy = bytearray()  # a copy of the run's file of ``run.sum`` results
         agent.set_inheritable(False)
-        threading.Thread(target=self._wait_for_request, name="paceline-last-step", daemon=True).start()
+        threading.Thread(target=self._serve_checkpoint_request, name="paceline-last-step", daemon=True).start()
 
-    def on_step_applied(self, metadata: mirror_messages.CheckpointMetadata) -> None:
+    def record_step_metadata(self, metadata: mirror_messages.CheckpointMetadata) -> None:
         """Records the position in the data. Called when this host's copy of the parameters has applied a step."""
-        self._script_snapshot, self._metadata = None, metadata
-        if metadata.reduce_history_offset <= len(self._reduce_history):
-            self._reduce_history[
+        self._script_snapshot, self._last_step_metadata = None, metadata
+        if metadata.reduce_history_offset <= len(self._reduce_history_file_copy):
+            self._reduce_history_file_copy[
                 metadata.reduce_history_offset : metadata.reduce_history_offset + len(metadata.reduce_history_data)
             ] = metadata.reduce_history_data
 
-    def on_step_boundary(self) -> None:
+    def snapshot_script_state(self) -> None:
         """Records the script's state between two steps, without copying tensors. Called after each batch."""
-        self._stepped_optimizers.clear()
-        if self._script_snapshot is None and self._metadata is not None:
+        self._optimizers_stepped_this_batch.clear()
+        if self._script_snapshot is None and self._last_step_metadata is not None:
             with suppress(ConfigError):  # the script keeps a value that no checkpoint can hold
                 self._script_snapshot = self._capture_script_state()
 
-    def before_optimizer_step(self, index: int) -> None:
+    def snapshot_if_step_repeats(self, index: int) -> None:
         """Called when the script calls ``step()`` of optimizer ``index``. Records the script's state if no wrapped
         loader has yielded a batch since the previous call: the script may have no such loader."""
-        if index in self._stepped_optimizers:
-            self.on_step_boundary()
-        self._stepped_optimizers.add(index)
+        if index in self._optimizers_stepped_this_batch:
+            self.snapshot_script_state()
+        self._optimizers_stepped_this_batch.add(index)
 
     def _capture_script_state(self) -> tuple[dict[str, Any], TensorsByKey]:
         tensors: TensorsByKey = {}
         return self._runtime.script_state.pack_state(self._runtime.dist_optimizers, tensors), tensors
 
-    def _wait_for_request(self) -> None:
+    def _serve_checkpoint_request(self) -> None:
         with self._agent_socket.makefile("rb") as lines:
             if directory := os.fsdecode(lines.readline().removesuffix(b"\n")):
                 self._write_and_exit(Path(directory))
 
     def _write_and_exit(self, directory: Path) -> NoReturn:
         failure_reason = ""
-        with self._runtime.channel.exit_delay_lock:
+        with self._runtime.channel.exit_blocking_lock:
             try:
                 self.write(directory)
             except Exception as error:  # noqa: BLE001  also of the script's ``state_dict``
@@ -113,7 +114,7 @@ class StandbyCheckpointer:
 
     def write(self, directory: Path) -> None:
         """Writes the checkpoint. Raises HostError if this machine lacks a part of the last step, or cannot write it."""
-        runtime, metadata = self._runtime, self._metadata
+        runtime, metadata = self._runtime, self._last_step_metadata
         if runtime.script_state.snapshot_embeddings is not None:
             raise HostError(_REASON_LOST_EMBEDDINGS)
         if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in runtime.dist_optimizers):
@@ -122,7 +123,10 @@ class StandbyCheckpointer:
             dist_optimizer.mirror for dist_optimizer in runtime.dist_optimizers if dist_optimizer.mirror is not None
         ]
         state = msgspec.json.decode(metadata.state_json)
-        if not _mirrors_match_step(mirrors, state) or len(self._reduce_history) < metadata.reduce_history_bytes:
+        if (
+            not _mirrors_match_step(mirrors, state)
+            or len(self._reduce_history_file_copy) < metadata.reduce_history_size_bytes
+        ):
             raise HostError(_REASON_STALE_MIRROR)
         groups = checkpoint_tensors.model_and_optimizer_tensors(runtime.dist_optimizers, runtime.script_state.models)
         worker_state, tensors = self._wait_for_script_state(state["step"])
@@ -131,7 +135,9 @@ class StandbyCheckpointer:
         CheckpointStore(directory).write(
             state["step"], files, {"state": state, "worker-0": worker_state, SNAPSHOT_DOCUMENT: self._file_snapshot}
         )
-        (directory / reduce_history.FILE_NAME).write_bytes(self._reduce_history[: metadata.reduce_history_bytes])
+        (directory / reduce_history.FILE_NAME).write_bytes(
+            self._reduce_history_file_copy[: metadata.reduce_history_size_bytes]
+        )
         # The parameters changed during the write: the coordinator was still alive.
         if not _mirrors_match_step(mirrors, state):
             raise HostError(_REASON_STALE_MIRROR)

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.params.average import FlatVectors
 from paceline.errors import HostError, PacelineError
-from paceline.hosts.allreduce.mirror import register_state_destinations
+from paceline.hosts.allreduce.mirror import register_param_and_state_buffers
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE
 from paceline.hosts.servers import spec_checks
 from paceline.hosts.servers.server_optimizer import ServerOptimizer
@@ -34,7 +34,7 @@ from paceline.network.listener import Listener
 from paceline.network.tensor_inbox import TensorInbox, tensor_link_settings
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.hosts import server_protocol
-from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 from paceline.protocol.hosts.remote_messages import RunEnded, TensorFragment
 from paceline.protocol.messages import ProcessFailed
 from paceline.system.signals import handle_signals
@@ -57,12 +57,12 @@ def run_remote_server(
     interrupts = InterruptCounter()
 
     def on_signal(signum: int, frame: object) -> None:
-        if not interrupts.record_signal(signum):
+        if not interrupts.record_stop_signal(signum):
             return
         if interrupts.num_stop_requests > 1:
             sys.exit(STOPPED_EXIT_CODE)
         # In a new thread, since the signal may have interrupted the main thread while it was sending.
-        threading.Thread(target=remote_server.on_sigterm, daemon=True).start()
+        threading.Thread(target=remote_server.request_run_stop, daemon=True).start()
 
     try:
         remote_server = RemoteServer(server, job_name, address, key)
@@ -82,17 +82,17 @@ class RemoteServer:
 
     def __init__(self, server: int, job_name: str, address: tuple[str, int], key: JobKey | None) -> None:
         self._server_index = server
-        self._events: queue.SimpleQueue[LinkEvent | PacelineError] = queue.SimpleQueue()
+        self._event_queue: queue.SimpleQueue[LinkEvent | PacelineError] = queue.SimpleQueue()
         self._worker_inboxes: dict[int, TensorInbox] = {}  # worker -> inbox for its gradients
         self._coordinator_inbox = TensorInbox(0)
-        self._dist_optimizers: dict[int, ServerOptimizer] = {}
+        self._server_optimizer_by_index: dict[int, ServerOptimizer] = {}
         self._worker_links: dict[int, Link] = {}
         self._registration_lock = threading.Lock()
         # Worker -> its unanswered request for parameters.
-        self._pending_pulls: dict[int, server_protocol.PullParameters] = {}
+        self._pending_pull_by_worker: dict[int, server_protocol.PullParameters] = {}
         message_types, get_buffer = server_protocol.CoordinatorToServer, self._coordinator_inbox.get_buffer
         settings = tensor_link_settings(
-            Peer(server, SERVER_ROLE), job_name, message_types, self._on_coordinator_event, get_buffer, key
+            PeerIdentity(server, SERVER_ROLE), job_name, message_types, self._on_coordinator_event, get_buffer, key
         )
         self._coordinator_link = connect(settings, address, _CONNECT_TIMEOUT_S)
         host = self._coordinator_link.local_address  # this server's address, which workers on all hosts can reach
@@ -118,14 +118,14 @@ class RemoteServer:
             with self._registration_lock:
                 peer = event.link.peer
                 max_workers = min(
-                    (dist_optimizer.spec.max_workers for dist_optimizer in self._dist_optimizers.values()),
+                    (dist_optimizer.spec.max_workers for dist_optimizer in self._server_optimizer_by_index.values()),
                     default=MAX_WORKERS,
                 )
                 if peer.role != "worker" or peer.rank >= max_workers:
                     raise InvalidMessageError(f"{peer} is not one of the {max_workers} workers")
                 self._worker_links[peer.rank] = event.link
-                for dist_optimizer in self._dist_optimizers.values():
-                    dist_optimizer.register_destinations(
+                for dist_optimizer in self._server_optimizer_by_index.values():
+                    dist_optimizer.register_gradient_buffers(
                         self._worker_inboxes.setdefault(peer.rank, TensorInbox(0)), peer.rank
                     )
         self._enqueue_event(event)
@@ -136,44 +136,46 @@ class RemoteServer:
                 with self._registration_lock:
                     self._attach_optimizer(event.message)
             except PacelineError as error:
-                self._events.put(error)
+                self._event_queue.put(error)
                 return
         self._enqueue_event(event)
 
     def _enqueue_event(self, event: LinkEvent) -> None:
         if not (isinstance(event, PeerMessage) and isinstance(event.message, TensorFragment)):
-            self._events.put(event)
+            self._event_queue.put(event)
 
     def _attach_optimizer(self, message: server_protocol.AttachOptimizer) -> None:
         """Allocates memory for an optimizer. Raises ConfigError or HostError if its description is invalid, or its
         class cannot be imported."""
-        if message.dist_optimizer != len(self._dist_optimizers):
-            count = len(self._dist_optimizers)
+        if message.dist_optimizer != len(self._server_optimizer_by_index):
+            count = len(self._server_optimizer_by_index)
             raise HostError(f"the coordinator sent new exchange {message.dist_optimizer}; this server has {count}")
         dist_optimizer = ServerOptimizer(
             message.dist_optimizer, spec_checks.decode_optimizer_spec(message.spec), self._server_index, message.codec
         )
-        register_state_destinations(
+        register_param_and_state_buffers(
             self._coordinator_inbox, dist_optimizer.index, dist_optimizer.memory, dist_optimizer.spec.param_layout
         )
         for worker, link in list(self._worker_links.items()):
             if worker < dist_optimizer.spec.max_workers:
-                dist_optimizer.register_destinations(self._worker_inboxes.setdefault(worker, TensorInbox(0)), worker)
+                dist_optimizer.register_gradient_buffers(
+                    self._worker_inboxes.setdefault(worker, TensorInbox(0)), worker
+                )
             else:
                 del self._worker_links[worker]
                 link.abort(f"there are {dist_optimizer.spec.max_workers} workers")
-        self._dist_optimizers[message.dist_optimizer] = dist_optimizer
+        self._server_optimizer_by_index[message.dist_optimizer] = dist_optimizer
 
-    def on_sigterm(self) -> None:
+    def request_run_stop(self) -> None:
         """After a signal, asks all workers to stop after the same step. Any thread may call this method."""
         with suppress(LinkEndedError):
-            self._coordinator_link.send(server_protocol.ServerTerminated())
+            self._coordinator_link.send(server_protocol.ServerSigtermReceived())
 
     def serve(self) -> None:
         """Handles messages until the run is over. Raises ServerStoppedError if the run was stopped or the coordinator
         is lost."""
         try:
-            while self._handle_event(self._events.get()):
+            while self._handle_event(self._event_queue.get()):
                 pass
         except LinkEndedError as ended:
             raise ServerStoppedError(str(ended)) from None
@@ -189,7 +191,7 @@ class RemoteServer:
             )
             raise ServerStoppedError(str(error)) from None
         finally:
-            self._listener.close_all(2.0)
+            self._listener.close_with_all_links(2.0)
             self._coordinator_link.close(2.0)
 
     def _report_failure(self, failure: ProcessFailed) -> None:
@@ -202,13 +204,13 @@ class RemoteServer:
             case PacelineError():
                 raise event
             case PeerConnected(link=link) if link is not self._coordinator_link:
-                self._pending_pulls.pop(link.peer.rank, None)
-                for dist_optimizer in self._dist_optimizers.values():
-                    dist_optimizer.forget_worker(link.peer.rank)
+                self._pending_pull_by_worker.pop(link.peer.rank, None)
+                for dist_optimizer in self._server_optimizer_by_index.values():
+                    dist_optimizer.forget_rows_sent_to_worker(link.peer.rank)
             case PeerMessage(link=link, message=server_protocol.PullParameters() as pull) if (
                 link is self._worker_links.get(link.peer.rank)
             ):
-                self._pending_pulls[link.peer.rank] = pull
+                self._pending_pull_by_worker[link.peer.rank] = pull
                 self._serve_pending_pulls()
             case PeerMessage(link=link, message=message) if link is self._coordinator_link:
                 self._handle_command(message)
@@ -220,8 +222,8 @@ class RemoteServer:
 
     def _handle_command(self, message: Any) -> None:
         match message:
-            case server_protocol.ParametersLoaded(dist_optimizer=index, num_loads=num_loads):
-                self._get_optimizer(index).on_parameters_loaded(num_loads)
+            case server_protocol.ParametersLoaded(dist_optimizer=index, num_checkpoints_loaded=num_loads):
+                self._get_optimizer(index).reset_after_checkpoint_load(num_loads)
                 self._serve_pending_pulls()
             case server_protocol.ApplySyncStep(dist_optimizer=index, command=command):
                 dist_optimizer = self._get_optimizer(index)
@@ -236,7 +238,7 @@ class RemoteServer:
                     )
                 self._coordinator_link.send(server_protocol.SyncStepApplied(index, command.step))
             case server_protocol.ApplyAsyncStep(
-                dist_optimizer=index, shard=shard, entry_index=version, recipients=workers
+                dist_optimizer=index, shard=shard, log_entry_index=version, recipients=workers
             ):
                 dist_optimizer = self._get_optimizer(index)
                 dist_optimizer.apply_async_step(message)
@@ -245,12 +247,12 @@ class RemoteServer:
                         dist_optimizer, worker, shard, version, dist_optimizer.memory.worker_slots[worker].param_copy
                     )
                 self._coordinator_link.send(server_protocol.AsyncStepApplied(index, shard, version))
-            case server_protocol.FetchValues(dist_optimizer=index, fetch_id=version):
+            case server_protocol.FetchParamsOrState(dist_optimizer=index, fetch_id=version):
                 dist_optimizer = self._get_optimizer(index)
-                if dist_optimizer.num_loads < 0:
+                if dist_optimizer.num_checkpoints_loaded < 0:
                     raise HostError(f"the coordinator asked for exchange {index} before it sent the values")
                 parameters, state = server_protocol.decode_fetch_id(version)
-                for param_range in dist_optimizer.param_shards.values():
+                for param_range in dist_optimizer.param_range_by_shard.values():
                     if parameters:
                         send_parameters(
                             self._coordinator_link,
@@ -263,14 +265,16 @@ class RemoteServer:
                         send_optimizer_state(self._coordinator_link, index, dist_optimizer.memory, param_range)
                 # Waits until the parameters have arrived. Once the reply is sent, the next step may overwrite them.
                 self._coordinator_link.flush()
-                self._coordinator_link.send(server_protocol.ValuesFetched(index, version))
+                self._coordinator_link.send(server_protocol.ParamsOrStateFetched(index, version))
             case RunEnded(reason=reason):
                 raise ServerStoppedError(reason)
 
     def _get_optimizer(self, index: int) -> ServerOptimizer:
-        dist_optimizer = self._dist_optimizers.get(index)
+        dist_optimizer = self._server_optimizer_by_index.get(index)
         if dist_optimizer is None:
-            raise HostError(f"the coordinator named exchange {index}; this server has {len(self._dist_optimizers)}")
+            raise HostError(
+                f"the coordinator named exchange {index}; this server has {len(self._server_optimizer_by_index)}"
+            )
         return dist_optimizer
 
     def _send_parameters(
@@ -287,11 +291,11 @@ class RemoteServer:
     def _serve_pending_pulls(self) -> None:
         """Answers workers' requests for parameters. A request must wait until the server, too, has the checkpoint that
         the worker has loaded."""
-        for worker, pull in list(self._pending_pulls.items()):
-            dist_optimizer = self._dist_optimizers.get(pull.dist_optimizer)
-            if dist_optimizer is None or dist_optimizer.num_loads < max(pull.num_loads, 0):
+        for worker, pull in list(self._pending_pull_by_worker.items()):
+            dist_optimizer = self._server_optimizer_by_index.get(pull.dist_optimizer)
+            if dist_optimizer is None or dist_optimizer.num_checkpoints_loaded < max(pull.min_checkpoints_loaded, 0):
                 continue
-            del self._pending_pulls[worker]
+            del self._pending_pull_by_worker[worker]
             memory = dist_optimizer.memory
             vectors = (
                 memory.worker_slots[worker].param_copy

@@ -26,17 +26,17 @@ from paceline.core.memory.run_state import AWAITS_PEERS, AWAITS_SERVED_WORKER, R
 from paceline.core.process.entrypoint import SERVERS_DIRECTORY
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import HostError, PacelineError, ServerLost
-from paceline.hosts.allreduce.mirror import describe_contributors, register_state_destinations
+from paceline.hosts.allreduce.mirror import describe_contributors, register_param_and_state_buffers
 from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
 from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_WAITING, ProxyEndpoints
 from paceline.hosts.links.worker_link_proxy import (
     listen_as_proxy,
-    next_event,
+    poll_link_event,
     report_state_to_starter,
     send_run_end_on_error,
 )
 from paceline.hosts.servers.remote_server import SERVER_ROLE
-from paceline.hosts.servers.server_sharding import combined_range, send_optimizer_state, send_parameters
+from paceline.hosts.servers.server_sharding import param_range_of_servers, send_optimizer_state, send_parameters
 from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.tensor_inbox import TensorInbox
@@ -117,19 +117,23 @@ class _ServerProxy:
         self._context, self._rank, self._run_state = context, context.rank, context.run_state
         self.inbox = TensorInbox(0)  # receives tensors only in memory that was registered for them
         self._link: Link | None = None
-        self._has_address = False
-        self._remote_shards: dict[int, _RemoteServerShard] = {}
+        self._has_received_server_address = False
+        self._remote_shard_by_optimizer: dict[int, _RemoteServerShard] = {}
         self._failure: PacelineError | None = None
 
     def wait_state(self) -> int:
         """Returns this proxy's state for deadlock detection. Waiting for a busy remote server is not a deadlock."""
-        return AWAITS_SERVED_WORKER if any(shard.is_busy for shard in self._remote_shards.values()) else AWAITS_PEERS
+        return (
+            AWAITS_SERVED_WORKER
+            if any(shard.is_busy for shard in self._remote_shard_by_optimizer.values())
+            else AWAITS_PEERS
+        )
 
     def wait_for_server(self, starter_pid: int) -> tuple[Link, server_protocol.ServerAddress]:
         """Waits until the server has connected. ``starter_pid``: the ID of the process that starts the server."""
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER):
             while True:
-                match next_event(self.inbox, self._run_state):
+                match poll_link_event(self.inbox, self._run_state):
                     case PeerMessage(link=link, message=server_protocol.ServerAddress() as server_address):
                         return link, server_address
                     case None if not os.path.exists(f"/proc/{starter_pid}"):
@@ -141,12 +145,12 @@ class _ServerProxy:
         if local_shard.spec.num_server_hosts == 1:
             return local_shard  # this optimizer belongs to a ``run.store``, which remote servers do not update
         assert self._link is not None
-        index = len(self._remote_shards)  # workers use the same index for this optimizer
+        index = len(self._remote_shard_by_optimizer)  # workers use the same index for this optimizer
         remote_shard = _RemoteServerShard(
             local_shard, index, message.spec, self._link, self._context, self.raise_if_failed
         )
-        register_state_destinations(self.inbox, index, local_shard.memory, local_shard.spec.param_layout)
-        self._remote_shards[index] = remote_shard
+        register_param_and_state_buffers(self.inbox, index, local_shard.memory, local_shard.spec.param_layout)
+        self._remote_shard_by_optimizer[index] = remote_shard
         return remote_shard
 
     def raise_if_failed(self) -> None:
@@ -165,24 +169,24 @@ class _ServerProxy:
             case PeerMessage(
                 message=server_protocol.SyncStepApplied()
                 | server_protocol.AsyncStepApplied()
-                | server_protocol.ValuesFetched() as completion
+                | server_protocol.ParamsOrStateFetched() as completion
             ):
-                if completion.dist_optimizer not in self._remote_shards:
+                if completion.dist_optimizer not in self._remote_shard_by_optimizer:
                     raise InvalidMessageError(
                         f"the server reported exchange {completion.dist_optimizer}, which it does not have"
                     )
-                self._remote_shards[completion.dist_optimizer].on_completed(completion)
+                self._remote_shard_by_optimizer[completion.dist_optimizer].publish_completed_request(completion)
             case PeerMessage(message=server_protocol.ServerFailed(failure=failure)):
                 self._failure = failure.as_error()
-            case PeerMessage(message=server_protocol.ServerTerminated()):
+            case PeerMessage(message=server_protocol.ServerSigtermReceived()):
                 with suppress(ChannelClosedError):
                     self._context.channel.send(messages.Interrupt(1))
             case LinkClosed(link=link, reason=reason) if link is self._link:
                 self._failure = self._failure or _server_lost_error(self._rank, reason)
             case PeerMessage(message=server_protocol.ServerAddress()):
-                if self._has_address:
+                if self._has_received_server_address:
                     raise InvalidMessageError("the server has already sent its address")
-                self._has_address = True
+                self._has_received_server_address = True
                 self.inbox.events.put(event)
 
     def get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
@@ -204,7 +208,7 @@ class _RemoteServerShard(ServerShard):
         super().__init__(
             local_shard.spec,
             local_shard.memory,
-            local_shard.publish_seq,
+            local_shard.init_collective_id,
             local_shard.shard_updater,
             local_shard.log_applier,
         )
@@ -216,14 +220,14 @@ class _RemoteServerShard(ServerShard):
             rank,
             raise_if_failed,
         )
-        self._param_range = combined_range(self.spec, [rank])
+        self._param_range = param_range_of_servers(self.spec, [rank])
         self._shard_indices = server_protocol.server_shard_indices(
             rank, self.spec.max_servers, self.spec.num_async_shards
         )
-        self._requested_sync_step = 0  # the last synchronous step requested from the server
+        self._last_requested_sync_step = 0  # the last synchronous step requested from the server
         # By part of the parameters: the last asynchronous step requested.
-        self._requested_async_steps = [0] * self.spec.num_async_shards
-        self._num_loads_sent = -1
+        self._last_requested_entry_by_shard = [0] * self.spec.num_async_shards
+        self._num_checkpoint_loads_sent = -1
         self._last_fetch_id = 0
         with self._raise_on_disconnect():
             link.send(server_protocol.AttachOptimizer(index, spec, context.job.codec))
@@ -233,48 +237,52 @@ class _RemoteServerShard(ServerShard):
         """True while the server has not completed a request."""
         memory = self.memory
         return (
-            memory.last_applied_step[self.spec.max_workers + self._rank] < self._requested_sync_step
+            memory.last_applied_step[self.spec.max_workers + self._rank] < self._last_requested_sync_step
             or memory.remote_fetch_ids[1 + self._rank] < self._last_fetch_id
-            or any(memory.last_applied_entry[part] < step for part, step in enumerate(self._requested_async_steps))
+            or any(
+                memory.last_applied_entry[part] < step for part, step in enumerate(self._last_requested_entry_by_shard)
+            )
         )
 
     # --- called by the parameter server's main loop ---
 
     def last_step(self, member: int) -> int:
-        return max(self.memory.last_applied_step[member], self._requested_sync_step)
+        return max(self.memory.last_applied_step[member], self._last_requested_sync_step)
 
     def last_applied_entry(self, shard_index: int) -> int:
-        return max(self.memory.last_applied_entry[shard_index], self._requested_async_steps[shard_index])
+        return max(self.memory.last_applied_entry[shard_index], self._last_requested_entry_by_shard[shard_index])
 
-    def has_pending_transfer(self) -> bool:
+    def needs_remote_server_sync(self) -> bool:
         """True if the server must get a loaded checkpoint, or send its values, before the next step."""
         self._raise_if_failed()
-        if self._run_state.num_published_collectives < self.publish_seq:
+        if self._run_state.num_published_collectives < self.init_collective_id:
             return False
         return (
-            self.memory.num_checkpoint_loads[0] > self._num_loads_sent
+            self.memory.num_checkpoint_loads[0] > self._num_checkpoint_loads_sent
             or self.memory.remote_fetch_ids[0] > self._last_fetch_id
         )
 
     def sync_remote_server(self) -> None:
         with self._raise_on_disconnect():
-            if self.memory.num_checkpoint_loads[0] > self._num_loads_sent:
-                self._num_loads_sent = self.memory.num_checkpoint_loads[0]
+            if self.memory.num_checkpoint_loads[0] > self._num_checkpoint_loads_sent:
+                self._num_checkpoint_loads_sent = self.memory.num_checkpoint_loads[0]
                 send_parameters(
                     self._link, self._optimizer_index, self.memory, self.spec.param_layout, self._param_range
                 )
                 send_optimizer_state(self._link, self._optimizer_index, self.memory, self._param_range)
                 # Waits until the server has received the parameters, since a later fetch overwrites ``self.memory``.
                 self._link.flush()
-                self._link.send(server_protocol.ParametersLoaded(self._optimizer_index, self._num_loads_sent))
+                self._link.send(
+                    server_protocol.ParametersLoaded(self._optimizer_index, self._num_checkpoint_loads_sent)
+                )
             if self.memory.remote_fetch_ids[0] > self._last_fetch_id:
                 self._last_fetch_id = self.memory.remote_fetch_ids[0]
-                self._link.send(server_protocol.FetchValues(self._optimizer_index, self._last_fetch_id))
+                self._link.send(server_protocol.FetchParamsOrState(self._optimizer_index, self._last_fetch_id))
 
     def apply_sync_step(self, run_state: RunState, step: int, contributors: tuple[int, ...], rank: int) -> None:
         slots = self.memory.worker_slots
         sources, settings = describe_contributors(slots, step, contributors), slots[contributors[0]].hyperparameters
-        self._requested_sync_step = step
+        self._last_requested_sync_step = step
         self._send_command(
             server_protocol.ApplySyncStep, ApplyStep(step, self.memory.num_checkpoint_loads[0], sources, settings)
         )
@@ -285,13 +293,13 @@ class _RemoteServerShard(ServerShard):
         members = [(w, pushed[w], slots[w].averaging_weight(pushed[w]), bytes(slots[w].gradient_mask)) for w in steps]
         settings = slots[steps[0]].hyperparameters if steps else b""
         workers = list(dict.fromkeys((entry.author_rank, *entry.members)))
-        self._requested_async_steps[shard_index] = entry.seq
+        self._last_requested_entry_by_shard[shard_index] = entry.seq
         self._send_command(
             server_protocol.ApplyAsyncStep, shard_index, entry.seq, entry.staleness, members, workers, settings
         )
 
     def _send_command(self, message_type: Any, *fields: Any) -> None:
-        if self.has_pending_transfer():
+        if self.needs_remote_server_sync():
             self.sync_remote_server()
         with self._raise_on_disconnect():
             self._link.send(message_type(self._optimizer_index, *fields))
@@ -307,25 +315,27 @@ class _RemoteServerShard(ServerShard):
 
     # --- called by the link's thread ---
 
-    def on_completed(
+    def publish_completed_request(
         self,
-        message: server_protocol.SyncStepApplied | server_protocol.AsyncStepApplied | server_protocol.ValuesFetched,
+        message: server_protocol.SyncStepApplied
+        | server_protocol.AsyncStepApplied
+        | server_protocol.ParamsOrStateFetched,
     ) -> None:
         """Publishes in shared memory what the server has finished. Raises InvalidMessageError if that was not
         requested."""
         memory, member = self.memory, self.spec.max_workers + self._rank
         match message:
             case server_protocol.SyncStepApplied(step=step) if (
-                memory.last_applied_step[member] < step <= self._requested_sync_step
+                memory.last_applied_step[member] < step <= self._last_requested_sync_step
             ):
                 memory.last_applied_step[member] = step
-            case server_protocol.AsyncStepApplied(shard=part, entry_index=step) if (
+            case server_protocol.AsyncStepApplied(shard=part, log_entry_index=step) if (
                 self.spec.num_async_shards
                 and part in self._shard_indices
-                and memory.last_applied_entry[part] < step <= self._requested_async_steps[part]
+                and memory.last_applied_entry[part] < step <= self._last_requested_entry_by_shard[part]
             ):
                 memory.last_applied_entry[part] = step
-            case server_protocol.ValuesFetched(fetch_id=step) if (
+            case server_protocol.ParamsOrStateFetched(fetch_id=step) if (
                 memory.remote_fetch_ids[1 + self._rank] < step <= self._last_fetch_id
             ):
                 memory.write_word_and_wake(memory.remote_fetch_ids, 1 + self._rank, step)

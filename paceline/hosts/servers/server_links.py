@@ -25,7 +25,7 @@ from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.sparse_allgather import read_sparse_gradient
 from paceline.hosts.codecs.codec import Codec
 from paceline.hosts.servers.remote_server import SERVER_ROLE
-from paceline.hosts.servers.server_sharding import combined_range, server_shards
+from paceline.hosts.servers.server_sharding import param_range_of_servers, server_shards
 from paceline.network.connect import connect
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
 from paceline.network.tensor_inbox import TensorInbox, send_range, send_tensor
@@ -42,14 +42,14 @@ class ServerLinks:
     Raises HostError."""
 
     def __init__(self, coordinator: Link, addresses: Mapping[int, tuple[str, int]]) -> None:
-        self._state_changed = threading.Condition()
-        self.inboxes: dict[int, TensorInbox] = {server: TensorInbox() for server in addresses}
+        self._state_changed_condition = threading.Condition()
+        self.inbox_by_server: dict[int, TensorInbox] = {server: TensorInbox() for server in addresses}
         # (server, optimizer, part) -> callback that decompresses a parameter delta and adds it to the parameters
-        self.delta_callbacks: dict[tuple[int, int, int], Callable[[], None]] = {}
+        self.apply_delta_callbacks: dict[tuple[int, int, int], Callable[[], None]] = {}
         # (server, optimizer, part) -> step of the latest parameters.
-        self._received_versions: dict[tuple[int, int, int], int] = {}
+        self._received_version_by_shard: dict[tuple[int, int, int], int] = {}
         # (server, its message about changed rows).
-        self._sparse_updates: list[tuple[int, server_protocol.ParametersUpdated]] = []
+        self._pending_sparse_updates: list[tuple[int, server_protocol.ParametersUpdated]] = []
         self._lost_reason: str | None = None
         self._last_request_id = 0
         settings = dataclasses.replace(
@@ -92,17 +92,17 @@ class ServerLinks:
         -> awaited parts of the parameters. Returns the servers' messages about changed rows of sparse parameters.
         Raises LinkEndedError, and HostError if a server is impossibly far ahead."""
         awaited = [(server, optimizer_index, shard) for server, shards in shards_by_server.items() for shard in shards]
-        with self._state_changed:
-            while any(self._received_versions.get(key, -1) < version for key in awaited):
+        with self._state_changed_condition:
+            while any(self._received_version_by_shard.get(key, -1) < version for key in awaited):
                 if self._lost_reason is not None:
                     raise LinkEndedError(self._lost_reason)
-                self._state_changed.wait()
-            if any(self._received_versions[key] > version + _MAX_SERVER_LEAD_STEPS for key in awaited):
-                versions = [self._received_versions[key] for key in awaited]
+                self._state_changed_condition.wait()
+            if any(self._received_version_by_shard[key] > version + _MAX_SERVER_LEAD_STEPS for key in awaited):
+                versions = [self._received_version_by_shard[key] for key in awaited]
                 raise HostError(f"servers report steps {versions}, but this worker is in step {version}")
-            updates = [update for update in self._sparse_updates if update[1].dist_optimizer == optimizer_index]
-            self._sparse_updates = [
-                update for update in self._sparse_updates if update[1].dist_optimizer != optimizer_index
+            updates = [update for update in self._pending_sparse_updates if update[1].dist_optimizer == optimizer_index]
+            self._pending_sparse_updates = [
+                update for update in self._pending_sparse_updates if update[1].dist_optimizer != optimizer_index
             ]
         return updates
 
@@ -112,27 +112,33 @@ class ServerLinks:
         match event:
             case PeerMessage(link=link, message=server_protocol.ParametersUpdated() as update):
                 if update.is_compressed:
-                    apply_delta = self.delta_callbacks.get((link.peer.rank, update.dist_optimizer, update.shard))
+                    apply_delta = self.apply_delta_callbacks.get((link.peer.rank, update.dist_optimizer, update.shard))
                     if apply_delta is None:
                         raise InvalidMessageError(f"{link.peer} sent compressed parameters, but this run has no codec")
                     apply_delta()
-                with self._state_changed:
-                    self._received_versions[link.peer.rank, update.dist_optimizer, update.shard] = update.version
+                with self._state_changed_condition:
+                    self._received_version_by_shard[link.peer.rank, update.dist_optimizer, update.shard] = (
+                        update.version
+                    )
                     if (
-                        max(len(self._received_versions), len(self._sparse_updates), len(update.sparse_params))
+                        max(
+                            len(self._received_version_by_shard),
+                            len(self._pending_sparse_updates),
+                            len(update.changed_sparse_param_indices),
+                        )
                         > _MAX_TRACKED_ENTRIES
                     ):
                         raise InvalidMessageError(f"{link.peer} sent more parts than there are")
-                    if update.sparse_params:
-                        self._sparse_updates.append((link.peer.rank, update))
-                    self._state_changed.notify_all()
+                    if update.changed_sparse_param_indices:
+                        self._pending_sparse_updates.append((link.peer.rank, update))
+                    self._state_changed_condition.notify_all()
             case LinkClosed(link=link, reason=reason):
-                with self._state_changed:
+                with self._state_changed_condition:
                     self._lost_reason = f"server {link.peer.rank}: {reason}"
-                    self._state_changed.notify_all()
+                    self._state_changed_condition.notify_all()
 
     def _get_buffer(self, link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        inbox = self.inboxes.get(link.peer.rank)
+        inbox = self.inbox_by_server.get(link.peer.rank)
         return None if inbox is None else inbox.get_buffer(link, message, size_bytes)
 
 
@@ -142,19 +148,23 @@ class ShardedPushPull:
 
     def __init__(self, optimizer_index: int, spec: OptimizerSpec, links: ServerLinks) -> None:
         self._optimizer_index, self._spec, self._links = optimizer_index, spec, links
-        self.coordinator_range = combined_range(
+        self.coordinator_param_range = param_range_of_servers(
             spec, [server for server in range(spec.max_servers) if server not in links.links_by_server]
         )
-        self._server_ranges = {server: combined_range(spec, [server]) for server in links.links_by_server}
+        self._param_range_by_server = {
+            server: param_range_of_servers(spec, [server]) for server in links.links_by_server
+        }
         self._shards_by_server = {server: list(server_shards(spec, server)) for server in links.links_by_server}
         # server -> a gradient compressor for each of its parameter ranges
-        self._compressors: dict[int, list[WorkerCompressor]] = {server: [] for server in links.links_by_server}
+        self._compressors_by_server: dict[int, list[WorkerCompressor]] = {
+            server: [] for server in links.links_by_server
+        }
 
-    def register_destinations(self, memory: OptimizerMemory, codec: Codec | None) -> None:
+    def register_param_receive_buffers(self, memory: OptimizerMemory, codec: Codec | None) -> None:
         """Prepares to receive the servers' new parameters in ``memory``."""
         layout = self._spec.param_layout
-        for server in self._server_ranges:
-            inbox, flush = self._links.inboxes[server], self._links.links_by_server[server].flush
+        for server in self._param_range_by_server:
+            inbox, flush = self._links.inbox_by_server[server], self._links.links_by_server[server].flush
             for vector in layout.dense_vector_sizes:
                 inbox.register_destination(f"parameters/{self._optimizer_index}/{vector}", memory.params[vector])
             if codec is not None:
@@ -166,30 +176,31 @@ class ShardedPushPull:
                         inbox,
                         flush,
                     )
-                    self._links.delta_callbacks[server, self._optimizer_index, shard] = partial(
+                    self._links.apply_delta_callbacks[server, self._optimizer_index, shard] = partial(
                         compressor.apply_parameter_deltas, memory.params
                     )
-                    self._compressors[server].append(compressor)
+                    self._compressors_by_server[server].append(compressor)
 
     def push_dense(self, selected_buckets: Sequence[Bucket], gradient: FlatVectors) -> None:
         """Sends the dense gradients in these buckets to the servers that use them. Raises LinkEndedError."""
-        for server, param_range in self._server_ranges.items():
-            link, compressors = self._links.links_by_server[server], self._compressors[server]
+        for server, param_range in self._param_range_by_server.items():
+            link, compressors = self._links.links_by_server[server], self._compressors_by_server[server]
             for compressor in compressors:
                 for payload_name, data in compressor.encode_gradients(selected_buckets, gradient):
                     send_tensor(link, payload_name, data)
             for bucket in param_range.intersect_buckets(selected_buckets):
-                if not any(bucket.vector in compressor.compressed_vectors for compressor in compressors):
-                    name = f"gradient/{self._optimizer_index}/{bucket.vector}"
-                    send_range(link, name, gradient[bucket.vector], bucket.start, bucket.stop)
+                if not any(bucket.vector_name in compressor.compressed_vector_names for compressor in compressors):
+                    name = f"gradient/{self._optimizer_index}/{bucket.vector_name}"
+                    send_range(link, name, gradient[bucket.vector_name], bucket.start, bucket.stop)
 
     def push_sparse(self, coordinator: Link, slot: WorkerSlot) -> dict[int, int]:
         """Sends each row of the sparse gradients to the server or coordinator that uses the row. Returns how many rows
         of each parameter the coordinator got, negative if a row occurs twice. Raises LinkEndedError."""
         counts: dict[int, int] = {}
-        ranges = [(coordinator, self.coordinator_range)]
+        ranges = [(coordinator, self.coordinator_param_range)]
         ranges += [
-            (self._links.links_by_server[server], param_range) for server, param_range in self._server_ranges.items()
+            (self._links.links_by_server[server], param_range)
+            for server, param_range in self._param_range_by_server.items()
         ]
         for param in slot.sparse_indices:  # also sends tables without a gradient; their row count is 0
             gradient = read_sparse_gradient(slot, param, self._spec.param_layout.entries[param])
@@ -208,7 +219,7 @@ class ShardedPushPull:
         self._links.flush()
 
     def end_step(self, *, applied: bool) -> None:
-        for compressors in self._compressors.values():
+        for compressors in self._compressors_by_server.values():
             for compressor in compressors:
                 compressor.end_step(applied=applied)
 
@@ -222,19 +233,19 @@ class ShardedPushPull:
             updates += self._links.wait_for_parameters(self._optimizer_index, self._shards_by_server, command.version)
         if command.needs_exact_values or not command.is_sent_unrequested:
             request_id = self._links.request_parameters(
-                self._optimizer_index, command.num_loads, needs_exact_values=command.needs_exact_values
+                self._optimizer_index, command.num_checkpoints_loaded, needs_exact_values=command.needs_exact_values
             )
             updates += self._links.wait_for_parameters(
                 self._optimizer_index,
-                {server: [server_protocol.ALL_SHARDS] for server in self._server_ranges},
+                {server: [server_protocol.ALL_SHARDS] for server in self._param_range_by_server},
                 request_id,
             )
         for server, update in updates:
-            inbox = self._links.inboxes[server]
-            for param in update.sparse_params:
+            inbox = self._links.inbox_by_server[server]
+            for param in update.changed_sparse_param_indices:
                 row_indices = inbox.take(f"numbers/{self._optimizer_index}/{update.shard}/{param}", torch.int64)
                 if not len(row_indices) or len(
-                    self._server_ranges[server].owned_row_positions(param, row_indices)
+                    self._param_range_by_server[server].owned_row_positions(param, row_indices)
                 ) < len(row_indices):
                     raise HostError(f"server {server} sent rows of parameter {param} that belong to another server")
                 weight = get_shared_param(param)

@@ -12,7 +12,7 @@ import torch
 
 from paceline.config import CODECS
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
-from paceline.core.exchange.shards import ShardCache, effective_weights
+from paceline.core.exchange.shards import ShardCache, effective_averaging_weights
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory, size_bytes
 from paceline.core.params import optimizers, sparse_gradients
@@ -23,7 +23,7 @@ from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror import write_step_metadata
 from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
 from paceline.hosts.codecs.codec_registry import make_codec
-from paceline.hosts.servers.server_sharding import send_rows, send_span, server_shards
+from paceline.hosts.servers.server_sharding import send_parameter_span, send_sparse_parameter_rows, server_shards
 from paceline.network.link import Link
 from paceline.network.tensor_inbox import TensorInbox, send_tensor
 from paceline.protocol.hosts import server_protocol
@@ -52,16 +52,16 @@ class ServerOptimizer:
             self.memory = OptimizerMemory.create_private(spec)
         except OSError as error:
             raise HostError(f"server {server} has no {size_bytes(spec) >> 20} MB of memory left: {error}") from None
-        self.param_shards = server_shards(spec, server)
-        self._sizes = server_protocol.OptimizerSizes(
+        self.param_range_by_shard = server_shards(spec, server)
+        self._size_limits = server_protocol.OptimizerSizes(
             spec.max_workers, len(spec.param_layout.entries), spec.num_async_shards, spec.max_hyperparameter_bytes
         )
         # Part of the parameters -> the last step applied to it.
-        self._last_applied_steps = dict.fromkeys(self.param_shards, 0)
+        self._last_applied_step_by_shard = dict.fromkeys(self.param_range_by_shard, 0)
         # How many checkpoints the run had loaded when these parameters were sent; -1: none sent yet.
-        self.num_loads = -1
+        self.num_checkpoints_loaded = -1
         # (worker, part) -> the last step whose parameters were sent.
-        self._last_sent_steps: dict[tuple[int, int], int] = {}
+        self._sent_step_by_worker_and_shard: dict[tuple[int, int], int] = {}
         self._reset_updaters()
 
     def _reset_updaters(self) -> None:
@@ -69,7 +69,7 @@ class ServerOptimizer:
         self._shard_updater = ShardUpdater(shards, self.memory, keeps_undo=False, sources=group_sources_by_host)
         self._log_applier = LogApplier(self.spec, shards, self.memory)
 
-    def register_destinations(self, inbox: TensorInbox, worker: int) -> None:
+    def register_gradient_buffers(self, inbox: TensorInbox, worker: int) -> None:
         """Makes ``inbox`` write the gradients of this worker to the worker's buffer."""
         slot, index, layout = self.memory.worker_slots[worker], self.index, self.spec.param_layout
         for vector in layout.dense_vector_sizes:
@@ -82,36 +82,38 @@ class ServerOptimizer:
                 f"values/{index}/{param}", slot.gradient[entry.vector_name][entry.offset :][: entry.numel]
             )
         if self._codec is not None:
-            for shard, param_range in self.param_shards.items():
+            for shard, param_range in self.param_range_by_shard.items():
                 self._compressors[worker, shard] = CoordinatorCompressor(
                     self._codec, param_range.intersect_buckets(make_buckets(layout)), f"{index}/{shard}", inbox
                 )
 
-    def on_parameters_loaded(self, num_loads: int) -> None:
-        self.num_loads = num_loads
+    def reset_after_checkpoint_load(self, num_loads: int) -> None:
+        self.num_checkpoints_loaded = num_loads
         self._reset_updaters()
-        self._last_sent_steps.clear()
+        self._sent_step_by_worker_and_shard.clear()
         for compressor in self._compressors.values():
-            compressor.has_worker_params = False
+            compressor.has_worker_params_copy = False
 
-    def forget_worker(self, worker: int) -> None:
+    def forget_rows_sent_to_worker(self, worker: int) -> None:
         """Forgets which embedding rows a worker has received, since its restarted process needs all rows."""
-        self._last_sent_steps = {key: step for key, step in self._last_sent_steps.items() if key[0] != worker}
+        self._sent_step_by_worker_and_shard = {
+            key: step for key, step in self._sent_step_by_worker_and_shard.items() if key[0] != worker
+        }
 
     def apply_sync_step(self, message: server_protocol.ApplySyncStep) -> None:
         self._check_command(
-            server_protocol.validate_sync_step(message, self._sizes, self._last_applied_steps),
+            server_protocol.validate_sync_step(message, self._size_limits, self._last_applied_step_by_shard),
             message.command.hyperparameters,
         )
         write_step_metadata(self.memory, message.command)
         sources = message.command.contributors
-        coefs = effective_weights([weight for _, weight, _, _ in sources])
+        coefs = effective_averaging_weights([weight for _, weight, _, _ in sources])
         contributors = [source[0] for source, coef in zip(sources, coefs, strict=True) if coef is not None]
         if not all(mask for worker, _, _, mask in sources if worker in contributors):
             raise HostError(f"the coordinator did not say which gradients workers {contributors} have")
         self._check_row_indices(contributors)
         self._decode_gradients(contributors, server_protocol.SYNC_SHARD)
-        self._last_applied_steps[server_protocol.SYNC_SHARD] = message.command.step
+        self._last_applied_step_by_shard[server_protocol.SYNC_SHARD] = message.command.step
         self._shard_updater.average_and_update(
             message.command.step, tuple(source[0] for source in sources), self._server_index, self.spec.max_servers
         )
@@ -119,7 +121,8 @@ class ServerOptimizer:
     def apply_async_step(self, message: server_protocol.ApplyAsyncStep) -> None:
         """Applies an asynchronous step. Raises HostError or ConfigError if the request is invalid."""
         self._check_command(
-            server_protocol.validate_async_step(message, self._sizes, self._last_applied_steps), message.hyperparameters
+            server_protocol.validate_async_step(message, self._size_limits, self._last_applied_step_by_shard),
+            message.hyperparameters,
         )
         memory = self.memory
         for worker, pushed, weight, mask in message.contributors:
@@ -131,10 +134,10 @@ class ServerOptimizer:
             memory.worker_slots[members[0]].write_hyperparameters(message.hyperparameters)
         self._check_row_indices(members)
         self._decode_gradients(members, message.shard)
-        self._last_applied_steps[message.shard] = message.entry_index
+        self._last_applied_step_by_shard[message.shard] = message.log_entry_index
         kind, workers = STEP if members else 0, tuple(message.recipients)
         self._log_applier.apply_entry(
-            message.shard, LogEntry(message.entry_index, kind, workers[0], 0, message.staleness, members or workers)
+            message.shard, LogEntry(message.log_entry_index, kind, workers[0], 0, message.staleness, members or workers)
         )
 
     def _decode_gradients(self, workers: Sequence[int], shard: int) -> None:
@@ -143,7 +146,7 @@ class ServerOptimizer:
                 self._compressors[worker, shard].decode_gradients(self.memory.worker_slots[worker].gradient)
 
     def _check_command(self, problem: str | None, settings: bytes) -> None:
-        if problem is None and self.num_loads < 0:
+        if problem is None and self.num_checkpoints_loaded < 0:
             problem = f"it has not sent the values of exchange {self.index}"
         if problem is not None:
             raise HostError(f"the coordinator sent server {self._server_index} an invalid step: {problem}")
@@ -172,7 +175,11 @@ class ServerOptimizer:
 
     def send_parameters(self, link: Link, worker: int, shard: int, step: int, vectors: FlatVectors) -> None:
         """Sends a worker the new values of parameter range ``shard``, or of all ranges, then a completion message."""
-        shards = self.param_shards if shard == server_protocol.ALL_SHARDS else {shard: self.param_shards[shard]}
+        shards = (
+            self.param_range_by_shard
+            if shard == server_protocol.ALL_SHARDS
+            else {shard: self.param_range_by_shard[shard]}
+        )
         changed: dict[int, list[torch.Tensor]] = {}
         compressors = {
             shard_index: self._compressors[worker, shard_index]
@@ -182,26 +189,26 @@ class ServerOptimizer:
         is_compressed = (
             shard != server_protocol.ALL_SHARDS
             and bool(compressors)
-            and all(end_row.has_worker_params for end_row in compressors.values())
+            and all(end_row.has_worker_params_copy for end_row in compressors.values())
         )
         for shard_index, param_range in shards.items():
             for name, data in compressors[shard_index].encode_parameter_deltas(vectors) if is_compressed else ():
                 send_tensor(link, name, data)
             for vector, start, stop in param_range.dense_spans:
-                if not is_compressed or vector not in compressors[shard_index].compressed_vectors:
-                    send_span(link, self.index, vectors, vector, start, stop)
+                if not is_compressed or vector not in compressors[shard_index].compressed_vector_names:
+                    send_parameter_span(link, self.index, vectors, vector, start, stop)
             if shard_index in compressors and not is_compressed:
                 compressors[shard_index].record_worker_params(vectors)
-            last_sent_step = self._last_sent_steps.get((worker, shard_index), -1)
+            last_sent_step = self._sent_step_by_worker_and_shard.get((worker, shard_index), -1)
             for param, first, end_row in param_range.sparse_row_ranges:
                 newer = np.flatnonzero(self.memory.row_versions[param][first:end_row].numpy() > last_sent_step)
                 changed.setdefault(param, []).append(torch.from_numpy(newer + first))
-            self._last_sent_steps[worker, shard_index] = self._last_applied_steps[shard_index]
+            self._sent_step_by_worker_and_shard[worker, shard_index] = self._last_applied_step_by_shard[shard_index]
         changed_params = []
         for param, index_tensors in changed.items():
             entry, row_indices = self.spec.param_layout.entries[param], torch.cat(index_tensors)
             if len(row_indices):
                 weight = self.spec.param_layout.param_view(entry, self.memory.params[entry.vector_name])
-                send_rows(link, self.index, shard, param, row_indices, weight)
+                send_sparse_parameter_rows(link, self.index, shard, param, row_indices, weight)
                 changed_params.append(param)
         link.send(server_protocol.ParametersUpdated(self.index, shard, step, changed_params, is_compressed))

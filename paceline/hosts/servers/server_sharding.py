@@ -11,7 +11,7 @@ import torch
 
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.params.average import FlatVectors, dense_ranges
+from paceline.core.params.average import FlatVectors, merged_dense_ranges
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.network.link import Link
@@ -21,7 +21,7 @@ from paceline.protocol.partition import ParamSlice
 
 
 @dataclass(frozen=True)
-class ServerRange:
+class ServerParamRange:
     """The part of the parameters that one server, or several servers, store."""
 
     blocks: tuple[ParamSlice, ...]
@@ -29,7 +29,7 @@ class ServerRange:
     sparse_row_ranges: Sequence[tuple[int, int, int]]  # row ranges of sparse parameters: (parameter index, start, stop)
 
     @staticmethod
-    def from_blocks(layout: FlatLayout, blocks: Sequence[ParamSlice]) -> ServerRange:
+    def from_blocks(layout: FlatLayout, blocks: Sequence[ParamSlice]) -> ServerParamRange:
         row_ranges = []
         for block in blocks:
             entry = layout.entries[block.param_index]
@@ -41,7 +41,7 @@ class ServerRange:
                         min(block.stop, entry.numel) // entry.sparse_row_length,
                     )
                 )
-        return ServerRange(tuple(blocks), dense_ranges(layout, blocks), row_ranges)
+        return ServerParamRange(tuple(blocks), merged_dense_ranges(layout, blocks), row_ranges)
 
     def intersect_range(self, vector: str, start: int, stop: int) -> Iterable[tuple[int, int]]:
         """Yields the index ranges within ``[start, stop)`` that these servers store of the flat tensor ``vector``."""
@@ -52,9 +52,9 @@ class ServerRange:
     def intersect_buckets(self, buckets: Iterable[Bucket]) -> list[Bucket]:
         """Returns the parts of these buckets that these servers store."""
         return [
-            Bucket(bucket.vector, start, stop, ())
+            Bucket(bucket.vector_name, start, stop, ())
             for bucket in buckets
-            for start, stop in self.intersect_range(bucket.vector, bucket.start, bucket.stop)
+            for start, stop in self.intersect_range(bucket.vector_name, bucket.start, bucket.stop)
         ]
 
     def owned_row_positions(self, param: int, row_indices: torch.Tensor) -> torch.Tensor:
@@ -66,30 +66,32 @@ class ServerRange:
         return torch.from_numpy(np.flatnonzero(is_owned))  # six times as fast as torch's nonzero
 
 
-def server_shards(spec: OptimizerSpec, server: int) -> dict[int, ServerRange]:
+def server_shards(spec: OptimizerSpec, server: int) -> dict[int, ServerParamRange]:
     shard_blocks = spec.split_into_shards(spec.num_async_shards or spec.max_servers)
     shard_indices = server_shard_indices(server, spec.max_servers, spec.num_async_shards)
     return {
-        shard: ServerRange.from_blocks(spec.param_layout, shard_blocks[shard if spec.num_async_shards else server])
+        shard: ServerParamRange.from_blocks(spec.param_layout, shard_blocks[shard if spec.num_async_shards else server])
         for shard in shard_indices
     }
 
 
-def combined_range(spec: OptimizerSpec, servers: Iterable[int]) -> ServerRange:
+def param_range_of_servers(spec: OptimizerSpec, servers: Iterable[int]) -> ServerParamRange:
     """Returns the parameters of all these servers as one range."""
     ranges = [param_range for server in servers for param_range in server_shards(spec, server).values()]
-    return ServerRange.from_blocks(spec.param_layout, [block for param_range in ranges for block in param_range.blocks])
+    return ServerParamRange.from_blocks(
+        spec.param_layout, [block for param_range in ranges for block in param_range.blocks]
+    )
 
 
 def send_parameters(
-    link: Link, optimizer_index: int, memory: OptimizerMemory, layout: FlatLayout, param_range: ServerRange
+    link: Link, optimizer_index: int, memory: OptimizerMemory, layout: FlatLayout, param_range: ServerParamRange
 ) -> None:
     for span in param_range.dense_spans:
-        send_span(link, optimizer_index, memory.params, *span)
+        send_parameter_span(link, optimizer_index, memory.params, *span)
     for param, first, end in param_range.sparse_row_ranges:
         entry = layout.entries[param]
         start = entry.offset + first * entry.sparse_row_length
-        send_span(
+        send_parameter_span(
             link,
             optimizer_index,
             memory.params,
@@ -99,17 +101,21 @@ def send_parameters(
         )
 
 
-def send_optimizer_state(link: Link, optimizer_index: int, memory: OptimizerMemory, param_range: ServerRange) -> None:
-    state = memory.state_bytes()
+def send_optimizer_state(
+    link: Link, optimizer_index: int, memory: OptimizerMemory, param_range: ServerParamRange
+) -> None:
+    state = memory.optimizer_state_byte_view()
     for first, end in memory.state.layout.state_byte_ranges(param_range.blocks):
         send_range(link, f"state/{optimizer_index}", state, first, end)
 
 
-def send_span(link: Link, optimizer_index: int, vectors: FlatVectors, vector: str, start: int, stop: int) -> int:
+def send_parameter_span(
+    link: Link, optimizer_index: int, vectors: FlatVectors, vector: str, start: int, stop: int
+) -> int:
     return send_range(link, f"parameters/{optimizer_index}/{vector}", vectors[vector], start, stop)
 
 
-def send_rows(
+def send_sparse_parameter_rows(
     link: Link, optimizer_index: int, shard: int, param: int, row_indices: torch.Tensor, weight: torch.Tensor
 ) -> None:
     """Sends the rows of sparse parameter ``param`` that have the indices ``row_indices``, and these indices."""

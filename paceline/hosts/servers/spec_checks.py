@@ -14,7 +14,7 @@ from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout
 from paceline.core.params.optimizers import OptimizerStateItem
 from paceline.errors import ConfigError
-from paceline.hosts.links.rebuild_optimizer import validate_descriptions
+from paceline.hosts.links.rebuild_optimizer import validate_tensor_descriptions
 from paceline.network.tensor_inbox import MAX_INBOX_BYTES
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.partition import padded_size
@@ -28,7 +28,7 @@ def decode_optimizer_spec(data: bytes) -> OptimizerSpec:
         spec = msgspec.msgpack.decode(data, type=OptimizerSpec)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ConfigError(f"received an invalid description of an optimizer: {error}") from None
-    problem = _validate_counts(spec) or _validate_layout(
+    problem = _validate_spec_limits(spec) or _validate_layout(
         spec.param_layout, len(optimizers.decode_hyperparameters(spec.hyperparameters))
     )
     problem = problem or next(
@@ -43,7 +43,7 @@ def decode_optimizer_spec(data: bytes) -> OptimizerSpec:
     return spec
 
 
-def _validate_counts(spec: OptimizerSpec) -> str | None:
+def _validate_spec_limits(spec: OptimizerSpec) -> str | None:
     for name, count, min_value, max_value in (
         ("workers", spec.max_workers, 1, MAX_WORKERS),
         ("servers", spec.max_servers, 0, MAX_SERVERS),
@@ -59,7 +59,7 @@ def _validate_counts(spec: OptimizerSpec) -> str | None:
 
 
 def _validate_layout(layout: FlatLayout, num_groups: int) -> str | None:
-    validate_descriptions(layout.entries)
+    validate_tensor_descriptions(layout.entries)
     sizes: dict[str, int] = {}
     for entry in layout.entries:
         size = math.prod(entry.shape)

@@ -36,7 +36,7 @@ _RANK_RADIX = 2**16  # larger than any rank, so that one integer can store a ver
 STATUS_OPTED_OUT = 2**62
 
 
-def ready_status(step: int, norm_id: int | None = None) -> int:
+def ready_to_aggregate_status(step: int, norm_id: int | None = None) -> int:
     """Returns the status that a worker publishes if its gradient for step ``step``, or for the gradient norm
     ``norm_id``, may be averaged with those of its host's other workers."""
     return unaggregated_status(step, norm_id) + 1
@@ -49,10 +49,10 @@ def unaggregated_status(step: int, norm_id: int | None = None) -> int:
 
 def has_gradient_for_step(step: int, member: int, statuses: IntColumn) -> bool:
     """True if this worker has a gradient for step ``step``, to be averaged on its host or sent alone."""
-    return statuses[member] in (ready_status(step), unaggregated_status(step))
+    return statuses[member] in (ready_to_aggregate_status(step), unaggregated_status(step))
 
 
-def can_aggregate(
+def check_can_aggregate(
     step: int,
     members: Sequence[int],
     statuses: IntColumn,
@@ -61,7 +61,7 @@ def can_aggregate(
     norm_id: int | None = None,
 ) -> bool | Waiting:
     """True if these workers of one host send one averaged gradient for step ``step``. False if each sends its own."""
-    missing = [member for member in members if statuses[member] != ready_status(step, norm_id)]
+    missing = [member for member in members if statuses[member] != ready_to_aggregate_status(step, norm_id)]
     for member in missing:
         if statuses[member] in (unaggregated_status(step, norm_id), STATUS_OPTED_OUT) or is_excluded(member, run_state):
             return False
@@ -95,16 +95,18 @@ def last_pushed_step(worker: int, statuses: IntColumn, pushed: IntColumn, slots:
     step = statuses[worker] // (2 * NORM_IDS_PER_STEP) - 1
     return (
         step
-        if statuses[worker] == ready_status(step) and is_in_pushed_average(worker, step, pushed, slots)
+        if statuses[worker] == ready_to_aggregate_status(step) and is_in_pushed_average(worker, step, pushed, slots)
         else pushed[worker]
     )
 
 
-def last_requested_norm(worker: int, statuses: IntColumn, requested_norms: IntColumn, slots: Sequence[HostSlot]) -> int:
+def dead_worker_last_norm_request(
+    worker: int, statuses: IntColumn, requested_norms: IntColumn, slots: Sequence[HostSlot]
+) -> int:
     """Returns the number of the last gradient norm that this dead worker has requested, itself or through its host."""
     norm_id = statuses[worker] // 2
     step = norm_id // NORM_IDS_PER_STEP
-    is_ready = norm_id % NORM_IDS_PER_STEP != 0 and statuses[worker] == ready_status(step, norm_id)
+    is_ready = norm_id % NORM_IDS_PER_STEP != 0 and statuses[worker] == ready_to_aggregate_status(step, norm_id)
     return (
         norm_id
         if is_ready and is_in_pushed_average(worker, step, requested_norms, slots, norm_id)
@@ -112,7 +114,7 @@ def last_requested_norm(worker: int, statuses: IntColumn, requested_norms: IntCo
     )
 
 
-class PushColumns(Protocol):
+class WorkerProgressColumns(Protocol):
     """The progress that workers publish in one optimizer's shared memory. Each property has a value for each worker."""
 
     @property
@@ -127,7 +129,7 @@ class PushColumns(Protocol):
     def ready_for_aggregation(self) -> IntColumn: ...
 
 
-def is_waiting_for_rank(worker: int, rank: int, step: int, columns: PushColumns) -> bool:
+def is_waiting_for_rank(worker: int, rank: int, step: int, columns: WorkerProgressColumns) -> bool:
     """True if ``worker`` waits for worker ``rank`` in step ``step``. A gradient that is ready to be averaged on its
     host counts as sent."""
     statuses, since = columns.ready_for_aggregation, columns.first_step
@@ -139,7 +141,9 @@ def is_waiting_for_rank(worker: int, rank: int, step: int, columns: PushColumns)
         last if status == STATUS_OPTED_OUT else max(last, status // 2)
         for last, status in zip(columns.last_norm_request, statuses, strict=True)
     ]
-    return sync_steps.is_peer_waiting(worker, rank, step, pushed, requested_norms, columns.last_norm_response, since)
+    return sync_steps.is_peer_waiting_for_rank(
+        worker, rank, step, pushed, requested_norms, columns.last_norm_response, since
+    )
 
 
 def parameter_version(step: int, num_loads: int) -> int:
@@ -152,19 +156,19 @@ def parameter_version(step: int, num_loads: int) -> int:
 # Otherwise two versions, sent over different workers' connections, could arrive out of order.
 
 
-def encode_in_transit(version: int, worker: int) -> int:
+def encode_version_in_transit(version: int, worker: int) -> int:
     return version * _RANK_RADIX + worker + 1
 
 
-def encode_arrived(version: int) -> int:
+def encode_version_arrived(version: int) -> int:
     return version * _RANK_RADIX
 
 
-def has_version(word: int, version: int) -> bool:
-    return word >= encode_arrived(version)
+def has_param_version(word: int, version: int) -> bool:
+    return word >= encode_version_arrived(version)
 
 
-def has_transfer_finished(word: int) -> bool | Waiting:
+def check_transfer_finished(word: int) -> bool | Waiting:
     """True if the last parameters that were sent have arrived."""
     receiver = word % _RANK_RADIX - 1
     if receiver < 0:

@@ -36,12 +36,12 @@ class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
 
     number: NonNegativeInt = 0
     leader_host: NonNegativeInt = 0  # index of the machine that runs the coordinator
-    start_term: NonNegativeInt = 0  # the election term in which this coordinator started
+    coordinator_start_term: NonNegativeInt = 0  # the election term in which this coordinator started
 
     @property
     def coordinator_id(self) -> tuple[int, int]:
         """Identifies the coordinator's process."""
-        return self.leader_host, self.start_term
+        return self.leader_host, self.coordinator_start_term
 
 
 class ElectionHeartbeat(msgspec.Struct, frozen=True, array_like=True):
@@ -69,42 +69,43 @@ class LeaderElection:
     def __init__(
         self, local_host: int, workers_per_host: Sequence[int], min_workers: int | None, *, is_leader: bool = False
     ) -> None:
-        self._local_host, self._workers_per_host, self._min_workers = local_host, workers_per_host, min_workers
+        self._local_host_index, self._workers_per_host, self._min_workers = local_host, workers_per_host, min_workers
         self.term, self.is_leader = Term(), is_leader
         self.trained_samples = 0
-        self.winning_rival: int | None = None  # the rival leader's machine, if this machine has stepped down as leader
+        # The rival leader's machine, if this machine has stepped down as leader.
+        self.winning_rival_host: int | None = None
         # Trained samples in this machine's checkpoint; the caller sets it.
         self.checkpoint_samples = 0 if is_leader else NO_CHECKPOINT
         # False while another coordinator has locked this machine's checkpoint; the caller sets it.
         self.is_checkpoint_unlocked = True
-        self.stop_requested = self._has_ended = self._has_given_up = False
+        self.stop_requested = self._has_run_ended = self._has_given_up = False
         # Machine -> its last heartbeat; lost machines are removed.
-        self._last_heartbeats: dict[int, ElectionHeartbeat] = {}
-        self._silent_ticks: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
+        self._last_heartbeat_by_host: dict[int, ElectionHeartbeat] = {}
+        self._silent_ticks_by_host: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
         self._leaderless_ticks = 0  # number of heartbeat intervals since a coordinator was last heard of
         self._has_seen_leader = is_leader
 
     @property
-    def heartbeat(self) -> ElectionHeartbeat:
+    def outgoing_heartbeat(self) -> ElectionHeartbeat:
         return ElectionHeartbeat(
             self.term,
             self.is_leader,
             self.has_leader,
             self.trained_samples,
-            self._takeover_samples,
+            self._takeover_checkpoint_samples,
             self.stop_requested,
-            self._has_ended,
+            self._has_run_ended,
         )
 
     @property
     def should_exit(self) -> bool:
         """True if this host's agent process must send a last heartbeat, and exit."""
-        return self._has_ended or self._has_given_up
+        return self._has_run_ended or self._has_given_up
 
     @property
     def has_leader(self) -> bool:
         """True if this machine is the leader, or receives the leader's heartbeats."""
-        heartbeat = self._last_heartbeats.get(self.term.leader_host)
+        heartbeat = self._last_heartbeat_by_host.get(self.term.leader_host)
         return self.is_leader or (
             heartbeat is not None and heartbeat.is_leader and self._has_same_coordinator(heartbeat)
         )
@@ -114,18 +115,22 @@ class LeaderElection:
         """The machines that follow the same coordinator as this machine, including this one."""
         return sorted(
             [
-                self._local_host,
-                *(peer for peer, heartbeat in self._last_heartbeats.items() if self._has_same_coordinator(heartbeat)),
+                self._local_host_index,
+                *(
+                    peer
+                    for peer, heartbeat in self._last_heartbeat_by_host.items()
+                    if self._has_same_coordinator(heartbeat)
+                ),
             ]
         )
 
     @property
-    def takeover_hosts(self) -> list[int]:
+    def hosts_usable_after_takeover(self) -> list[int]:
         """The machines that a new coordinator on this machine could use: this one first, then all reachable ones
         without a leader."""
         return [
-            self._local_host,
-            *sorted(peer for peer, heartbeat in self._last_heartbeats.items() if not heartbeat.has_leader),
+            self._local_host_index,
+            *sorted(peer for peer, heartbeat in self._last_heartbeat_by_host.items() if not heartbeat.has_leader),
         ]
 
     @property
@@ -134,11 +139,15 @@ class LeaderElection:
         return (
             None
             if self._min_workers is None
-            else next((host for host in self.member_hosts if host != self._local_host), None)
+            else next((host for host in self.member_hosts if host != self._local_host_index), None)
         )
 
     def host_checkpoint_samples(self, host: int) -> int:
-        return self._last_heartbeats[host].checkpoint_samples if host in self._last_heartbeats else NO_CHECKPOINT
+        return (
+            self._last_heartbeat_by_host[host].checkpoint_samples
+            if host in self._last_heartbeat_by_host
+            else NO_CHECKPOINT
+        )
 
     def accepts_coordinator(self, term: Term) -> bool:
         """True if this machine may start workers for the coordinator of ``term``."""
@@ -147,7 +156,7 @@ class LeaderElection:
     # --- events ---
 
     def on_heartbeat(self, peer: int, heartbeat: ElectionHeartbeat) -> None:
-        self._last_heartbeats[peer], self._silent_ticks[peer] = heartbeat, 0
+        self._last_heartbeat_by_host[peer], self._silent_ticks_by_host[peer] = heartbeat, 0
         self.stop_requested |= heartbeat.stop_requested
         if self.is_leader:
             self._handle_as_leader(heartbeat)
@@ -155,11 +164,13 @@ class LeaderElection:
             self._handle_as_follower(heartbeat)
 
     def tick(self) -> None:
-        self._silent_ticks = {
-            peer: ticks + 1 for peer, ticks in self._silent_ticks.items() if ticks + 1 < HOST_TIMEOUT_TICKS
+        self._silent_ticks_by_host = {
+            peer: ticks + 1 for peer, ticks in self._silent_ticks_by_host.items() if ticks + 1 < HOST_TIMEOUT_TICKS
         }
-        self._last_heartbeats = {peer: self._last_heartbeats[peer] for peer in self._silent_ticks}
-        is_leader_alive = self.has_leader or any(heartbeat.has_leader for heartbeat in self._last_heartbeats.values())
+        self._last_heartbeat_by_host = {peer: self._last_heartbeat_by_host[peer] for peer in self._silent_ticks_by_host}
+        is_leader_alive = self.has_leader or any(
+            heartbeat.has_leader for heartbeat in self._last_heartbeat_by_host.values()
+        )
         self._leaderless_ticks = 0 if is_leader_alive else self._leaderless_ticks + 1
         if self.has_leader or self.should_exit:
             return
@@ -171,12 +182,13 @@ class LeaderElection:
         elif not self.stop_requested and self._should_take_over():
             term_number = (
                 max(
-                    known_heartbeat.term.number for known_heartbeat in (self.heartbeat, *self._last_heartbeats.values())
+                    known_heartbeat.term.number
+                    for known_heartbeat in (self.outgoing_heartbeat, *self._last_heartbeat_by_host.values())
                 )
                 + 1
             )
             self.term, self.is_leader, self.trained_samples = (
-                Term(term_number, self._local_host, term_number),
+                Term(term_number, self._local_host_index, term_number),
                 True,
                 self.checkpoint_samples,
             )
@@ -185,11 +197,11 @@ class LeaderElection:
         """Records how many samples this machine's coordinator has trained on. Of two rival leaders, the one with fewer
         samples steps down. So the count is frozen while a rival is reachable: otherwise each could stay ahead of the
         other's last reported count."""
-        if self.is_leader and not any(heartbeat.is_leader for heartbeat in self._last_heartbeats.values()):
+        if self.is_leader and not any(heartbeat.is_leader for heartbeat in self._last_heartbeat_by_host.values()):
             self.trained_samples = max(self.trained_samples, samples)
 
-    def on_coordinator_exit(self) -> None:
-        self._has_ended |= self.is_leader
+    def end_run_if_leader(self) -> None:
+        self._has_run_ended |= self.is_leader
 
     def shut_down(self) -> None:
         """Ends this host's agent process, but not the run. The other machines will treat this machine as lost."""
@@ -201,16 +213,16 @@ class LeaderElection:
         if (
             heartbeat.is_leader
             and not heartbeat.has_ended
-            and _leader_priority(heartbeat) > _leader_priority(self.heartbeat)
+            and _leader_priority(heartbeat) > _leader_priority(self.outgoing_heartbeat)
         ):
-            self.is_leader, self.winning_rival = False, heartbeat.term.leader_host
+            self.is_leader, self.winning_rival_host = False, heartbeat.term.leader_host
         elif not heartbeat.has_leader and heartbeat.term > self.term:
-            self.term = Term(heartbeat.term.number + 1, self._local_host, self.term.start_term)
+            self.term = Term(heartbeat.term.number + 1, self._local_host_index, self.term.coordinator_start_term)
 
     def _handle_as_follower(self, heartbeat: ElectionHeartbeat) -> None:
-        may_change = not self.has_leader and heartbeat.trained_samples >= self._takeover_samples
+        may_change = not self.has_leader and heartbeat.trained_samples >= self._takeover_checkpoint_samples
         if heartbeat.has_ended:
-            self._has_ended |= self._has_same_coordinator(heartbeat) or may_change
+            self._has_run_ended |= self._has_same_coordinator(heartbeat) or may_change
         elif (
             heartbeat.is_leader
             and heartbeat.term >= self.term
@@ -219,25 +231,28 @@ class LeaderElection:
             self.term, self.trained_samples, self._has_seen_leader = heartbeat.term, heartbeat.trained_samples, True
 
     def _should_take_over(self) -> bool:
-        local_samples = self._takeover_samples
-        for peer, heartbeat in self._last_heartbeats.items():
+        local_samples = self._takeover_checkpoint_samples
+        for peer, heartbeat in self._last_heartbeat_by_host.items():
             if heartbeat.has_leader and (
                 self._has_same_coordinator(heartbeat) or heartbeat.trained_samples >= local_samples
             ):
                 return False
-            if not heartbeat.has_leader and (heartbeat.checkpoint_samples, -peer) > (local_samples, -self._local_host):
+            if not heartbeat.has_leader and (heartbeat.checkpoint_samples, -peer) > (
+                local_samples,
+                -self._local_host_index,
+            ):
                 return False
-        return local_samples != NO_CHECKPOINT and sum(self._workers_per_host[host] for host in self.takeover_hosts) >= (
-            self._min_workers or 0
-        )
+        return local_samples != NO_CHECKPOINT and sum(
+            self._workers_per_host[host] for host in self.hosts_usable_after_takeover
+        ) >= (self._min_workers or 0)
 
     @property
-    def _takeover_samples(self) -> int:
+    def _takeover_checkpoint_samples(self) -> int:
         if self._min_workers is None or not self.is_checkpoint_unlocked:
             return NO_CHECKPOINT
         return (
             self.checkpoint_samples
-            if sum(self._workers_per_host[host] for host in (self._local_host, *self._last_heartbeats))
+            if sum(self._workers_per_host[host] for host in (self._local_host_index, *self._last_heartbeat_by_host))
             >= self._min_workers
             else NO_CHECKPOINT
         )
@@ -248,4 +263,4 @@ class LeaderElection:
 
 def _leader_priority(heartbeat: ElectionHeartbeat) -> tuple[int, int, int]:
     """Returns the key by which two leaders are compared: more trained samples win, then the older coordinator."""
-    return heartbeat.trained_samples, -heartbeat.term.start_term, -heartbeat.term.leader_host
+    return heartbeat.trained_samples, -heartbeat.term.coordinator_start_term, -heartbeat.term.leader_host

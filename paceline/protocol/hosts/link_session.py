@@ -55,45 +55,45 @@ class SendWindow(Generic[T]):
     def __init__(self, max_bytes: int, max_messages: int) -> None:
         self._max_bytes, self._max_messages = max_bytes, max_messages
         # The unacknowledged (message, size in bytes), oldest first. The first has the number ``acked_seq + 1``.
-        self._unacked: deque[tuple[T, int]] = deque()
-        self._num_written = 0  # how many of the unacknowledged messages were written to the current connection
+        self._unacked_messages: deque[tuple[T, int]] = deque()
+        self._num_unacked_written = 0  # how many of the unacknowledged messages were written to the current connection
         self._max_written_seq = 0  # the highest message number written on any connection
         self.acked_seq = 0
         self.unacked_bytes = 0
 
     @property
     def last_seq(self) -> int:
-        return self.acked_seq + len(self._unacked)
+        return self.acked_seq + len(self._unacked_messages)
 
     def has_capacity(self, size_bytes: int) -> bool:
         """True if a message of this size may be added. A message that is larger than the limit is sent alone."""
-        if not self._unacked:
+        if not self._unacked_messages:
             return True
-        return self.unacked_bytes + size_bytes <= self._max_bytes and len(self._unacked) < self._max_messages
+        return self.unacked_bytes + size_bytes <= self._max_bytes and len(self._unacked_messages) < self._max_messages
 
     def add(self, message: T, size_bytes: int) -> int:
         assert self.has_capacity(size_bytes), "the window is full"
-        self._unacked.append((message, size_bytes))
+        self._unacked_messages.append((message, size_bytes))
         self.unacked_bytes += size_bytes
         return self.last_seq
 
-    def next_to_write(self) -> tuple[int, T] | None:
+    def take_next_to_write(self) -> tuple[int, T] | None:
         """Returns the next message to write, with its number, and counts it as written."""
-        if self._num_written == len(self._unacked):
+        if self._num_unacked_written == len(self._unacked_messages):
             return None
-        message, _ = self._unacked[self._num_written]
-        self._num_written += 1
-        seq = self.acked_seq + self._num_written
+        message, _ = self._unacked_messages[self._num_unacked_written]
+        self._num_unacked_written += 1
+        seq = self.acked_seq + self._num_unacked_written
         self._max_written_seq = max(self._max_written_seq, seq)
         return seq, message
 
     @property
     def has_unwritten(self) -> bool:
-        return self._num_written < len(self._unacked)
+        return self._num_unacked_written < len(self._unacked_messages)
 
     @property
     def has_one_unwritten(self) -> bool:
-        return self._num_written == len(self._unacked) - 1
+        return self._num_unacked_written == len(self._unacked_messages) - 1
 
     def acknowledge(self, seq: int) -> list[T]:
         """Removes the messages up to ``seq`` and returns them. Raises LinkProtocolError."""
@@ -103,10 +103,10 @@ class SendWindow(Generic[T]):
             )
         freed: list[T] = []
         while self.acked_seq < seq:
-            message, size_bytes = self._unacked.popleft()
+            message, size_bytes = self._unacked_messages.popleft()
             self.unacked_bytes -= size_bytes
             self.acked_seq += 1
-            self._num_written = max(self._num_written - 1, 0)
+            self._num_unacked_written = max(self._num_unacked_written - 1, 0)
             freed.append(message)
         return freed
 
@@ -119,7 +119,7 @@ class SendWindow(Generic[T]):
             raise SessionLostError(
                 f"the peer has messages up to {received_seq}; the last one written is {self._max_written_seq}"
             )
-        self._num_written = 0
+        self._num_unacked_written = 0
         return self.acknowledge(received_seq)
 
 
@@ -151,7 +151,7 @@ class ReceiveWindow:
         """True if the unacknowledged bytes or messages have reached a limit, so an acknowledgement must be sent now."""
         return self._unacked_bytes >= max_bytes or self.received_seq - self._acked_seq >= max_messages
 
-    def acknowledge(self) -> int:
+    def take_seq_to_acknowledge(self) -> int:
         """Returns the number of the last received message, and counts this message as acknowledged."""
         self._acked_seq = self.received_seq
         self._unacked_bytes = 0
@@ -180,7 +180,7 @@ class HeartbeatTimer:
         """Returns the time until the next heartbeat must be sent; 0 or less means now."""
         return self._last_sent_s + self._limits.heartbeat_interval_s - now_s
 
-    def excess_silence_s(self, now_s: float) -> float | None:
+    def silence_s_if_timed_out(self, now_s: float) -> float | None:
         """Returns how long the peer has been silent if that is too long, else None."""
         silent_s = now_s - self._last_received_s
         return silent_s if silent_s >= self._limits.silence_timeout_s else None
@@ -195,7 +195,7 @@ def retry_delay_s(attempt: int, jitter: float) -> float:
 # --- the handshake on a new connection; ``network/handshake.py`` has its byte format ---
 
 
-class Peer(msgspec.Struct, frozen=True):
+class PeerIdentity(msgspec.Struct, frozen=True):
     rank: int
     role: str
     incarnation: int = 0  # how many earlier processes have had this role and rank
@@ -209,7 +209,7 @@ class Hello(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
     """Opens one of the two TCP connections of a session. Answer: Welcome or Refused."""
 
     job_name: str
-    peer: Peer
+    peer: PeerIdentity
     session_id: bytes  # a random ID of the session, which stays the same across reconnections
     attempt: int  # counts the attempts to connect; each opens both TCP connections
     direction: int  # 0 if the connecting side writes to this TCP connection, 1 if it reads from it
@@ -218,7 +218,7 @@ class Hello(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
 
 
 class Welcome(msgspec.Struct, frozen=True, tag_field="t", tag=2, array_like=True):
-    peer: Peer
+    peer: PeerIdentity
     received_seq: int  # sequence number of the last message that the listening side has received
 
 
@@ -252,7 +252,7 @@ class ExistingSession:
     """An existing session with a peer of the same rank and role."""
 
     session_id: bytes
-    peer: Peer
+    peer: PeerIdentity
 
 
 def refusal_reason(hello: Hello, job: str, existing: ExistingSession | None) -> str | None:

@@ -53,7 +53,7 @@ class ApplyStep(msgspec.Struct, frozen=True, array_like=True):
     message."""
 
     step: NonNegativeInt
-    num_loads: NonNegativeInt  # how many checkpoints the run has loaded
+    num_checkpoints_loaded: NonNegativeInt  # how many checkpoints the run has loaded
     # For each worker: rank, weight of its gradient in the average, clipping factor, mask of parameters with a gradient.
     contributors: list[tuple[NonNegativeInt, float, float, bytes]]
     hyperparameters: bytes  # the hyper-parameters, if they have changed
@@ -80,10 +80,10 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, array_like=True):
     # Byte offset of ``reduce_history_data`` in the run's file of ``run.sum`` results.
     reduce_history_offset: NonNegativeInt
     reduce_history_data: bytes
-    reduce_history_bytes: NonNegativeInt  # size in bytes of the run's file of ``run.sum`` results
+    reduce_history_size_bytes: NonNegativeInt  # size in bytes of the run's file of ``run.sum`` results
 
 
-class CommitStep(OptimizerMessage, frozen=True, tag=67):
+class ApplyMirrorStep(OptimizerMessage, frozen=True, tag=67):
     """Makes a worker apply a step to its copy of the parameters, at the same time as the coordinator. Answer:
     StepApplied."""
 
@@ -92,16 +92,16 @@ class CommitStep(OptimizerMessage, frozen=True, tag=67):
 
 
 class ParametersSent(msgspec.Struct, frozen=True, array_like=True):
-    """Announces that the coordinator has sent new parameters to a host. ``step`` (the step) and ``num_loads`` (the
-    count of loaded checkpoints) identify their version. ``is_recipient``: True if they went to this worker, False if to
-    another worker of the same host.
+    """Announces that the coordinator has sent new parameters to a host. ``step`` (the step) and
+    ``num_checkpoints_loaded`` (the count of loaded checkpoints) identify their version. ``is_recipient``: True if they
+    went to this worker, False if to another worker of the same host.
 
     A host with one worker (REDUCER_MIRROR) always receives the parameters. There ``is_recipient`` is True if the
     optimizer's state was sent too. Without this state, the next step has no all-reduce between hosts.
     """
 
     step: NonNegativeInt
-    num_loads: NonNegativeInt
+    num_checkpoints_loaded: NonNegativeInt
     is_recipient: bool
 
 

@@ -125,15 +125,16 @@ class ReduceScatterTracker:
         self.step = 0
         self.host_weights: tuple[float, ...] = (1 / len(reducer_ranks),) * len(reducer_ranks)
         # host -> block of gradients -> the last step for which it has arrived
-        self._shard_arrival_steps = {sender: dict.fromkeys(sub_buckets, 0) for sender in reducer_ranks}
+        self._arrival_steps_by_sender = {sender: dict.fromkeys(sub_buckets, 0) for sender in reducer_ranks}
         # For each host, the last step for which it has sent: its final gradients, its final averages, any message.
-        self._gradients_sent_steps, self._averages_sent_steps, self._latest_steps = (
+        self._gradients_sent_step_by_host, self._averages_sent_step_by_host, self._latest_step_by_host = (
             dict.fromkeys(reducer_ranks, 0) for _ in range(3)
         )
         self._cancelled_steps: set[int] = set()  # steps whose average will not be used
-        self._final_weights_step = 0  # the last step for which each host's factor in the weighted average is final
+        # The last step for which each host's factor in the weighted average is final.
+        self._last_step_with_final_weights = 0
         # Block of gradients -> how many hosts have sent it in this step.
-        self._arrival_counts = dict.fromkeys(sub_buckets, 0)
+        self._num_arrivals_by_sub_bucket = dict.fromkeys(sub_buckets, 0)
         # Block of gradients -> how many times any host has sent it.
         self._sub_bucket_versions = dict.fromkeys(sub_buckets, 0)
         self._ready_sub_buckets: deque[int] = deque()  # blocks of gradients that all hosts have sent, to be averaged
@@ -145,41 +146,44 @@ class ReduceScatterTracker:
         self._ready_sub_buckets.clear()
         self._averaged_sub_buckets.clear()
         for sub_bucket in self._sub_buckets:
-            self._arrival_counts[sub_bucket] = sum(
-                arrival_steps[sub_bucket] == step for arrival_steps in self._shard_arrival_steps.values()
+            self._num_arrivals_by_sub_bucket[sub_bucket] = sum(
+                arrival_steps[sub_bucket] == step for arrival_steps in self._arrival_steps_by_sender.values()
             )
             self._enqueue_if_ready(sub_bucket)
 
     def on_gradient_shard(self, sender: int, step: int, sub_bucket: int) -> None:
         """Records that a host's gradients for a block have arrived. They may arrive again with new values."""
         self._check_step_lag(sender, step)
-        arrival_steps = self._shard_arrival_steps[sender]
+        arrival_steps = self._arrival_steps_by_sender[sender]
         if sub_bucket not in arrival_steps or step < arrival_steps[sub_bucket]:
             return
         previous_step, arrival_steps[sub_bucket] = arrival_steps[sub_bucket], step
         if step != self.step:
             return
         self._sub_bucket_versions[sub_bucket] += 1
-        self._arrival_counts[sub_bucket] += previous_step != step
+        self._num_arrivals_by_sub_bucket[sub_bucket] += previous_step != step
         self._averaged_sub_buckets.discard(sub_bucket)
         self._enqueue_if_ready(sub_bucket)
 
     def _enqueue_if_ready(self, sub_bucket: int) -> None:
-        if self._arrival_counts[sub_bucket] == len(self._reducer_ranks) and sub_bucket not in self._ready_sub_buckets:
+        if (
+            self._num_arrivals_by_sub_bucket[sub_bucket] == len(self._reducer_ranks)
+            and sub_bucket not in self._ready_sub_buckets
+        ):
             self._ready_sub_buckets.append(sub_bucket)
 
     def _check_step_lag(self, sender: int, step: int) -> None:
-        latest = self._latest_steps[sender] = max(self._latest_steps[sender], step)
+        latest = self._latest_step_by_host[sender] = max(self._latest_step_by_host[sender], step)
         if step < latest - _MAX_STEP_LAG:
             raise InvalidMessageError(f"worker {sender} has spoken of step {latest}, and now speaks of step {step}")
 
     def on_gradients_sent(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)
-        self._gradients_sent_steps[sender] = max(self._gradients_sent_steps[sender], step)
+        self._gradients_sent_step_by_host[sender] = max(self._gradients_sent_step_by_host[sender], step)
 
     def on_averages_sent(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)
-        self._averages_sent_steps[sender] = max(self._averages_sent_steps[sender], step)
+        self._averages_sent_step_by_host[sender] = max(self._averages_sent_step_by_host[sender], step)
 
     def on_cancelled(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)
@@ -189,7 +193,7 @@ class ReduceScatterTracker:
         """Sets the final weight of each host's gradient in this step's average."""
         if step != self.step:
             return
-        self._final_weights_step = step
+        self._last_step_with_final_weights = step
         if tuple(weights) != self.host_weights:
             self.host_weights = tuple(weights)
             self._averaged_sub_buckets.clear()
@@ -216,7 +220,7 @@ class ReduceScatterTracker:
     def should_announce_averages(self) -> bool:
         """True if the averages that this host computes are final, and it must now send the message AveragesSent."""
         return (
-            self.step > self._averages_sent_steps[self._rank]
+            self.step > self._averages_sent_step_by_host[self._rank]
             and self.has_all_gradients(self.step)
             and self._are_all_averaged
         )
@@ -227,19 +231,19 @@ class ReduceScatterTracker:
 
     def has_all_gradients(self, step: int) -> bool:
         """True if all hosts' final gradients of this step have arrived, and their weights in the average are final."""
-        return step == self.step == self._final_weights_step and all(
-            sent_step >= step for sent_step in self._gradients_sent_steps.values()
+        return step == self.step == self._last_step_with_final_weights and all(
+            sent_step >= step for sent_step in self._gradients_sent_step_by_host.values()
         )
 
     def is_complete(self, step: int) -> bool:
         """True if the whole average of this step has arrived."""
         if self._use_all_gather:
             return self.has_all_gradients(step) and self._are_all_averaged
-        return step == self.step and all(sent_step == step for sent_step in self._averages_sent_steps.values())
+        return step == self.step and all(sent_step == step for sent_step in self._averages_sent_step_by_host.values())
 
     def missing_ranks(self, step: int) -> list[int]:
         """Returns the hosts whose gradients or averages for step ``step`` have not all arrived yet."""
-        sent_steps = self._gradients_sent_steps if self._use_all_gather else self._averages_sent_steps
+        sent_steps = self._gradients_sent_step_by_host if self._use_all_gather else self._averages_sent_step_by_host
         return [sender for sender in self._reducer_ranks if sent_steps[sender] < step]
 
     @property

@@ -15,8 +15,8 @@ import msgspec
 
 from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.hosts.mirror_messages import (
+    ApplyMirrorStep,
     ApplyStep,
-    CommitStep,
     ParametersSent,
     RemoteMessage,
     SendAverage,
@@ -97,18 +97,18 @@ class SnapshotEmbeddings(RemoteMessage, frozen=True, tag=99):
     recent_steps: dict[NonNegativeInt, RecentSteps]
 
 
-class FinalTensor(msgspec.Struct, frozen=True, array_like=True):
-    """Describes one tensor of the model's final weights. ``shared_param``: (index of the optimizer, index of the
-    parameter) if the coordinator has the latest values. None if the worker has sent the values."""
+class FinalWeightDescription(msgspec.Struct, frozen=True, array_like=True):
+    """Describes one tensor of the model's final weights. ``optimizer_and_param_index``: (index of the optimizer, index
+    of the parameter) if the coordinator has the latest values. None if the worker has sent the values."""
 
     name: str
-    shared_param: tuple[NonNegativeInt, NonNegativeInt] | None = None
+    optimizer_and_param_index: tuple[NonNegativeInt, NonNegativeInt] | None = None
     dtype: str = ""
     shape: tuple[NonNegativeInt, ...] = ()
 
 
 class FinalWeights(msgspec.Struct, frozen=True, array_like=True):
-    tensors: list[FinalTensor]
+    tensors: list[FinalWeightDescription]
     metadata: dict[str, str]
 
 
@@ -133,7 +133,7 @@ class WaitForServers(msgspec.Struct, frozen=True, array_like=True):
 
     version: NonNegativeInt  # the step or log entry whose new parameters the worker must wait for
     is_sent_unrequested: bool  # True: the servers send the values by themselves. False: the worker must request them.
-    num_loads: NonNegativeInt  # how many checkpoints the run has loaded
+    num_checkpoints_loaded: NonNegativeInt  # how many checkpoints the run has loaded
     needs_exact_values: bool = False  # the worker has values from lossy compression, and must request the exact values
 
 
@@ -145,35 +145,37 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     step: int = 0
     loader_epochs: list[int] = []  # for each loader, the index of its current epoch
     # Loader -> whether a step has used the gradient of the loader's last batches. Each result is sent only once.
-    batches_applied: dict[int, bool] = {}
-    local_step_counts: list[int] = []  # for each optimizer, the number of local steps since the workers last averaged
+    was_batch_applied_by_loader: dict[int, bool] = {}
+    # For each optimizer, the number of local steps since the workers last averaged.
+    num_local_steps_by_optimizer: list[int] = []
     # The keys are the optimizers whose new parameters were sent. Each value lists the sparse parameters of which only
     # the changed rows were sent.
-    updated_optimizers: dict[int, list[int]] = {}
+    changed_tables_by_optimizer: dict[int, list[int]] = {}
     has_averaged_buffers: bool = False  # averaged buffers, such as those of BatchNorm, were sent
     # Optimizer -> instructions to apply a step to this host's copy of its parameters.
-    mirror_steps: dict[int, ApplyStep] = {}
+    mirror_step_by_optimizer: dict[int, ApplyStep] = {}
     # Optimizer -> which version of its parameters the coordinator has sent to this host.
-    parameters_sent: dict[int, ParametersSent] = {}
-    unshared_optimizers: list[int] = []  # optimizers whose parameters this host's workers must no longer share
+    sent_version_by_optimizer: dict[int, ParametersSent] = {}
+    optimizers_leaving_allreduce: list[int] = []  # optimizers whose parameters this host's workers must no longer share
     shardings: list[ShardAssignment | None] = []  # this worker's share of each loader's batches
     num_workers: int = 0  # how many workers the run should have
     # True if this is worker 0, or if all workers with a lower rank have died and are not replaced.
     is_main: bool = False
     has_joined: bool = True  # False while gradients of this newly added worker are not used yet
     is_replaying: bool = False  # True while the script must replay finished epochs to catch up with the other workers
-    needs_restore: bool = False  # the script's state, such as schedulers, must be restored before the next batch
+    # The script's state, such as schedulers, must be restored before the next batch.
+    needs_script_state_restore: bool = False
     is_checkpoint_due: bool = False  # a checkpoint is due after this batch
     # Optimizer -> the new parameters to wait for, from servers on other hosts.
-    server_waits: dict[int, WaitForServers] = {}
+    server_wait_by_optimizer: dict[int, WaitForServers] = {}
     # Optimizers whose new parameters were sent as compressed differences from the old.
-    compressed_optimizers: list[int] = []
+    optimizers_sent_compressed: list[int] = []
     # Worker -> weight of its gradient in the last average. Sent only with ``--layout``, or if servers hold embeddings.
     gradient_weights: dict[int, float] = {}
     # for each of the optimizer's ``param_groups``: the values that the last step has set there
     param_group_scalars: list[dict[str, float]] = []
     recent_steps: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
-    num_edit_discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
+    num_param_edit_discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
@@ -217,6 +219,6 @@ ProxyToWorker: TypeAlias = (
     | GetCallSite
     | SendAverage
     | SendLocalGradient
-    | CommitStep
+    | ApplyMirrorStep
 )
 AnyRemoteMessage: TypeAlias = TensorFragment | CoalescedTensors | WorkerToProxy | ProxyToWorker

@@ -47,27 +47,27 @@ class OptimizerDescription(msgspec.Struct, frozen=True, array_like=True):
     state: Any  # the optimizer's state without its tensors
     spec: bytes  # describes the parameters and the optimizer; must be equal on all workers
     # Where the worker keeps its parameters: one of the constants in ``mirror_messages.py``.
-    placement: str = PRIVATE_COPY
+    param_placement: str = PRIVATE_COPY
     # Ranks of this host's workers, if the host averages their gradients before sending.
-    host_ranks: Sequence[NonNegativeInt] = ()
+    same_host_ranks: Sequence[NonNegativeInt] = ()
     # Ranks of all workers whose gradients are all-reduced between hosts; empty if the coordinator averages them.
     allreduce_ranks: Sequence[NonNegativeInt] = ()
     # Set if the script has wrapped an optimizer again with other parameters: the index of the earlier wrapped
     # optimizer.
-    replaced_index: NonNegativeInt | None = None
+    replaced_optimizer_index: NonNegativeInt | None = None
     # Hash of the parameters of a joining worker, whose script may have loaded its own checkpoint.
     fingerprint: NonNegativeInt = 0
     # True if the worker's machine can take over as coordinator, and so needs checkpoint metadata with each step
-    is_standby: bool = False
+    is_on_standby_host: bool = False
 
 
-class PushedGradients(msgspec.Struct, frozen=True, array_like=True):
+class PushedGradientsInfo(msgspec.Struct, frozen=True, array_like=True):
     """Describes the gradients that the worker has sent just before this call."""
 
-    grad_mask: bytes = b""  # a byte for each parameter: 1 if it has a gradient
+    has_grad_mask: bytes = b""  # a byte for each parameter: 1 if it has a gradient
     # Sparse parameter -> number of gradient rows; negative if row indices repeat.
     sparse_row_counts: dict[NonNegativeInt, int] = {}
-    is_deferred: bool = False  # the gradients are in the host's shared memory, and are sent only on request
+    is_sent_on_request: bool = False  # the gradients are in the host's shared memory, and are sent only on request
     # The script has multiplied the gradients by this factor after they were sent to compute a gradient norm.
     clip_coef: float | None = None
     is_finite: bool = False
@@ -87,20 +87,22 @@ class RuntimeNotifications(Protocol):
 
     def report_gradient_fingerprint(self, fingerprint: NonNegativeInt) -> None: ...
 
-    def report_row_order(self, column: str, row_set_hash: NonNegativeInt, order_hash: NonNegativeInt) -> None: ...
+    def report_row_order_hashes(
+        self, column: str, row_set_hash: NonNegativeInt, order_hash: NonNegativeInt
+    ) -> None: ...
 
     def report_batch_norm(self) -> None: ...
 
     def set_clip_coef(self, clip_coef: float) -> None: ...
 
-    def release_claim(self) -> None: ...
+    def release_batch_claim(self) -> None: ...
 
 
 class RuntimeCalls(RuntimeNotifications, Protocol):
     """Calls of a remote worker that ``LocalRuntime`` answers, the class that also serves the coordinator's own
     workers."""
 
-    def is_participating(self) -> bool:
+    def join_run_unless_replaying(self) -> bool:
         """Returns whether this worker's gradients are used: False until a replacement worker has joined the others."""
 
     def barrier(self) -> None: ...
@@ -168,7 +170,7 @@ class ProxyCalls(ProxyNotifications, Protocol):
         self,
         dist_optimizer: NonNegativeInt,
         skip_gradient: bool,
-        pushed: PushedGradients,
+        pushed: PushedGradientsInfo,
         settings: bytes,
         edits: bytes,
     ) -> bool:
@@ -181,7 +183,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
         (``WorkerRuntime.claim_batch``). The models' buffers are sent to the proxy before the call, and back before the
         answer."""
 
-    def store_batch_gradient(self, skip_gradient: bool, pushed: PushedGradients, settings: bytes) -> BatchClaim | None:
+    def store_batch_gradient(
+        self, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes
+    ) -> BatchClaim | None:
         """Stores the gradient of the worker's batch. Returns its next batch, or None when the step has all gradients.
         The arguments are as in ``step_optimizer``. The models' buffers are sent both ways, as for ``claim_batch``."""
 
@@ -194,7 +198,7 @@ class ProxyCalls(ProxyNotifications, Protocol):
         have changed during local steps. The worker receives new parameters only if ``settings`` is not empty."""
 
     def grad_norm(
-        self, dist_optimizer: NonNegativeInt, pushed: PushedGradients, param_mask: bytes, norm_type: float
+        self, dist_optimizer: NonNegativeInt, pushed: PushedGradientsInfo, param_mask: bytes, norm_type: float
     ) -> float:
         """Returns the norm of the averaged gradients. ``param_mask``: a byte for each parameter, 1 to include it."""
 
@@ -242,12 +246,12 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     def set_if_absent(self, name: str, value: bytes) -> bytes: ...
 
-    def subscribe_to_steps(self, index: NonNegativeInt) -> NonNegativeInt: ...
+    def register_embedding_optimizer(self, index: NonNegativeInt) -> NonNegativeInt: ...
 
     def report_servers(self, payload: bytes) -> None: ...
 
-    # --- the script's variables: see ``VariableCalls`` (``core/epochs/stored_variables.py``). A snapshot is sent as
-    # a tensor before the call or its answer ---
+    # --- the script's variables: see ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``). A snapshot is
+    # sent as a tensor before the call or its answer ---
 
     def save_variables(self, loader: NonNegativeInt) -> None: ...
 

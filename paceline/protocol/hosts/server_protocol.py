@@ -64,7 +64,7 @@ class AttachOptimizer(OptimizerMessage, frozen=True, tag=80):
 class ParametersLoaded(OptimizerMessage, frozen=True, tag=81):
     """The coordinator has sent the server new values of the server's parameters and optimizer state."""
 
-    num_loads: NonNegativeInt  # how many checkpoints the run has loaded
+    num_checkpoints_loaded: NonNegativeInt  # how many checkpoints the run has loaded
 
 
 class ApplySyncStep(OptimizerMessage, frozen=True, tag=82):
@@ -75,10 +75,11 @@ class ApplySyncStep(OptimizerMessage, frozen=True, tag=82):
 
 
 class ApplyAsyncStep(OptimizerMessage, frozen=True, tag=83):
-    """Makes the server apply an asynchronous step, log entry ``entry_index``, to shard ``shard`` of the parameters."""
+    """Makes the server apply an asynchronous step, log entry ``log_entry_index``, to shard ``shard`` of the
+    parameters."""
 
     shard: _ShardIndex
-    entry_index: NonNegativeInt
+    log_entry_index: NonNegativeInt
     staleness: NonNegativeInt
     # For each worker: rank, how many gradients it has sent, weight in the average, mask of parameters with a gradient.
     contributors: Sequence[tuple[NonNegativeInt, NonNegativeInt, float, bytes]]
@@ -86,7 +87,7 @@ class ApplyAsyncStep(OptimizerMessage, frozen=True, tag=83):
     hyperparameters: bytes  # hyper-parameters for this step, from the first worker in ``contributors``
 
 
-class FetchValues(OptimizerMessage, frozen=True, tag=84):
+class FetchParamsOrState(OptimizerMessage, frozen=True, tag=84):
     """Asks a server for its parameters or optimizer state, while no optimizer step runs. Answer: ValuesFetched."""
 
     fetch_id: NonNegativeInt  # encodes which values are requested; ``decode_fetch_id`` decodes it
@@ -112,10 +113,10 @@ class AsyncStepApplied(OptimizerMessage, frozen=True, tag=92):
     """The server has applied an asynchronous step to shard ``shard``, and has sent the workers the new parameters."""
 
     shard: _ShardIndex
-    entry_index: NonNegativeInt
+    log_entry_index: NonNegativeInt
 
 
-class ValuesFetched(OptimizerMessage, frozen=True, tag=93):
+class ParamsOrStateFetched(OptimizerMessage, frozen=True, tag=93):
     """The server has sent the requested values."""
 
     fetch_id: NonNegativeInt
@@ -125,7 +126,7 @@ class ServerFailed(RemoteMessage, frozen=True, tag=94):
     failure: ProcessFailed
 
 
-class ServerTerminated(RemoteMessage, frozen=True, tag=97):
+class ServerSigtermReceived(RemoteMessage, frozen=True, tag=97):
     """The server's process got a SIGTERM, so all workers should stop after the same step and save a checkpoint."""
 
 
@@ -136,7 +137,7 @@ class PullParameters(OptimizerMessage, frozen=True, tag=95):
     """A worker asks a server for all parameters that the server has. Answer: ParametersUpdated."""
 
     request_id: NonNegativeInt
-    num_loads: NonNegativeInt  # the server answers once the run has loaded this many checkpoints
+    min_checkpoints_loaded: NonNegativeInt  # the server answers once the run has loaded this many checkpoints
     needs_exact_values: bool = False  # the worker has values from lossy compression, and now needs the exact values
 
 
@@ -145,21 +146,21 @@ class ParametersUpdated(OptimizerMessage, frozen=True, tag=96):
 
     shard: _ShardIndex
     version: NonNegativeInt  # number of the step, log entry or request that made the server send the values
-    sparse_params: Sequence[NonNegativeInt]  # sparse parameters of which only changed rows were sent
+    changed_sparse_param_indices: Sequence[NonNegativeInt]  # sparse parameters of which only changed rows were sent
     is_compressed: bool = False  # the values are compressed differences from the worker's last values
 
 
 CoordinatorToServer: TypeAlias = (
-    TensorFragment | RunEnded | AttachOptimizer | ParametersLoaded | ApplySyncStep | ApplyAsyncStep | FetchValues
+    TensorFragment | RunEnded | AttachOptimizer | ParametersLoaded | ApplySyncStep | ApplyAsyncStep | FetchParamsOrState
 )
 ServerToCoordinator: TypeAlias = (
     TensorFragment
     | ServerAddress
     | SyncStepApplied
     | AsyncStepApplied
-    | ValuesFetched
+    | ParamsOrStateFetched
     | ServerFailed
-    | ServerTerminated
+    | ServerSigtermReceived
 )
 WorkerToServer: TypeAlias = TensorFragment | PullParameters
 ServerToWorker: TypeAlias = TensorFragment | ParametersUpdated
@@ -174,7 +175,7 @@ class OptimizerSizes:
     num_workers: int
     num_parameters: int
     num_async_shards: int  # number of parts of the parameters that are updated independently; 0 in synchronous training
-    max_settings_bytes: int  # the most bytes of encoded hyper-parameters
+    max_hyperparameter_bytes: int  # the most bytes of encoded hyper-parameters
 
 
 def validate_sync_step(message: ApplySyncStep, sizes: OptimizerSizes, last_applied: Mapping[int, int]) -> str | None:
@@ -188,18 +189,18 @@ def validate_sync_step(message: ApplySyncStep, sizes: OptimizerSizes, last_appli
     for worker, weight, clip_coef, _ in command.contributors:
         if not math.isfinite(weight) or clip_coef <= 0:
             return f"what worker {worker} has pushed, with weight {weight} and factor {clip_coef}"
-    return validate_apply_step(command, sizes.num_workers, sizes.num_parameters, sizes.max_settings_bytes)
+    return validate_apply_step(command, sizes.num_workers, sizes.num_parameters, sizes.max_hyperparameter_bytes)
 
 
 def validate_async_step(message: ApplyAsyncStep, sizes: OptimizerSizes, last_applied: Mapping[int, int]) -> str | None:
     """Returns why a server cannot apply this asynchronous step, or None. ``last_applied``: shard -> its last log
     entry."""
     if not sizes.num_async_shards:
-        return f"entry {message.entry_index} of an exchange that is stepped synchronously"
+        return f"entry {message.log_entry_index} of an exchange that is stepped synchronously"
     if message.shard not in last_applied:
         return f"an entry to part {message.shard}; here are parts {sorted(last_applied)} of {sizes.num_async_shards}"
-    if message.entry_index <= last_applied[message.shard]:
-        return f"entry {message.entry_index} to part {message.shard}, behind entry {last_applied[message.shard]}"
+    if message.log_entry_index <= last_applied[message.shard]:
+        return f"entry {message.log_entry_index} to part {message.shard}, behind entry {last_applied[message.shard]}"
     contributors = [contributor[0] for contributor in message.contributors]
     for label, ranks in (("push of", contributors), ("copy for", message.recipients)):
         if len(set(ranks)) < len(ranks) or max(ranks, default=0) >= sizes.num_workers:
@@ -213,6 +214,6 @@ def validate_async_step(message: ApplyAsyncStep, sizes: OptimizerSizes, last_app
             return (
                 f"{len(mask)} gradients of worker {worker} for {sizes.num_parameters} parameters, with weight {weight}"
             )
-    if len(message.hyperparameters) > sizes.max_settings_bytes:
-        return f"settings of {len(message.hyperparameters)} bytes in room for {sizes.max_settings_bytes}"
+    if len(message.hyperparameters) > sizes.max_hyperparameter_bytes:
+        return f"settings of {len(message.hyperparameters)} bytes in room for {sizes.max_hyperparameter_bytes}"
     return None

@@ -28,7 +28,7 @@ from paceline.starters.copies.saved_runs import (
     TIMESTAMP_LENGTH,
     CheckpointName,
     RunName,
-    read_final_step,
+    read_final_step_if_done,
     read_run_id,
 )
 
@@ -45,7 +45,7 @@ FileChunkReader = Callable[[int], Iterable[bytes | memoryview]]
 
 
 @dataclass(frozen=True)
-class RunLocation:
+class LocalRunPaths:
     """The directory in which this node keeps its runs, and the path of the training script here."""
 
     runs_directory: Path
@@ -64,7 +64,7 @@ class RunManifest(msgspec.Struct, frozen=True, tag="contents"):
 
 
 def store_received_run(
-    run: RunManifest, read: FileChunkReader, location: RunLocation, *, headroom: float = 0.0
+    run: RunManifest, read: FileChunkReader, location: LocalRunPaths, *, headroom: float = 0.0
 ) -> Path:
     """Stores a copy of a run, or updates an earlier copy, and returns its directory.
 
@@ -86,7 +86,7 @@ def store_received_run(
             shutil.rmtree(staging, ignore_errors=True)  # removes files that a killed process has left
             for name, size_bytes in run.size_by_file.items():
                 _write_and_fsync(staging / name, read(size_bytes))
-            _verify_and_commit(run, staging, directory, location.script_path)
+            _verify_and_move_staged_files(run, staging, directory, location.script_path)
         finally:
             shutil.rmtree(staging, ignore_errors=True)
     except OSError as error:
@@ -139,7 +139,7 @@ def _write_and_fsync(path: Path, chunks: Iterable[bytes | memoryview]) -> None:
         os.fsync(file.fileno())
 
 
-def _verify_and_commit(run: RunManifest, staging: Path, directory: Path, script: Path) -> None:
+def _verify_and_move_staged_files(run: RunManifest, staging: Path, directory: Path, script: Path) -> None:
     """Verifies the received files, then moves them into ``directory``.
 
     The checkpoint is moved last, since a run's other files may be newer than its checkpoint, but never older.
@@ -147,10 +147,10 @@ def _verify_and_commit(run: RunManifest, staging: Path, directory: Path, script:
     checkpoint = staging / "checkpoints" / run.checkpoint if run.checkpoint else None
     if checkpoint is not None:
         CheckpointStore(staging).load(checkpoint)
-    elif read_final_step(staging) is None:
+    elif read_final_step_if_done(staging) is None:
         raise ConfigError(f"the copy of run {run.name!r} has no checkpoint, and the run is not done")
     keep = config_file.load_config(staging / "config.toml").get("keep")
-    _rewrite_host_settings(staging, script)
+    _adapt_settings_to_this_host(staging, script)
     # restores the start time, which orders runs that began in the same minute
     os.utime(staging / "config.toml", ns=(run.start_time_ns, run.start_time_ns))
     (directory / "logs").mkdir(exist_ok=True)
@@ -163,10 +163,10 @@ def _verify_and_commit(run: RunManifest, staging: Path, directory: Path, script:
     if checkpoint is None:
         checkpoints.clear()
     else:
-        checkpoints.add_received(checkpoint)
+        checkpoints.add_received_checkpoint(checkpoint)
 
 
-def _rewrite_host_settings(directory: Path, script: Path) -> None:
+def _adapt_settings_to_this_host(directory: Path, script: Path) -> None:
     """Replaces the settings that are valid only on the sending node: script path, network interface, process list."""
     config, path = directory / "config.toml", directory / "run.json"
     lines = [line for line in config.read_bytes().split(b"\n") if not line.startswith((b"script =", b"interface ="))]

@@ -19,7 +19,7 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, checkpoint_step
+from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
 from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.errors import PacelineError
@@ -27,10 +27,10 @@ from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies.variable_copies import (
-    RanksWithVariables,
-    VariablesFragment,
-    VariablesReceiver,
-    VariablesSender,
+    RanksWithVariableSnapshots,
+    VariableSnapshotChunk,
+    VariableSnapshotReceiver,
+    VariableSnapshotSender,
 )
 
 FRAGMENT_BYTES = 1 << 20
@@ -44,7 +44,7 @@ _CHECKPOINT_FILE_PATTERN = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
 _RESUME_SIDECAR_FILES = (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME)
 
 
-class ReplicaFragment(msgspec.Struct, frozen=True, tag=10):
+class ReplicatedFileChunk(msgspec.Struct, frozen=True, tag=10):
     """A part of a file of the run's directory, or of the checkpoint that is being sent. Parts come in order."""
 
     name: str
@@ -76,12 +76,12 @@ class ReplicationFailed(msgspec.Struct, frozen=True, tag=13):
 
 
 ReplicationMessage = (
-    ReplicaFragment
+    ReplicatedFileChunk
     | CheckpointCopyStarted
     | CheckpointCopyFinished
     | ReplicationFailed
-    | VariablesFragment
-    | RanksWithVariables
+    | VariableSnapshotChunk
+    | RanksWithVariableSnapshots
 )
 
 
@@ -89,16 +89,16 @@ class _TransferThrottle:
     """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time."""
 
     def __init__(self, time_fraction: float) -> None:
-        self._time_fraction, self._next_transfer_s, self._last_duration_s = time_fraction, 0.0, 0.0
+        self._max_transfer_time_fraction, self._next_transfer_time_s, self._last_duration_s = time_fraction, 0.0, 0.0
 
     @property
     def is_due(self) -> bool:
-        return time.monotonic() >= self._next_transfer_s
+        return time.monotonic() >= self._next_transfer_time_s
 
     def record_transfer(self, start_s: float) -> None:
         # Uses the faster of the last two transfers, so that one network outage does not cause a long pause.
         previous_s, self._last_duration_s = self._last_duration_s, time.monotonic() - start_s
-        self._next_transfer_s = start_s + min(previous_s, self._last_duration_s) / self._time_fraction
+        self._next_transfer_time_s = start_s + min(previous_s, self._last_duration_s) / self._max_transfer_time_fraction
 
 
 class ReplicaSender(threading.Thread):
@@ -119,40 +119,40 @@ class ReplicaSender(threading.Thread):
     ) -> None:
         super().__init__(name="paceline-copies", daemon=True)
         self.link, self._directory, self._is_directory_shared = link, directory, is_shared
-        self._is_standby, self._get_samples_for_step = is_standby, get_samples_for_step
+        self._is_peer_standby_fn, self._get_samples_for_step = is_standby, get_samples_for_step
         # by file name: the content last sent; for append-only files, the number of bytes sent
-        self._last_sent_contents, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        self._last_sent_contents_by_file, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
         # Name of the checkpoint that was sent last; "" if the run had none.
-        self._last_sent_checkpoint: str | None = None
-        self._variables_sender = VariablesSender(directory)
+        self._last_sent_checkpoint_name: str | None = None
+        self._variables_sender = VariableSnapshotSender(directory)
         self._checkpoint_throttle, self._variables_throttle = (
             _TransferThrottle(_CHECKPOINT_TIME_FRACTION),
             _TransferThrottle(_VARIABLES_TIME_FRACTION),
         )
-        self._finish_requested = threading.Event()
+        self._finish_event = threading.Event()
         # True if another machine will continue the run: sends the last checkpoint, and no summary
         self.is_failing_over = False
 
     def finish(self) -> None:
         """Makes the thread send the rest of the run's files, and then close the link."""
-        self._finish_requested.set()
+        self._finish_event.set()
 
     def run(self) -> None:
         with suppress(LinkEndedError):
-            while self.link.end_reason is None and not self._finish_requested.is_set():
+            while self.link.end_reason is None and not self._finish_event.is_set():
                 self._send_run_files()
-                if self._is_standby() and self._variables_throttle.is_due:
-                    self._send_variables()
-                if self._is_standby() and self._checkpoint_throttle.is_due:
+                if self._is_peer_standby_fn() and self._variables_throttle.is_due:
+                    self._send_script_variable_snapshots()
+                if self._is_peer_standby_fn() and self._checkpoint_throttle.is_due:
                     # the checkpoint may have been deleted for a newer one meanwhile
                     with suppress(OSError, PacelineError):
-                        self._send_checkpoint()
-                self._finish_requested.wait(_SEND_INTERVAL_S)
+                        self._send_checkpoint_if_new()
+                self._finish_event.wait(_SEND_INTERVAL_S)
             self._send_run_files()
-            if self.is_failing_over and self._is_standby():
+            if self.is_failing_over and self._is_peer_standby_fn():
                 with suppress(OSError, PacelineError):
-                    self._send_checkpoint()
-                self._send_variables()  # the checkpoint lacks those of lost workers
+                    self._send_checkpoint_if_new()
+                self._send_script_variable_snapshots()  # the checkpoint lacks those of lost workers
             self.link.close()
 
     def _send_run_files(self) -> None:
@@ -164,7 +164,7 @@ class ReplicaSender(threading.Thread):
             with suppress(OSError):
                 rewritten[name] = (self._directory / name).read_bytes()
         # sends a summary only at the run's end: a restart from a checkpoint also writes one briefly
-        if self.is_failing_over or not self._finish_requested.is_set():
+        if self.is_failing_over or not self._finish_event.is_set():
             rewritten.pop("summary.json", None)
         logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
         for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
@@ -173,9 +173,9 @@ class ReplicaSender(threading.Thread):
                 self._send_file_range(name, file, self._sent_bytes_by_file.get(name), size_bytes)
                 self._sent_bytes_by_file[name] = size_bytes
         for name, data in rewritten.items():
-            if self._last_sent_contents.get(name) != data and len(data) <= FRAGMENT_BYTES:
-                self._last_sent_contents[name] = data
-                self.link.send(ReplicaFragment(name, 0, data))
+            if self._last_sent_contents_by_file.get(name) != data and len(data) <= FRAGMENT_BYTES:
+                self._last_sent_contents_by_file[name] = data
+                self.link.send(ReplicatedFileChunk(name, 0, data))
 
     def _send_file_range(
         self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_checkpoint_file: bool = False
@@ -183,9 +183,9 @@ class ReplicaSender(threading.Thread):
         """Sends the bytes ``[start, stop)`` of a file. ``start``: None for a new file, which is sent also if empty."""
         for offset in range(start or 0, max(stop, start is None), FRAGMENT_BYTES):
             data = os.pread(file.fileno(), min(FRAGMENT_BYTES, stop - offset), offset)
-            self.link.send(ReplicaFragment(name, offset, data, is_checkpoint_file))
+            self.link.send(ReplicatedFileChunk(name, offset, data, is_checkpoint_file))
 
-    def _send_variables(self) -> None:
+    def _send_script_variable_snapshots(self) -> None:
         if self._is_directory_shared:
             return
         start_s, has_sent = time.monotonic(), False
@@ -196,10 +196,10 @@ class ReplicaSender(threading.Thread):
             self.link.flush()
             self._variables_throttle.record_transfer(start_s)
 
-    def _send_checkpoint(self) -> None:
-        latest = next(reversed(CheckpointStore(self._directory).list_paths()), None)
-        name, step = ("", 0) if latest is None else (latest.name, checkpoint_step(latest))
-        if name == self._last_sent_checkpoint:
+    def _send_checkpoint_if_new(self) -> None:
+        latest = next(reversed(CheckpointStore(self._directory).list_checkpoint_paths()), None)
+        name, step = ("", 0) if latest is None else (latest.name, step_from_checkpoint_path(latest))
+        if name == self._last_sent_checkpoint_name:
             return
         if latest is None or self._is_directory_shared:
             self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
@@ -219,7 +219,7 @@ class ReplicaSender(threading.Thread):
             self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
             self.link.flush()
             self._checkpoint_throttle.record_transfer(start_s)
-        self._last_sent_checkpoint = name
+        self._last_sent_checkpoint_name = name
 
 
 class ReplicaSenderGroup:
@@ -267,16 +267,16 @@ class ReplicaReceiver:
     """
 
     def __init__(self, directory: Path, staging_directory: Path, on_copy_complete: Callable[[int], None]) -> None:
-        self._directory, self._staging_directory, self._on_copy_complete = (
+        self._directory, self._staging_directory, self._on_checkpoint_copied = (
             directory,
             staging_directory,
             on_copy_complete,
         )
         self._next_offset_by_file = dict[Path, int]()  # file -> the byte offset at which its next chunk must begin
-        self._remaining_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
+        self._remaining_checkpoint_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
         self._is_checkpoint_discarded = False  # True if the arriving checkpoint cannot be written, and is discarded
         self._is_directory_prepared = self._has_reported_failure = False
-        self._variables_receiver = VariablesReceiver(directory)
+        self._variables_receiver = VariableSnapshotReceiver(directory)
 
     def __call__(self, event: LinkEvent) -> None:
         if not isinstance(event, PeerMessage):
@@ -295,28 +295,28 @@ class ReplicaReceiver:
         Raises InvalidMessage for a wrong name or size, OSError or PacelineError if the copy cannot be written.
         """
         match message:
-            case ReplicaFragment(is_checkpoint_file=True):
+            case ReplicatedFileChunk(is_checkpoint_file=True):
                 self._store_checkpoint_fragment(message)
-            case ReplicaFragment():
-                self._store_run_fragment(message)
-            case VariablesFragment() | RanksWithVariables():
+            case ReplicatedFileChunk():
+                self._store_run_file_fragment(message)
+            case VariableSnapshotChunk() | RanksWithVariableSnapshots():
                 self._variables_receiver.handle_message(message)
             case CheckpointCopyStarted(size_bytes=size_bytes):
-                self._remaining_bytes, self._is_checkpoint_discarded = size_bytes, True
+                self._remaining_checkpoint_bytes, self._is_checkpoint_discarded = size_bytes, True
                 shutil.rmtree(self._staging_directory, ignore_errors=True)
                 self._staging_directory.mkdir()
                 if 2 * size_bytes > (free_bytes := shutil.disk_usage(self._staging_directory).free):
                     raise OSError(f"it needs {size_bytes / 1e6:,.0f} MB, more than half of {free_bytes / 1e6:,.0f} MB")
                 self._is_checkpoint_discarded = False
             case CheckpointCopyFinished(step=None):
-                self._on_copy_complete(message.samples)
+                self._on_checkpoint_copied(message.samples)
             case CheckpointCopyFinished(step=int(step)) if not self._is_checkpoint_discarded:
                 CheckpointStore(self._directory).replace_all_with_copy(
                     self._staging_directory, step, _RESUME_SIDECAR_FILES
                 )
-                self._on_copy_complete(message.samples)
+                self._on_checkpoint_copied(message.samples)
 
-    def _store_run_fragment(self, fragment: ReplicaFragment) -> None:
+    def _store_run_file_fragment(self, fragment: ReplicatedFileChunk) -> None:
         is_whole_file = fragment.name in _REWRITTEN_FILES and not fragment.offset
         if not is_whole_file and not _APPEND_ONLY_FILE_PATTERN.fullmatch(fragment.name):
             raise InvalidMessageError(f"a run has no file {fragment.name[:200]!r}")
@@ -333,9 +333,9 @@ class ReplicaReceiver:
         else:
             _write_fragment(path, fragment)
 
-    def _store_checkpoint_fragment(self, fragment: ReplicaFragment) -> None:
-        self._remaining_bytes -= len(fragment.data)
-        if not _CHECKPOINT_FILE_PATTERN.fullmatch(fragment.name) or self._remaining_bytes < 0:
+    def _store_checkpoint_fragment(self, fragment: ReplicatedFileChunk) -> None:
+        self._remaining_checkpoint_bytes -= len(fragment.data)
+        if not _CHECKPOINT_FILE_PATTERN.fullmatch(fragment.name) or self._remaining_checkpoint_bytes < 0:
             raise InvalidMessageError(f"the file {fragment.name[:200]!r} does not belong to the announced checkpoint")
         self._check_and_advance_offset(self._staging_directory / fragment.name, fragment)
         if not self._is_checkpoint_discarded:
@@ -343,7 +343,7 @@ class ReplicaReceiver:
             _write_fragment(self._staging_directory / fragment.name, fragment)
             self._is_checkpoint_discarded = False
 
-    def _check_and_advance_offset(self, path: Path, fragment: ReplicaFragment) -> None:
+    def _check_and_advance_offset(self, path: Path, fragment: ReplicatedFileChunk) -> None:
         if fragment.offset not in (0, self._next_offset_by_file.get(path)):
             raise InvalidMessageError(
                 f"a piece of {fragment.name} begins at byte {fragment.offset}, not after the last one"
@@ -351,7 +351,7 @@ class ReplicaReceiver:
         self._next_offset_by_file[path] = fragment.offset + len(fragment.data)
 
 
-def _write_fragment(path: Path, fragment: ReplicaFragment) -> None:
+def _write_fragment(path: Path, fragment: ReplicatedFileChunk) -> None:
     """Writes a chunk into the file in place, so that machines that share a directory can write the same file."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666), "wb") as file:
         file.seek(fragment.offset)

@@ -31,11 +31,11 @@ from paceline.network.link import (
     PeerMessage,
 )
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.messages import ProcessFailed
 from paceline.starters.copies import received_run
-from paceline.starters.copies.received_run import RUN_FILE_PATTERN, RunLocation, RunManifest
-from paceline.starters.copies.saved_runs import CheckpointName, RunName, SavedRun, read_run_id
+from paceline.starters.copies.received_run import RUN_FILE_PATTERN, LocalRunPaths, RunManifest
+from paceline.starters.copies.saved_runs import CheckpointName, RunName, SavedRunDescription, read_run_id
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class GetLatestRun(msgspec.Struct, frozen=True, tag="which"):
 
 
 class LatestRunResponse(msgspec.Struct, frozen=True, tag="has"):
-    run: SavedRun | None
+    run: SavedRunDescription | None
 
 
 class FetchRun(msgspec.Struct, frozen=True, tag="fetch"):
@@ -129,10 +129,10 @@ class RunTransferLink:
 
     def receive(self, kind: type[T], timeout_s: float = _RESPONSE_TIMEOUT_S) -> T:
         """Returns the next message, which must be of this kind. Raises the error that the peer reports."""
-        message: T = self.receive_event(kind, timeout_s).message
+        message: T = self.receive_expected_event(kind, timeout_s).message
         return message
 
-    def receive_event(self, kinds: Any, timeout_s: float | None) -> PeerMessage:
+    def receive_expected_event(self, kinds: Any, timeout_s: float | None) -> PeerMessage:
         """Returns the next event, whose message must have one of these types. ``timeout_s``: None for no limit."""
         try:
             event = self.inbox.get(timeout=timeout_s)
@@ -147,7 +147,7 @@ class RunTransferLink:
             raise self.abort_and_make_error(f"it sent {type(event.message).__name__} out of turn")
         return event
 
-    def send_refusal(self, error: PacelineError) -> None:
+    def send_error_to_peer(self, error: PacelineError) -> None:
         self.send(TransferRefused(ProcessFailed.from_error(error)))
 
     def abort_and_make_error(self, reason: str) -> NodeLostError:
@@ -187,7 +187,7 @@ def transfer_link_settings(
         )
 
     return LinkSettings(
-        identity=Peer(rank, "node"),
+        identity=PeerIdentity(rank, "node"),
         job_name=job,
         message_types=_TransferMessage,
         on_event=sink,
@@ -224,7 +224,7 @@ def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> 
                     link.receive(GetNextFragment, timeout_s)
     except OSError as error:
         failure = ConfigError(f"{error.filename or directory} cannot be read: {error.strerror}")
-        link.send_refusal(failure)
+        link.send_error_to_peer(failure)
         raise failure from None
     link.send(RunSent())
     link.receive(RunStored, timeout_s)
@@ -233,7 +233,7 @@ def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> 
 def receive_run(
     link: RunTransferLink,
     run: RunManifest,
-    location: RunLocation,
+    location: LocalRunPaths,
     *,
     headroom: float = 0.0,
     on_progress: Callable[[], None] = lambda: None,
@@ -251,7 +251,7 @@ def receive_run(
         nonlocal may_send
         may_send = False
         link.send(GetNextFragment())
-        payload = link.receive_event(kind, _RESPONSE_TIMEOUT_S).payload
+        payload = link.receive_expected_event(kind, _RESPONSE_TIMEOUT_S).payload
         may_send = True
         return payload or memoryview(b"")
 
@@ -272,7 +272,7 @@ def receive_run(
         directory = received_run.store_received_run(run, read, location, headroom=headroom)
     except PacelineError as error:
         if may_send and not isinstance(error, NodeLostError):
-            link.send_refusal(error)
+            link.send_error_to_peer(error)
         raise
     link.send(RunStored())
     return directory

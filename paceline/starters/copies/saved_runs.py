@@ -29,7 +29,7 @@ RunName = Annotated[str, msgspec.Meta(pattern=r"\A[^./\x00-\x1f\x7f][^/\x00-\x1f
 CheckpointName = Annotated[str, msgspec.Meta(pattern=r"\Astep-[0-9]{8,18}(-[0-9]{1,9})?\Z")]
 
 
-class SavedRun(msgspec.Struct, frozen=True):
+class SavedRunDescription(msgspec.Struct, frozen=True):
     """Describes a run that is saved on one node: its identity and its checkpoints."""
 
     run_id: RunName
@@ -45,12 +45,12 @@ class CheckpointSource:
     """A checkpoint from which a run may continue, on the node of ``rank``. ``checkpoint``: None if the run is done."""
 
     rank: int
-    run: SavedRun
+    run: SavedRunDescription
     checkpoint: str | None
     step: int
 
 
-def latest_saved_run(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> SavedRun | None:
+def latest_saved_run(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> SavedRunDescription | None:
     """Returns the newest run of ``script`` that has a checkpoint or is done. Skips runs that cannot be read, and
     those with other arguments than ``args``, unless that is None."""
     runs = []
@@ -72,7 +72,7 @@ def run_matches_script(directory: Path, script: Path, args: tuple[str, ...] | No
     return is_same and args in (None, settings.get("args", ()))
 
 
-def ranked_checkpoint_sources(runs: Mapping[int, SavedRun]) -> list[CheckpointSource]:
+def ranked_checkpoint_sources(runs: Mapping[int, SavedRunDescription]) -> list[CheckpointSource]:
     """Returns the checkpoints of the newest run, in the order in which to try them. ``runs``: each rank's saved run.
 
     Higher steps come first; clocks are not compared. For equal steps the lowest rank is first, so rank 0 fetches
@@ -104,7 +104,7 @@ def parse_checkpoint_step(checkpoint: str) -> int:
     return int(checkpoint.split("-")[1])
 
 
-def read_final_step(directory: Path) -> int | None:
+def read_final_step_if_done(directory: Path) -> int | None:
     """Returns the number of steps of a run that is done, else None."""
     try:
         summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=Summary)
@@ -113,12 +113,14 @@ def read_final_step(directory: Path) -> int | None:
     return summary.steps if summary.status == "done" else None
 
 
-def _describe_saved_run(directory: Path) -> SavedRun:
-    names = [path.name for path in CheckpointStore(directory).list_paths()[-_MAX_CHECKPOINTS:]]
+def _describe_saved_run(directory: Path) -> SavedRunDescription:
+    names = [path.name for path in CheckpointStore(directory).list_checkpoint_paths()[-_MAX_CHECKPOINTS:]]
     start_time_ns = (directory / "config.toml").stat().st_mtime_ns
-    return SavedRun(read_run_id(directory), directory.name, start_time_ns, read_final_step(directory), names)
+    return SavedRunDescription(
+        read_run_id(directory), directory.name, start_time_ns, read_final_step_if_done(directory), names
+    )
 
 
-def _recency_sort_key(run: SavedRun) -> tuple[str, int, list[int]]:
+def _recency_sort_key(run: SavedRunDescription) -> tuple[str, int, list[int]]:
     """Sort key: the newest run is the largest. Agrees with the order of ``paceline runs list``."""
     return run.name[:TIMESTAMP_LENGTH], run.start_time_ns, [int(digits) for digits in re.findall("[0-9]+", run.name)]

@@ -25,7 +25,7 @@ _MAX_SNAPSHOT_BYTES = (MAX_VARIABLES_MB + 100) << 20  # a snapshot also has name
 _Rank = Annotated[int, msgspec.Meta(ge=0, le=9999)]
 
 
-class VariablesFragment(msgspec.Struct, frozen=True, tag=14):
+class VariableSnapshotChunk(msgspec.Struct, frozen=True, tag=14):
     """A part of the file of worker ``rank``, which has ``size_bytes`` in all. Parts come in order."""
 
     rank: _Rank
@@ -34,13 +34,13 @@ class VariablesFragment(msgspec.Struct, frozen=True, tag=14):
     data: Annotated[bytes, msgspec.Meta(max_length=_FRAGMENT_BYTES)]
 
 
-class RanksWithVariables(msgspec.Struct, frozen=True, tag=15):
+class RanksWithVariableSnapshots(msgspec.Struct, frozen=True, tag=15):
     """Lists the workers that have a file. The standby deletes those of all others, which are outdated."""
 
     ranks: Annotated[list[_Rank], msgspec.Meta(max_length=10_000)]
 
 
-class VariablesSender:
+class VariableSnapshotSender:
     """Finds the files in the run's ``directory`` that one other machine lacks."""
 
     def __init__(self, directory: Path) -> None:
@@ -48,7 +48,7 @@ class VariablesSender:
         # Rank -> the version of the file that was sent last.
         self._sent_version_by_rank: dict[int, tuple[int, ...]] | None = None
 
-    def iter_update_messages(self) -> Iterator[VariablesFragment | RanksWithVariables]:
+    def iter_update_messages(self) -> Iterator[VariableSnapshotChunk | RanksWithVariableSnapshots]:
         """Yields the messages that bring the other machine's files up to date."""
         sent_versions, current_versions = self._sent_version_by_rank or {}, dict[int, tuple[int, ...]]()
         for rank in sorted({*sent_versions, *_ranks_with_snapshots(self._directory)}):
@@ -62,22 +62,22 @@ class VariablesSender:
                 current_versions[rank] = version
                 yield from _split_into_fragments(rank, *decoded)
         if self._sent_version_by_rank is None or sent_versions.keys() != current_versions.keys():
-            yield RanksWithVariables([*current_versions])
+            yield RanksWithVariableSnapshots([*current_versions])
         self._sent_version_by_rank = current_versions
 
 
 def _split_into_fragments(
     rank: int, header: variable_files.SnapshotHeader, snapshot: memoryview
-) -> Iterator[VariablesFragment]:
+) -> Iterator[VariableSnapshotChunk]:
     # Counted up to an older checkpoint than that of a takeover.
-    if header.num_missed_batches != variable_files.MISSED_NOT_COUNTED:
-        header = replace(header, num_missed_batches=variable_files.MISSED_UNKNOWN)
+    if header.num_batches_since_snapshot != variable_files.MISSED_NOT_COUNTED:
+        header = replace(header, num_batches_since_snapshot=variable_files.MISSED_UNKNOWN)
     header_bytes = variable_files.encode_header(header)
     size_bytes = len(header_bytes) + len(snapshot)
     if size_bytes <= _MAX_SNAPSHOT_BYTES:
-        yield VariablesFragment(rank, size_bytes, 0, header_bytes)
+        yield VariableSnapshotChunk(rank, size_bytes, 0, header_bytes)
         for offset in range(0, len(snapshot), _FRAGMENT_BYTES):
-            yield VariablesFragment(
+            yield VariableSnapshotChunk(
                 rank, size_bytes, len(header_bytes) + offset, bytes(snapshot[offset : offset + _FRAGMENT_BYTES])
             )
 
@@ -90,31 +90,35 @@ def _ranks_with_snapshots(directory: Path) -> list[int]:
     return [int(name.rpartition("-")[2]) for name in names if variable_files.FILE_PATTERN.fullmatch(name)]
 
 
-class VariablesReceiver:
+class VariableSnapshotReceiver:
     """Writes the files that arrive to the run's ``directory``. A file replaces the older one only when it is whole."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._received_bytes = directory, bytearray()
+        self._directory, self._partial_snapshot_buffer = directory, bytearray()
         self._current_rank_and_size: tuple[int, int] | None = None  # rank and size of the file that is arriving
 
-    def handle_message(self, message: VariablesFragment | RanksWithVariables) -> None:
+    def handle_message(self, message: VariableSnapshotChunk | RanksWithVariableSnapshots) -> None:
         """Raises InvalidMessage for a wrong offset or content, OSError if the file cannot be written."""
-        if isinstance(message, RanksWithVariables):
+        if isinstance(message, RanksWithVariableSnapshots):
             for rank in {*_ranks_with_snapshots(self._directory)} - {*message.ranks}:
                 variable_files.remove_snapshot(variable_files.snapshot_path(self._directory, rank))
             return
         file = message.rank, message.size_bytes
         if not message.offset:
-            self._current_rank_and_size, self._received_bytes = file, bytearray()
-        if (file, message.offset) != (self._current_rank_and_size, len(self._received_bytes)):
+            self._current_rank_and_size, self._partial_snapshot_buffer = file, bytearray()
+        if (file, message.offset) != (self._current_rank_and_size, len(self._partial_snapshot_buffer)):
             raise InvalidMessageError(f"a piece of the variables of worker {message.rank} is out of order")
-        self._received_bytes += message.data
-        if len(self._received_bytes) >= message.size_bytes:
-            data, self._current_rank_and_size, self._received_bytes = self._received_bytes, None, bytearray()
+        self._partial_snapshot_buffer += message.data
+        if len(self._partial_snapshot_buffer) >= message.size_bytes:
+            data, self._current_rank_and_size, self._partial_snapshot_buffer = (
+                self._partial_snapshot_buffer,
+                None,
+                bytearray(),
+            )
             self._write_snapshot(message.rank, memoryview(data))
 
     def _write_snapshot(self, rank: int, data: memoryview) -> None:
-        if (decoded := variable_files.decode_snapshot(data)) is None:
+        if (decoded := variable_files.split_snapshot_file(data)) is None:
             raise InvalidMessageError(f"the variables of worker {rank} are damaged")
         if 2 * len(data) > (free_bytes := disk_usage(self._directory).free):
             raise OSError(f"it needs {len(data) / 1e6:,.0f} MB, more than half of {free_bytes / 1e6:,.0f} MB")

@@ -44,24 +44,24 @@ from paceline.starters.coordinator_address import (
     worker_and_server_ports,
 )
 from paceline.starters.ray.ray_actors import RayActorSupervisor
-from paceline.starters.ray.ray_nodes import RayNodes, resources_per_worker
+from paceline.starters.ray.ray_nodes import RayNodePlacement, resources_per_worker
 from paceline.system.host_limits import usable_cores
 from paceline.system.signals import handle_signals
 
 _CONNECT_TIMEOUT_S = 10.0
 
 
-class RayCluster:
+class RayClusterRunner:
     """Connects to Ray for one run, which may restart from checkpoints. Call ``open`` first and ``close`` at the end."""
 
     def __init__(self, job: Job, resume: LoadedCheckpoint | None = None) -> None:
         self._job, self._resume_checkpoint = job, resume
         self._exit_stack, self._attempt_exit_stack = contextlib.ExitStack(), contextlib.ExitStack()
         self._run_directory: Path | None = None  # the run's directory; None until the run has begun
-        self._summary: Summary | None = None
+        self._last_run_summary: Summary | None = None
         self._file_snapshot = FileSnapshot()  # the user's files; a restart from a checkpoint uses the same ones
         self._failures_since_checkpoint = 0  # how many servers or pipeline stages were lost since the last checkpoint
-        self._desired_workers = 0  # how many workers were requested, if there was no room for all; else 0
+        self._workers_before_shrinking = 0  # how many workers were requested, if there was no room for all; else 0
 
     def open(self, log: Callable[[str], None]) -> None:
         """Connects to Ray and reserves resources. ``log`` shows a line to the user. Raises ConfigError, HostError."""
@@ -77,7 +77,7 @@ class RayCluster:
             describe_coordinator_address(
                 self._coordinator_address.address,
                 self._coordinator_address.reason,
-                self._reserved_sockets,
+                self._reserved_port_sockets,
                 insecure=job.insecure,
             )
         )
@@ -93,29 +93,29 @@ class RayCluster:
         self._attempt_exit_stack.close()
         self._coordinator_address = _choose_coordinator_address(self._ray, job)
         try:
-            nodes = self._nodes = RayNodes(self._ray, job)
+            nodes = self._nodes = RayNodePlacement(self._ray, job)
         except self._ray.exceptions.RayError as error:
             raise HostError(f"Ray reported an error: {str(error).strip().splitlines()[0]}") from None
         if min_workers is not None and min_workers <= nodes.worker_capacity < job.workers:
-            self._desired_workers, max_workers = job.workers, max(job.workers, job.max_workers or 0)
+            self._workers_before_shrinking, max_workers = job.workers, max(job.workers, job.max_workers or 0)
             nodes.job = replace(
                 nodes.job, workers=nodes.worker_capacity, max_workers=max_workers if job.stages == 1 else None
             )
-        self._reserved_sockets = reserve_proxy_ports(self._coordinator_address.address, nodes.job)
-        for sock in self._reserved_sockets:
+        self._reserved_port_sockets = reserve_proxy_ports(self._coordinator_address.address, nodes.job)
+        for sock in self._reserved_port_sockets:
             self._attempt_exit_stack.callback(sock.close)
-        self._log_cluster_resources(job)
+        self._log_resource_notices(job)
 
-    def _log_cluster_resources(self, requested_job: Job) -> None:
+    def _log_resource_notices(self, requested_job: Job) -> None:
         ray_nodes, job, log = self._nodes, self._nodes.job, self._log
-        if ray_nodes.total_resource("GPU") and not job.gpus:
+        if ray_nodes.total_resource_for_workers("GPU") and not job.gpus:
             log("the Ray cluster has GPUs, but workers do not use them; --gpus 1 gives one to each worker")
         if requested_job.server_hosts != 1 and not job.servers_apart:
             nodes = f"{job.server_hosts} nodes, this one included" if job.server_hosts > 1 else "this node only"
             log(f"parameter servers run on {nodes}")
         detail = " on nodes without servers" if job.servers_apart else ""
         for kind, per_process in resources_per_worker(job).items():
-            available, needed = ray_nodes.total_resource(kind), job.processes * per_process
+            available, needed = ray_nodes.total_resource_for_workers(kind), job.processes * per_process
             if available < needed:
                 shortage = f"the Ray cluster has {available:g} {kind}s{detail}, and the workers need {needed:g}"
                 log(f"{shortage}: waiting until nodes are added")
@@ -130,7 +130,7 @@ class RayCluster:
             with contextlib.redirect_stdout(sys.stderr), handle_signals([signal.SIGTERM], signal.default_int_handler):
                 while True:
                     try:
-                        return self._run_once(program, key, watch, argv)
+                        return self._run_one_attempt(program, key, watch, argv)
                     except WorkersLost as lost:
                         if lost.stopped_by or not (isinstance(lost, ServerLost) or job.stages > 1):
                             raise
@@ -139,13 +139,15 @@ class RayCluster:
             raise Interrupted("stopped while the run was returning to its last checkpoint") from None
         finally:
             self.close()
-            if self._summary is not None:
-                watch(self._summary)
+            if self._last_run_summary is not None:
+                watch(self._last_run_summary)
 
-    def _run_once(self, program: Script, key: str, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
+    def _run_one_attempt(
+        self, program: Script, key: str, watch: Callable[[Record], None], argv: Sequence[str]
+    ) -> Summary:
         job = self._nodes.job
         readable, writable = os.pipe()
-        ports, server_ports = worker_and_server_ports(job, self._reserved_sockets)
+        ports, server_ports = worker_and_server_ports(job, self._reserved_port_sockets)
         host, name = self._coordinator_address.address, os.urandom(8).hex()
         endpoint = ProxyEndpoints(host, ports, name, os.getpid(), insecure=job.insecure, server_ports=server_ports)
         actors = RayActorSupervisor(
@@ -154,7 +156,7 @@ class RayCluster:
 
         def on_record(record: Record) -> None:
             if isinstance(record, Summary):
-                self._summary = record  # only the last summary is shown: each restart has its own
+                self._last_run_summary = record  # only the last summary is shown: each restart has its own
                 return
             if isinstance(record, Started):
                 self._run_directory = actors.run_directory = Path(record.directory)
@@ -170,7 +172,7 @@ class RayCluster:
                 argv=argv,
                 resume=self._resume_checkpoint,
                 requested_job=self._job,
-                roles=lambda job, opened: endpoint.proxy_roles(),
+                roles=lambda job, opened: endpoint.proxy_role_overrides(),
                 report_fd=writable,
                 files=self._file_snapshot,
             )
@@ -186,13 +188,15 @@ class RayCluster:
         self._log(lost.what)
         try:
             checkpoints = CheckpointStore(directory)
-            resume = self._resume_checkpoint = checkpoints.load_documents() if checkpoints.list_paths() else None
+            resume = self._resume_checkpoint = (
+                checkpoints.load_documents() if checkpoints.list_checkpoint_paths() else None
+            )
             is_newer = resume is not None and (previous is None or resume.step > previous.step)
             self._failures_since_checkpoint = 1 if is_newer else self._failures_since_checkpoint + 1
             if self._failures_since_checkpoint > self._job.restarts:
                 raise lost
             workers = msgspec.json.decode((directory / "run.json").read_bytes(), type=RunInfo).workers
-            workers = max(workers, self._desired_workers)
+            workers = max(workers, self._workers_before_shrinking)
             min_workers = max(self._job.min_workers or workers, self._job.pace.quorum)
             self._reserve_nodes_and_ports(replace(self._job, workers=workers), min_workers)
         except PacelineError:  # there is no intact checkpoint, or too few nodes are left

@@ -29,9 +29,9 @@ from paceline.events import RunInfo
 from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_WAITING, ProxyEndpoints
 from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.protocol import messages
-from paceline.starters.actor_task import ActorTask
-from paceline.starters.coordinator_address import serve_store, start_module_process
-from paceline.starters.ray.ray_nodes import RayNodes, cpus_per_process
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.coordinator_address import start_module_process, start_tcp_store_server
+from paceline.starters.ray.ray_nodes import RayNodePlacement, cpus_per_process
 
 _POLL_INTERVAL_S = 0.2
 _NODE_CHECK_INTERVAL_S = 1.0  # seconds between checks of the cluster's nodes
@@ -43,7 +43,7 @@ class ProcessRunnerActor:
     def run(self, task: bytes, directory: str, files: bytes) -> tuple[int, str]:
         """Runs a process to its end. Returns its exit code and its last output. ``directory``: the driver's working
         directory, which may have the script on this node too. ``files``: the encoded snapshot of the user's files."""
-        program, candidates = msgspec.json.decode(task, type=ActorTask), (directory, os.getcwd())
+        program, candidates = msgspec.json.decode(task, type=RemoteProcessTask), (directory, os.getcwd())
         program = msgspec.structs.replace(program, file_snapshot=msgspec.msgpack.decode(files, type=FileSnapshot))
         if program.script == MODULE_FLAG:
             package = program.args[0].partition(".")[0]
@@ -73,7 +73,7 @@ class ProcessRunnerActor:
         return process.wait(), output_tail.decode(errors="replace")
 
 
-class _ProcessId(NamedTuple):
+class _RoleRankStage(NamedTuple):
     """Identifies a worker, pipeline stage or server. In the reports of proxies, "s1" is server 1."""
 
     role: str
@@ -81,8 +81,8 @@ class _ProcessId(NamedTuple):
     stage: int = 0  # pipeline stage; always 0 for a server
 
     @staticmethod
-    def parse(text: str) -> _ProcessId:
-        return _ProcessId("server", int(text[1:])) if text.startswith("s") else _ProcessId("worker", int(text))
+    def parse(text: str) -> _RoleRankStage:
+        return _RoleRankStage("server", int(text[1:])) if text.startswith("s") else _RoleRankStage("worker", int(text))
 
     def __str__(self) -> str:
         return f"stage {self.stage} of worker {self.rank}" if self.stage else f"{self.role} {self.rank}"
@@ -92,7 +92,7 @@ class _ProcessId(NamedTuple):
 class _RunningActor:
     actor: Any
     result_future: Any  # Ray's future of the result of ``ProcessRunnerActor.run``
-    num_attempts: int  # how many actors in a row were started for this process
+    num_start_attempts: int  # how many actors in a row were started for this process
     has_connected: bool = False
 
 
@@ -102,7 +102,7 @@ class RayActorSupervisor(threading.Thread):
     def __init__(
         self,
         ray: Any,
-        ray_nodes: RayNodes,
+        ray_nodes: RayNodePlacement,
         endpoint: ProxyEndpoints,
         program: Script,
         report_fd: int,
@@ -110,45 +110,45 @@ class RayActorSupervisor(threading.Thread):
         hash_seed: str,
     ) -> None:
         """``report_fd``: file descriptor for reading the reports of proxies. ``key``, ``hash_seed``: see
-        ``ActorTask``."""
+        ``RemoteProcessTask``."""
         super().__init__(name="paceline-actors", daemon=True)
         self._ray, self._ray_nodes, self._job, self._job_key_hex = ray, ray_nodes, ray_nodes.job, key
         self._hash_seed = hash_seed
-        self._endpoint, self._script = endpoint, program
+        self._proxy_endpoints, self._script = endpoint, program
         self.file_snapshot = FileSnapshot()  # the user's files, for each new process; set before the thread starts
         self._actor_class = ray.remote(max_restarts=0)(ProcessRunnerActor)
-        self._report_fd, self._partial_report_line = report_fd, b""
-        self._running_actors: dict[_ProcessId, _RunningActor] = {}
+        self._proxy_report_fd, self._partial_report_line = report_fd, b""
+        self._running_actors: dict[_RoleRankStage, _RunningActor] = {}
         self._pending_error: PacelineError | None = None  # an error that was not reported to the launcher yet
         self._tcp_store: Any = None  # torch's TCPStore, through which stages find each other
         self._stop_requested = threading.Event()
-        self._live_node_ids: set[str] = set()  # IDs of the running nodes at the last check
-        self._may_have_capacity = True  # False once no node had room for a worker, until nodes are added
-        self._timed_out_workers: set[_ProcessId] = set()  # workers that did not connect in time
-        self._last_node_check_s = 0.0
+        self._known_worker_node_ids: set[str] = set()  # IDs of the running nodes at the last check
+        self._should_try_scale_up = True  # False once no node had room for a worker, until nodes are added
+        self._timed_out_workers: set[_RoleRankStage] = set()  # workers that did not connect in time
+        self._last_node_check_time_s = 0.0
         self.run_directory: Path | None = None  # the run's directory; None until the run has begun
 
     def run(self) -> None:
         try:
             if self._job.stages > 1:
-                self._tcp_store = serve_store(self._endpoint.host)
+                self._tcp_store = start_tcp_store_server(self._proxy_endpoints.host)
             self._ray_nodes.reserve_resources(range(self._job.workers))
             while not self._stop_requested.is_set():
                 self._handle_proxy_reports()
                 self._poll_exited_actors()
-                if time.monotonic() > self._last_node_check_s + _NODE_CHECK_INTERVAL_S:
-                    self._last_node_check_s = time.monotonic()
-                    self._check_server_nodes()
+                if time.monotonic() > self._last_node_check_time_s + _NODE_CHECK_INTERVAL_S:
+                    self._last_node_check_time_s = time.monotonic()
+                    self._fail_run_if_server_node_lost()
                     self._scale_up_if_possible()
         except Exception as error:  # noqa: BLE001  the thread's outermost line; Ray has many kinds
             if not self._stop_requested.is_set():
                 what = f"Ray reported an error: {str(error).strip().splitlines()[0]}"
-                self._fail_run(_ProcessId("worker", 0), HostError(what))
+                self._fail_run(_RoleRankStage("worker", 0), HostError(what))
 
     def close(self) -> None:
         self._stop_requested.set()
         self.join()
-        os.close(self._report_fd)
+        os.close(self._proxy_report_fd)
         for running in self._running_actors.values():
             self._kill_actor(running)
         self._ray_nodes.release_resources()
@@ -157,33 +157,33 @@ class RayActorSupervisor(threading.Thread):
 
     def _handle_proxy_reports(self) -> None:
         """Reads the reports of proxies, and starts the processes that proxies wait for."""
-        if not select.select([self._report_fd], [], [], 0 if self._running_actors else _POLL_INTERVAL_S)[0]:
+        if not select.select([self._proxy_report_fd], [], [], 0 if self._running_actors else _POLL_INTERVAL_S)[0]:
             return
-        data = os.read(self._report_fd, 4096)
+        data = os.read(self._proxy_report_fd, 4096)
         if not data:
             self._stop_requested.wait(_POLL_INTERVAL_S)
         *lines, self._partial_report_line = (self._partial_report_line + data).split(b"\n")
         for line in lines:
             text, status = line.decode().split()
-            member = _ProcessId.parse(text)
+            member = _RoleRankStage.parse(text)
             if status == STATE_CONNECTED:
                 if member in self._running_actors:
                     self._running_actors[member].has_connected = True
                 continue
             self._timed_out_workers.discard(member)
             for stage in range(self._job.stages if member.role == "worker" else 1):
-                self._remove_actor(member._replace(stage=stage))
+                self._kill_and_forget_actor(member._replace(stage=stage))
                 if status == STATE_WAITING:
                     self._start_actor(member._replace(stage=stage))
             if status != STATE_WAITING:
                 self._timed_out_workers.add(member)  # the worker is started again when a node has resources for it
-                self._may_have_capacity = True
+                self._should_try_scale_up = True
 
-    def _start_actor(self, member: _ProcessId, num_attempts: int = 1) -> None:
-        job, endpoint, rank, is_server = self._job, self._endpoint, member.rank, member.role == "server"
+    def _start_actor(self, member: _RoleRankStage, num_attempts: int = 1) -> None:
+        job, endpoint, rank, is_server = self._job, self._proxy_endpoints, member.rank, member.role == "server"
         actor = self._actor_class.options(name=None, **self._ray_nodes.actor_options(*member)).remote()
         stages, micro_batches = parse_layout(job.layout)
-        task = ActorTask(
+        task = RemoteProcessTask(
             is_server=is_server,
             rank=rank,
             stage=member.stage,
@@ -208,7 +208,7 @@ class RayActorSupervisor(threading.Thread):
         )
         self._running_actors[member] = _RunningActor(actor, result_future, num_attempts)
 
-    def _remove_actor(self, member: _ProcessId) -> None:
+    def _kill_and_forget_actor(self, member: _RoleRankStage) -> None:
         running = self._running_actors.pop(member, None)
         if running is not None:
             self._kill_actor(running)
@@ -223,9 +223,9 @@ class RayActorSupervisor(threading.Thread):
         pending = {running.result_future: member for member, running in self._running_actors.items()}
         ready, _ = self._ray.wait(list(pending), timeout=_POLL_INTERVAL_S) if pending else ([], [])
         for result_future in ready:
-            self._on_actor_exit(pending[result_future])
+            self._restart_exited_actor_or_fail(pending[result_future])
 
-    def _on_actor_exit(self, member: _ProcessId) -> None:
+    def _restart_exited_actor_or_fail(self, member: _RoleRankStage) -> None:
         """Restarts a process that has ended before it connected. Once connected, a process is handled by its proxy."""
         running, code = self._running_actors[member], -1
         try:
@@ -236,29 +236,30 @@ class RayActorSupervisor(threading.Thread):
             return
         except self._ray.exceptions.RayError as error:
             why = str(error).strip().splitlines()[0]
-        self._remove_actor(member)
+        self._kill_and_forget_actor(member)
         if member.stage and code < 0:
             self._fail_run(member, WorkersLost(f"{member} was lost", why=why))
         elif member.stage and code > 0:
             self._fail_run(member, ScriptError(f"the script has failed in {member}", why=why))
         if member.stage or running.has_connected:
             return
-        if running.num_attempts < _MAX_START_ATTEMPTS:
-            self._start_actor(member, running.num_attempts + 1)
+        if running.num_start_attempts < _MAX_START_ATTEMPTS:
+            self._start_actor(member, running.num_start_attempts + 1)
             return
         what = f"{member} was started {_MAX_START_ATTEMPTS} times and never connected"
         fix = "check that its node can reach this machine; --interface chooses another address"
         self._fail_run(member, WorkersLost(what, why=why, fix=fix))
 
-    def _fail_run(self, member: _ProcessId, error: PacelineError) -> None:
+    def _fail_run(self, member: _RoleRankStage, error: PacelineError) -> None:
         """Ends the run with this error. Reports a worker's error to its proxy, all others to the launcher."""
-        from paceline.starters.remote_process import connect_worker  # imported here, since the module imports torch
+        # Imported here, since the module imports torch.
+        from paceline.starters.remote_process import connect_worker_to_proxy
 
-        self._remove_actor(member)
+        self._kill_and_forget_actor(member)
         if member.role == "server" or member.stage:
             self._pending_error = self._pending_error or error
             return
-        endpoint, rank = self._endpoint, member.rank
+        endpoint, rank = self._proxy_endpoints, member.rank
         key = (
             None
             if endpoint.insecure
@@ -267,13 +268,15 @@ class RayActorSupervisor(threading.Thread):
             else job_key_from_env(os.environ)
         )
         with contextlib.suppress(PacelineError, SystemExit):
-            worker = connect_worker(rank, 0, endpoint.job_name, (endpoint.host, endpoint.worker_ports[rank]), key)
+            worker = connect_worker_to_proxy(
+                rank, 0, endpoint.job_name, (endpoint.host, endpoint.worker_ports[rank]), key
+            )
             worker.report_exception(messages.ProcessFailed.from_error(error))
 
-    def _check_server_nodes(self) -> None:
+    def _fail_run_if_server_node_lost(self) -> None:
         """Ends the run if a server's node is lost before the server has connected. Proxies handle later losses."""
-        for server in self._ray_nodes.lost_servers:
-            if (member := _ProcessId("server", server)) in self._running_actors and not self._running_actors[
+        for server in self._ray_nodes.servers_on_dead_nodes:
+            if (member := _RoleRankStage("server", server)) in self._running_actors and not self._running_actors[
                 member
             ].has_connected:
                 self._fail_run(member, ServerLost(f"the node of {member} is lost"))
@@ -286,16 +289,16 @@ class RayActorSupervisor(threading.Thread):
 
     def _scale_up_if_possible(self) -> None:
         nodes = self._ray_nodes.worker_node_ids
-        self._may_have_capacity = self._may_have_capacity or bool(nodes - self._live_node_ids)
-        self._live_node_ids = nodes
-        if not self._may_have_capacity or self.run_directory is None:
+        self._should_try_scale_up = self._should_try_scale_up or bool(nodes - self._known_worker_node_ids)
+        self._known_worker_node_ids = nodes
+        if not self._should_try_scale_up or self.run_directory is None:
             return
         desired_workers = msgspec.json.decode((self.run_directory / "run.json").read_bytes(), type=RunInfo).workers
         missing = {member.rank for member in self._timed_out_workers} | set(
             range(desired_workers, self._job.max_workers or desired_workers)
         )
         if not missing:
-            self._may_have_capacity = False
+            self._should_try_scale_up = False
         elif self._ray_nodes.can_place_worker(min(missing)):
             with contextlib.suppress(PacelineError):  # the run may have ended already
                 # The launcher starts a proxy for the new worker. This proxy reports that it waits, and then an actor

@@ -21,7 +21,7 @@ _NODE_ID_LABEL = "ray.io/node-id"  # Ray labels every node with its id
 _CONNECT_TIMEOUT_S = 1.0
 
 
-class RayNodes:
+class RayNodePlacement:
     """The nodes and resources of one run. ``self.job`` is the configuration, with no more server hosts than the cluster
     has. The methods raise Ray's exceptions."""
 
@@ -48,7 +48,7 @@ class RayNodes:
             what = f"{subject} needs Ray 2.49 or later; this is {ray.__version__}"
             raise ConfigError(what, fix="on every node: pip install -U ray")
         if job.stages > 1:
-            self._check_coordinator_node()
+            self._check_rank0_fits_driver_node()
         if job.servers_apart:
             self._choose_server_only_nodes()
         elif job.server_hosts != 1:
@@ -56,7 +56,7 @@ class RayNodes:
             self._server_node_ids = candidates[: (job.server_hosts or job.servers) - 1]
         self.job = job.spread(1 + len(self._server_node_ids))
 
-    def total_resource(self, kind: str) -> float:
+    def total_resource_for_workers(self, kind: str) -> float:
         """Returns how many CPUs or GPUs (``kind``) all nodes for workers have together."""
         return float(sum(resources.get(kind, 0.0) for resources in self._worker_node_resources))
 
@@ -80,7 +80,7 @@ class RayNodes:
         return {node["NodeID"] for node in self._live_nodes()} - set(self._server_only_node_ids)
 
     @property
-    def lost_servers(self) -> list[int]:
+    def servers_on_dead_nodes(self) -> list[int]:
         alive = {node["NodeID"] for node in self._live_nodes()}
         return [server for server in self.job.servers_elsewhere if self._server_node_id(server) not in alive]
 
@@ -145,7 +145,7 @@ class RayNodes:
         for group in {id(group): group for group, _ in self._placement_by_rank.values()}.values():
             self._ray.util.remove_placement_group(group)
 
-    def _check_coordinator_node(self) -> None:
+    def _check_rank0_fits_driver_node(self) -> None:
         """Raises ConfigError if worker 0 cannot run on the coordinator's node."""
         what = f"--layout {self.job.layout} needs this command to run on a node of the Ray cluster"
         why = "worker 0 runs on the node of this command, where checkpoints are written"
@@ -166,7 +166,7 @@ class RayNodes:
             )
 
     def _choose_server_only_nodes(self) -> None:
-        if self._coordinator_node_id and not self.total_resource("CPU"):
+        if self._coordinator_node_id and not self.total_resource_for_workers("CPU"):
             raise ConfigError(
                 f"--server-hosts {self.job.server_hosts_text} needs another node for the workers, and the Ray cluster "
                 "has only this one",
@@ -185,7 +185,8 @@ class RayNodes:
             subject = "one" if hosts == 2 else f"{hosts - 1}"
             raise ConfigError(
                 f"--server-hosts {self.job.server_hosts_text} needs more nodes: the Ray cluster has {nodes_text}",
-                why=f"servers need {subject} for themselves, with {self._server_cpus_on_host(1):g} CPUs, and workers "
+                why=f"servers need {subject} for themselves, with {self._server_cpus_needed_on_host(1):g} CPUs, and "
+                f"workers "
                 f"at least one",
                 fix="add nodes: ray start --address ADDRESS, on other machines; or --server-hosts own",
             )
@@ -194,7 +195,7 @@ class RayNodes:
     def _server_node_candidates(self) -> list[str]:
         """Returns the nodes for remote servers. Nodes that are least useful for workers come first: without GPUs, with
         few CPUs."""
-        needed = self._server_cpus_on_host(1) if self.job.servers_apart else 1.0
+        needed = self._server_cpus_needed_on_host(1) if self.job.servers_apart else 1.0
         free = self._free_resources_by_node()
 
         def usefulness(node: dict[str, Any]) -> tuple[bool, float, float, str]:
@@ -227,11 +228,11 @@ class RayNodes:
             _node_cpus(node) for node in self._live_nodes() if node["NodeID"] == self._coordinator_node_id
         )
         if available_cpus:
-            yield self._coordinator_node_id, {"CPU": min(self._server_cpus_on_host(0), available_cpus)}
+            yield self._coordinator_node_id, {"CPU": min(self._server_cpus_needed_on_host(0), available_cpus)}
         for host, node in enumerate(self._server_node_ids, 1):
-            yield node, {"CPU": self._server_cpus_on_host(host)}
+            yield node, {"CPU": self._server_cpus_needed_on_host(host)}
 
-    def _server_cpus_on_host(self, host: int) -> float:
+    def _server_cpus_needed_on_host(self, host: int) -> float:
         return float(len(self.job.servers_on(host)) * cpus_per_process(self.job))
 
     def _free_resources_by_node(self) -> Mapping[str, Mapping[str, float]]:

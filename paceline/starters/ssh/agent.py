@@ -29,7 +29,7 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, checkpoint_step
+from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
 from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.process_config import decode_job
@@ -50,9 +50,9 @@ from paceline.starters.copies.run_replication import (
 from paceline.starters.ssh.agent_links import REPLICATION_LINK_ROLE, AgentHeartbeat, AgentLinks
 from paceline.starters.ssh.agent_messages import (
     HOST_UNREACHABLE_EXIT_CODE,
-    AgentChannel,
     AgentChannelMessage,
     AgentConfig,
+    AgentCoordinatorChannel,
     AgentNotice,
     ClusterView,
     FailoverConfig,
@@ -61,7 +61,7 @@ from paceline.starters.ssh.agent_messages import (
     WorkerExited,
     load_agent_config,
 )
-from paceline.starters.ssh.standby_worker import StandbyWorker
+from paceline.starters.ssh.standby_worker import StandbyWorkerHandle
 from paceline.starters.ssh.worker_processes import ProcessTracker, start_worker_process
 from paceline.system.prctl import set_process_name
 
@@ -79,7 +79,7 @@ class Agent:
     ``channel``: the socket to the coordinator; None if that runs on another machine. Raises HostError.
     """
 
-    def __init__(self, config: AgentConfig, channel: AgentChannel | None) -> None:
+    def __init__(self, config: AgentConfig, channel: AgentCoordinatorChannel | None) -> None:
         self._host_index, self._run_directory = config.host_index, config.run_directory
         self._agent_directory = agent_directory(config.run_directory, config.host_index)
         workers = [config.host_by_rank.count(host) for host in range(len(config.hosts))]
@@ -88,9 +88,9 @@ class Agent:
         )
         self._callback_queue = SimpleQueue[Callable[[], None]]()  # queue of callbacks for the main thread
         self._worker_processes = ProcessTracker(
-            lambda exited: self._callback_queue.put(partial(self._on_worker_exit, exited))
+            lambda exited: self._callback_queue.put(partial(self._report_worker_exit, exited))
         )
-        self._standby_worker = StandbyWorker(self._agent_directory)
+        self._standby_worker = StandbyWorkerHandle(self._agent_directory)
         # The socket on which ``paceline stop`` reaches this process.
         self._control_socket = ControlSocket(self._agent_directory)
         self._links = AgentLinks(
@@ -98,75 +98,75 @@ class Agent:
             _choose_listen_address(config),
             lambda event: self._callback_queue.put(partial(self._on_link_event, event)),
         )
-        self._config = config
+        self._agent_config = config
         # Which coordinator is the current one, and whether its heartbeats arrive. The file-copy thread reads both.
-        self._current_coordinator, self._is_coordinator_alive = self._election.term.coordinator_id, False
+        self._current_coordinator_id, self._is_coordinator_alive = self._election.term.coordinator_id, False
         # The connection on which the coordinator's machine sends the run's files.
         self._replication_link: Link | None = None
         # True while this machine's old coordinator, which has stepped down, may still be running
         self._has_stepped_down = False
         # The following fields are used only while the coordinator runs on this machine.
-        self._coordinator_channel: AgentChannel | None = None
+        self._coordinator_channel: AgentCoordinatorChannel | None = None
         # the coordinator process that this agent has started in a takeover
-        self._failover_coordinator: subprocess.Popen[bytes] | None = None
-        self._last_sent_view: ClusterView | None = None
+        self._failover_coordinator_process: subprocess.Popen[bytes] | None = None
+        self._last_sent_cluster_view: ClusterView | None = None
         self._training_progress: TrainingProgress | None = None
         self._replica_senders = ReplicaSenderGroup()
-        self._standby_host: int | None = None
+        self._standby_host_index: int | None = None
         self._is_shutting_down = False  # True after SIGTERM
         # deadline for sending the last checkpoint at a shutdown; None before that
-        self._state_transfer_deadline_s: float | None = None
+        self._handover_copy_deadline_s: float | None = None
         if channel is not None:
-            self._listen_to_coordinator(channel)
+            self._start_coordinator_reader(channel)
 
     def run(self) -> None:
         """Blocks until the run is over for this machine."""
         threading.Thread(target=self._maintain_replication_link, daemon=True).start()
-        signal.signal(signal.SIGTERM, lambda *_: self._callback_queue.put(self._on_sigterm))
+        signal.signal(signal.SIGTERM, lambda *_: self._callback_queue.put(self._begin_shutdown_on_sigterm))
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM; workers inherit this setting
-        self._write_coordinator_name()
+        self._write_coordinator_host_file()
         next_tick_s = time.monotonic()
         while not self._election.should_exit:
             if time.monotonic() >= next_tick_s:
                 next_tick_s = time.monotonic() + _TICK_INTERVAL_S
-                self._tick()
+                self._tick_election_and_heartbeat()
             else:
                 with suppress(Empty):
                     self._callback_queue.get(timeout=max(next_tick_s - time.monotonic(), 0.0))()
             self._apply_election_state()
         self._close()
 
-    def _tick(self) -> None:
+    def _tick_election_and_heartbeat(self) -> None:
         election, previous_leader = self._election, self._election.term.leader_host
-        self._control_socket.serve_pending_requests(self._handle_control_request)
+        self._control_socket.serve_pending_requests(self._record_stop_request)
         election.is_checkpoint_unlocked = not is_locked(self._run_directory)
         election.tick()
-        if self._state_transfer_deadline_s is not None and (
-            time.monotonic() > self._state_transfer_deadline_s or self._replica_senders.wait(0.0)
+        if self._handover_copy_deadline_s is not None and (
+            time.monotonic() > self._handover_copy_deadline_s or self._replica_senders.wait(0.0)
         ):
             election.shut_down()
         if election.is_leader and self._coordinator_channel is None and not election.should_exit:
             self._start_failover_coordinator(previous_leader)
-        self._links.broadcast_heartbeat(election.heartbeat)
+        self._links.broadcast_heartbeat(election.outgoing_heartbeat)
         if self._coordinator_channel is not None and (standby := election.standby_host) is not None:
-            self._check_links_to_standby(self._coordinator_channel, standby)
-        if self._config.agent_addresses != tuple(self._links.addresses):
-            self._config = replace(self._config, agent_addresses=tuple(self._links.addresses))
+            self._warn_if_standby_unreachable(self._coordinator_channel, standby)
+        if self._agent_config.agent_addresses != tuple(self._links.addresses):
+            self._agent_config = replace(self._agent_config, agent_addresses=tuple(self._links.addresses))
             with suppress(OSError):
-                self._config.save()
+                self._agent_config.save()
 
-    def _check_links_to_standby(self, channel: AgentChannel, standby: int) -> None:
+    def _warn_if_standby_unreachable(self, channel: AgentCoordinatorChannel, standby: int) -> None:
         """Warns the user of machines that cannot reach the standby machine, and would be left out after a takeover."""
         for host in self._election.member_hosts:
             if host not in (self._host_index, standby) and self._links.is_outage_warning_due(host, standby):
-                name, standby_name = (self._config.hosts[index].display_name for index in (host, standby))
+                name, standby_name = (self._agent_config.hosts[index].display_name for index in (host, standby))
                 why = f"if this machine is lost, {standby_name} continues without {name}"
                 fix = "open their firewalls for each other: sudo ufw allow from ADDRESS"
                 channel.send(
                     AgentNotice(format_warning(f"{name} and {standby_name} cannot reach each other", why=why, fix=fix))
                 )
 
-    def _handle_control_request(self, request: messages.AnyMessage) -> messages.AnyMessage:
+    def _record_stop_request(self, request: messages.AnyMessage) -> messages.AnyMessage:
         self._election.stop_requested |= isinstance(request, messages.Interrupt)
         return messages.ScaleResponse()
 
@@ -174,59 +174,59 @@ class Agent:
         """Acts on the failover state: steps down, ends an old coordinator's workers, and updates the coordinator."""
         election = self._election
         if self._coordinator_channel is not None and not election.is_leader:
-            self._step_down(self._coordinator_channel)
-        if self._current_coordinator != election.term.coordinator_id:
-            self._current_coordinator = election.term.coordinator_id
+            self._step_down_as_coordinator(self._coordinator_channel)
+        if self._current_coordinator_id != election.term.coordinator_id:
+            self._current_coordinator_id = election.term.coordinator_id
             self._worker_processes.kill()
-            self._write_coordinator_name()
+            self._write_coordinator_host_file()
         self._is_coordinator_alive = election.has_leader
         if self._coordinator_channel is None or election.should_exit:
             return
-        self._standby_host = standby = election.standby_host
+        self._standby_host_index = standby = election.standby_host
         is_ready = standby is not None and election.host_checkpoint_samples(standby) != NO_CHECKPOINT
         view = ClusterView(
             self._links.address, tuple(election.member_hosts), standby if is_ready else None, election.stop_requested
         )
         view = replace(view, is_shutting_down=self._is_shutting_down)
-        if view != self._last_sent_view:
-            self._last_sent_view = view
+        if view != self._last_sent_cluster_view:
+            self._last_sent_cluster_view = view
             self._coordinator_channel.send(view)
-        self._replica_senders.set_failing_over(view.failover_host is not None)
+        self._replica_senders.set_failing_over(view.planned_handover_host is not None)
         if self._training_progress is not None:
             self._replica_senders.start()
 
-    def _write_coordinator_name(self) -> None:
+    def _write_coordinator_host_file(self) -> None:
         with suppress(OSError):
             replace_file_atomically(
                 self._agent_directory / COORDINATOR_FILE,
-                [self._config.hosts[self._election.term.leader_host].display_name.encode()],
+                [self._agent_config.hosts[self._election.term.leader_host].display_name.encode()],
             )
 
     def _close(self) -> None:
         self._worker_processes.kill()
         self._replica_senders.finish()
         self._replica_senders.wait(_FINAL_FLUSH_TIMEOUT_S)
-        self._links.broadcast_heartbeat(self._election.heartbeat)
+        self._links.broadcast_heartbeat(self._election.outgoing_heartbeat)
         self._links.close()
         self._control_socket.close()
         if self._replication_link is not None:
             self._replication_link.close(_FINAL_FLUSH_TIMEOUT_S)  # waits until the last received file data is written
-        if self._failover_coordinator is not None:
+        if self._failover_coordinator_process is not None:
             with suppress(subprocess.TimeoutExpired):
-                self._failover_coordinator.wait(_FINAL_FLUSH_TIMEOUT_S)
+                self._failover_coordinator_process.wait(_FINAL_FLUSH_TIMEOUT_S)
         # an unfinished run keeps its saved settings, so that ``paceline attach`` can rejoin it
-        if self._election.heartbeat.has_ended or self._election.stop_requested:
-            self._config.delete_saved_copy()
+        if self._election.outgoing_heartbeat.has_ended or self._election.stop_requested:
+            self._agent_config.delete_saved_copy()
         if self._is_run_done:
             shutil.rmtree(self._run_directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
-            if not decode_job(self._config.encoded_job).keeps_checkpoints:
-                CheckpointStore(self._run_directory).clear_unless_protected()
+            if not decode_job(self._agent_config.encoded_job).keeps_checkpoints:
+                CheckpointStore(self._run_directory).delete_all_unless_protected()
 
     @property
     def _is_run_done(self) -> bool:
         return any(summary.status == "done" for summary in read_records(self._run_directory / "summary.json", Summary))
 
-    def _on_sigterm(self) -> None:
+    def _begin_shutdown_on_sigterm(self) -> None:
         """Handles SIGTERM. A coordinator on this machine first saves a checkpoint, for the standby to continue from."""
         self._is_shutting_down = True
         if self._coordinator_channel is None:
@@ -239,30 +239,32 @@ class Agent:
         if isinstance(event, PeerConnected) and event.link.peer.role == REPLICATION_LINK_ROLE:
             self._add_replica_sender(event.link)
         elif isinstance(event, PeerConnected):
-            self._links.broadcast_heartbeat(self._election.heartbeat)
+            self._links.broadcast_heartbeat(self._election.outgoing_heartbeat)
         elif isinstance(event, PeerMessage):
             match event.message:
                 case AgentHeartbeat(election_heartbeat=election_heartbeat) as heartbeat if (
-                    election_heartbeat.term.leader_host < len(self._config.hosts)
+                    election_heartbeat.term.leader_host < len(self._agent_config.hosts)
                 ):
-                    self._links.update_addresses(heartbeat)
+                    self._links.learn_addresses_from_heartbeat(heartbeat)
                     self._election.on_heartbeat(peer_host, election_heartbeat)
                 case StartWorker() as start if self._election.accepts_coordinator(start.term):
-                    self._start_or_forward_worker(start)
+                    self._start_worker_or_forward_request(start)
                 case WorkerExited() as exited if (
                     self._coordinator_channel is not None and peer_host in self._election.member_hosts
                 ):
                     self._coordinator_channel.send(exited)
                 case ReplicationFailed(reason=why) if self._coordinator_channel is not None:
-                    name = self._config.hosts[peer_host].display_name
+                    name = self._agent_config.hosts[peer_host].display_name
                     self._coordinator_channel.send(
                         AgentNotice(format_warning(f"{name} cannot keep a copy of this run", why=why, fix="free space"))
                     )
 
-    def _start_or_forward_worker(self, start: StartWorker) -> None:
+    def _start_worker_or_forward_request(self, start: StartWorker) -> None:
         if start.host_index == self._host_index:
-            files = self._config.file_snapshot.for_remote_hosts(decode_job(self._config.encoded_job))
-            task = replace(start.task, file_snapshot=files, run_directory=os.path.abspath(self._config.run_directory))
+            files = self._agent_config.file_snapshot.for_remote_hosts(decode_job(self._agent_config.encoded_job))
+            task = replace(
+                start.task, file_snapshot=files, run_directory=os.path.abspath(self._agent_config.run_directory)
+            )
             process = self._standby_worker.start(task) if task.is_standby else start_worker_process(task)
             self._worker_processes.add(start.task.rank, start.attempt, process)
         elif self._coordinator_channel is not None and not self._links.send(
@@ -272,7 +274,7 @@ class Agent:
                 WorkerExited(start.task.rank, start.attempt, HOST_UNREACHABLE_EXIT_CODE, "its machine does not answer")
             )
 
-    def _on_worker_exit(self, exited: WorkerExited) -> None:
+    def _report_worker_exit(self, exited: WorkerExited) -> None:
         if self._coordinator_channel is not None:
             self._coordinator_channel.send(exited)
         else:
@@ -280,17 +282,17 @@ class Agent:
 
     def _maintain_replication_link(self) -> None:
         """Keeps a connection to the coordinator's machine, which sends the run's files. Runs in its own thread."""
-        election, source = self._election, self._current_coordinator
+        election, source = self._election, self._current_coordinator_id
         while True:
             link = self._replication_link
-            if link is not None and (link.end_reason is not None or source != self._current_coordinator):
+            if link is not None and (link.end_reason is not None or source != self._current_coordinator_id):
                 link.close(_POLL_INTERVAL_S)
                 self._replication_link = None
             elif link is None and self._has_stepped_down and is_locked(self._run_directory):
                 pass  # ``paceline run`` still writes to the directory
             elif (
                 link is None
-                and (source := self._current_coordinator)[0] != self._host_index
+                and (source := self._current_coordinator_id)[0] != self._host_index
                 and self._is_coordinator_alive
             ):
                 self._has_stepped_down = False
@@ -304,8 +306,8 @@ class Agent:
 
     # --- the coordinator of this machine ---
 
-    def _listen_to_coordinator(self, channel: AgentChannel) -> None:
-        self._coordinator_channel, self._last_sent_view, self._training_progress = channel, None, None
+    def _start_coordinator_reader(self, channel: AgentCoordinatorChannel) -> None:
+        self._coordinator_channel, self._last_sent_cluster_view, self._training_progress = channel, None, None
 
         def read() -> None:
             for message in channel:
@@ -314,27 +316,31 @@ class Agent:
 
         threading.Thread(target=read, daemon=True).start()
 
-    def _on_coordinator_message(self, channel: AgentChannel, message: AgentChannelMessage | None) -> None:
+    def _on_coordinator_message(self, channel: AgentCoordinatorChannel, message: AgentChannelMessage | None) -> None:
         """Handles a message of the coordinator. None: the coordinator has ended."""
         if channel is not self._coordinator_channel:
             return
         match message:
             case None:
-                self._on_coordinator_exit()
+                self._end_run_or_start_handover()
             case StartWorker():
-                self._start_or_forward_worker(message)
+                self._start_worker_or_forward_request(message)
             case TrainingProgress():
                 self._training_progress = message
                 self._election.record_trained_samples(message.samples)
 
-    def _on_coordinator_exit(self) -> None:
-        if self._last_sent_view is None or self._last_sent_view.failover_host is None or self._is_run_done:
+    def _end_run_or_start_handover(self) -> None:
+        if (
+            self._last_sent_cluster_view is None
+            or self._last_sent_cluster_view.planned_handover_host is None
+            or self._is_run_done
+        ):
             self._replica_senders.set_failing_over(False)
-            self._election.on_coordinator_exit()
+            self._election.end_run_if_leader()
         else:  # this agent keeps sending heartbeats until the standby machine has the checkpoint
             # the run continues on another machine, so it has no summary yet
             (self._run_directory / "summary.json").unlink(missing_ok=True)
-            self._state_transfer_deadline_s = time.monotonic() + _STATE_TRANSFER_TIMEOUT_S
+            self._handover_copy_deadline_s = time.monotonic() + _STATE_TRANSFER_TIMEOUT_S
             self._replica_senders.finish()
 
     def _estimate_samples_at_step(self, step: int) -> int:
@@ -347,53 +353,56 @@ class Agent:
         )
 
     def _add_replica_sender(self, link: Link) -> None:
-        if self._coordinator_channel is None or self._state_transfer_deadline_s is not None:
+        if self._coordinator_channel is None or self._handover_copy_deadline_s is not None:
             link.abort("this machine does not coordinate")
             return
         peer_host = link.peer.rank
         peer_config = load_agent_config(agent_directory(self._run_directory, peer_host))
-        is_shared = peer_config is not None and peer_config.session_id == self._config.session_id
+        is_shared = peer_config is not None and peer_config.session_id == self._agent_config.session_id
         sender = ReplicaSender(
             link,
             self._run_directory,
-            lambda: self._standby_host == peer_host,
+            lambda: self._standby_host_index == peer_host,
             self._estimate_samples_at_step,
             is_shared=is_shared,
         )
         self._replica_senders.add(sender)
 
     def _start_failover_coordinator(self, lost_host: int) -> None:
-        worker_socket = self._standby_worker.request_checkpoint(self._worker_processes)
+        worker_socket = self._standby_worker.request_checkpoint_and_exit(self._worker_processes)
         self._worker_processes.kill()
         if self._replication_link is not None:
             self._replication_link.close(_POLL_INTERVAL_S)
         takeover = FailoverConfig(
-            replace(self._config, agent_addresses=tuple(self._links.addresses)),
-            tuple(self._election.takeover_hosts),
+            replace(self._agent_config, agent_addresses=tuple(self._links.addresses)),
+            tuple(self._election.hosts_usable_after_takeover),
             lost_host,
         )
         parent_socket, child_socket = socket.socketpair()
         with child_socket, worker_socket, (self._agent_directory / "coordinator.log").open("ab") as log:
             fds = child_socket.fileno(), worker_socket.fileno()
-            self._failover_coordinator = start_module_process(
+            self._failover_coordinator_process = start_module_process(
                 _FAILOVER_MODULE, takeover, os.getpid(), *fds, stdout=log, stderr=log, pass_fds=fds
             )
-        self._listen_to_coordinator(AgentChannel(parent_socket))
+        self._start_coordinator_reader(AgentCoordinatorChannel(parent_socket))
 
-    def _step_down(self, channel: AgentChannel) -> None:
+    def _step_down_as_coordinator(self, channel: AgentCoordinatorChannel) -> None:
         """Ends this machine's coordinator, since another one has trained on more samples."""
         self._worker_processes.kill()
         self._replica_senders.abort("this machine does not coordinate any more")
         with suppress(PacelineError):
             self._election.checkpoint_samples = self._estimate_samples_at_step(
-                max(map(checkpoint_step, CheckpointStore(self._run_directory).list_paths()), default=0)
+                max(
+                    map(step_from_checkpoint_path, CheckpointStore(self._run_directory).list_checkpoint_paths()),
+                    default=0,
+                )
             )
-        self._has_stepped_down = self._failover_coordinator is None
-        channel.send(ClusterView(self._links.address, (), new_coordinator_host=self._election.winning_rival))
-        if self._failover_coordinator is not None:
-            self._failover_coordinator.kill()
-            self._failover_coordinator.wait()
-        self._coordinator_channel, self._failover_coordinator = None, None
+        self._has_stepped_down = self._failover_coordinator_process is None
+        channel.send(ClusterView(self._links.address, (), new_coordinator_host=self._election.winning_rival_host))
+        if self._failover_coordinator_process is not None:
+            self._failover_coordinator_process.kill()
+            self._failover_coordinator_process.wait()
+        self._coordinator_channel, self._failover_coordinator_process = None, None
 
 
 def _choose_listen_address(config: AgentConfig) -> tuple[str, int]:
@@ -439,7 +448,9 @@ def main(coordinator_fd: int = -1) -> NoReturn:
             config = _load_or_init_config(config)
             exit_stack.enter_context(lock_run_directory(agent_directory(config.run_directory, config.host_index)))
             config.save()
-            agent = Agent(config, AgentChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None)
+            agent = Agent(
+                config, AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None
+            )
         except (PacelineError, OSError) as error:
             sys.exit(f"error: {error}")
         agent.run()

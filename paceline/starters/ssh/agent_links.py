@@ -23,7 +23,7 @@ from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, L
 from paceline.network.listener import Listener
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.leader_election import ElectionHeartbeat
-from paceline.protocol.hosts.link_session import LinkLimits, Peer
+from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
 from paceline.starters.copies.run_replication import ReplicationMessage
 from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWorker, WorkerExited
 
@@ -51,8 +51,8 @@ class AgentLinks:
     """
 
     def __init__(self, config: AgentConfig, address: Address, sink: Callable[[LinkEvent], None]) -> None:
-        self._config, self._on_event = config, sink
-        self._credentials = TlsCredentials.issue(JobKey(bytes.fromhex(config.job_key_hex)))
+        self._config, self._event_callback = config, sink
+        self._tls_credentials = TlsCredentials.issue(JobKey(bytes.fromhex(config.job_key_hex)))
         self._link_by_host = dict[int, Link]()  # machine index -> the connection to its agent
         # machine index -> the machines to which it has reported a connection
         self._reported_peers_by_host = dict[int, tuple[int, ...]]()
@@ -64,7 +64,7 @@ class AgentLinks:
         )
         self.address = self.addresses[config.host_index] = address[0], self._listener.port
         for peer_host in range(config.host_index):
-            threading.Thread(target=self._keep_connected, args=(peer_host,), daemon=True).start()
+            threading.Thread(target=self._reconnect_loop, args=(peer_host,), daemon=True).start()
 
     def send(self, host: int, message: AgentHeartbeat | StartWorker | WorkerExited) -> bool:
         """Sends a message to a machine's agent, without blocking. Returns False if that fails."""
@@ -78,7 +78,7 @@ class AgentLinks:
         for host in connected_hosts:
             self.send(host, AgentHeartbeat(heartbeat, tuple(self.addresses), connected_hosts))
 
-    def update_addresses(self, heartbeat: AgentHeartbeat) -> None:
+    def learn_addresses_from_heartbeat(self, heartbeat: AgentHeartbeat) -> None:
         for host, address in enumerate(heartbeat.addresses[: len(self.addresses)]):
             self.addresses[host] = self.addresses[host] or address
 
@@ -110,13 +110,13 @@ class AgentLinks:
 
     def _link_settings(self, role: str, sink: Callable[[LinkEvent], None]) -> LinkSettings:
         messages: Any = AgentHeartbeat | StartWorker | WorkerExited | ReplicationMessage
-        local_peer, name = Peer(self._config.host_index, role), self._config.session_id
+        local_peer, name = PeerIdentity(self._config.host_index, role), self._config.session_id
         return LinkSettings(
             identity=local_peer,
             job_name=name,
             message_types=messages,
             on_event=sink,
-            credentials=self._credentials,
+            credentials=self._tls_credentials,
             limits=_LINK_LIMITS,
         )
 
@@ -129,9 +129,9 @@ class AgentLinks:
                 self._link_by_host[peer.rank] = event.link
             elif isinstance(event, PeerMessage) and isinstance(event.message, AgentHeartbeat):
                 self._reported_peers_by_host[peer.rank] = event.message.connected_hosts
-            self._on_event(event)
+            self._event_callback(event)
 
-    def _keep_connected(self, host: int) -> None:
+    def _reconnect_loop(self, host: int) -> None:
         while True:
             link = self._link_by_host.get(host)
             if link is None or link.end_reason is not None:

@@ -24,19 +24,19 @@ from paceline.errors import HostError, PacelineError
 from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_LOST, STATE_WAITING
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS
-from paceline.starters.actor_task import ActorTask
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.ssh.agent_messages import (
     HOST_UNREACHABLE_EXIT_CODE,
-    AgentChannel,
     AgentChannelMessage,
     AgentConfig,
+    AgentCoordinatorChannel,
     AgentNotice,
     ClusterView,
     StartWorker,
     TrainingProgress,
     WorkerExited,
 )
-from paceline.starters.ssh.ssh_hosts import is_ssh_server_overloaded, never_connected_error
+from paceline.starters.ssh.ssh_hosts import is_ssh_server_overloaded, worker_never_connected_error
 from paceline.starters.ssh.worker_processes import ProcessTracker
 
 # A function that starts a machine's agent process over SSH.
@@ -54,17 +54,17 @@ class AgentManager(threading.Thread):
     Call ``close`` at the end.
     """
 
-    def __init__(self, config: AgentConfig, channel: AgentChannel, start_agent: AgentStarter | None) -> None:
+    def __init__(self, config: AgentConfig, channel: AgentCoordinatorChannel, start_agent: AgentStarter | None) -> None:
         super().__init__(name="paceline-hands", daemon=True)
-        self._config, self._agent_channel, self._start_agent = config, channel, start_agent
+        self._config, self._agent_channel, self._start_agent_fn = config, channel, start_agent
         # queue of callbacks for this thread; None ends the thread
         self._callback_queue = SimpleQueue[Callable[[], None] | None]()
         # the ssh process of each machine's agent
         self._ssh_sessions = ProcessTracker(
-            lambda exited: self._callback_queue.put(partial(self._on_ssh_session_exit, exited))
+            lambda exited: self._callback_queue.put(partial(self._retry_or_fail_after_ssh_exit, exited))
         )
         # Machine -> earliest time at which its agent may be started again.
-        self._next_start_s_by_host = dict[int, float]()
+        self._next_agent_start_s_by_host = dict[int, float]()
         self._cluster_view: ClusterView | None = None
         self._hosts_ever_connected = set[int]()  # machines whose agents have followed this coordinator at some time
         self._host_lost_event = threading.Event()  # set if a machine was lost since training last started
@@ -79,8 +79,8 @@ class AgentManager(threading.Thread):
         self.new_coordinator_host: int | None = None  # the machine whose coordinator has replaced this one, or None
         self.failover_host_name: str | None = None  # name of the machine that continues the run, if this one shuts down
 
-    def start_attempt(
-        self, host_by_rank: Sequence[int], workers: int, make_task: Callable[[int], ActorTask], report_fd: int
+    def begin_training_attempt(
+        self, host_by_rank: Sequence[int], workers: int, make_task: Callable[[int], RemoteProcessTask], report_fd: int
     ) -> None:
         """Prepares to start workers. Called before each start or restart of training.
 
@@ -96,16 +96,16 @@ class AgentManager(threading.Thread):
             self.start()
 
     def _reset_worker_state(
-        self, host_by_rank: Sequence[int], workers: int, make_task: Callable[[int], ActorTask]
+        self, host_by_rank: Sequence[int], workers: int, make_task: Callable[[int], RemoteProcessTask]
     ) -> None:
-        self._host_by_rank, self._make_task = host_by_rank, make_task
+        self._host_index_by_rank, self._worker_task_factory = host_by_rank, make_task
         # Rank of a worker that has not connected -> when to start it.
-        self._pending_start_s_by_rank = dict[int, float | None]()
+        self._start_due_time_s_by_rank = dict[int, float | None]()
         self._ranks_ever_connected = set[int]()  # ranks of workers that have been connected
         # rank that is not in the run -> earliest time at which it may join
         self._rejoin_time_s_by_rank = dict.fromkeys(range(workers, len(host_by_rank)), 0.0)
         # Rank that the launcher must remove -> seconds until it may join again.
-        self._ranks_pending_removal = dict[int, float]()
+        self._rejoin_delay_by_rank_to_remove = dict[int, float]()
         self._host_lost_event.clear()
 
     def wait_for_surviving_hosts(self) -> Sequence[int]:
@@ -117,7 +117,7 @@ class AgentManager(threading.Thread):
         return () if self._cluster_view is None else self._cluster_view.connected_hosts
 
     @property
-    def should_stop(self) -> bool:
+    def should_stop_training(self) -> bool:
         """True if this coordinator must stop training: it was replaced or stopped, or its machine shuts down."""
         return self.new_coordinator_host is not None or (
             self._cluster_view is not None
@@ -143,8 +143,8 @@ class AgentManager(threading.Thread):
                     return
                 callback()
             if self.new_coordinator_host is None:
-                self._start_agents()
-                self._start_workers()
+                self._start_missing_agents()
+                self._request_due_worker_starts()
                 self._update_worker_membership()
             self._flush_launcher_requests()
             if self.training_progress not in (None, self._last_sent_progress):
@@ -152,11 +152,13 @@ class AgentManager(threading.Thread):
                 self._last_sent_progress = self.training_progress
                 self._agent_channel.send(self._last_sent_progress)
 
-    def _read_proxy_reports(self, report_fd: int, make_task: Callable[[int], ActorTask]) -> None:
+    def _read_proxy_reports(self, report_fd: int, make_task: Callable[[int], RemoteProcessTask]) -> None:
         with os.fdopen(report_fd, "rb") as lines:
             for line_bytes in lines:
                 rank, status = line_bytes.split()
-                self._callback_queue.put(partial(self._on_proxy_report, int(rank), status.decode(), make_task))
+                self._callback_queue.put(
+                    partial(self._update_rank_from_proxy_report, int(rank), status.decode(), make_task)
+                )
 
     def _read_agent_messages(self) -> None:
         for message in self._agent_channel:
@@ -166,12 +168,14 @@ class AgentManager(threading.Thread):
             lambda: self._pending_launcher_requests.append(messages.ProcessFailed.from_error(error))
         )
 
-    def _on_proxy_report(self, rank: int, status: str, make_task: Callable[[int], ActorTask]) -> None:
-        if make_task is not self._make_task:  # ignores reports of proxies from before the last restart
+    def _update_rank_from_proxy_report(
+        self, rank: int, status: str, make_task: Callable[[int], RemoteProcessTask]
+    ) -> None:
+        if make_task is not self._worker_task_factory:  # ignores reports of proxies from before the last restart
             return
-        self._pending_start_s_by_rank.pop(rank, None)
+        self._start_due_time_s_by_rank.pop(rank, None)
         if status == STATE_WAITING:
-            self._pending_start_s_by_rank[rank] = 0.0
+            self._start_due_time_s_by_rank[rank] = 0.0
         elif status == STATE_CONNECTED:
             self._ranks_ever_connected.add(rank)
         elif status == STATE_LOST:
@@ -185,30 +189,32 @@ class AgentManager(threading.Thread):
                     messages.ProcessFailed("HostError", f"{self._host_name(winner)} continues the run")
                 ]
             case ClusterView():
-                self._on_cluster_view(message)
+                self._apply_cluster_view(message)
             case AgentNotice(text=text):
                 self.notify_user(text)
             case WorkerExited(rank=rank) if (
-                rank in self._pending_start_s_by_rank and message.attempt == self._start_attempts_by_rank[rank]
+                rank in self._start_due_time_s_by_rank and message.attempt == self._start_attempts_by_rank[rank]
             ):
-                self._on_worker_start_failure(rank, message)
+                self._retry_or_fail_worker_start(rank, message)
 
     # --- machines ---
 
     def _host_name(self, host: int) -> str:
         return self._config.hosts[host].display_name
 
-    def _on_cluster_view(self, view: ClusterView) -> None:
+    def _apply_cluster_view(self, view: ClusterView) -> None:
         previous, self._cluster_view = self._cluster_view or ClusterView(view.agent_address, ()), view
         for host in set(view.connected_hosts) - set(previous.connected_hosts):
-            host_ranks = [rank for rank, rank_host in enumerate(self._host_by_rank) if rank_host == host]
+            host_ranks = [rank for rank, rank_host in enumerate(self._host_index_by_rank) if rank_host == host]
             if host in self._hosts_ever_connected or self._rejoin_time_s_by_rank.keys() & host_ranks:
                 self.notify_user(f"{self._host_name(host)} has reconnected")
             self._hosts_ever_connected.add(host)
-            self._pending_start_s_by_rank |= {rank: 0.0 for rank in host_ranks if rank in self._pending_start_s_by_rank}
+            self._start_due_time_s_by_rank |= {
+                rank: 0.0 for rank in host_ranks if rank in self._start_due_time_s_by_rank
+            }
         for host in set(previous.connected_hosts) - set(view.connected_hosts):
             self._ssh_sessions.kill(host)  # ssh would notice the loss only after 45 s
-            self._next_start_s_by_host[host] = 0.0
+            self._next_agent_start_s_by_host[host] = 0.0
             self._host_lost_event.set()
         if view.standby_host not in (None, self._announced_standby_host):
             assert view.standby_host is not None
@@ -219,7 +225,9 @@ class AgentManager(threading.Thread):
             )
         if view.is_stop_requested and not previous.is_stop_requested:
             self._pending_launcher_requests.append(messages.Interrupt(1))
-        self.failover_host_name = None if view.failover_host is None else self._host_name(view.failover_host)
+        self.failover_host_name = (
+            None if view.planned_handover_host is None else self._host_name(view.planned_handover_host)
+        )
         if view.is_shutting_down and not previous.is_shutting_down:
             if self.failover_host_name is not None:
                 self.notify_user(
@@ -231,20 +239,20 @@ class AgentManager(threading.Thread):
 
     def _update_worker_membership(self) -> None:
         """Removes the workers of lost machines if enough are left, and adds them again when their machine is back."""
-        if self._cluster_view is None or self._config.min_workers == len(self._host_by_rank):
+        if self._cluster_view is None or self._config.min_workers == len(self._host_index_by_rank):
             return
         present, now_s = self._cluster_view.connected_hosts, time.monotonic()
-        has_enough_workers = sum(host in present for host in self._host_by_rank) >= self._config.min_workers
+        has_enough_workers = sum(host in present for host in self._host_index_by_rank) >= self._config.min_workers
         # after a takeover, a machine that has not reported by now counts as lost
-        is_late = self._start_agent is None and now_s > self._start_time_s + HOST_TIMEOUT_TICKS
-        for rank, host in enumerate(self._host_by_rank):
+        is_late = self._start_agent_fn is None and now_s > self._start_time_s + HOST_TIMEOUT_TICKS
+        for rank, host in enumerate(self._host_index_by_rank):
             is_lost = host not in present and (host in self._hosts_ever_connected or is_late)
             if is_lost and has_enough_workers and rank not in self._rejoin_time_s_by_rank:
-                self._ranks_pending_removal.setdefault(rank, _RESTART_DELAY_S)
+                self._rejoin_delay_by_rank_to_remove.setdefault(rank, _RESTART_DELAY_S)
             change = partial(messages.HostStatusChanged, rank, self._host_name(host))
-            if rank in self._ranks_pending_removal:
+            if rank in self._rejoin_delay_by_rank_to_remove:
                 if self._try_launcher_request(change(is_reconnected=False)):
-                    self._rejoin_time_s_by_rank[rank] = now_s + self._ranks_pending_removal.pop(rank)
+                    self._rejoin_time_s_by_rank[rank] = now_s + self._rejoin_delay_by_rank_to_remove.pop(rank)
             elif (
                 host in present
                 and now_s >= self._rejoin_time_s_by_rank.get(rank, math.inf)
@@ -252,55 +260,61 @@ class AgentManager(threading.Thread):
             ):
                 del self._rejoin_time_s_by_rank[rank]
 
-    def _start_agents(self) -> None:
-        if self._start_agent is None or self._cluster_view is None:
+    def _start_missing_agents(self) -> None:
+        if self._start_agent_fn is None or self._cluster_view is None:
             return
         addresses = (self._cluster_view.agent_address, *self._config.agent_addresses[1:])
-        for host in set(self._host_by_rank) - set(self._cluster_view.connected_hosts):
-            if host not in self._ssh_sessions and time.monotonic() >= self._next_start_s_by_host.get(host, 0.0):
-                self._next_start_s_by_host[host] = math.inf  # no further attempt until this SSH session has ended
+        for host in set(self._host_index_by_rank) - set(self._cluster_view.connected_hosts):
+            if host not in self._ssh_sessions and time.monotonic() >= self._next_agent_start_s_by_host.get(host, 0.0):
+                self._next_agent_start_s_by_host[host] = math.inf  # no further attempt until this SSH session has ended
                 self._ssh_sessions.add(
-                    host, 0, self._start_agent(replace(self._config, host_index=host, agent_addresses=addresses))
+                    host, 0, self._start_agent_fn(replace(self._config, host_index=host, agent_addresses=addresses))
                 )
 
-    def _on_ssh_session_exit(self, exited: WorkerExited) -> None:
+    def _retry_or_fail_after_ssh_exit(self, exited: WorkerExited) -> None:
         host = exited.rank
-        self._next_start_s_by_host[host] = time.monotonic() + _RESTART_DELAY_S
+        self._next_agent_start_s_by_host[host] = time.monotonic() + _RESTART_DELAY_S
         self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
         if host not in self._hosts_ever_connected and not is_ssh_server_overloaded(
             exited.exit_code, exited.last_output
         ):
-            error = never_connected_error(self._host_by_rank.index(host), self._host_name(host), exited.last_output)
+            error = worker_never_connected_error(
+                self._host_index_by_rank.index(host), self._host_name(host), exited.last_output
+            )
             self._pending_launcher_requests.append(messages.ProcessFailed.from_error(error))
 
     # --- workers ---
 
-    def _start_workers(self) -> None:
-        for rank, due_s in self._pending_start_s_by_rank.items():
+    def _request_due_worker_starts(self) -> None:
+        for rank, due_s in self._start_due_time_s_by_rank.items():
             is_due = due_s is not None and time.monotonic() >= due_s
             if (
                 is_due
                 and self._cluster_view is not None
-                and self._host_by_rank[rank] in self._cluster_view.connected_hosts
+                and self._host_index_by_rank[rank] in self._cluster_view.connected_hosts
             ):
-                self._pending_start_s_by_rank[rank] = None
+                self._start_due_time_s_by_rank[rank] = None
                 self._start_attempts_by_rank[rank] += 1
                 self._agent_channel.send(
-                    StartWorker(self._host_by_rank[rank], self._start_attempts_by_rank[rank], self._make_task(rank))
+                    StartWorker(
+                        self._host_index_by_rank[rank],
+                        self._start_attempts_by_rank[rank],
+                        self._worker_task_factory(rank),
+                    )
                 )
 
-    def _on_worker_start_failure(self, rank: int, exited: WorkerExited) -> None:
+    def _retry_or_fail_worker_start(self, rank: int, exited: WorkerExited) -> None:
         """Handles a worker process that has exited before it connected to the coordinator."""
         # the worker has connected before, or its machine did not answer: try again
         if rank in self._ranks_ever_connected or exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
             self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
-            self._pending_start_s_by_rank[rank] = time.monotonic() + _RESTART_DELAY_S
+            self._start_due_time_s_by_rank[rank] = time.monotonic() + _RESTART_DELAY_S
             return
-        error = never_connected_error(rank, self._host_name(self._host_by_rank[rank]), exited.last_output)
+        error = worker_never_connected_error(rank, self._host_name(self._host_index_by_rank[rank]), exited.last_output)
         # after a takeover, the run continues without this worker
-        if self._start_agent is None and self._host_by_rank[rank] != self._config.host_index:
+        if self._start_agent_fn is None and self._host_index_by_rank[rank] != self._config.host_index:
             self.notify_user(f"warning: {error}")
-            self._ranks_pending_removal[rank] = _UNREACHABLE_RETRY_DELAY_S
+            self._rejoin_delay_by_rank_to_remove[rank] = _UNREACHABLE_RETRY_DELAY_S
         else:
             self._pending_launcher_requests.append(messages.ProcessFailed.from_error(error))
 

@@ -16,7 +16,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.protocol.hosts.leader_election import Term
 from paceline.protocol.messages import NonNegativeInt
 from paceline.run_lock import AGENT_CONFIG_FILE, agent_directory
-from paceline.starters.actor_task import ActorTask
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.system.socket_frames import receive_frame, send_frame
 
 Address = tuple[str, int]
@@ -24,7 +24,7 @@ Address = tuple[str, int]
 HOST_UNREACHABLE_EXIT_CODE = -1000
 
 
-class RunHost(msgspec.Struct, frozen=True):
+class RunHostDescription(msgspec.Struct, frozen=True):
     """Describes one machine of the run. The paths are valid on that machine."""
 
     display_name: str = msgspec.field(name="name")  # the machine's name in messages to the user
@@ -43,7 +43,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
     encoded_job: dict[str, Any] = msgspec.field(name="job")  # the run's configuration, encoded as a dict
     argv: tuple[str, ...]
     hash_seed: str
-    hosts: tuple[RunHost, ...] = msgspec.field(name="machines")
+    hosts: tuple[RunHostDescription, ...] = msgspec.field(name="machines")
     # Rank -> index of the worker's machine at the start of the run.
     host_by_rank: tuple[int, ...] = msgspec.field(name="ranks")
     min_workers: int = msgspec.field(name="fewest")  # the fewest workers with which the run can continue
@@ -94,7 +94,7 @@ class StartWorker(msgspec.Struct, frozen=True, tag=1):
 
     host_index: NonNegativeInt
     attempt: NonNegativeInt  # how often the worker was started before
-    task: ActorTask
+    task: RemoteProcessTask
     term: Term = Term()  # the election term, set by the agent on the coordinator's machine; stale requests are ignored
 
 
@@ -132,7 +132,7 @@ class ClusterView(msgspec.Struct, frozen=True, tag=4):
     is_shutting_down: bool = False  # True once the agent on the coordinator's machine has received SIGTERM
 
     @property
-    def failover_host(self) -> int | None:
+    def planned_handover_host(self) -> int | None:
         """The machine that will continue the run because this one shuts down."""
         return self.standby_host if self.is_shutting_down and not self.is_stop_requested else None
 
@@ -146,7 +146,7 @@ class AgentNotice(msgspec.Struct, frozen=True, tag=5):
 AgentChannelMessage = StartWorker | WorkerExited | TrainingProgress | ClusterView | AgentNotice
 
 
-class AgentChannel:
+class AgentCoordinatorChannel:
     """The socket between a coordinator and its machine's agent process. The kernel closes it when either is killed."""
 
     def __init__(self, sock: socket.socket) -> None:

@@ -33,11 +33,11 @@ from paceline.starters.ssh.file_sync_manifest import (
     FileManifest,
     ManifestFile,
     PythonEnvironment,
-    path_in_copy,
     paths_within_size_limit,
+    relative_path_in_remote_copy,
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
-from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, check_host_compatibility, copy_failure_error
+from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, check_cpu_and_glibc_compatible, copy_failure_error
 
 _CHUNK_BYTES = 1 << 20
 _MOVING_AVERAGE_CHUNKS = 16
@@ -62,10 +62,14 @@ class FileSyncReport(msgspec.Struct, frozen=True):
 
     def remote_path(self, path: str) -> str:
         """Returns where a file or directory of this machine is on the host."""
-        return path if path_in_copy(path) in self.linked else f"{self.root}/{path_in_copy(path)}"
+        return (
+            path
+            if relative_path_in_remote_copy(path) in self.linked
+            else f"{self.root}/{relative_path_in_remote_copy(path)}"
+        )
 
 
-class ProjectFiles:
+class ProjectFilesToSync:
     """The user's files to copy to other hosts: the script, its modules and its data."""
 
     def __init__(self, files: Sequence[str], data: Sequence[str]) -> None:
@@ -85,16 +89,16 @@ class ProjectFiles:
         project = FileManifest()
         for path in [*self._source_files, *paths_within_size_limit(self.data_paths)]:
             project.add(path)
-        groups = {_hash_key(self.working_directory, *self._source_files[:1]): list(project)}
+        groups = {_short_hash(self.working_directory, *self._source_files[:1]): list(project)}
         if environment is not None:
-            groups[_hash_key(sys.prefix)] = list(environment.files)
+            groups[_short_hash(sys.prefix)] = list(environment.files)
         request: dict[str, object] = {
             "from": re.sub(r"[^\w.@-]", "_", f"{getpass.getuser()}@{socket.gethostname()}"),
-            "groups": {key: [file.request_entry for file in files] for key, files in groups.items()},
-            "data": [path_in_copy(path) for path in self.data_paths],
+            "groups": {key: [file.sync_request_tuple for file in files] for key, files in groups.items()},
+            "data": [relative_path_in_remote_copy(path) for path in self.data_paths],
             "folders": sorted(
                 {
-                    path_in_copy(directory)
+                    relative_path_in_remote_copy(directory)
                     for directory in (self.working_directory, *map(os.path.dirname, self._source_files))
                 }
             ),
@@ -109,7 +113,7 @@ def _contains_any_path(directory: str, paths: Iterable[str]) -> bool:
     return any(Path(path).is_relative_to(directory) for path in paths)
 
 
-def _hash_key(*texts: str) -> str:
+def _short_hash(*texts: str) -> str:
     return hashlib.sha256(json.dumps(texts).encode()).hexdigest()[:16]
 
 
@@ -120,17 +124,17 @@ class FileSyncer:
     """
 
     def __init__(
-        self, project: ProjectFiles, environment: PythonEnvironment | None, progress: FileSyncProgress
+        self, project: ProjectFilesToSync, environment: PythonEnvironment | None, progress: FileSyncProgress
     ) -> None:
         self._sync_request, self._file_by_remote_path = project.build_sync_request(environment)
-        self._python_environment, self._progress = environment, progress
+        self._python_environment, self._progress_display = environment, progress
         self._ssh_processes: list[subprocess.Popen[bytes]] = []
 
     def stop(self) -> None:
         for process in self._ssh_processes:
             process.kill()
 
-    def python_command(self, report: FileSyncReport) -> list[str]:
+    def remote_python_command(self, report: FileSyncReport) -> list[str]:
         """Returns the command that starts the copied Python."""
         libraries = self._python_environment.libpython_directory if self._python_environment is not None else ""
         return [*(["env", f"LD_LIBRARY_PATH={report.root}/{libraries}"] if libraries else []), report.python]
@@ -170,15 +174,17 @@ class FileSyncer:
         except (msgspec.ValidationError, KeyError):
             raise HostError(f"{host} has sent an invalid answer", fix=f"ssh {host} python3 --version") from None
         if self._python_environment is not None:
-            check_host_compatibility(host, report.machine, report.libc, self._python_environment.min_glibc_version)
+            check_cpu_and_glibc_compatible(
+                host, report.machine, report.libc, self._python_environment.min_glibc_version
+            )
         missing_files = [file for file in missing_files if file.hardlink_target is None]
         size = sum(file.size_bytes for file in missing_files)
         if report.free_bytes < size + _DISK_HEADROOM_BYTES * (size > 0):
             what = f"{host} has {report.free_bytes / 1e9:.1f} GB free for a copy of {size / 1e9:.1f} GB"
             raise HostError(what, why=f"Python and its packages go to {report.root}", fix=f"ssh {host} df -h .cache")
-        self._progress.add_host(host, size)
+        self._progress_display.add_host(host, size)
         with suppress(BrokenPipeError):
-            CompressingSender(ssh.stdin, self._progress).send(iter_file_chunks(missing_files))
+            CompressingSender(ssh.stdin, self._progress_display).send(iter_file_chunks(missing_files))
         return msgspec.convert({**msgspec.structs.asdict(report), **_read_response(host, ssh.stdout)}, FileSyncReport)
 
 
@@ -221,7 +227,7 @@ class CompressingSender:
     """Sends chunks of files, and compresses them while compressing a chunk takes less time than sending it."""
 
     def __init__(self, stream: IO[bytes], progress: FileSyncProgress) -> None:
-        self._stream, self._progress = stream, progress
+        self._stream, self._progress_display = stream, progress
         self._compress_s_per_chunk = 0.02  # seconds to compress one chunk
         # seconds to send one uncompressed chunk; a moving average, since buffering makes some writes instant
         self._send_s_per_chunk = 0.0
@@ -253,4 +259,4 @@ class CompressingSender:
         self._stream.flush()
         chunk_s = (time.monotonic() - start_s) / len(frame) * _CHUNK_BYTES
         self._send_s_per_chunk += (chunk_s - self._send_s_per_chunk) / _MOVING_AVERAGE_CHUNKS
-        self._progress.add_sent_bytes(size)
+        self._progress_display.add_sent_bytes(size)

@@ -48,7 +48,7 @@ class ManifestFile:
     hardlink_target: str | None = None
 
     @property
-    def request_entry(self) -> tuple[object, ...]:
+    def sync_request_tuple(self) -> tuple[object, ...]:
         return self.remote_path, self.size_bytes, self.mtime_ns, self.mode, self.hardlink_target
 
 
@@ -76,7 +76,7 @@ class FileManifest:
     def add(self, path: str, remote_path: str = "") -> None:
         """Adds a file, or all files in a directory. ``remote_path``: its path in the copy; by default the same as
         here."""
-        start = remote_path or path_in_copy(path)
+        start = remote_path or relative_path_in_remote_copy(path)
         for name, status in _walk_files(path):
             target = start + name.removeprefix(path)
             if target not in self._file_by_remote_path:
@@ -87,7 +87,7 @@ class FileManifest:
                 )
 
 
-def path_in_copy(path: str) -> str:
+def relative_path_in_remote_copy(path: str) -> str:
     return os.path.abspath(path).lstrip("/")
 
 
@@ -145,11 +145,13 @@ def scan_python_environment() -> PythonEnvironment:
             continue
         for path in [directory] if is_installed else iter_importable_paths(directory):
             files.add(path)
-        packages.append(path_in_copy(directory))
+        packages.append(relative_path_in_remote_copy(directory))
     for name, directory in _editable_packages():
         files.add(directory, f"{_EDITABLE_DIRECTORY}/{name}")
-    libraries = path_in_copy(os.path.dirname(libpython[0])) if libpython is not None else ""
-    return PythonEnvironment(list(files), path_in_copy(python), [*packages, _EDITABLE_DIRECTORY], libraries, min_glibc)
+    libraries = relative_path_in_remote_copy(os.path.dirname(libpython[0])) if libpython is not None else ""
+    return PythonEnvironment(
+        list(files), relative_path_in_remote_copy(python), [*packages, _EDITABLE_DIRECTORY], libraries, min_glibc
+    )
 
 
 def iter_importable_paths(directory: str, depth: int = _MAX_NAMESPACE_DEPTH) -> Iterator[str]:
@@ -182,7 +184,7 @@ def _is_virtual_environment(directory: str) -> bool:
     return any(os.path.exists(f"{directory}/{name}") for name in ("pyvenv.cfg", "conda-meta"))
 
 
-def imported_packages(files: Sequence[str]) -> list[str]:
+def imported_third_party_packages(files: Sequence[str]) -> list[str]:
     """Returns the packages of this Python that the files import unconditionally, except the standard library and the
     files themselves."""
     names = set[str]()

@@ -20,12 +20,12 @@ class FileSyncProgress:
         self._log, self._lock, self._is_terminal = log, threading.Lock(), sys.stderr.isatty()
         self._hosts: list[str] = []
         self._total_bytes = self._sent_bytes = 0
-        self._start_time_s = self._last_draw_s = 0.0
+        self._start_time_s = self._last_draw_time_s = 0.0
 
     def add_host(self, host: str, total_bytes: int) -> None:
         with self._lock:
             if not self._hosts:
-                self._start_time_s = self._last_draw_s = time.monotonic()
+                self._start_time_s = self._last_draw_time_s = time.monotonic()
             self._hosts.append(host)
             self._total_bytes += total_bytes
 
@@ -33,9 +33,9 @@ class FileSyncProgress:
         with self._lock:
             self._sent_bytes += sent_bytes
             now_s = time.monotonic()
-            if now_s < self._last_draw_s + (_REDRAW_INTERVAL_S if self._is_terminal else _PLAIN_LINE_INTERVAL_S):
+            if now_s < self._last_draw_time_s + (_REDRAW_INTERVAL_S if self._is_terminal else _PLAIN_LINE_INTERVAL_S):
                 return
-            self._last_draw_s, speed = now_s, self._sent_bytes / (now_s - self._start_time_s)
+            self._last_draw_time_s, speed = now_s, self._sent_bytes / (now_s - self._start_time_s)
             remaining_s = (self._total_bytes - self._sent_bytes) / speed
             text = (
                 f"copying to {', '.join(self._hosts)}: {_format_megabytes(self._sent_bytes)} of "

@@ -34,7 +34,7 @@ def main() -> None:
     try:
         request = json.loads(zlib.decompress(stream.read(FRAME_HEADER.unpack(stream.read(FRAME_HEADER.size))[0])))
         copy = SyncedTree(os.path.join(create_private_cache(), _validate_file_name(request["from"])))
-        _send_response(copy.compare_with_request(request))
+        _send_response(copy.report_files_needed(request))
         copy.receive_files(stream)
         copy.create_symlinks_and_venv(request)
         _send_response({"absent": [path for path in request["data"] if not copy.path_exists(path)]})
@@ -79,7 +79,7 @@ class SyncedTree:
         # files to receive, each as [path, size, time in ns, mode, path of a file with the same content]
         self._files_to_receive: list[list[Any]] = []
 
-    def compare_with_request(self, request: dict[str, Any]) -> dict[str, Any]:
+    def report_files_needed(self, request: dict[str, Any]) -> dict[str, Any]:
         """Returns a report of the files that are missing here or differ.
 
         Removes old files that are no longer listed.
@@ -89,7 +89,7 @@ class SyncedTree:
             files = [
                 file for file in entries if not any(_is_in_directory(file[0], path) for path in self._paths_to_symlink)
             ]
-            self._update_file_list(_validate_file_name(group), [file[0] for file in files])
+            self._save_list_and_delete_stale(_validate_file_name(group), [file[0] for file in files])
             self._files_to_receive += [file for file in files if not self._is_up_to_date(file)]
         libc, version = platform.libc_ver()  # since Python 3.14, also the version of musl
         return {
@@ -103,9 +103,9 @@ class SyncedTree:
         }
 
     def path_exists(self, path: str) -> bool:
-        return os.path.exists(self._local_path(path))
+        return os.path.exists(self._path_inside_copy(path))
 
-    def _update_file_list(self, group: str, paths: list[str]) -> None:
+    def _save_list_and_delete_stale(self, group: str, paths: list[str]) -> None:
         """Saves the list of a group's files, and deletes the files that were only in its previous list."""
         directory = os.path.join(self._root, "lists")
         os.makedirs(directory, exist_ok=True)
@@ -114,13 +114,13 @@ class SyncedTree:
             with open(name, encoding="utf-8") as file:
                 for path in set(json.load(file)).difference(paths):
                     with suppress(OSError):
-                        os.unlink(self._local_path(path))
-                        os.removedirs(os.path.dirname(self._local_path(path)))  # removes only empty directories
+                        os.unlink(self._path_inside_copy(path))
+                        os.removedirs(os.path.dirname(self._path_inside_copy(path)))  # removes only empty directories
         _write_text_atomically(name, json.dumps(paths))
 
     def _is_up_to_date(self, file: list[Any]) -> bool:
         try:
-            status = os.lstat(self._local_path(file[0]))
+            status = os.lstat(self._path_inside_copy(file[0]))
         except OSError:
             return False
         return [status.st_size, status.st_mtime_ns] == file[1:3]
@@ -129,9 +129,9 @@ class SyncedTree:
         """Writes the missing files. Each is renamed when complete, so a later run can continue an interrupted copy."""
         content = _FrameReader(stream)
         for path, size, time_ns, mode, hardlink_target in self._files_to_receive:
-            with _atomic_replace(self._prepare_target_path(path)) as temporary_path:
+            with _atomic_replace(self._make_parent_dirs_for_target(path)) as temporary_path:
                 if hardlink_target is not None:
-                    os.link(self._local_path(hardlink_target), temporary_path)
+                    os.link(self._path_inside_copy(hardlink_target), temporary_path)
                     continue
                 with open(temporary_path, "wb") as file:
                     while size:
@@ -142,38 +142,39 @@ class SyncedTree:
     def create_symlinks_and_venv(self, request: dict[str, Any]) -> None:
         """Creates the virtual environment. Symlinks this host's own data, and its files next to the script."""
         for directory in request["folders"]:
-            self._prepare_target_path(directory + "/any")
+            self._make_parent_dirs_for_target(directory + "/any")
             with suppress(OSError):  # most hosts do not have the script's directory at its original path
                 self._paths_to_symlink += [directory + "/" + name for name in os.listdir("/" + directory)]
         for path in self._paths_to_symlink:
-            target = self._prepare_target_path(path)
+            target = self._make_parent_dirs_for_target(path)
             if not os.path.lexists(target):
                 os.symlink("/" + path, target)
         if not request["python"]:
             return
-        python, environment = self._local_path(request["python"]), os.path.join(self._root, _VENV_DIRECTORY)
+        python, environment = self._path_inside_copy(request["python"]), os.path.join(self._root, _VENV_DIRECTORY)
         packages = os.path.join(environment, "lib", _validate_file_name(request["version"]), "site-packages")
         os.makedirs(packages, exist_ok=True)
         os.makedirs(os.path.join(environment, "bin"), exist_ok=True)
         _write_text_atomically(os.path.join(environment, "pyvenv.cfg"), "home = " + os.path.dirname(python) + "\n")
         _write_text_atomically(
-            os.path.join(packages, "copied.pth"), "".join(self._local_path(path) + "\n" for path in request["packages"])
+            os.path.join(packages, "copied.pth"),
+            "".join(self._path_inside_copy(path) + "\n" for path in request["packages"]),
         )
         with _atomic_replace(os.path.join(environment, "bin", "python")) as temporary_path:
             os.symlink(python, temporary_path)
 
-    def _local_path(self, path: str) -> str:
+    def _path_inside_copy(self, path: str) -> str:
         """Returns where a file of the other machine is here. Raises ValueError if that is outside of the copy."""
         if not {"", ".", ".."}.isdisjoint(path.split("/")):
             raise ValueError("not a path in the copy: " + path)
         return os.path.join(self._root, _FILES_DIRECTORY, path)
 
-    def _prepare_target_path(self, path: str) -> str:
+    def _make_parent_dirs_for_target(self, path: str) -> str:
         """Returns a file's path in the copy, and creates its directories.
 
         Replaces symbolic links among these directories, since they may lead out of the copy.
         """
-        target = self._local_path(path)
+        target = self._path_inside_copy(path)
         directory, missing = os.path.dirname(target), []
         while directory not in self._existing_directories and directory != self._root:
             missing.append(directory)

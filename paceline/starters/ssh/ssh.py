@@ -38,15 +38,15 @@ from paceline.starters.coordinator_address import (
     warn_insecure,
 )
 from paceline.starters.ssh import agent, host_report, ssh_hosts
-from paceline.starters.ssh.agent_messages import AgentChannel, AgentConfig, RunHost
-from paceline.starters.ssh.ssh_coordinator import SshCoordinator, SteppedDownError, min_viable_workers
+from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
+from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError, SshCoordinator, min_viable_workers
 from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, HostReport
-from paceline.starters.ssh.ssh_paths import HostRequirements, HostSetup, prepare_hosts
+from paceline.starters.ssh.ssh_paths import HostPythonAndPaths, HostRequirements, probe_and_sync_hosts
 
 _AGENT_EXIT_TIMEOUT_S = 10.0  # time limit for this machine's agent to tell the other machines that the run has ended
 
 
-class SshCluster:
+class SshClusterRunner:
     """The hosts of one run. Call ``open`` first and ``close`` at the end."""
 
     def __init__(
@@ -55,10 +55,10 @@ class SshCluster:
         """``files``: the script and its modules. ``data``: other files and directories that the script may read."""
         self._file_snapshot = snapshot
         self._job, self._resume_checkpoint, self._source_files, self._data_paths = job, resume, files, data
-        self._host_by_rank = ssh_hosts.parse_worker_hosts(job.hosts or "")
-        self._local_host_names = ssh_hosts.local_host_names()
+        self._host_name_by_rank = ssh_hosts.parse_worker_hosts(job.hosts or "")
+        self._local_host_names = ssh_hosts.local_names_and_addresses()
         # a remote worker 0 needs the file with the initial weights
-        if job.begin_with is not None and self._host_by_rank[0] not in self._local_host_names:
+        if job.begin_with is not None and self._host_name_by_rank[0] not in self._local_host_names:
             self._data_paths = [*data, os.path.abspath(job.begin_with)]
         self._host_names = list[str]()  # the names of the run's machines, this one first
         self._exit_stack = ExitStack()
@@ -67,7 +67,7 @@ class SshCluster:
         """Checks what each host has, and reserves the proxies' ports. Raises ConfigError, HostError."""
         job = self._job
         advertised = detect_local_address(job.interface) if job.interface else None
-        remote_hosts = [host for host in dict.fromkeys(self._host_by_rank) if host not in self._local_host_names]
+        remote_hosts = [host for host in dict.fromkeys(self._host_name_by_rank) if host not in self._local_host_names]
         with open_listening_socket("", job.port) as endpoint:
             requirements = HostRequirements(
                 self._source_files,
@@ -76,13 +76,13 @@ class SshCluster:
                 endpoint.getsockname()[1],
             )
             local_needs = replace(requirements, launcher_address="127.0.0.1")
-            local_report = msgspec.convert(host_report.report(*local_needs.report_arguments), HostReport)
-            self._setup_by_host = prepare_hosts(remote_hosts, requirements, local_report, log)
+            local_report = msgspec.convert(host_report.report(*local_needs.host_report_call_args), HostReport)
+            self._setup_by_host = probe_and_sync_hosts(remote_hosts, requirements, local_report, log)
         for host, setup in self._setup_by_host.items():
             if setup.report.kills_at_logout and job.standby != "none":
                 log(ssh_hosts.logout_kill_warning(host))
         errors = [
-            ssh_hosts.unreachable_error(host, setup.report, requirements.launcher_port)
+            ssh_hosts.launcher_unreachable_error(host, setup.report, requirements.launcher_port)
             for host, setup in self._setup_by_host.items()
             if not setup.report.can_reach_launcher
         ]
@@ -97,22 +97,22 @@ class SshCluster:
                 "",
                 reason,
             )
-        self._setup_by_host |= dict.fromkeys(self._local_host_names, HostSetup(local_report))
-        self._coordinator_address, self._reserved_sockets = (
+        self._setup_by_host |= dict.fromkeys(self._local_host_names, HostPythonAndPaths(local_report))
+        self._coordinator_address, self._reserved_port_sockets = (
             advertised.address,
             reserve_proxy_ports(advertised.address, job),
         )
-        for sock in self._reserved_sockets:
+        for sock in self._reserved_port_sockets:
             self._exit_stack.callback(sock.close)
         self._agent_port_socket = reserve_port(
-            advertised.address, job.port + len(self._reserved_sockets) if job.port else 0
+            advertised.address, job.port + len(self._reserved_port_sockets) if job.port else 0
         )
         self._exit_stack.callback(self._agent_port_socket.close)
         log(
             describe_coordinator_address(
                 advertised.address,
                 advertised.reason,
-                [*self._reserved_sockets, self._agent_port_socket],
+                [*self._reserved_port_sockets, self._agent_port_socket],
                 insecure=job.insecure,
             )
         )
@@ -136,14 +136,14 @@ class SshCluster:
         try:
             coordinator = SshCoordinator(
                 config,
-                AgentChannel(parent_socket),
+                AgentCoordinatorChannel(parent_socket),
                 config.host_by_rank,
                 job.workers,
-                self._reserved_sockets,
+                self._reserved_port_sockets,
                 self._start_remote_agent,
             )
             return coordinator.run(self._resume_checkpoint, watch)
-        except SteppedDownError:
+        except CoordinatorSteppedDownError:
             wait_s = 0.0
             raise
         finally:
@@ -159,15 +159,15 @@ class SshCluster:
         )
         self._host_names = [
             "localhost",
-            *(host for host in dict.fromkeys(self._host_by_rank) if host not in self._local_host_names),
+            *(host for host in dict.fromkeys(self._host_name_by_rank) if host not in self._local_host_names),
         ]
         hosts = [
-            RunHost(
+            RunHostDescription(
                 display_name=self._coordinator_address if name == "localhost" and len(self._host_names) > 1 else name,
                 host_id=setup.report.host_id,
                 cores=setup.report.cores,
                 script=setup.remote_path(str(program.path)),
-                args=tuple(map(setup.remote_argument, program.args)),
+                args=tuple(map(setup.translate_path_in_argument, program.args)),
                 run_directory=setup.remote_path(str(directory)),
             )
             for name in self._host_names
@@ -183,7 +183,8 @@ class SshCluster:
             hash_seed=python_hash_seed(job, self._resume_checkpoint),
             hosts=tuple(hosts),
             host_by_rank=tuple(
-                0 if host in self._local_host_names else self._host_names.index(host) for host in self._host_by_rank
+                0 if host in self._local_host_names else self._host_names.index(host)
+                for host in self._host_name_by_rank
             ),
             min_workers=required_workers,
             has_standby=can_continue and job.standby != "none",

@@ -20,17 +20,17 @@ from paceline.errors import HostError, Interrupted, NotBack, PacelineError, Serv
 from paceline.events import Metric, Notice, Record, Started, Summary, read_records
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.job_key import KEY_ENV_VAR, KEY_FILE_ENV_VAR
-from paceline.starters.actor_task import ActorTask
-from paceline.starters.coordinator_address import serve_store, worker_and_server_ports
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.coordinator_address import start_tcp_store_server, worker_and_server_ports
 from paceline.starters.ssh.agent_manager import AgentManager, AgentStarter
-from paceline.starters.ssh.agent_messages import AgentChannel, AgentConfig, TrainingProgress
+from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, TrainingProgress
 from paceline.starters.ssh.ssh_hosts import threads_per_worker
 
 NO_CHECKPOINT_TEXT = "from the start, as there is no checkpoint,"
 _FIRST_CONNECT_TIMEOUT_S = 180.0  # time limit for a worker's first connection: a slow machine imports torch in a minute
 
 
-class SteppedDownError(PacelineError):
+class CoordinatorSteppedDownError(PacelineError):
     """Raised if this coordinator steps down, because another machine's coordinator has trained on more samples."""
 
     def __init__(self, host: str, directory: Path) -> None:
@@ -51,15 +51,15 @@ class SshCoordinator:
     """Runs the coordinator on this machine.
 
     ``host_by_rank``: the host index of each rank; only the first ``num_workers`` ranks start at once.
-    ``reserved_sockets``: sockets that reserve a port for each rank's proxy.
+    ``reserved_port_sockets``: sockets that reserve a port for each rank's proxy.
     """
 
     config: AgentConfig
-    agent_channel: AgentChannel
+    agent_channel: AgentCoordinatorChannel
     host_by_rank: Sequence[int]
     num_workers: int
-    reserved_sockets: Sequence[socket.socket]
-    start_agent: AgentStarter | None = None
+    reserved_port_sockets: Sequence[socket.socket]
+    start_agent_fn: AgentStarter | None = None
 
     def run(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None], notice: str = "") -> Summary:
         """Trains until the run ends. Restarts from the newest checkpoint whenever embedding servers are lost.
@@ -68,7 +68,7 @@ class SshCoordinator:
         takes over.
         """
         config, summaries = self.config, list[Summary]()
-        agents = AgentManager(config, self.agent_channel, self.start_agent)
+        agents = AgentManager(config, self.agent_channel, self.start_agent_fn)
 
         def on_record(record: Record) -> None:
             if isinstance(record, Summary):
@@ -84,7 +84,7 @@ class SshCoordinator:
             if agents.new_coordinator_host is not None:
                 # the run continues on another machine, so it has no summary yet
                 (config.run_directory / "summary.json").unlink(missing_ok=True)
-                raise SteppedDownError(
+                raise CoordinatorSteppedDownError(
                     config.hosts[agents.new_coordinator_host].display_name, config.run_directory
                 ) from None
             if agents.failover_host_name is not None:
@@ -112,9 +112,9 @@ class SshCoordinator:
         coordinator, job, num_failures = self, decode_job(self.config.encoded_job), 0
         while True:
             try:
-                return coordinator._train_once(agents, resume, watch, notice)
+                return coordinator._run_training_attempt(agents, resume, watch, notice)
             except ServerLost as lost:
-                if lost.stopped_by or agents.should_stop:
+                if lost.stopped_by or agents.should_stop_training:
                     raise
                 try:
                     previous, resume = resume, latest_checkpoint_or_reset(self.config.run_directory)
@@ -122,7 +122,7 @@ class SshCoordinator:
                     num_failures = 1 if is_newer else num_failures + 1
                     if num_failures > job.restarts:
                         raise
-                    coordinator = coordinator._restricted_to_hosts(agents.wait_for_surviving_hosts())
+                    coordinator = coordinator._copy_with_only_hosts(agents.wait_for_surviving_hosts())
                 except KeyboardInterrupt:
                     raise Interrupted("stopped while the run was returning to its last checkpoint") from None
                 resume_text = NO_CHECKPOINT_TEXT if resume is None else f"from the checkpoint of step {resume.step:,}"
@@ -132,7 +132,7 @@ class SshCoordinator:
                 )
                 notice += "s" * (coordinator.num_workers != 1)
 
-    def _restricted_to_hosts(self, hosts: Collection[int]) -> SshCoordinator:
+    def _copy_with_only_hosts(self, hosts: Collection[int]) -> SshCoordinator:
         """Returns a copy of this object that starts only the workers on ``hosts``, and gives them the lowest ranks.
 
         If these workers are too few to train, the run waits for all workers instead.
@@ -146,7 +146,7 @@ class SshCoordinator:
             num_workers=len(surviving_ranks),
         )
 
-    def _train_once(
+    def _run_training_attempt(
         self, agents: AgentManager, resume: LoadedCheckpoint | None, watch: Callable[[Record], None], notice: str
     ) -> Summary:
         config, requested_job = self.config, decode_job(self.config.encoded_job)
@@ -155,8 +155,8 @@ class SshCoordinator:
             job = replace(job, min_workers=config.min_workers)
         names = tuple(config.hosts[host].display_name for host in self.host_by_rank)
         address, ports = (
-            self.reserved_sockets[0].getsockname()[0],
-            worker_and_server_ports(job, self.reserved_sockets)[0],
+            self.reserved_port_sockets[0].getsockname()[0],
+            worker_and_server_ports(job, self.reserved_port_sockets)[0],
         )
         endpoint = ProxyEndpoints(
             address,
@@ -182,7 +182,9 @@ class SshCoordinator:
             watch(record)
 
         readable, writable = os.pipe()
-        agents.start_attempt(self.host_by_rank, self.num_workers, _WorkerTaskFactory(self, job, endpoint), readable)
+        agents.begin_training_attempt(
+            self.host_by_rank, self.num_workers, _WorkerTaskFactory(self, job, endpoint), readable
+        )
         if notice:
             agents.notify_user(notice)
         return run_local(
@@ -192,7 +194,7 @@ class SshCoordinator:
             argv=config.argv,
             resume=resume,
             requested_job=requested_job,
-            roles=lambda job, opened: endpoint.proxy_roles(),
+            roles=lambda job, opened: endpoint.proxy_role_overrides(),
             report_fd=writable,
             directory=config.run_directory,
             files=config.file_snapshot,
@@ -205,7 +207,7 @@ def latest_checkpoint_or_reset(directory: Path) -> LoadedCheckpoint | None:
     If there is none, the run starts again: deletes its records of past epochs and sums, and returns None.
     """
     checkpoints = CheckpointStore(directory)
-    if checkpoints.list_paths():
+    if checkpoints.list_checkpoint_paths():
         return checkpoints.load_documents()
     for name in (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME):
         (directory / name).unlink(missing_ok=True)
@@ -225,7 +227,7 @@ class _WorkerTaskFactory:
     """A callable that maps a rank to the description of the worker process to start."""
 
     def __init__(self, coordinator: SshCoordinator, job: Job, endpoint: ProxyEndpoints) -> None:
-        self._config, self._host_by_rank, self._job, self._endpoint = (
+        self._agent_config, self._host_index_by_rank, self._job, self._proxy_endpoints = (
             coordinator.config,
             coordinator.host_by_rank,
             job,
@@ -233,16 +235,21 @@ class _WorkerTaskFactory:
         )
         self._tcp_store: Any = None  # torch's TCPStore, through which workers of several hosts find each other
 
-    def __call__(self, rank: int) -> ActorTask:
-        config, job, endpoint, host_index = self._config, self._job, self._endpoint, self._host_by_rank[rank]
+    def __call__(self, rank: int) -> RemoteProcessTask:
+        config, job, endpoint, host_index = (
+            self._agent_config,
+            self._job,
+            self._proxy_endpoints,
+            self._host_index_by_rank[rank],
+        )
         host = config.hosts[host_index]
-        ranks = self._host_by_rank[: job.workers] if rank < job.workers else self._host_by_rank
+        ranks = self._host_index_by_rank[: job.workers] if rank < job.workers else self._host_index_by_rank
         hosts = tuple(config.hosts[rank_host].host_id for rank_host in ranks)
         needs_store = rank < job.workers and len(set(hosts)) > 1 and (job.workers > 2 or job.codec != "none")
-        standby = min(set(self._host_by_rank[: job.workers]) - {config.host_index}, default=None)
+        standby = min(set(self._host_index_by_rank[: job.workers]) - {config.host_index}, default=None)
         if self._tcp_store is None and needs_store:  # two workers without a codec need no TCPStore
-            self._tcp_store = serve_store(endpoint.host)
-        return ActorTask(
+            self._tcp_store = start_tcp_store_server(endpoint.host)
+        return RemoteProcessTask(
             is_server=False,
             rank=rank,
             stage=0,
@@ -250,7 +257,7 @@ class _WorkerTaskFactory:
             endpoint=endpoint,
             script=host.script,
             args=host.args,
-            threads=threads_per_worker(job.threads, host.cores, self._host_by_rank.count(host_index)),
+            threads=threads_per_worker(job.threads, host.cores, self._host_index_by_rank.count(host_index)),
             hash_seed=config.hash_seed,
             job_key_hex="" if job.insecure else config.job_key_hex,
             num_workers=job.workers,
@@ -259,6 +266,6 @@ class _WorkerTaskFactory:
             tcp_store_port=self._tcp_store.port if needs_store else 0,
             seed=job.seed,
             host_by_rank=hosts,
-            local_rank=self._host_by_rank[:rank].count(host_index),
+            local_rank=self._host_index_by_rank[:rank].count(host_index),
             is_standby=config.has_standby and host_index == standby and rank == ranks.index(host_index),
         )

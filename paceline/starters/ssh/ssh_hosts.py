@@ -14,7 +14,7 @@ import msgspec
 from paceline.errors import ConfigError, HostError, PacelineError, UsageError, WorkersLost, format_warning
 from paceline.network.advertised_address import list_local_interfaces
 from paceline.paces import MAX_WORKERS
-from paceline.starters.shell_quoting import in_any_shell
+from paceline.starters.shell_quoting import quote_command_for_any_shell
 
 # BatchMode: ssh never asks for a password. No connection sharing: a shared connection would outlive a killed ssh.
 SSH_COMMAND = (
@@ -79,7 +79,7 @@ def parse_worker_hosts(text: str) -> list[str]:
     return hosts
 
 
-def local_host_names() -> set[str]:
+def local_names_and_addresses() -> set[str]:
     """Returns the names and addresses of this machine; workers on these hosts start without SSH."""
     addresses = {address for interface in list_local_interfaces() for address in interface.addresses}
     return addresses | {"localhost", socket.gethostname()}
@@ -96,7 +96,7 @@ def manual_copy_command(host: str, *paths: str, root: str = "/") -> str:
     there."""
     outermost = [path for path in dict.fromkeys(paths) if not any(_is_strict_subpath(path, other) for other in paths)]
     tar_command = shlex.join(["tar", "-C", "/", "-cf", "-", "--", *(path.lstrip("/") for path in outermost)])
-    return f"{tar_command} | {shlex.join(['ssh', host, f'tar -C {in_any_shell(root)} -xf -'])}"
+    return f"{tar_command} | {shlex.join(['ssh', host, f'tar -C {quote_command_for_any_shell(root)} -xf -'])}"
 
 
 def _is_strict_subpath(path: str, other: str) -> bool:
@@ -129,7 +129,7 @@ def is_ssh_server_overloaded(code: int, output: str) -> bool:
     )
 
 
-def never_connected_error(rank: int, host: str, output: str) -> PacelineError:
+def worker_never_connected_error(rank: int, host: str, output: str) -> PacelineError:
     """Explains why worker ``rank`` has ended before it was connected. ``output``: its last output."""
     why = f"its last output: {output}" if output else ""
     fix = "check that its host can reach this machine; --interface chooses another address"
@@ -138,7 +138,7 @@ def never_connected_error(rank: int, host: str, output: str) -> PacelineError:
     return WorkersLost(f"worker {rank} on {host} has ended before it was connected", why=why, fix=fix)
 
 
-def has_same_packages(local: HostReport, remote: HostReport) -> bool:
+def has_same_paceline_and_torch(local: HostReport, remote: HostReport) -> bool:
     """True if a host has this machine's versions of paceline and torch. Build suffixes such as +cpu are ignored."""
     local_versions, remote_versions = (
         [report.paceline_version, report.torch_version.partition("+")[0]] for report in (local, remote)
@@ -151,7 +151,7 @@ def has_same_script(local: HostReport, remote: HostReport, directory: str) -> bo
     return directory not in remote.missing_paths and local.file_hashes == remote.file_hashes
 
 
-def unreachable_error(host: str, remote: HostReport, port: int) -> HostError:
+def launcher_unreachable_error(host: str, remote: HostReport, port: int) -> HostError:
     """Returns the error for a host that cannot connect to this machine."""
     return HostError(
         f"{host} cannot connect to this machine at {remote.launcher_address} port {port}",
@@ -169,7 +169,7 @@ def logout_kill_warning(host: str) -> str:
     )
 
 
-def check_host_compatibility(host: str, processor: str, libc: str, needed_libc: str) -> None:
+def check_cpu_and_glibc_compatible(host: str, processor: str, libc: str, needed_libc: str) -> None:
     """Raises ConfigError if a host cannot run this machine's Python, which needs glibc ``needed_libc`` or newer."""
     local_processor = platform.machine()
     what, why = "", "Python and its packages are copied from this machine"
@@ -217,4 +217,4 @@ def copy_failure_error(host: str, code: int, output: str) -> PacelineError:
 
 def cd_and_exec_prefix(directory: str) -> str:
     """Returns the prefix of a remote shell command that runs the rest of the command in ``directory``."""
-    return f"cd {in_any_shell(directory)} && exec"
+    return f"cd {quote_command_for_any_shell(directory)} && exec"

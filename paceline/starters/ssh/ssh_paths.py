@@ -15,10 +15,14 @@ from pathlib import Path
 import msgspec
 
 from paceline.errors import ConfigError, HostError, format_warning
-from paceline.starters.shell_quoting import in_any_shell
+from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh import host_report, ssh_hosts
-from paceline.starters.ssh.file_sync import FileSyncer, FileSyncReport, ProjectFiles
-from paceline.starters.ssh.file_sync_manifest import MAX_DATA_BYTES, imported_packages, scan_python_environment
+from paceline.starters.ssh.file_sync import FileSyncer, FileSyncReport, ProjectFilesToSync
+from paceline.starters.ssh.file_sync_manifest import (
+    MAX_DATA_BYTES,
+    imported_third_party_packages,
+    scan_python_environment,
+)
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, HostReport
 from paceline.system.spawn import IMPORT_ROOT
@@ -33,7 +37,7 @@ _NO_PASSWORD_PROMPT_ENV = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force
 
 
 @dataclass(frozen=True)
-class HostSetup:
+class HostPythonAndPaths:
     """The Python and the paths that a host's workers use.
 
     ``sync_report``: the host's copy of this machine's files; None if the host has the script at the same path.
@@ -47,7 +51,7 @@ class HostSetup:
         """Returns where a file or directory of this machine is on the host."""
         return self.sync_report.remote_path(path) if self.sync_report is not None and os.path.isabs(path) else path
 
-    def remote_argument(self, word: str) -> str:
+    def translate_path_in_argument(self, word: str) -> str:
         """Returns an argument of the script for this host: ``--data=/here/data`` -> ``--data=/copy/here/data``."""
         name, equals, value = word.rpartition("=")
         return name + equals + (self.remote_path(value) if os.path.exists(value) else value)
@@ -67,7 +71,7 @@ class HostRequirements:
     launcher_port: int
 
     @property
-    def report_arguments(self) -> tuple[str, list[str], list[str], str, int]:
+    def host_report_call_args(self) -> tuple[str, list[str], list[str], str, int]:
         return (
             IMPORT_ROOT,
             list(self.source_files),
@@ -77,11 +81,11 @@ class HostRequirements:
         )
 
 
-def prepare_hosts(
+def probe_and_sync_hosts(
     hosts: Sequence[str], requirements: HostRequirements, local_report: HostReport, log: Callable[[str], None]
-) -> dict[str, HostSetup]:
+) -> dict[str, HostPythonAndPaths]:
     """Asks each host what it has, and copies to it what it lacks. Raises ConfigError, HostError."""
-    directory, setups, warnings = os.getcwd(), dict[str, HostSetup](), list[str]()
+    directory, setups, warnings = os.getcwd(), dict[str, HostPythonAndPaths](), list[str]()
     with ThreadPoolExecutor(max(len(hosts), 1)) as threads, FileSyncProgress(log) as progress:
         reports = dict(
             zip(
@@ -93,19 +97,19 @@ def prepare_hosts(
         # Hosts that need files copied. Key True: Python, packages and the script. Key False: only the script.
         hosts_to_sync = dict[bool, list[str]]({True: [], False: []})
         for host, report in reports.items():
-            if report is None or not ssh_hosts.has_same_packages(local_report, report):
+            if report is None or not ssh_hosts.has_same_paceline_and_torch(local_report, report):
                 hosts_to_sync[True].append(host)
             elif not ssh_hosts.has_same_script(local_report, report, directory):
                 hosts_to_sync[False].append(host)
             else:
-                setups[host] = HostSetup(report)
+                setups[host] = HostPythonAndPaths(report)
                 if absent := [path for path in report.missing_paths if path != directory]:
                     log(_missing_data_warning(host, absent))
         for without_packages, host_group in hosts_to_sync.items():
             if not host_group:
                 continue
             syncer = FileSyncer(
-                ProjectFiles(requirements.source_files, requirements.data_paths),
+                ProjectFilesToSync(requirements.source_files, requirements.data_paths),
                 scan_python_environment() if without_packages else None,
                 progress,
             )
@@ -116,7 +120,7 @@ def prepare_hosts(
                 raise
             for host, sync_report in sync_reports.items():
                 report = (
-                    fetch_host_report(host, syncer.python_command(sync_report), requirements)
+                    fetch_host_report(host, syncer.remote_python_command(sync_report), requirements)
                     if without_packages
                     else reports[host]
                 )
@@ -124,10 +128,10 @@ def prepare_hosts(
                     what = f"{host} cannot run a copy of this machine's Python"
                     raise ConfigError(what, fix=f"ssh {host} {sync_report.python} --version")
                 if without_packages and ssh_hosts.has_older_libc(sync_report.libc):  # only then, as it takes seconds
-                    _check_imports(host, syncer.python_command(sync_report), requirements.source_files)
+                    _check_imports_on_host(host, syncer.remote_python_command(sync_report), requirements.source_files)
                 is_same = without_packages and ssh_hosts.has_same_script(local_report, report, directory)
-                python = syncer.python_command(sync_report) if without_packages else [sys.executable]
-                setups[host] = HostSetup(report, python, None if is_same else sync_report)
+                python = syncer.remote_python_command(sync_report) if without_packages else [sys.executable]
+                setups[host] = HostPythonAndPaths(report, python, None if is_same else sync_report)
                 if sync_report.absent and not is_same:
                     warnings.append(
                         _missing_data_warning(host, ["/" + path for path in sync_report.absent], sync_report.root)
@@ -137,10 +141,10 @@ def prepare_hosts(
     return setups
 
 
-def _check_imports(host: str, python: Sequence[str], files: Sequence[str]) -> None:
+def _check_imports_on_host(host: str, python: Sequence[str], files: Sequence[str]) -> None:
     """Imports the packages of paceline and of the script's ``files`` on a host. Raises ConfigError, HostError."""
-    program = f"import {', '.join([*_COMPILED_DEPENDENCIES, *imported_packages(files)])}\n"
-    process = _run_over_ssh(host, in_any_shell(*python, "-P", "-"), program.encode())
+    program = f"import {', '.join([*_COMPILED_DEPENDENCIES, *imported_third_party_packages(files)])}\n"
+    process = _run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
     if process.returncode:
         explain = (
             ssh_hosts.ssh_connection_error
@@ -161,9 +165,9 @@ def _missing_data_warning(host: str, paths: Sequence[str], root: str = "/") -> s
 def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequirements) -> HostReport | None:
     """Asks a host over SSH what it has. Returns None if it cannot run ``python``. Raises ConfigError, HostError."""
     # Login scripts may print before the report, in any encoding, and without a line end.
-    print_report = f"import json\nprint('\\n' + json.dumps(report{requirements.report_arguments!r}))\n"
+    print_report = f"import json\nprint('\\n' + json.dumps(report{requirements.host_report_call_args!r}))\n"
     program = f"{Path(host_report.__file__).read_text()}\n{print_report}"
-    process = _run_over_ssh(host, in_any_shell(*python, "-P", "-"), program.encode())
+    process = _run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
     with suppress(IndexError, msgspec.DecodeError):
         return msgspec.json.decode(process.stdout.splitlines()[-1], type=HostReport)
     if process.returncode == ssh_hosts.SSH_ERROR_EXIT_CODE:

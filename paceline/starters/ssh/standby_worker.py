@@ -14,10 +14,10 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, checkpoint_step
+from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
 from paceline.core.epochs import reduce_history
 from paceline.errors import PacelineError
-from paceline.starters.actor_task import ActorTask
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.ssh.worker_processes import ProcessTracker, start_worker_process
 
 # The subdirectory of the agent's directory in which the worker writes the checkpoint.
@@ -25,7 +25,7 @@ _LAST_STEP_DIRECTORY = "last-step"
 _CHECKPOINT_TIMEOUT_S = 300.0  # time limit for the worker's answer
 
 
-class StandbyWorker:
+class StandbyWorkerHandle:
     """Starts the worker that can save the last step in a takeover, and requests that checkpoint.
 
     ``directory``: the directory of this machine's agent process.
@@ -36,7 +36,7 @@ class StandbyWorker:
         # The worker's rank, and the socket to its newest process.
         self._rank_and_socket: tuple[int, socket.socket] | None = None
 
-    def start(self, task: ActorTask) -> subprocess.Popen[bytes]:
+    def start(self, task: RemoteProcessTask) -> subprocess.Popen[bytes]:
         if self._rank_and_socket is not None:
             self._rank_and_socket[1].close()
         parent_socket, child_socket = socket.socketpair()
@@ -44,7 +44,7 @@ class StandbyWorker:
         with child_socket:
             return start_worker_process(task, child_socket.fileno())
 
-    def request_checkpoint(self, workers: ProcessTracker) -> socket.socket:
+    def request_checkpoint_and_exit(self, workers: ProcessTracker) -> socket.socket:
         """Makes the worker write the checkpoint and exit.
 
         Returns the socket on which the answer arrives; the caller closes it. If there is no such worker, the socket's
@@ -77,13 +77,13 @@ def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoin
             if (response := lines.readline()) != b"\n":
                 return response.decode(errors="replace").strip()
             checkpoint = CheckpointStore(checkpoint_directory).load_documents()
-            if checkpoint.step >= max(map(checkpoint_step, checkpoints.list_paths()), default=0):
+            if checkpoint.step >= max(map(step_from_checkpoint_path, checkpoints.list_checkpoint_paths()), default=0):
                 checkpoints.directory.mkdir(exist_ok=True)
                 os.rename(
                     checkpoint_directory / reduce_history.FILE_NAME,
                     checkpoints.directory.parent / reduce_history.FILE_NAME,
                 )
-                checkpoints.add_received(checkpoint.path)
+                checkpoints.add_received_checkpoint(checkpoint.path)
                 return None
         return ""
     except (OSError, PacelineError) as error:

@@ -7,7 +7,7 @@ import subprocess
 import threading
 from collections.abc import Callable
 
-from paceline.starters.actor_task import ActorTask
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_module_process
 from paceline.starters.ssh.agent_messages import WorkerExited
 
@@ -51,7 +51,7 @@ class ProcessTracker:
             self._on_exit(WorkerExited(rank, attempt, code, output_tail.decode(errors="replace").strip()))
 
 
-def start_worker_process(task: ActorTask, *descriptors: int) -> subprocess.Popen[bytes]:
+def start_worker_process(task: RemoteProcessTask, *descriptors: int) -> subprocess.Popen[bytes]:
     """Starts a worker on this machine. The worker ends with the thread that calls this.
 
     ``descriptors``: for the worker that saves the last step in a takeover, its socket to this machine's agent.

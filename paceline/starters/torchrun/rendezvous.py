@@ -21,19 +21,19 @@ WAIT_NOTICE_DELAY_S = 10.0  # after this time the user is told which rank is mis
 POLL_INTERVAL_S = 0.2
 
 
-class RankReport(msgspec.Struct, frozen=True):
+class RankHostAndKeyReport(msgspec.Struct, frozen=True):
     host_id: str = ""  # identifies the rank's host, see ``host_id``
     key_fingerprint: str = ""  # the fingerprint of the job key; "" without encryption
     failure_reason: str = ""  # why this rank cannot take part
 
 
-def publish_rank_report(store: Any, generation: int, rank: int, local_report: RankReport) -> None:
+def publish_rank_report(store: Any, generation: int, rank: int, local_report: RankHostAndKeyReport) -> None:
     """Publishes this rank's host and key fingerprint for rank 0. ``generation``: the generation of the next
     coordinator."""
     store.set(_report_store_key(generation, rank), msgspec.json.encode(local_report))
 
 
-def gather_rank_hosts(store: Any, generation: int, world_size: int, local_report: RankReport) -> list[str]:
+def gather_rank_hosts(store: Any, generation: int, world_size: int, local_report: RankHostAndKeyReport) -> list[str]:
     """Waits until all ranks have reported, and returns the host of each rank. Only rank 0 calls this function. Raises
     HostError, or ConfigError if job keys differ."""
     entries = [local_report, *(_wait_for_rank_report(store, generation, rank) for rank in range(1, world_size))]
@@ -65,7 +65,7 @@ def _report_store_key(generation: int, rank: int) -> str:
     return f"coordinator/{generation}/rank/{rank}"
 
 
-def _wait_for_rank_report(store: Any, generation: int, rank: int) -> RankReport:
+def _wait_for_rank_report(store: Any, generation: int, rank: int) -> RankHostAndKeyReport:
     start_s, has_warned = time.monotonic(), False
     while not store.check([_report_store_key(generation, rank)]):
         waited_s = time.monotonic() - start_s
@@ -78,4 +78,4 @@ def _wait_for_rank_report(store: Any, generation: int, rank: int) -> RankReport:
             has_warned = True
             sys.stderr.write(f"paceline: waiting for rank {rank}, which has not called paceline.init yet\n")
         time.sleep(POLL_INTERVAL_S)
-    return msgspec.json.decode(store.get(_report_store_key(generation, rank)), type=RankReport)
+    return msgspec.json.decode(store.get(_report_store_key(generation, rank)), type=RankHostAndKeyReport)

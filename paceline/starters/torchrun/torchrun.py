@@ -47,16 +47,16 @@ from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import run_remote_server
 from paceline.network.job_key import KEY_FILE_ENV_VAR, JobKey, job_key_from_env, read_job_key
-from paceline.starters.coordinator_address import is_insecure
+from paceline.starters.coordinator_address import is_insecure_env_set
 from paceline.starters.remote_process import (
     LOCAL_DEATH_DETECTION_S,
     REMOTE_DEATH_DETECTION_S,
-    ExitHandler,
-    connect_worker,
+    WorkerExitHandler,
+    connect_worker_to_proxy,
     run_idle_rank,
 )
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator, torchrun_node
-from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinator, TorchrunRank
+from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinatorHandle, TorchrunEnvironment
 from paceline.system.map_via_proc import host_id
 
 _keepalive_stores: list[Any] = []  # the store that rank 0 serves without torchrun; kept alive for restarted ranks
@@ -71,40 +71,44 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     ``options``: fields of Job; only those of rank 0 are used. Raises HostError and ConfigError. If this rank is a
     server or has nothing to do, raises SystemExit at the end of the run.
     """
-    rank = TorchrunRank.from_environment(os.environ)
+    rank = TorchrunEnvironment.from_environment(os.environ)
     torchrun_coordinator.local_file_snapshot()  # before the wait for other ranks, in which the files may be edited
     try:
-        insecure = is_insecure(os.environ) or bool(options.get("insecure"))
+        insecure = is_insecure_env_set(os.environ) or bool(options.get("insecure"))
         user_key = _resolve_job_key(rank, insecure=insecure)
     except ConfigError as error:
         _report_startup_failure(rank, error)
         raise
     store = _connect_to_store(rank.run_id)
-    local_report = rendezvous.RankReport(host_id(), user_key.fingerprint if user_key else "")
+    local_report = rendezvous.RankHostAndKeyReport(host_id(), user_key.fingerprint if user_key else "")
     while True:
         has_started = False
         if rank.rank == 0:
-            coordinator = torchrun_coordinator.latest_coordinator(store)
+            coordinator = torchrun_coordinator.read_latest_coordinator(store)
             if coordinator is None or not coordinator.is_alive:
                 has_started = True
                 coordinator = torchrun_coordinator.start_coordinator(
                     rank, local_report, options, store, insecure=insecure, has_key=user_key is not None
                 )
-            incarnation = torchrun_coordinator.register_incarnation(store, coordinator.generation, 0)
+            incarnation = torchrun_coordinator.register_and_count_restarts(store, coordinator.generation, 0)
         else:
             start_replication = partial(torchrun_node.start_replica_node, rank.rank, key=user_key, options=options)
             coordinator, incarnation = torchrun_coordinator.wait_for_coordinator(
                 store, rank.rank, local_report, start_replication=start_replication
             )
         try:
-            return _connect_to_coordinator(coordinator, rank, incarnation, store, user_key)
+            return _connect_in_assigned_role(coordinator, rank, incarnation, store, user_key)
         except HostError:
             if has_started or coordinator.is_alive:
                 raise  # re-raises unless an earlier coordinator has just ended; then the loop waits for the next one
 
 
-def _connect_to_coordinator(
-    coordinator: TorchrunCoordinator, rank: TorchrunRank, incarnation: int, store: Any, user_key: JobKey | None
+def _connect_in_assigned_role(
+    coordinator: TorchrunCoordinatorHandle,
+    rank: TorchrunEnvironment,
+    incarnation: int,
+    store: Any,
+    user_key: JobKey | None,
 ) -> RankRole:
     """Makes this process the worker, stage or server that has its rank. ``incarnation``: how many earlier processes of
     this rank have found the same coordinator. Raises HostError and ConfigError, and SystemExit as ``join_torchrun_job``
@@ -119,7 +123,7 @@ def _connect_to_coordinator(
             why="the number of processes cannot change during a run",
             fix="torchrun --nnodes N, not --nnodes MIN:MAX",
         )
-    if (server := coordinator.server_by_rank.get(rank.rank)) is not None:
+    if (server := coordinator.server_index_by_rank.get(rank.rank)) is not None:
         run_remote_server(server, job, (coordinator.listen_address, coordinator.server_ports[server]), key)
     run_store, topology, stage_config = (
         PrefixStore(f"coordinator/{coordinator.generation}/notes", store),
@@ -151,7 +155,7 @@ def _connect_to_coordinator(
     worker_index = workers.index(rank.rank)
     if "LOCAL_RANK" in os.environ:
         assign_gpu_or_warn(int(os.environ["LOCAL_RANK"]))
-    worker = connect_worker(
+    worker = connect_worker_to_proxy(
         worker_index,
         incarnation,
         job,
@@ -165,13 +169,13 @@ def _connect_to_coordinator(
         REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
     )
     owned_coordinator = coordinator if rank.rank == 0 else None
-    ExitHandler(
+    WorkerExitHandler(
         worker, owned_coordinator, sigterm_delay_s=sigterm_delay_s, may_be_restarted=rank.may_be_restarted
     ).install()
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
 
 
-def _warn_if_files_differ(coordinator: TorchrunCoordinator, worker: RemoteWorker | AdoptedWorker) -> None:
+def _warn_if_files_differ(coordinator: TorchrunCoordinatorHandle, worker: RemoteWorker | AdoptedWorker) -> None:
     """Warns if this worker's files differ from those with which rank 0 has started the run, or if they change later."""
     local_files = replace(torchrun_coordinator.local_file_snapshot(), taken_ns=coordinator.file_snapshot.taken_ns)
     directory, worker_name = Path(coordinator.run_directory), f"worker {worker.rank}"
@@ -190,7 +194,7 @@ def _warn_if_files_differ(coordinator: TorchrunCoordinator, worker: RemoteWorker
     )
 
 
-def _resolve_job_key(rank: TorchrunRank, *, insecure: bool) -> JobKey | None:
+def _resolve_job_key(rank: TorchrunEnvironment, *, insecure: bool) -> JobKey | None:
     """Returns the job key. Raises ConfigError if it is missing and ranks are on several hosts."""
     user_key = None if insecure else job_key_from_env(os.environ)
     if user_key is None and not insecure and not rank.is_single_host:
@@ -203,16 +207,19 @@ def _resolve_job_key(rank: TorchrunRank, *, insecure: bool) -> JobKey | None:
     return user_key
 
 
-def _report_startup_failure(rank: TorchrunRank, error: ConfigError) -> None:
+def _report_startup_failure(rank: TorchrunEnvironment, error: ConfigError) -> None:
     if rank.is_single_host:
         return
     with suppress(PacelineError, RuntimeError):  # the other ranks may not have started, or may have ended
         store = _connect_to_store(rank.run_id, rendezvous.WAIT_NOTICE_DELAY_S)
         if rank.rank == 0:
-            torchrun_coordinator.publish_failure(store, rank, HostError(f"rank 0 failed: {error.what}"))
+            torchrun_coordinator.publish_startup_failure(store, rank, HostError(f"rank 0 failed: {error.what}"))
         else:
             torchrun_coordinator.wait_for_coordinator(
-                store, rank.rank, rendezvous.RankReport(failure_reason=error.what), rendezvous.WAIT_NOTICE_DELAY_S
+                store,
+                rank.rank,
+                rendezvous.RankHostAndKeyReport(failure_reason=error.what),
+                rendezvous.WAIT_NOTICE_DELAY_S,
             )
 
 

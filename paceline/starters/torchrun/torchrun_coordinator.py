@@ -67,7 +67,7 @@ class CoordinatorConfig:
     file_snapshot: FileSnapshot = field(default_factory=FileSnapshot)  # rank 0's files, without contents
 
 
-class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
+class TorchrunCoordinatorHandle(msgspec.Struct, frozen=True, kw_only=True):
     """Where the coordinator runs, and how ranks reach it. Rank 0 publishes this in torch's store. With ``--layout``,
     each worker is ``num_stages`` consecutive ranks, and cuts each batch into ``num_micro_batches`` parts."""
 
@@ -99,7 +99,7 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
         return [rank for rank, host in enumerate(self.host_by_rank) if host not in server_only][:: self.num_stages]
 
     @property
-    def server_by_rank(self) -> dict[int, int]:
+    def server_index_by_rank(self) -> dict[int, int]:
         """Maps ranks to server numbers, for servers on other hosts than the coordinator's. If a host has more ranks
         than servers, its first ranks are the servers."""
         server_by_rank: dict[int, int] = {}
@@ -176,7 +176,7 @@ class TorchrunCoordinator(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True)
-class TorchrunRank:
+class TorchrunEnvironment:
     """What torchrun's environment variables say about this process."""
 
     rank: int
@@ -187,7 +187,7 @@ class TorchrunRank:
     may_be_restarted: bool  # True if this process may be started again when it dies
 
     @staticmethod
-    def from_environment(environment: Mapping[str, str]) -> TorchrunRank:
+    def from_environment(environment: Mapping[str, str]) -> TorchrunEnvironment:
         names = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
         missing = [name for name in names if not environment.get(name)]
         if missing:
@@ -199,7 +199,7 @@ class TorchrunRank:
             )
         # without torchrun, assume that the user may restart ranks
         by_torchrun = "TORCHELASTIC_RESTART_COUNT" in environment
-        return TorchrunRank(
+        return TorchrunEnvironment(
             int(environment["RANK"]),
             int(environment["WORLD_SIZE"]),
             environment.get("LOCAL_WORLD_SIZE") == environment["WORLD_SIZE"],
@@ -212,65 +212,65 @@ class TorchrunRank:
 # --- rank 0 publishes the coordinator's address or failure ---
 
 
-def publish_coordinator(store: Any, coordinator: TorchrunCoordinator) -> None:
+def publish_coordinator(store: Any, coordinator: TorchrunCoordinatorHandle) -> None:
     store.set("coordinator", msgspec.json.encode(coordinator))
 
 
-def publish_failure(store: Any, rank: TorchrunRank, error: PacelineError) -> None:
+def publish_startup_failure(store: Any, rank: TorchrunEnvironment, error: PacelineError) -> None:
     """Tells the other ranks why rank 0 could not start the coordinator. Waits up to WAIT_NOTICE_DELAY_S until they have
     read it, since the store may end with this process."""
-    generation = next_generation(store)
+    generation = next_coordinator_generation(store)
     publish_coordinator(
-        store, TorchrunCoordinator(generation=generation, failure=messages.ProcessFailed.from_error(error))
+        store, TorchrunCoordinatorHandle(generation=generation, failure=messages.ProcessFailed.from_error(error))
     )
     deadline_s = time.monotonic() + rendezvous.WAIT_NOTICE_DELAY_S
     while time.monotonic() < deadline_s and not store.check(
-        [_arrival_count_key(generation, other_rank) for other_rank in range(1, rank.world_size)]
+        [_rank_start_count_store_key(generation, other_rank) for other_rank in range(1, rank.world_size)]
     ):
         time.sleep(rendezvous.POLL_INTERVAL_S)
 
 
-def next_generation(store: Any) -> int:
-    latest = latest_coordinator(store)
+def next_coordinator_generation(store: Any) -> int:
+    latest = read_latest_coordinator(store)
     return 1 if latest is None else latest.generation + 1
 
 
-def latest_coordinator(store: Any) -> TorchrunCoordinator | None:
+def read_latest_coordinator(store: Any) -> TorchrunCoordinatorHandle | None:
     """Returns the newest coordinator, which may have ended; None if there was none."""
     return (
-        msgspec.json.decode(store.get("coordinator"), type=TorchrunCoordinator)
+        msgspec.json.decode(store.get("coordinator"), type=TorchrunCoordinatorHandle)
         if store.check(["coordinator"])
         else None
     )
 
 
-def _arrival_count_key(generation: int, rank: int) -> str:
+def _rank_start_count_store_key(generation: int, rank: int) -> str:
     return f"coordinator/{generation}/came/{rank}"
 
 
-def _replication_address_key(generation: int) -> str:
+def _replication_address_store_key(generation: int) -> str:
     return f"coordinator/{generation}/copies"
 
 
 # --- ranks find the coordinator ---
 
 
-def register_incarnation(store: Any, generation: int, rank: int) -> int:
+def register_and_count_restarts(store: Any, generation: int, rank: int) -> int:
     """Registers this process with a coordinator, and returns how many processes of this rank came before.
 
     Call this once per process.
     """
-    return int(store.add(_arrival_count_key(generation, rank), 1)) - 1
+    return int(store.add(_rank_start_count_store_key(generation, rank), 1)) - 1
 
 
 def wait_for_coordinator(
     store: Any,
     rank: int,
-    local_report: rendezvous.RankReport,
+    local_report: rendezvous.RankHostAndKeyReport,
     timeout_s: float = rendezvous.JOIN_TIMEOUT_S,
     *,
     start_replication: Callable[[ReplicationAddress], None] = lambda address: None,
-) -> tuple[TorchrunCoordinator, int]:
+) -> tuple[TorchrunCoordinatorHandle, int]:
     """Waits until a coordinator runs. Called by all ranks but 0.
 
     Returns the coordinator, and how many earlier processes of this rank have found it. Raises HostError, or the error
@@ -287,18 +287,18 @@ def wait_for_coordinator(
     replicating_generations, fetch_count = set[int](), 0
 
     def poll_replication_address(generation: int) -> None:
-        if generation not in replicating_generations and store.check([_replication_address_key(generation)]):
+        if generation not in replicating_generations and store.check([_replication_address_store_key(generation)]):
             replicating_generations.add(generation)
             start_replication(
-                msgspec.json.decode(store.get(_replication_address_key(generation)), type=ReplicationAddress)
+                msgspec.json.decode(store.get(_replication_address_store_key(generation)), type=ReplicationAddress)
             )
 
     while True:
         try:
-            coordinator = latest_coordinator(store)
+            coordinator = read_latest_coordinator(store)
             if (generation := 0 if coordinator is None else coordinator.generation) != latest:
-                latest, incarnation = generation, register_incarnation(store, generation, rank)
-            if coordinator is not None and _should_connect(
+                latest, incarnation = generation, register_and_count_restarts(store, generation, rank)
+            if coordinator is not None and _should_connect_to_coordinator(
                 rank, coordinator, incarnation, is_new=latest == reported_generation
             ):
                 poll_replication_address(coordinator.generation)
@@ -319,7 +319,9 @@ def wait_for_coordinator(
         time.sleep(rendezvous.POLL_INTERVAL_S)
 
 
-def _should_connect(rank: int, coordinator: TorchrunCoordinator, incarnation: int, *, is_new: bool) -> bool:
+def _should_connect_to_coordinator(
+    rank: int, coordinator: TorchrunCoordinatorHandle, incarnation: int, *, is_new: bool
+) -> bool:
     """True if this rank must connect to this coordinator; False if the rank must wait for the next one.
     ``incarnation``: how many earlier processes of the rank have found this coordinator. ``is_new``: the coordinator was
     started after this process had reported to rank 0. Raises the error that rank 0 has published."""
@@ -327,7 +329,7 @@ def _should_connect(rank: int, coordinator: TorchrunCoordinator, incarnation: in
         if not incarnation:
             raise coordinator.failure.as_error()
         return False
-    if incarnation and rank in coordinator.server_by_rank:
+    if incarnation and rank in coordinator.server_index_by_rank:
         return False  # the run is ending: this rank was a server, and its part of the parameters is lost
     return is_new or coordinator.is_alive
 
@@ -336,36 +338,44 @@ def _should_connect(rank: int, coordinator: TorchrunCoordinator, incarnation: in
 
 
 def start_coordinator(
-    rank: TorchrunRank,
-    local_report: rendezvous.RankReport,
+    rank: TorchrunEnvironment,
+    local_report: rendezvous.RankHostAndKeyReport,
     options: Mapping[str, Any],
     store: Any,
     *,
     insecure: bool,
     has_key: bool,
-) -> TorchrunCoordinator:
+) -> TorchrunCoordinatorHandle:
     """Waits for all ranks, starts the coordinator, and publishes its address. Before it raises HostError or
     ConfigError, it tells the other ranks why."""
-    generation, hosts = next_generation(store), [local_report.host_id] * rank.world_size
+    generation, hosts = next_coordinator_generation(store), [local_report.host_id] * rank.world_size
     try:
         if not rank.is_single_host:
             hosts = rendezvous.gather_rank_hosts(store, generation, rank.world_size, local_report)
     except PacelineError as error:
-        publish_failure(store, rank, error)
+        publish_startup_failure(store, rank, error)
         raise
     try:
         coordinator = _spawn_coordinator_process(rank, hosts, options, store, insecure=insecure, has_key=has_key)
     except PacelineError as error:
-        publish_failure(store, rank, HostError(f"rank 0 could not start the run: {error.what}", why=_SEE_RANK_0_HINT))
+        publish_startup_failure(
+            store, rank, HostError(f"rank 0 could not start the run: {error.what}", why=_SEE_RANK_0_HINT)
+        )
         raise
     publish_coordinator(store, coordinator)
     return coordinator
 
 
 def _spawn_coordinator_process(
-    rank: TorchrunRank, hosts: list[str], options: Mapping[str, Any], store: Any, *, insecure: bool, has_key: bool
-) -> TorchrunCoordinator:
-    generation = next_generation(store)
+    rank: TorchrunEnvironment,
+    hosts: list[str],
+    options: Mapping[str, Any],
+    store: Any,
+    *,
+    insecure: bool,
+    has_key: bool,
+) -> TorchrunCoordinatorHandle:
+    generation = next_coordinator_generation(store)
     environment = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
     key_file = ""
     if not insecure and not has_key:
@@ -400,10 +410,11 @@ def _spawn_coordinator_process(
         address = msgspec.structs.replace(
             msgspec.json.decode(text, type=ReplicationAddress), first_rank_per_node=first_ranks
         )
-        store.set(_replication_address_key(generation), msgspec.json.encode(address))
+        store.set(_replication_address_store_key(generation), msgspec.json.encode(address))
 
     coordinator = _read_startup_reports(process, readable, forward_report)
-    process.returncode = 0  # so that Popen does not wait for the process: ``TorchrunCoordinator.wait_for_exit_code`` does
+    # So that Popen does not wait for the process: ``TorchrunCoordinatorHandle.wait_for_exit_code`` does.
+    process.returncode = 0
     return msgspec.structs.replace(
         coordinator, generation=generation, key_file=key_file, host_by_rank=hosts, file_snapshot=config.file_snapshot
     )
@@ -417,14 +428,18 @@ def local_file_snapshot() -> FileSnapshot:
 
 def _read_startup_reports(
     process: subprocess.Popen[bytes], readable: int, forward_report: Callable[[str, str], None]
-) -> TorchrunCoordinator:
+) -> TorchrunCoordinatorHandle:
     """Waits until all proxies listen. Raises HostError if the coordinator has ended before. ``forward_report`` gets the
     first word and the rest of each line that is meant for the other ranks."""
     directory = ""
     with os.fdopen(readable) as lines:
         while (first_line := lines.readline()).startswith((REPLICATION_REPORT, FETCHING_REPORT)):
             forward_report(*first_line.split(" ", 1))
-        coordinator = msgspec.json.decode(first_line, type=TorchrunCoordinator) if first_line else TorchrunCoordinator()
+        coordinator = (
+            msgspec.json.decode(first_line, type=TorchrunCoordinatorHandle)
+            if first_line
+            else TorchrunCoordinatorHandle()
+        )
         missing = {str(rank) for rank in range(len(coordinator.worker_ports))}
         missing |= {f"s{server}" for server, port in enumerate(coordinator.server_ports) if port}
         while not directory or missing:

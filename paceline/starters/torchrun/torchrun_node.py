@@ -25,7 +25,7 @@ from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
 from paceline.run_lock import is_locked, still_running_error
 from paceline.starters.copies import run_transfer
-from paceline.starters.copies.received_run import RunLocation, RunManifest
+from paceline.starters.copies.received_run import LocalRunPaths, RunManifest
 from paceline.starters.copies.run_transfer import (
     FetchRun,
     GetLatestRun,
@@ -35,7 +35,7 @@ from paceline.starters.copies.run_transfer import (
     RunTransferLink,
     SharedDirectoryResponse,
 )
-from paceline.starters.copies.saved_runs import SavedRun, latest_saved_run
+from paceline.starters.copies.saved_runs import SavedRunDescription, latest_saved_run
 
 # The fraction of the free disk space that a copy must leave free, as for automatic checkpoints.
 _DISK_HEADROOM_FRACTION = 0.5
@@ -58,36 +58,37 @@ class ReplicationAddress(msgspec.Struct, frozen=True):
 class ReplicaNode:
     """Answers the coordinator at ``address`` in a new thread, until the coordinator closes the link or is lost."""
 
-    def __init__(self, rank: int, address: ReplicationAddress, key: JobKey | None, location: RunLocation) -> None:
-        self._coordinator_address, self._run_location, self._pid = address, location, os.getpid()
-        self._new_links = SimpleQueue[RunTransferLink]()
-        self._link_settings = run_transfer.transfer_link_settings(rank, address.job_id, key, self._new_links.put)
-        self._reported_run: SavedRun | None = None  # the saved run that this node has reported to the coordinator
-        self._link: RunTransferLink | None = None
-        self._is_busy = self._is_exiting = False
-        self._thread = threading.Thread(target=self._serve, name="paceline-copies", daemon=True)
+    def __init__(self, rank: int, address: ReplicationAddress, key: JobKey | None, location: LocalRunPaths) -> None:
+        self._coordinator_address, self._run_location, self._creator_pid = address, location, os.getpid()
+        self._new_link_queue = SimpleQueue[RunTransferLink]()
+        self._link_settings = run_transfer.transfer_link_settings(rank, address.job_id, key, self._new_link_queue.put)
+        # The saved run that this node has reported to the coordinator.
+        self._latest_reported_saved_run: SavedRunDescription | None = None
+        self._coordinator_link: RunTransferLink | None = None
+        self._is_handling_request = self._is_exiting = False
+        self._thread = threading.Thread(target=self._serve_coordinator_requests, name="paceline-copies", daemon=True)
         self._thread.start()
 
     def wait_for_last_copy(self) -> None:
         """Waits until the coordinator has closed the link, or has sent nothing for _LAST_COPY_TIMEOUT_S. The last
         checkpoint is written after the workers have ended, and the scheduler may end a node as soon as its processes
         have exited."""
-        if os.getpid() != self._pid:
+        if os.getpid() != self._creator_pid:
             return  # a child process that the script has forked
         self._is_exiting, deadline_s = True, time.monotonic() + _LAST_COPY_TIMEOUT_S
         with suppress(KeyboardInterrupt):
-            while self._link is not None and time.monotonic() < deadline_s:
+            while self._coordinator_link is not None and time.monotonic() < deadline_s:
                 self._thread.join(_POLL_INTERVAL_S)
-                if self._is_busy:
+                if self._is_handling_request:
                     deadline_s = time.monotonic() + _LAST_COPY_TIMEOUT_S
 
-    def _serve(self) -> None:
+    def _serve_coordinator_requests(self) -> None:
         while not self._is_exiting:
             try:
                 connect(self._link_settings, (self._coordinator_address.host, self._coordinator_address.port))
             except (HostError, RuntimeError):  # RuntimeError: Python exits, and starts no more threads
                 return  # gives up silently: if the coordinator is alive, it warns that this node is missing
-            link = self._link = self._new_links.get()
+            link = self._coordinator_link = self._new_link_queue.get()
             try:
                 while True:
                     self._handle_next_request(link)
@@ -95,20 +96,22 @@ class ReplicaNode:
                 if link.link.closed_by_peer:
                     return
             finally:
-                self._link = None
+                self._coordinator_link = None
                 link.link.abort("this node keeps no more copies")
             time.sleep(_POLL_INTERVAL_S)
 
     def _handle_next_request(self, link: RunTransferLink) -> None:
         try:
-            message = link.receive_event(GetLatestRun | FetchRun | ProbeSharedDirectory | RunManifest, None).message
-            self._is_busy = True
+            message = link.receive_expected_event(
+                GetLatestRun | FetchRun | ProbeSharedDirectory | RunManifest, None
+            ).message
+            self._is_handling_request = True
             match message:
                 case GetLatestRun(args=args):
-                    self._reported_run = latest_saved_run(
+                    self._latest_reported_saved_run = latest_saved_run(
                         self._run_location.runs_directory, self._run_location.script_path, args
                     )
-                    link.send(LatestRunResponse(self._reported_run))
+                    link.send(LatestRunResponse(self._latest_reported_saved_run))
                 case FetchRun(checkpoint=checkpoint):
                     self._send_saved_run(link, checkpoint)
                 case ProbeSharedDirectory(run_name=name, marker_file=marker):
@@ -122,13 +125,13 @@ class ReplicaNode:
         except PacelineError:
             pass  # the coordinator knows the error, and tells the user
         finally:
-            self._is_busy = False
+            self._is_handling_request = False
 
     def _send_saved_run(self, link: RunTransferLink, checkpoint: str) -> None:
-        if self._reported_run is None:
-            link.send_refusal(ConfigError("this node has no run of the script"))
-        elif is_locked(directory := self._run_location.runs_directory / self._reported_run.name):
-            link.send_refusal(still_running_error(directory))
+        if self._latest_reported_saved_run is None:
+            link.send_error_to_peer(ConfigError("this node has no run of the script"))
+        elif is_locked(directory := self._run_location.runs_directory / self._latest_reported_saved_run.name):
+            link.send_error_to_peer(still_running_error(directory))
         else:
             run_transfer.send_run(link, directory, checkpoint)
 
@@ -136,7 +139,7 @@ class ReplicaNode:
 def start_replica_node(rank: int, address: ReplicationAddress, key: JobKey | None, options: Mapping[str, Any]) -> None:
     """On a node's first rank, starts sending and receiving checkpoints. ``options``: those of ``paceline.init``."""
     if rank in address.first_rank_per_node:
-        location = RunLocation(local_runs_directory(options, os.environ).absolute(), Path(sys.argv[0]).resolve())
+        location = LocalRunPaths(local_runs_directory(options, os.environ).absolute(), Path(sys.argv[0]).resolve())
         # Runs after the worker has left the run.
         atexit.register(ReplicaNode(rank, address, key, location).wait_for_last_copy)
 

@@ -1,7 +1,8 @@
 """Lets a run under torchrun outlive the coordinator's node, without a shared directory. Runs in the coordinator.
 
-The first rank of every other node connects (``torchrun_node.py``). Before the run, ``fetch_newest`` gets the newest
-checkpoint that any node has. During the run, a thread copies new checkpoints to the connected node of the lowest rank.
+The first rank of every other node connects (``torchrun_node.py``). Before the run, ``fetch_latest_run_from_nodes`` gets
+the newest checkpoint that any node has. During the run, a thread copies new checkpoints to the connected node of the
+lowest rank.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from paceline.errors import ConfigError, HostError, PacelineError, format_warnin
 from paceline.network.job_key import JobKey
 from paceline.network.listener import Listener
 from paceline.starters.copies import run_transfer, saved_runs
-from paceline.starters.copies.received_run import RunLocation, RunManifest
+from paceline.starters.copies.received_run import LocalRunPaths, RunManifest
 from paceline.starters.copies.run_transfer import (
     FetchRun,
     GetLatestRun,
@@ -29,7 +30,7 @@ from paceline.starters.copies.run_transfer import (
     RunTransferLink,
     SharedDirectoryResponse,
 )
-from paceline.starters.copies.saved_runs import CheckpointSource, SavedRun
+from paceline.starters.copies.saved_runs import CheckpointSource, SavedRunDescription
 from paceline.starters.torchrun.torchrun_node import ReplicationAddress
 
 # The fraction of the time spent on copying checkpoints; the run's last copy ignores this limit.
@@ -45,12 +46,12 @@ class ReplicaNodeLinks:
     """The links to ``num_nodes`` other nodes. Listens at ``port``, or at a free port if that is 0 or in use."""
 
     def __init__(self, job: str, host: str, port: int, key: JobKey | None, num_nodes: int) -> None:
-        self._num_expected_nodes, self._links_changed, self._link_by_rank = (
+        self._num_expected_nodes, self._links_changed_condition, self._link_by_rank = (
             num_nodes,
             threading.Condition(),
             dict[int, RunTransferLink](),
         )
-        settings = run_transfer.transfer_link_settings(0, job, key, self._on_node_connected)
+        settings = run_transfer.transfer_link_settings(0, job, key, self._register_node_link)
         try:
             self._listener = Listener(settings, host, port if port < 2**16 else 0)
         except HostError:
@@ -59,13 +60,15 @@ class ReplicaNodeLinks:
 
     def connected_links(self) -> list[RunTransferLink]:
         """Returns the links that have not ended, by rank."""
-        with self._links_changed:
+        with self._links_changed_condition:
             return [link for _, link in sorted(self._link_by_rank.items()) if link.link.end_reason is None]
 
     def wait_until_connected(self, timeout_s: float) -> int:
         """Waits until all nodes are connected, and returns how many are not."""
-        with self._links_changed:
-            self._links_changed.wait_for(lambda: len(self.connected_links()) >= self._num_expected_nodes, timeout_s)
+        with self._links_changed_condition:
+            self._links_changed_condition.wait_for(
+                lambda: len(self.connected_links()) >= self._num_expected_nodes, timeout_s
+            )
             return max(self._num_expected_nodes - len(self.connected_links()), 0)
 
     @property
@@ -73,17 +76,20 @@ class ReplicaNodeLinks:
         return f"let the other nodes reach port {self.address.port} of {self.address.host}; PACELINE_PORT chooses it"
 
     def close(self) -> None:
-        self._listener.close_all(1.0)
+        self._listener.close_with_all_links(1.0)
 
-    def _on_node_connected(self, link: RunTransferLink) -> None:
-        with self._links_changed:
+    def _register_node_link(self, link: RunTransferLink) -> None:
+        with self._links_changed_condition:
             self._link_by_rank[link.link.peer.rank] = link
-            self._links_changed.notify_all()
+            self._links_changed_condition.notify_all()
 
 
-def fetch_newest(
-    nodes: ReplicaNodeLinks, location: RunLocation, on_progress: Callable[[], None], args: tuple[str, ...] | None = None
-) -> Path | SavedRun | None:
+def fetch_latest_run_from_nodes(
+    nodes: ReplicaNodeLinks,
+    location: LocalRunPaths,
+    on_progress: Callable[[], None],
+    args: tuple[str, ...] | None = None,
+) -> Path | SavedRunDescription | None:
     """Finds the script's newest run on any node. Fetches the run's files and its newest intact checkpoint.
 
     Returns the directory of the fetched run. If another node reports that the run has finished, returns that run's
@@ -122,7 +128,7 @@ def fetch_newest(
 
 
 def _fetch_checkpoint(
-    link: RunTransferLink, source: CheckpointSource, location: RunLocation, on_progress: Callable[[], None]
+    link: RunTransferLink, source: CheckpointSource, location: LocalRunPaths, on_progress: Callable[[], None]
 ) -> Path:
     assert source.checkpoint is not None
     sys.stderr.write(f"note: fetching step {source.step} of run {source.run.name!r} from rank {source.rank}\n")
@@ -138,17 +144,17 @@ class CheckpointReplicator:
     warning, and never ends the run. ``log``: tells the user of the first copy to a node."""
 
     def __init__(self, nodes: ReplicaNodeLinks, directory: Path, log: Callable[[str], None], *, is_new: bool) -> None:
-        self._nodes, self._run_directory, self._log = nodes, directory.resolve(), log
-        self._marker_file = self._run_directory / f"{_MARKER_FILE_PREFIX}{secrets.token_hex(8)}"
+        self._replica_node_links, self._run_directory, self._log = nodes, directory.resolve(), log
+        self._shared_directory_probe_file = self._run_directory / f"{_MARKER_FILE_PREFIX}{secrets.token_hex(8)}"
         # the last copy: the link to the receiving node, and the checkpoint's name
-        self._last_copy: tuple[RunTransferLink, str | None] | None = None
+        self._last_copied_link_and_checkpoint: tuple[RunTransferLink, str | None] | None = None
         self._has_had_checkpoint = not is_new  # True once the run has had a checkpoint
-        self._has_warned = self._is_directory_shared = False
+        self._has_warned_of_copy_failure = self._is_directory_shared = False
         self._stop_requested = threading.Event()
         with suppress(OSError):  # ignores a full disk, on which no checkpoint can be written either
             for stale_marker in self._run_directory.glob(f"{_MARKER_FILE_PREFIX}*"):
                 stale_marker.unlink()
-            self._marker_file.touch()
+            self._shared_directory_probe_file.touch()
             if is_new:
                 (self._run_directory / saved_runs.RUN_ID_FILE).write_text(secrets.token_hex(16))
         self._thread = threading.Thread(target=self._replication_loop, name="paceline-copies", daemon=True)
@@ -160,12 +166,14 @@ class CheckpointReplicator:
         with suppress(KeyboardInterrupt):
             self._thread.join()
         with suppress(OSError):
-            self._marker_file.unlink()
+            self._shared_directory_probe_file.unlink()
 
     def _replication_loop(self) -> None:
         # checks early for a shared directory, so that the other nodes need not wait for a last copy
         with suppress(PacelineError):
-            self._is_directory_shared = any(map(self._probe_shared_directory, self._nodes.connected_links()[:1]))
+            self._is_directory_shared = any(
+                map(self._probe_shared_directory, self._replica_node_links.connected_links()[:1])
+            )
         pause_s, is_last = 0.0, False
         while not (self._is_directory_shared or is_last):
             self._stop_requested.wait(pause_s)
@@ -176,47 +184,57 @@ class CheckpointReplicator:
                 if latest_seen or is_last:
                     present = self._checkpoint_names()
                     chosen = latest_seen if not is_last and latest_seen[0] in present else present[-1:]
-                    self._copy_checkpoint(next(iter(chosen), None), is_last=is_last)
+                    self._send_checkpoint_to_replica(next(iter(chosen), None), is_last=is_last)
                 min_pause_s = 0.0
             except PacelineError as error:
                 min_pause_s = _MIN_RETRY_DELAY_S
-                if not self._has_warned:
-                    self._has_warned = True
+                if not self._has_warned_of_copy_failure:
+                    self._has_warned_of_copy_failure = True
                     fix = "" if isinstance(error, NodeLostError) else error.fix
                     _warn("the newest checkpoint is only on this node", why=error.what, fix=fix)
             pause_s = pause_after_copy_s(time.monotonic() - start_s, min_pause_s)
-        self._nodes.close()
+        self._replica_node_links.close()
 
     def _checkpoint_names(self) -> list[str]:
         with suppress(HostError):  # ignored here: the launcher reports the error when it saves a checkpoint
-            return [path.name for path in CheckpointStore(self._run_directory).list_paths()]
+            return [path.name for path in CheckpointStore(self._run_directory).list_checkpoint_paths()]
         return []
 
-    def _copy_checkpoint(self, latest: str | None, *, is_last: bool) -> None:
+    def _send_checkpoint_to_replica(self, latest: str | None, *, is_last: bool) -> None:
         self._has_had_checkpoint = self._has_had_checkpoint or latest is not None
-        is_done = is_last and saved_runs.read_final_step(self._run_directory) is not None
+        is_done = is_last and saved_runs.read_final_step_if_done(self._run_directory) is not None
         if not (self._has_had_checkpoint and (latest or is_done)):
             return
-        link = next(iter(self._nodes.connected_links()), None)
+        link = next(iter(self._replica_node_links.connected_links()), None)
         if link is None:
-            if is_done or (self._last_copy is not None and self._last_copy[1] == latest):
+            if is_done or (
+                self._last_copied_link_and_checkpoint is not None and self._last_copied_link_and_checkpoint[1] == latest
+            ):
                 return  # no progress can be lost: the run is done, or this checkpoint was copied before
-            raise HostError("no other node is connected", fix=self._nodes.firewall_hint)
-        if (link, latest) == self._last_copy and not is_done:
+            raise HostError("no other node is connected", fix=self._replica_node_links.firewall_hint)
+        if (link, latest) == self._last_copied_link_and_checkpoint and not is_done:
             return
         # checks again for a shared directory: a file server may show a new directory late
         self._is_directory_shared = self._probe_shared_directory(link)
         if self._is_directory_shared:
             return
         run_transfer.send_run(link, self._run_directory, latest)
-        if latest and not is_done and (self._last_copy is None or self._last_copy[0] is not link or is_last):
+        if (
+            latest
+            and not is_done
+            and (
+                self._last_copied_link_and_checkpoint is None
+                or self._last_copied_link_and_checkpoint[0] is not link
+                or is_last
+            )
+        ):
             self._log(
                 f"the node of rank {link.link.peer.rank} has a copy of step {saved_runs.parse_checkpoint_step(latest)}"
             )
-        self._last_copy, self._has_warned = (link, latest), False
+        self._last_copied_link_and_checkpoint, self._has_warned_of_copy_failure = (link, latest), False
 
     def _probe_shared_directory(self, link: RunTransferLink) -> bool:
-        link.send(ProbeSharedDirectory(self._run_directory.name, self._marker_file.name))
+        link.send(ProbeSharedDirectory(self._run_directory.name, self._shared_directory_probe_file.name))
         return link.receive(SharedDirectoryResponse).is_shared
 
 

@@ -286,7 +286,7 @@ def _rows(numbers: list[int], *, unique: bool) -> SparseGradient:
 def _bags(numbers: list[int], which: list[int]) -> SparseGradient:
     """Returns the sparse gradient of an ``EmbeddingBag``: ``which`` says which of the values each row has."""
     values = torch.arange(3.0 * (which[-1] + 1), dtype=torch.float64).view(-1, 3) + 1
-    return SparseGradient(torch.tensor(numbers), values, is_coalesced=False, value_indices=torch.tensor(which))
+    return SparseGradient(torch.tensor(numbers), values, is_coalesced=False, value_index_per_row=torch.tensor(which))
 
 
 def _table_of_eight() -> FlatLayout:
@@ -308,9 +308,11 @@ def _send_rows(giver: SparseAllGather, taker: SparseAllGather, sender: int, rows
         place = taker.get_buffer(sender, rows_header(count, start), len(piece))
         assert place is not None
         place[:] = piece
-        taker.on_fragment(sender, rows_header(count, start, ends=start + 5 >= len(payload)), len(piece))
+        taker.validate_and_record_fragment(
+            sender, rows_header(count, start, ends=start + 5 >= len(payload)), len(piece)
+        )
     if not payload:
-        taker.on_fragment(sender, rows_header(0), 0)
+        taker.validate_and_record_fragment(sender, rows_header(0), 0)
 
 
 def rows_header(count: int, start: int = 0, *, ends: bool = True) -> reduce_scatter.SparseRowsFragment:
@@ -342,7 +344,7 @@ def test_average_is_weighted_sum_of_rows(given: list[SparseGradient]) -> None:
         parts.pack_local_gradient(EncodedSparseGradient.from_gradient(given[rank]), 1)
         parts.compute_average(shares, 1)
         other = PrivateGradientBuffer.allocate(_table_of_eight())
-        parts.write_average(other)
+        parts.copy_average_to_slot(other)
         found = torch.zeros(8, 3, dtype=torch.float64)
         (values,) = other.gradient.values()
         averaged = EncodedSparseGradient.from_buffers(other.sparse_indices[0], values, 3).decoded
@@ -371,7 +373,7 @@ def test_invalid_rows_are_rejected(count: int, numbers: list[int]) -> None:
     assert place is not None
     place.cast("i")[:] = memoryview(torch.tensor(numbers, dtype=torch.int32).numpy())
     with pytest.raises(InvalidMessageError, match="of a table with 8"):
-        parts.on_fragment(1, rows_header(count), 16 + abs(count) * 24)
+        parts.validate_and_record_fragment(1, rows_header(count), 16 + abs(count) * 24)
 
 
 @pytest.mark.parametrize(
@@ -393,9 +395,9 @@ def test_incomplete_rows_are_rejected(pieces: list[tuple[reduce_scatter.SparseRo
     parts, _ = _table(0)
     *before, (last, size_bytes) = pieces
     for header, size in before:
-        parts.on_fragment(1, header, size)
+        parts.validate_and_record_fragment(1, header, size)
     with pytest.raises(InvalidMessageError, match="only some have come"):
-        parts.on_fragment(1, last, size_bytes)
+        parts.validate_and_record_fragment(1, last, size_bytes)
 
 
 @pytest.mark.parametrize("places", [PLACEMENTS["2+2"], PLACEMENTS["3"]], ids=["2+2", "3"])

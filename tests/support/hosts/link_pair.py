@@ -14,7 +14,7 @@ from paceline.network.job_key import JobKey
 from paceline.network.link import Link, LinkClosed, LinkEvent, LinkSettings, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.link_session import LinkLimits, Peer
+from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
 
 KEY, OTHER_KEY = JobKey(bytes(range(32))), JobKey(bytes(range(1, 33)))
 JOB = "20261121-train"
@@ -41,7 +41,7 @@ class LinkSide:
     def __init__(self, host: int, *, secure: bool = True, key: JobKey = KEY, **changes: Any) -> None:
         self.events: queue.SimpleQueue[LinkEvent] = queue.SimpleQueue()
         settings: dict[str, Any] = {
-            "identity": Peer(host, "exchange"),
+            "identity": PeerIdentity(host, "exchange"),
             "job_name": JOB,
             "message_types": Push | Word,
             "on_event": self.events.put,

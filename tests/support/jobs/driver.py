@@ -31,12 +31,16 @@ from paceline.core.memory.run_state import RunAbortedError, RunState
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
-from paceline.extensions.columns.party_endpoints import PartyEndpoint, create_party_roles, decode_party_endpoints
+from paceline.extensions.columns.party_endpoints import (
+    PartyEndpoint,
+    decode_party_endpoints,
+    reserve_party_ports_and_roles,
+)
 from paceline.hosts.allreduce.bucket_publisher import OverlappedGradientPusher
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
-from paceline.hosts.proxy.remote_worker_proxy import proxy_remote_worker
+from paceline.hosts.proxy.remote_worker_proxy import serve_remote_worker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers import remote_server_proxy
 from paceline.hosts.servers.remote_server import RemoteServer, ServerStoppedError
@@ -45,10 +49,10 @@ from paceline.network.listener import reserve_port
 from paceline.paces import Sync
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.effects import AbortRun, AllocateMemory, MessageReceived, StopServers
+from paceline.protocol.effects import AbortRun, AllocateSharedMemory, MessageReceived, StopServers
 from paceline.protocol.hosts.server_protocol import is_remote_server
 from paceline.run.session import Run
-from paceline.starters.remote_process import connect_worker
+from paceline.starters.remote_process import connect_worker_to_proxy
 from paceline.system import segment
 from paceline.system.map_via_proc import host_id
 from paceline.system.system_calls import libc
@@ -130,7 +134,7 @@ def run_job(
     results: dict[int, Any] = {}
     notes = HashStore()
     opened = ExitStack()
-    roles = create_party_roles(job, opened)
+    roles = reserve_party_ports_and_roles(job, opened)
     directory = Path(tempfile.mkdtemp())
     errors: list[BaseException] = []
     local_runs: list[Run] = []
@@ -176,7 +180,9 @@ def run_job(
                 if elsewhere:
                     context = replace(
                         context,
-                        pusher_class=OverlappedGradientPusher if isinstance(job.pace, Sync) else MultiHostPusher,
+                        gradient_pusher_class=OverlappedGradientPusher
+                        if isinstance(job.pace, Sync)
+                        else MultiHostPusher,
                     )
                 run = Run(context)
                 local_runs.append(run)
@@ -223,7 +229,7 @@ def run_job(
             effects = coordinator.handle(MessageReceived(role, rank, message))
         for effect in effects:
             match effect:
-                case AllocateMemory(request=request, include_servers=to_servers):
+                case AllocateSharedMemory(request=request, include_servers=to_servers):
                     _send_segment(channels, request, to_servers)
                 case AbortRun(failure=reported):
                     failure = reported
@@ -231,7 +237,8 @@ def run_job(
                     _broadcast_stop(channels, reported.what)
                 case StopServers():
                     _broadcast_stop(channels, "done")
-                    run_state.wake_all()  # as the launcher does: servers sleep, and would look half a second later
+                    # As the launcher does: servers sleep, and would look half a second later.
+                    run_state.wake_all_futex_waiters()
         if errors:
             _broadcast_stop(channels, "failed")
     for thread in threads:
@@ -254,8 +261,8 @@ def _close_groups(run: Run) -> None:
     """Ends the threads of the worker's process groups, as the end of its process would."""
     for dist_optimizer in local_runtime(run).dist_optimizers:
         if isinstance(dist_optimizer, ProcessGroupOptimizer) and hasattr(dist_optimizer, "group_synchronizer"):
-            dist_optimizer.group_synchronizer._groups.close_groups()
-            dist_optimizer.group_synchronizer._groups._gloo_device = None
+            dist_optimizer.group_synchronizer._process_groups.close_groups()
+            dist_optimizer.group_synchronizer._process_groups._gloo_device = None
 
 
 def _replaces_proxy(job: Job, rank: int, hosts: Sequence[str]) -> bool:
@@ -276,7 +283,7 @@ def _run_remote_worker(
 
     def proxy_main() -> None:
         try:
-            proxy_remote_worker(context, endpoint, writable, _KEY, runtimes.append)
+            serve_remote_worker(context, endpoint, writable, _KEY, runtimes.append)
         except BaseException as error:  # noqa: BLE001  the outermost line of a thread that stands for a process
             raised.append(error)
             context.run_state.set_abort()
@@ -288,7 +295,7 @@ def _run_remote_worker(
     with os.fdopen(readable) as lines:
         lines.readline()
     with held:
-        worker = connect_worker(context.rank, 0, "job", ("127.0.0.1", ports[-1]), _KEY, topology)
+        worker = connect_worker_to_proxy(context.rank, 0, "job", ("127.0.0.1", ports[-1]), _KEY, topology)
     assert isinstance(worker, RemoteWorker)  # a thread takes no process's place
     (_proxied[worker.worker],) = runtimes
     run = Run(None, worker.worker)

@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from paceline.extensions.layouts.pipelined_model import pipeline_model
+from paceline.extensions.layouts.pipelined_model import install_model_pipeline
 
 WORDS, LENGTH, WIDTH = 20, 6, 8
 
@@ -77,7 +77,7 @@ def texts(*sizes: int) -> list[Tensor]:
 def pipelined(model: nn.Module, stages: int, parts: int = 3) -> Iterator[list[str]]:
     """Splits the model into stages within the block. Yields the notices to the user."""
     notices: list[str] = []
-    pipeline = pipeline_model(model, stages, parts, notices.append)
+    pipeline = install_model_pipeline(model, stages, parts, notices.append)
     try:
         yield notices
     finally:

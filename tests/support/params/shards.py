@@ -11,7 +11,7 @@ import torch
 from torch import optim
 
 from paceline.core.params import optimizer_probe, optimizers
-from paceline.core.params.dense_chunk import UpdateTarget
+from paceline.core.params.dense_chunk import OptimizerStepTarget
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, build_layout
 from paceline.core.params.optimizer_state import OptimizerStateLayout, SharedOptimizerState
 from paceline.core.params.param_shard import ParamShard
@@ -68,7 +68,7 @@ class ShardedJob:
             optimizers.encode_hyperparameters(optimizers.get_hyperparameters(self.optimizer))
         )
         self.make = lambda groups_to_clone: optimizers.clone_optimizer(vars(self.optimizer), kind, groups_to_clone)
-        items = optimizer_probe.describe_state(
+        items = optimizer_probe.describe_optimizer_state(
             self.table,
             self.groups,
             self.make,
@@ -89,12 +89,14 @@ class ShardedJob:
         for number, parameter in enumerate(self.parameters):
             param_state = self.optimizer.state.get(parameter)
             if param_state:
-                self.state.load_param_state(number, dict(param_state))
+                self.state.write_param_state(number, dict(param_state))
 
     def shards(self, parts: int) -> list[ParamShard]:
         """One a part, with the state as it is."""
         groups = copy.deepcopy(self.groups)
-        target = UpdateTarget(self.table, self.vectors, self.state, self.make, groups, keep_shapes=self.whole)
+        target = OptimizerStepTarget(
+            self.table, self.vectors, self.state, self.make, groups, keeps_param_shapes=self.whole
+        )
         made = [ParamShard(target, share, self.chunk_bytes) for share in group_into_shards(self.blocks, parts)]
         for shard in made:
             shard.reload_state()

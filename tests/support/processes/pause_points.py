@@ -26,7 +26,8 @@ PAUSE_EPOCHS = (1, 3, 5)
 
 
 def prepare(runner: Runner, places: Sequence[int] = PAUSE_EPOCHS) -> None:
-    """For scripts that import ``stand`` from ``progress_line``, and call it at these places (epochs, steps)."""
+    """For scripts that import ``stand`` from ``compute_progress_line_data``, and call it at these places (epochs,
+    steps)."""
     runner.write("standing.py", PAUSE_MODULE)
     for place in places:
         os.mkfifo(runner.cwd / f"place-{place}")

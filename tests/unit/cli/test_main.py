@@ -11,8 +11,8 @@ import pytest
 
 import paceline
 from paceline.cli.main import main, run_command_line
-from paceline.cli.parsing.command_table import subcommands
-from paceline.cli.parsing.options import OPTION_FIELDS, OUTPUT_SWITCHES, flag_name
+from paceline.cli.parsing.command_table import subcommand_names
+from paceline.cli.parsing.options import OPTION_FIELDS, OUTPUT_SWITCHES, option_to_flag
 from paceline.errors import ConfigError
 from paceline.network.job_key import read_job_key
 
@@ -55,7 +55,7 @@ def test_help_lists_common_commands_first(capsys: pytest.CaptureFixture[str]) ->
     assert run_command_line(["--help"]) == 0
     listed = re.findall(r"^  ([a-z][\w-]+) {2,}\S", capsys.readouterr().out, re.MULTILINE)
     assert listed[:5] == ["run", "resume", "runs", "plan", "demo"]
-    assert sorted(listed) == sorted(subcommands(""))
+    assert sorted(listed) == sorted(subcommand_names(""))
 
 
 @pytest.mark.parametrize("command", ["run", "demo"])
@@ -67,7 +67,7 @@ def test_help_shows_common_options_and_help_all_shows_all(capsys: pytest.Capture
     common, everything = explained
     assert {"--workers", "--pace", "--steps"} < common < everything
     # The older name.
-    assert {flag_name(name) for name in (*OPTION_FIELDS, *OUTPUT_SWITCHES)} - everything == {"--servers-apart"}
+    assert {option_to_flag(name) for name in (*OPTION_FIELDS, *OUTPUT_SWITCHES)} - everything == {"--servers-apart"}
     assert len(common) == (4 if command == "demo" else 12)
 
 

@@ -21,14 +21,14 @@ from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.hosts.allreduce.peers import PEER_ROLE, PeerLinks
 from paceline.hosts.links.rebuild_optimizer import rebuild_optimizer
 from paceline.network.link import PeerConnected
-from paceline.network.tensor_inbox import TensorInbox, make_meta_state, send_tensor
+from paceline.network.tensor_inbox import TensorInbox, make_meta_optimizer_state, send_tensor
 from paceline.protocol.hosts import mirror_messages, reduce_scatter, remote_messages
-from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 from paceline.protocol.hosts.rpc_methods import (
     Notifications,
     OptimizerDescription,
     ParameterDescription,
-    PushedGradients,
+    PushedGradientsInfo,
     RpcMethods,
 )
 from tests.fuzz import worker_messages
@@ -95,8 +95,8 @@ def test_invalid_reducer_message_ends_link(message: reduce_scatter.ReducerMessag
         worker_messages.ReducerTarget()(encode_conversation(1, message, payload))
 
 
-@pytest.mark.parametrize("peer", [Peer(7, PEER_ROLE), Peer(1, "worker")])
-def test_reducers_refuse_unknown_peers(peer: Peer) -> None:
+@pytest.mark.parametrize("peer", [PeerIdentity(7, PEER_ROLE), PeerIdentity(1, "worker")])
+def test_reducers_refuse_unknown_peers(peer: PeerIdentity) -> None:
     link: Any = SimpleNamespace(peer=peer)
     peers = PeerLinks.__new__(PeerLinks)
     peers.rank, peers.peer_ranks, peers._links = 0, [1, 2], {}
@@ -168,13 +168,13 @@ def test_invalid_state_document_is_refused(document: Any) -> None:
     with pytest.raises(ConfigError):
         TensorInbox().take_optimizer_state("state", document, [nn.Parameter(torch.zeros(1))])
     with pytest.raises(ConfigError):
-        make_meta_state("state", document, [nn.Parameter(torch.zeros(1))])
+        make_meta_optimizer_state("state", document, [nn.Parameter(torch.zeros(1))])
 
 
 @pytest.mark.parametrize("shape", [[2**40], [2**61, 2**61], [2**61, 0, 2**61]], ids=str)
 def test_state_of_impossible_size_is_refused(shape: list[int]) -> None:
     with pytest.raises(ConfigError, match="of more than 256 GB"):
-        make_meta_state("state", [{}, {"a": ("float32", shape)}], [])
+        make_meta_optimizer_state("state", [{}, {"a": ("float32", shape)}], [])
 
 
 @pytest.mark.parametrize("dtype", ["O", "V8", "i8,i8", "nothing"])
@@ -254,19 +254,19 @@ ABSURD: dict[str, Callable[[RpcMethods], Any]] = {
     "received a request for loader 3 before its epoch has begun": lambda proxy: proxy.needs_dummy_batch(3),
     "named exchange 4, which does not exist": lambda proxy: proxy.get_optimizer_state(4),
     "named store 5": lambda proxy: proxy.pull_store(5, 0),
-    "received 9 gradients": lambda proxy: proxy.step_optimizer(0, False, PushedGradients(b"\1" * 9), b"", b""),
+    "received 9 gradients": lambda proxy: proxy.step_optimizer(0, False, PushedGradientsInfo(b"\1" * 9), b"", b""),
     "received a request for the norm of 3 parameters": lambda proxy: proxy.grad_norm(
-        0, PushedGradients(), b"\1\1\1", 2.0
+        0, PushedGradientsInfo(), b"\1\1\1", 2.0
     ),
     "received invalid optimizer settings": lambda proxy: proxy.step_optimizer(
-        0, False, PushedGradients(), b"\xc1", b""
+        0, False, PushedGradientsInfo(), b"\xc1", b""
     ),
     "received an invalid list of parameters": lambda proxy: proxy.broadcast(b"\xc1", []),
     "received 2 checksums for 0 tensors": lambda proxy: proxy.broadcast(
         msgspec.msgpack.encode(build_layout([])), [1, 2]
     ),
     "cannot average gradients with workers [7]": lambda proxy: proxy.wrap_optimizer(
-        OptimizerDescription("torch.optim.sgd:SGD", b"\x91\x80", [], None, b"", host_ranks=[7])
+        OptimizerDescription("torch.optim.sgd:SGD", b"\x91\x80", [], None, b"", same_host_ranks=[7])
     ),
 }
 
@@ -315,7 +315,7 @@ def test_proxy_refuses_rows_outside_table(
         send_tensor(run.worker.runtime.channel.link, "values/0/0", torch.zeros(values, 2))
         with pytest.raises(ConfigError) as refused:
             run.worker.runtime.proxy.step_optimizer(
-                0, False, PushedGradients(b"\1", {0: announced}, is_finite=finite), b"", b""
+                0, False, PushedGradientsInfo(b"\1", {0: announced}, is_finite=finite), b"", b""
             )
         return str(refused.value)
 
@@ -337,7 +337,7 @@ def test_proxy_refuses_invalid_notifications(note: Callable[[Notifications], Non
         net, _, _ = run.wrap(
             net, optim.SGD(net.parameters(), lr=0.1), DataLoader(TensorDataset(torch.zeros(4, 2)), batch_size=2)
         )
-        note(run.worker.runtime.notifications)
+        note(run.worker.runtime.notification_stub)
         with pytest.raises(ConfigError) as refused:
             run.worker.runtime.proxy.barrier()
         return str(refused.value)
@@ -349,12 +349,12 @@ def test_proxy_refuses_invalid_notifications(note: Callable[[Notifications], Non
 @pytest.mark.parametrize(
     "status",
     [
-        remote_messages.RemoteStatus(updated_optimizers={1: []}),
-        remote_messages.RemoteStatus(updated_optimizers={-1: []}),
-        remote_messages.RemoteStatus(updated_optimizers={0: [5]}),
-        remote_messages.RemoteStatus(parameters_sent={1: mirror_messages.ParametersSent(1, 0, True)}),
-        remote_messages.RemoteStatus(unshared_optimizers=[3]),
-        remote_messages.RemoteStatus(mirror_steps={0: mirror_messages.ApplyStep(1, 0, [], b"")}),
+        remote_messages.RemoteStatus(changed_tables_by_optimizer={1: []}),
+        remote_messages.RemoteStatus(changed_tables_by_optimizer={-1: []}),
+        remote_messages.RemoteStatus(changed_tables_by_optimizer={0: [5]}),
+        remote_messages.RemoteStatus(sent_version_by_optimizer={1: mirror_messages.ParametersSent(1, 0, True)}),
+        remote_messages.RemoteStatus(optimizers_leaving_allreduce=[3]),
+        remote_messages.RemoteStatus(mirror_step_by_optimizer={0: mirror_messages.ApplyStep(1, 0, [], b"")}),
     ],
     ids=str,
 )
@@ -380,7 +380,7 @@ def test_impossible_average_is_refused(weights: list[float]) -> None:
         net, _ = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
         worker = run.worker.runtime
         with pytest.raises(HostError, match="asked for the average"):
-            worker._aggregator.handle_gradient_request(
+            worker._host_aggregator.handle_gradient_request(
                 mirror_messages.SendAverage(0, 1, weights), worker.dist_optimizers[0]
             )
         return True

@@ -19,13 +19,13 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.errors import WorkersLost
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel, RankInUseError
-from paceline.hosts.proxy.remote_worker_proxy import proxy_remote_worker
+from paceline.hosts.proxy.remote_worker_proxy import serve_remote_worker
 from paceline.network.connect import connect
 from paceline.network.link import LinkClosed, LinkSettings
 from paceline.network.listener import reserve_port
 from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.system import segment
 
 
@@ -45,7 +45,7 @@ class Proxy:
         self._lines = os.fdopen(readable)
         endpoint = ProxyEndpoints("127.0.0.1", [self.address[1]], "job", os.getpid(), insecure=True)
         self._thread = ThreadPoolExecutor(1)
-        self.ended = self._thread.submit(proxy_remote_worker, context, endpoint, self._report, None, lambda _: None)
+        self.ended = self._thread.submit(serve_remote_worker, context, endpoint, self._report, None, lambda _: None)
         assert self.sent_to_starter() == "0 waits"
 
     def sent_to_starter(self) -> str:
@@ -56,7 +56,7 @@ class Proxy:
         """Connects a process that wants to be worker ``rank``."""
         line = ProxyChannel(rank)
         end = LinkSettings(
-            identity=Peer(rank, "worker"),
+            identity=PeerIdentity(rank, "worker"),
             job_name="job",
             message_types=remote_messages.AnyRemoteMessage,
             on_event=line.on_event,

@@ -6,17 +6,17 @@ import pytest
 
 from paceline.errors import HostError
 from paceline.network.advertised_address import (
-    Interface,
+    NetworkInterface,
     choose_address,
     default_route_interface,
     list_local_interfaces,
 )
 
-LO = Interface("lo", ("127.0.0.1", "::1"))
-ETH = Interface("eth0", ("fe80::1", "2001:db8::5", "10.0.0.5"), speed_mbit=1000)
-IB = Interface("ib0", ("192.168.7.5",), speed_mbit=100_000)
-DOCKER = Interface("docker0", ("172.17.0.1",), speed_mbit=10_000)
-DOWN = Interface("eth9", ("10.9.0.1",), is_up=False, speed_mbit=400_000)
+LO = NetworkInterface("lo", ("127.0.0.1", "::1"))
+ETH = NetworkInterface("eth0", ("fe80::1", "2001:db8::5", "10.0.0.5"), speed_mbit=1000)
+IB = NetworkInterface("ib0", ("192.168.7.5",), speed_mbit=100_000)
+DOCKER = NetworkInterface("docker0", ("172.17.0.1",), speed_mbit=10_000)
+DOWN = NetworkInterface("eth9", ("10.9.0.1",), is_up=False, speed_mbit=400_000)
 
 
 @pytest.mark.parametrize(
@@ -33,12 +33,18 @@ DOWN = Interface("eth9", ("10.9.0.1",), is_up=False, speed_mbit=400_000)
         ([LO, ETH, IB], "2001:db8::5", None, "2001:db8::5", "chosen by"),
         ([LO, ETH], "127.0.0.1", None, "127.0.0.1", "chosen by"),
         ([LO, DOCKER], "docker0", None, "172.17.0.1", "chosen by"),
-        ([LO, Interface("a", ("10.1.1.1",)), Interface("b", ("10.1.1.2",))], None, None, "10.1.1.1", "the first of 2"),
-        ([LO, Interface("a", ("fe80::7",))], None, None, "127.0.0.1", "only this machine"),
+        (
+            [LO, NetworkInterface("a", ("10.1.1.1",)), NetworkInterface("b", ("10.1.1.2",))],
+            None,
+            None,
+            "10.1.1.1",
+            "the first of 2",
+        ),
+        ([LO, NetworkInterface("a", ("fe80::7",))], None, None, "127.0.0.1", "only this machine"),
     ],
 )
 def test_address_is_chosen_with_reason(
-    interfaces: list[Interface], wanted: str | None, route: str | None, address: str, reason: str
+    interfaces: list[NetworkInterface], wanted: str | None, route: str | None, address: str, reason: str
 ) -> None:
     found = choose_address(interfaces, wanted, route)
     assert found.address == address

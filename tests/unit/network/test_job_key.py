@@ -121,6 +121,6 @@ def test_key_is_never_printed(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_derivation_depends_only_on_key_and_purpose() -> None:
     key, other = JobKey(SECRET), JobKey(SECRET[::-1])
-    assert key.derive("a") == JobKey(SECRET).derive("a")
-    assert len({key.derive("a"), key.derive("b"), other.derive("a"), SECRET}) == 4
+    assert key.derive_subkey("a") == JobKey(SECRET).derive_subkey("a")
+    assert len({key.derive_subkey("a"), key.derive_subkey("b"), other.derive_subkey("a"), SECRET}) == 4
     assert key.fingerprint == JobKey(SECRET).fingerprint != other.fingerprint

@@ -8,7 +8,7 @@ from paceline.protocol.allreduce_commit import (
     READY,
     AllReduceAttempt,
     are_latest_params_lost,
-    can_form_group,
+    check_can_form_group,
     has_succeeded,
     step_allreduce_id,
 )
@@ -47,14 +47,14 @@ def test_member_death_fails_attempt_only_without_average() -> None:
 
 
 def test_group_forms_when_all_are_ready_and_alive() -> None:
-    assert isinstance(can_form_group(FIRST, [FIRST.encode_stage(READY), 0], nobody), Waiting)
-    assert can_form_group(FIRST, [FIRST.encode_stage(READY), FIRST.encode_stage(READY)], nobody) is True
+    assert isinstance(check_can_form_group(FIRST, [FIRST.encode_stage(READY), 0], nobody), Waiting)
+    assert check_can_form_group(FIRST, [FIRST.encode_stage(READY), FIRST.encode_stage(READY)], nobody) is True
     assert (
-        can_form_group(FIRST, [FIRST.encode_stage(READY), FIRST.encode_stage(READY)], lambda worker: worker == 1)
+        check_can_form_group(FIRST, [FIRST.encode_stage(READY), FIRST.encode_stage(READY)], lambda worker: worker == 1)
         is False
     )
-    assert can_form_group(FIRST, [FIRST.encode_stage(READY), FIRST.encode_stage(FAILED)], nobody) is False
-    assert can_form_group(FIRST, [FIRST.encode_stage(READY), SECOND.encode_stage(READY)], nobody) is False
+    assert check_can_form_group(FIRST, [FIRST.encode_stage(READY), FIRST.encode_stage(FAILED)], nobody) is False
+    assert check_can_form_group(FIRST, [FIRST.encode_stage(READY), SECOND.encode_stage(READY)], nobody) is False
 
 
 def test_norms_are_ordered_between_consecutive_pushes() -> None:

@@ -8,14 +8,14 @@ import pytest
 
 from paceline.protocol import audit
 from paceline.protocol.audit import AuditVote
-from paceline.protocol.batch_claims import BatchClaim, BatchClaims, OpenStep, words_needed
+from paceline.protocol.batch_claims import BatchClaim, BatchClaims, OpenStep, claim_table_num_words
 from paceline.protocol.sync_steps import Waiting
 
 MEMBERS = [0, 1, 2]
 
 
 def new_claims() -> BatchClaims:
-    return BatchClaims(memoryview(bytearray(8 * words_needed(3, 6))).cast("Q"), 3)
+    return BatchClaims(memoryview(bytearray(8 * claim_table_num_words(3, 6))).cast("Q"), 3)
 
 
 def compute_all(claims: BatchClaims, step: OpenStep, worker: int) -> list[int]:
@@ -38,8 +38,8 @@ def test_fast_worker_steals_last_batches_but_not_first(takes_over: bool, batches
 
 def test_claim_has_member_index_and_valid_spare_batch() -> None:
     claims, step = new_claims(), OpenStep(1, 2)
-    assert claims.make_claim(step, 2, [0, 2], 1) == BatchClaim(1, 1, 2)
-    assert claims.make_claim(step, 2, MEMBERS, None) == BatchClaim(0, 2, 3, is_spare=True)
+    assert claims.make_claim_message(step, 2, [0, 2], 1) == BatchClaim(1, 1, 2)
+    assert claims.make_claim_message(step, 2, MEMBERS, None) == BatchClaim(0, 2, 3, is_spare=True)
 
 
 def test_mismatch_excludes_worker_for_step_then_permanently() -> None:
@@ -47,12 +47,12 @@ def test_mismatch_excludes_worker_for_step_then_permanently() -> None:
     for findings in (1, 2):
         step = OpenStep(findings, 3, audited_batch=0)
         assert isinstance(claims.next_batch(step, 1, MEMBERS), int)
-        assert [claims.add_vote(step, vote) for vote in (AuditVote(1, 9), AuditVote(0, 5), AuditVote(2, 5))] == [
+        assert [claims.add_audit_vote(step, vote) for vote in (AuditVote(1, 9), AuditVote(0, 5), AuditVote(2, 5))] == [
             [],
             [],
             [1],
         ]
-        assert claims.num_mismatches(1) == findings
+        assert claims.num_failed_audits(1) == findings
         assert isinstance(claims.next_batch(step, 1, MEMBERS), Waiting)
     assert isinstance(claims.next_batch(OpenStep(3, 3), 1, MEMBERS), Waiting)
     assert claims.next_batch(OpenStep(3, 3), 1, [1]) == 0  # unless no other worker is left
@@ -70,18 +70,22 @@ def test_stored_gradient_is_replaced_only_if_two_workers_agree() -> None:
     for batch in (0, 1):
         claims.mark_stored(step, batch, AuditVote(0, 9), 0)
     for vote in (AuditVote(0, 9), AuditVote(1, 5)):
-        claims.add_vote(step, vote)
-    assert [claims.must_store(step, 0, MEMBERS, AuditVote(2, digest)) for digest in (5, 9, 7)] == [True, False, False]
-    assert not claims.must_store(step, 1, MEMBERS, AuditVote(2, 5))
+        claims.add_audit_vote(step, vote)
+    assert [claims.must_store_gradient(step, 0, MEMBERS, AuditVote(2, digest)) for digest in (5, 9, 7)] == [
+        True,
+        False,
+        False,
+    ]
+    assert not claims.must_store_gradient(step, 1, MEMBERS, AuditVote(2, 5))
     claims.invalidate_gradient(1)
-    assert claims.must_store(step, 1, MEMBERS, AuditVote(2, 5))
+    assert claims.must_store_gradient(step, 1, MEMBERS, AuditVote(2, 5))
 
 
 def test_complete_step_accepts_no_gradients_or_votes() -> None:
     claims, step = new_claims(), OpenStep(1, 3, audited_batch=0)
     claims.mark_complete(step)
-    claims.add_vote(step, AuditVote(0, 5))
-    assert not claims.must_store(step, 0, MEMBERS, AuditVote(0, 5))
+    claims.add_audit_vote(step, AuditVote(0, 5))
+    assert not claims.must_store_gradient(step, 0, MEMBERS, AuditVote(0, 5))
     assert claims.audit_votes(step) == []
 
 
@@ -90,7 +94,7 @@ def test_differing_settings_for_batch_are_detected() -> None:
     for settings in (7, 8):
         claims.mark_stored(step, 0, AuditVote(0, 0), 7)
         claims.mark_stored(step, 1, AuditVote(1, 0), settings)
-        assert claims.have_same_settings(step) == (settings == 7)
+        assert claims.have_same_hyperparameters(step) == (settings == 7)
 
 
 def test_audit_rate_matches_setting_and_is_uniform() -> None:

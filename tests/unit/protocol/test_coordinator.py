@@ -11,14 +11,14 @@ from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import (
     AbortRun,
     AddProcess,
-    AllocateMemory,
+    AllocateSharedMemory,
     CoordinatorEvent,
     DropDeadWorker,
     Effect,
     MessageReceived,
     RemoveWorker,
     ReplaceProcess,
-    SendMemory,
+    SendSharedMemory,
     SetServerGroup,
     ShowMessage,
     StopServers,
@@ -64,7 +64,7 @@ def test_memory_is_allocated_once_on_last_request(order: tuple[int, ...]) -> Non
     coordinator = Coordinator(3, 0)
     assert effects(coordinator, *(wrap(rank) for rank in order[:2])) == []
     (given_,) = coordinator.handle(wrap(order[2]))
-    assert given_ == AllocateMemory(
+    assert given_ == AllocateSharedMemory(
         messages.RequestMemory(1, "exchange", b"spec of 0", 100, "SGD over 7 parameters"),
         include_servers=False,
         workers=(0, 1, 2),
@@ -76,7 +76,7 @@ def test_memory_is_allocated_once_on_last_request(order: tuple[int, ...]) -> Non
 )
 def test_servers_get_optimizer_memory_but_no_copies(kind: str, servers: int, to_servers: bool) -> None:
     (given_,) = effects(Coordinator(2, servers), wrap(0, kind=kind), wrap(1, kind=kind))
-    assert isinstance(given_, AllocateMemory)
+    assert isinstance(given_, AllocateSharedMemory)
     assert given_.include_servers is to_servers
 
 
@@ -86,9 +86,9 @@ def test_single_worker_gets_memory_at_once() -> None:
 
 def test_collectives_with_different_ids_are_independent() -> None:
     coordinator = Coordinator(2, 0)
-    assert effects(coordinator, wrap(0, 1), wrap(1, 1)) == [AllocateMemory(wrap(0, 1).message, False, (0, 1))]
+    assert effects(coordinator, wrap(0, 1), wrap(1, 1)) == [AllocateSharedMemory(wrap(0, 1).message, False, (0, 1))]
     assert coordinator.handle(wrap(1, 2)) == []
-    assert coordinator.handle(wrap(0, 2)) == [AllocateMemory(wrap(0, 2).message, False, (0, 1))]
+    assert coordinator.handle(wrap(0, 2)) == [AllocateSharedMemory(wrap(0, 2).message, False, (0, 1))]
 
 
 def test_mismatched_wrap_kinds_abort_and_name_worker() -> None:
@@ -100,7 +100,7 @@ def test_mismatched_wrap_kinds_abort_and_name_worker() -> None:
     assert (
         abort.failure.what == "worker 2 is in run.wrap (4 tensors), but worker 0 is in run.wrap (SGD over 7 parameters)"
     )
-    assert not any(isinstance(effect, AllocateMemory) for effect in found)
+    assert not any(isinstance(effect, AllocateSharedMemory) for effect in found)
 
 
 @pytest.mark.parametrize("finished_first", [True, False])
@@ -270,15 +270,15 @@ def test_restart_limit_is_per_worker() -> None:
 def test_joining_worker_gets_existing_memory() -> None:
     coordinator = Coordinator(2, 0, restarts=1)
     effects(coordinator, wrap(0), wrap(1), wrap(0, 2, "copy"), died(1, -9))
-    assert coordinator.handle(wrap(1)) == [SendMemory(1, 1)]
-    assert coordinator.handle(wrap(1, 2, "copy")) == [AllocateMemory(wrap(0, 2, "copy").message, False, (0, 1))]
+    assert coordinator.handle(wrap(1)) == [SendSharedMemory(1, 1)]
+    assert coordinator.handle(wrap(1, 2, "copy")) == [AllocateSharedMemory(wrap(0, 2, "copy").message, False, (0, 1))]
 
 
 def test_wrap_request_of_dead_worker_must_be_repeated() -> None:
     coordinator = Coordinator(2, 0, restarts=1)
     assert effects(coordinator, wrap(1), died(1, -9))[-1] == ReplaceProcess(1)
     assert coordinator.handle(wrap(0)) == []
-    assert coordinator.handle(wrap(1)) == [AllocateMemory(wrap(0).message, False, (0, 1))]
+    assert coordinator.handle(wrap(1)) == [AllocateSharedMemory(wrap(0).message, False, (0, 1))]
 
 
 def test_joining_worker_with_different_wrap_aborts() -> None:
@@ -295,7 +295,7 @@ def test_run_continues_with_min_workers() -> None:
     assert given_up == DropDeadWorker(3)
     assert DropDeadWorker(2) in coordinator.handle(died(2, -9))
     assert coordinator.handle(wrap(0)) == []
-    assert coordinator.handle(wrap(1)) == [AllocateMemory(wrap(0).message, False, (0, 1))]
+    assert coordinator.handle(wrap(1)) == [AllocateSharedMemory(wrap(0).message, False, (0, 1))]
     assert aborts(coordinator.handle(died(1, -9)))
 
 
@@ -313,7 +313,7 @@ def test_lost_remote_worker_is_awaited_once() -> None:
 def test_wrap_does_not_wait_for_abandoned_worker() -> None:
     coordinator = Coordinator(3, 0, min_workers=1)
     found = effects(coordinator, wrap(1), wrap(2), died(0, -9))
-    assert found[1:] == [DropDeadWorker(0), AllocateMemory(wrap(1).message, False, (1, 2))]
+    assert found[1:] == [DropDeadWorker(0), AllocateSharedMemory(wrap(1).message, False, (1, 2))]
 
 
 def test_run_is_done_when_remaining_workers_exit() -> None:
@@ -344,7 +344,7 @@ def test_script_error_at_startup_is_reported_at_once() -> None:
 def test_no_replacement_after_user_stop() -> None:
     coordinator = Coordinator(2, 0, restarts=3)
     allocated, notice = effects(coordinator, wrap(0), wrap(1), messages.Interrupt(1), messages.Interrupt(1))
-    assert allocated == AllocateMemory(wrap(0).message, False, (0, 1))
+    assert allocated == AllocateSharedMemory(wrap(0).message, False, (0, 1))
     assert isinstance(notice, ShowMessage)
     assert notice.kind == "interrupt"
     assert coordinator.handle(died(1, -9))[1:] == [DropDeadWorker(1)]
@@ -416,7 +416,7 @@ def test_scaling_adds_lowest_ranks_and_removes_highest() -> None:
     effects(coordinator, wrap(0), wrap(1))
     assert coordinator.handle(messages.ScaleRequest(4)) == [AddProcess(2), AddProcess(3)]
     assert coordinator.joining_workers == {2, 3}
-    assert coordinator.handle(wrap(2)) == [SendMemory(2, 1)]
+    assert coordinator.handle(wrap(2)) == [SendSharedMemory(2, 1)]
     effects(coordinator, joined(2), joined(3))
     assert coordinator.handle(messages.ScaleRequest(1)) == [RemoveWorker(3), RemoveWorker(2), RemoveWorker(1)]
 
@@ -425,9 +425,9 @@ def test_wrap_waits_for_joining_but_not_leaving_workers() -> None:
     coordinator = Coordinator(2, 0)
     effects(coordinator, wrap(0), wrap(1), messages.ScaleRequest(3), wrap(2))
     assert effects(coordinator, wrap(0, 2), wrap(1, 2)) == []
-    assert coordinator.handle(wrap(2, 2)) == [AllocateMemory(wrap(0, 2).message, False, (0, 1, 2))]
+    assert coordinator.handle(wrap(2, 2)) == [AllocateSharedMemory(wrap(0, 2).message, False, (0, 1, 2))]
     effects(coordinator, joined(2), messages.ScaleRequest(1), wrap(0, 3), finished(2))
-    assert coordinator.handle(finished(1)) == [AllocateMemory(wrap(0, 3).message, False, (0,))]
+    assert coordinator.handle(finished(1)) == [AllocateSharedMemory(wrap(0, 3).message, False, (0,))]
 
 
 def test_removed_worker_is_not_lost_and_may_rejoin() -> None:
@@ -451,7 +451,7 @@ def test_added_worker_start_failure_does_not_end_run() -> None:
     found = coordinator.handle(died(1, 1))
     assert found[-1] == DropDeadWorker(1)
     assert not aborts(found)
-    assert coordinator.desired_workers == 1
+    assert coordinator.desired_num_workers == 1
 
 
 def test_servers_scale_with_workers_or_alone() -> None:
@@ -467,7 +467,7 @@ def test_servers_scale_with_workers_or_alone() -> None:
     assert coordinator.handle(messages.ScaleRequest(servers=1)) == [SetServerGroup(encode_server_group(2, 1), 1)]
     left = coordinator.handle(died(1, 0, "server"))
     assert left == [ShowMessage("leave", "server 1 has left; 1 goes on", "server", 1)]
-    assert coordinator.desired_servers == 1
+    assert coordinator.desired_num_servers == 1
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from paceline.protocol.nonfinite_policy import (
     NonfiniteAction,
     append_to_history,
     choose_action,
-    num_consecutive,
+    num_consecutive_nonfinite,
 )
 
 
@@ -23,7 +23,7 @@ def history_from(text: str) -> int:
 
 @pytest.mark.parametrize(("text", "row"), [("", 0), (".", 0), ("x", 1), ("x.xx", 2), ("xxx", 3), ("xxx.", 0)])
 def test_finite_gradient_resets_consecutive_count(text: str, row: int) -> None:
-    assert num_consecutive(history_from(text)) == row
+    assert num_consecutive_nonfinite(history_from(text)) == row
 
 
 def test_old_nonfinite_gradients_are_forgotten() -> None:

@@ -7,13 +7,13 @@ import pytest
 from paceline.protocol.overlap_rules import (
     ExpectedStep,
     can_overlap_next_step,
-    encode_status,
+    encode_overlap_status,
     is_overlap_valid,
     is_status_current,
 )
 
 HALF = ExpectedStep("0/0-0.1-0", (8.0, 8.0))
-DONE = encode_status(7, is_final=True, has_started=True)
+DONE = encode_overlap_status(7, is_final=True, has_started=True)
 
 
 def test_overlapped_sums_are_valid_when_as_expected() -> None:
@@ -23,9 +23,9 @@ def test_overlapped_sums_are_valid_when_as_expected() -> None:
 @pytest.mark.parametrize(
     "status",
     [
-        encode_status(7, is_final=True, has_started=False),
-        encode_status(7, is_final=False, has_started=True),
-        encode_status(6, is_final=True, has_started=True),
+        encode_overlap_status(7, is_final=True, has_started=False),
+        encode_overlap_status(7, is_final=False, has_started=True),
+        encode_overlap_status(6, is_final=True, has_started=True),
         0,
     ],
 )
@@ -40,8 +40,8 @@ def test_unexpected_workers_or_weights_invalidate_sums(actual: ExpectedStep) -> 
 
 def test_next_step_overlaps_if_gradients_unchanged_after_backward() -> None:
     final, changed = (
-        encode_status(7, is_final=True, has_started=False),
-        encode_status(7, is_final=False, has_started=True),
+        encode_overlap_status(7, is_final=True, has_started=False),
+        encode_overlap_status(7, is_final=False, has_started=True),
     )
     assert can_overlap_next_step(7, [final, DONE])
     assert not can_overlap_next_step(7, [final, changed])
@@ -49,5 +49,5 @@ def test_next_step_overlaps_if_gradients_unchanged_after_backward() -> None:
 
 
 def test_status_word_is_valid_for_one_step() -> None:
-    assert is_status_current(encode_status(7, is_final=False, has_started=False), 7)
+    assert is_status_current(encode_overlap_status(7, is_final=False, has_started=False), 7)
     assert not is_status_current(DONE, 8)

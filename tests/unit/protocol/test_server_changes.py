@@ -70,7 +70,7 @@ def test_repeatedly_dying_server_is_not_replaced() -> None:
     servers = ServerScaler(2, restarts=1)
     assert actions(died(servers, 1)) == [ReplaceProcess(1, "server")]
     assert died(servers, 1) == []
-    servers.deaths.clear()  # a worker has got on
+    servers.consecutive_deaths_by_server.clear()  # a worker has got on
     assert actions(died(servers, 1)) == [ReplaceProcess(1, "server")]
     assert servers.on_server_exit(0, -9, "killed", may_replace=False) == []
 

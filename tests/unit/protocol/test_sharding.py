@@ -11,8 +11,8 @@ from paceline.protocol.sharding import (
     ShardAssignment,
     ShardingHistory,
     can_shard_epoch,
-    encode_end_of_shard,
-    has_resharded_batches,
+    check_resharded_batches,
+    end_of_shard_wait_state,
     needs_reshard,
 )
 from paceline.protocol.sync_steps import (
@@ -22,8 +22,8 @@ from paceline.protocol.sync_steps import (
     RESTARTING,
     WaitDone,
     Waiting,
-    barrier_loader,
     find_contributors,
+    loader_from_wait_state,
     next_awaited_worker,
 )
 from tests.support.list_run_state import ListRunState, run_state
@@ -33,7 +33,7 @@ def at_end_of_shard(gone: str = "000", *, empty: bool = False, sharding: int = 0
     """Worker 1 is at the tail of a deal of its first pass over loader 0, the others are in that pass."""
     where = run_state(gone, "000", loader0="000")
     where.sharding_ids[0] = sharding
-    where.wait_state[1] = encode_end_of_shard(0, sharding, is_empty=empty)
+    where.wait_state[1] = end_of_shard_wait_state(0, sharding, is_empty=empty)
     return where
 
 
@@ -41,27 +41,27 @@ def at_end_of_shard(gone: str = "000", *, empty: bool = False, sharding: int = 0
 @pytest.mark.parametrize("empty", [False, True])
 def test_end_of_shard_waits_for_all_but_exited_workers(sharding: int, empty: bool) -> None:
     where = at_end_of_shard(sharding=sharding, empty=empty)
-    assert barrier_loader(where.wait_state[1]) == 0
-    assert has_resharded_batches(1, where) == Waiting(9, "worker 0 has not finished its part of the data")
-    where.worker_state[0], where.wait_state[2] = RESTARTING, encode_end_of_shard(0, sharding, is_empty=False)
-    assert isinstance(has_resharded_batches(1, where), Waiting)
+    assert loader_from_wait_state(where.wait_state[1]) == 0
+    assert check_resharded_batches(1, where) == Waiting(9, "worker 0 has not finished its part of the data")
+    where.worker_state[0], where.wait_state[2] = RESTARTING, end_of_shard_wait_state(0, sharding, is_empty=False)
+    assert isinstance(check_resharded_batches(1, where), Waiting)
     where.worker_state[0] = EXITED
-    assert has_resharded_batches(1, where) is False
+    assert check_resharded_batches(1, where) is False
     where.needs_reshard[0] = 1
-    assert has_resharded_batches(1, where) is True
+    assert check_resharded_batches(1, where) is True
 
 
 def test_end_of_older_sharding_does_not_count_for_latest() -> None:
     where = at_end_of_shard("001")
-    where.wait_state[0], where.sharding_ids[0] = encode_end_of_shard(0, 1, is_empty=False), 1
-    assert has_resharded_batches(1, where) is True
-    assert isinstance(has_resharded_batches(0, where), Waiting)
+    where.wait_state[0], where.sharding_ids[0] = end_of_shard_wait_state(0, 1, is_empty=False), 1
+    assert check_resharded_batches(1, where) is True
+    assert isinstance(check_resharded_batches(0, where), Waiting)
 
 
 def test_end_of_shard_in_previous_epoch_stays_in_that_epoch() -> None:
     # Worker 1 was let go on by law 4, and has come to the tail of the next pass, whose deal has the same number.
     where = at_end_of_shard("001")
-    where.wait_state[0], where.finished[0] = encode_end_of_shard(0, 0, is_empty=False), [0, 1, 0]
+    where.wait_state[0], where.finished[0] = end_of_shard_wait_state(0, 0, is_empty=False), [0, 1, 0]
     assert needs_reshard(0, 2, where) == Waiting(0, "worker 0 has not finished its part of the data")
     assert needs_reshard(0, 1, where) is False
 
@@ -70,20 +70,20 @@ def test_lost_batches_are_tracked_per_epoch() -> None:
     where = at_end_of_shard("001")
     where.finished[0] = [1, 0, 0]
     where.wait_state[0], where.wait_state[1] = (
-        encode_end_of_shard(0, 2, is_empty=False),
-        encode_end_of_shard(0, 5, is_empty=False),
+        end_of_shard_wait_state(0, 2, is_empty=False),
+        end_of_shard_wait_state(0, 5, is_empty=False),
     )
     where.sharding_ids, where.needs_reshard = [5, 2, 0, 0], [0, 1, 1, 1]
     assert needs_reshard(0, 1, where) is False
     where.finished[0] = [1, 1, 0]
-    where.wait_state[1] = encode_end_of_shard(0, 2, is_empty=False)
+    where.wait_state[1] = end_of_shard_wait_state(0, 2, is_empty=False)
     assert needs_reshard(0, 2, where) is True
     where.sharding_ids[0] = 6
-    assert has_resharded_batches(1, where) is True  # as it is due
+    assert check_resharded_batches(1, where) is True  # as it is due
     where.needs_reshard[1] = 0
-    assert has_resharded_batches(1, where) is False
+    assert check_resharded_batches(1, where) is False
     where.sharding_ids[1] = 3
-    assert has_resharded_batches(1, where) is True
+    assert check_resharded_batches(1, where) is True
 
 
 def test_epoch_is_settled_once_second_previous_is_finished() -> None:
@@ -100,19 +100,19 @@ def test_epoch_is_settled_once_second_previous_is_finished() -> None:
 def test_end_of_shard_wait_ends_when_epoch_is_drained() -> None:
     where = at_end_of_shard("001")  # worker 0 may have joined since
     where.drained_epochs[0] = 1
-    assert has_resharded_batches(1, where) is False
+    assert check_resharded_batches(1, where) is False
 
 
 def test_resharding_waits_for_interrupted_worker_at_barrier() -> None:
     where = at_end_of_shard("001")
     where.finished[0] = [1, 0, 0]
-    assert has_resharded_batches(1, where) is False
+    assert check_resharded_batches(1, where) is False
     where.needs_reshard[0] = 1
-    assert has_resharded_batches(1, where) == Waiting(9, "worker 0 has left the pass, and may be about to step")
+    assert check_resharded_batches(1, where) == Waiting(9, "worker 0 has left the pass, and may be about to step")
     where.wait_state[0] = AWAITS_FINAL_AVERAGE  # its last local steps are in the next round
     assert needs_reshard(0, 1, where) == Waiting(0, "worker 0 has left the pass, and may be about to step")
     where.wait_state[0] = 1
-    assert has_resharded_batches(1, where) is True
+    assert check_resharded_batches(1, where) is True
 
 
 def test_steps_exempt_end_of_shard_until_resharding() -> None:
@@ -134,15 +134,15 @@ def test_servers_wait_for_worker_with_new_sharding() -> None:
 def test_empty_shard_worker_continues_when_peer_evaluates() -> None:
     where = at_end_of_shard(empty=True)
     where.loader_evaluated[0] = 1
-    assert has_resharded_batches(1, where) is False
+    assert check_resharded_batches(1, where) is False
     where.wait_state[1] -= GOT_NO_BATCH
-    assert isinstance(has_resharded_batches(1, where), Waiting)
+    assert isinstance(check_resharded_batches(1, where), Waiting)
 
 
 def test_resharding_includes_empty_shard_worker() -> None:
     where = at_end_of_shard("101", empty=True)
     where.needs_reshard[0] = 1
-    assert has_resharded_batches(1, where) is True
+    assert check_resharded_batches(1, where) is True
 
 
 def test_sharding_history_follows_from_exclusions() -> None:
@@ -165,6 +165,6 @@ def test_sharding_history_follows_from_exclusions() -> None:
 def test_end_of_shard_position_encodes_loader_and_sharding(loader: int, sharding: int, empty: bool) -> None:
     where = run_state("0", "0")
     where.sharding_ids, where.needs_reshard, where.drained_epochs = [sharding] * 2048, [0] * 2048, [0] * 1024
-    where.wait_state[0] = encode_end_of_shard(loader, sharding, is_empty=empty)
-    assert barrier_loader(where.wait_state[0]) == loader
+    where.wait_state[0] = end_of_shard_wait_state(loader, sharding, is_empty=empty)
+    assert loader_from_wait_state(where.wait_state[0]) == loader
     assert needs_reshard(loader, 1, where) is False

@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.protocol.exclusion import excluded_workers
+from paceline.protocol.exclusion import excluded_flag_per_worker
 from paceline.protocol.step_completion import (
     AbandonedStep,
     TakeOverUpdate,
     active_servers,
-    check_all_reached,
+    check_all_reached_step,
     check_shards_updated,
+    check_step_applied,
     choose_updaters,
-    is_step_complete,
 )
 from paceline.protocol.sync_steps import (
     AWAITS_FINAL_AVERAGE,
@@ -30,13 +30,13 @@ from paceline.protocol.sync_steps import (
     UNSYNCED,
     WaitDone,
     Waiting,
-    can_pass_barrier,
+    check_can_pass_barrier,
     check_final_average_turn,
     check_quorum,
+    check_returned_batches,
     check_staleness,
     find_barrier_blocker,
     find_contributors,
-    has_returned_batches,
     is_barrier_open,
     is_epoch_drained,
     next_awaited_worker,
@@ -129,7 +129,7 @@ def test_epochs_of_other_loaders_do_not_count() -> None:
     ],
 )
 def test_reached_checks_only_members(members: tuple[int, ...], answer: WaitDone | Waiting) -> None:
-    assert check_all_reached(5, [5, 4, 6, 0], members) == answer
+    assert check_all_reached_step(5, [5, 4, 6, 0], members) == answer
 
 
 class RacingColumn(list[int]):
@@ -188,33 +188,33 @@ def test_empty_shard_worker_is_exempt_until_peer_evaluates() -> None:
     where = run_state("000", "010", loader0="010")
     where.wait_state[1] += GOT_NO_BATCH
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
-    assert can_pass_barrier(1, where) == Waiting(
+    assert check_can_pass_barrier(1, where) == Waiting(
         where.any_rank, "other workers have not finished their parts of the data"
     )
     where.loader_evaluated = [0, 1]
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == WaitDone((0, 2))
     where.loader_evaluated = [1, 0]
     assert find_contributors(3, [3, 2, 3], where, NONE, NONE) == Waiting(1, "worker 1 has not pushed step 3")
-    assert can_pass_barrier(1, where) is True
+    assert check_can_pass_barrier(1, where) is True
 
 
 def test_empty_shard_worker_continues_when_all_are_blocked() -> None:
     where = run_state("000", "012", loader0="010", loader1="001")
     where.wait_state[1] += GOT_NO_BATCH
-    assert isinstance(can_pass_barrier(1, where), Waiting)
+    assert isinstance(check_can_pass_barrier(1, where), Waiting)
     where.worker_state[0] = 1
-    assert can_pass_barrier(1, where) is True
-    assert isinstance(can_pass_barrier(2, where), Waiting)
+    assert check_can_pass_barrier(1, where) is True
+    assert isinstance(check_can_pass_barrier(2, where), Waiting)
 
 
 def test_empty_shard_worker_at_training_loader_continues_last() -> None:
     """Worker 1 evaluates within the pass at whose end worker 0 stands."""
     where = run_state("00", "12", loader0="10", loader1="01")
     where.wait_state = [place + GOT_NO_BATCH for place in where.wait_state]
-    assert can_pass_barrier(0, where) is True
+    assert check_can_pass_barrier(0, where) is True
     where.loader_trained[0] = 1
-    assert isinstance(can_pass_barrier(0, where), Waiting)
-    assert can_pass_barrier(1, where) is True
+    assert isinstance(check_can_pass_barrier(0, where), Waiting)
+    assert check_can_pass_barrier(1, where) is True
 
 
 def test_worker_exiting_during_scan_counts_as_done() -> None:
@@ -290,8 +290,8 @@ def test_norm_only_step_of_dead_ends_before_batches_return() -> None:
     """Worker 0 waits at the tail of its pass; worker 1 has its norm of round 3, alone, and dies."""
     where, asked = run_state("00", "00", loader0="00"), [0, 3 * NORM_IDS_PER_STEP + 1]
     where.wait_state[0] = 1 + AWAITS_LEASES
-    assert is_step_complete(3, [2, 2], [2, 2], (), parse_start_steps("0-"), asked, where) == AbandonedStep(())
-    assert isinstance(is_step_complete(3, [2, 2], [2, 2], (), parse_start_steps("0-"), NONE, where), Waiting)
+    assert check_step_applied(3, [2, 2], [2, 2], (), parse_start_steps("0-"), asked, where) == AbandonedStep(())
+    assert isinstance(check_step_applied(3, [2, 2], [2, 2], (), parse_start_steps("0-"), NONE, where), Waiting)
 
 
 def test_worker_pushing_and_dying_during_scan_is_member() -> None:
@@ -360,7 +360,7 @@ def test_joining_worker_waits_for_last_step_to_finish(
 ) -> None:
     number = 0 if pushed == "00" else 3
     columns = [int(d) for d in pushed], [int(d) for d in stepped]
-    assert is_step_complete(number, *columns, (), parse_start_steps(begun), NONE, where) == answer
+    assert check_step_applied(number, *columns, (), parse_start_steps(begun), NONE, where) == answer
 
 
 def test_step_pushed_during_scan_is_not_finished() -> None:
@@ -371,7 +371,7 @@ def test_step_pushed_during_scan_is_not_finished() -> None:
         pushed[0] = 3
 
     stepped = RacingColumn([2, 3, 2], at=1, then=push)
-    assert is_step_complete(3, pushed, stepped, (), parse_start_steps("00-"), NONE, where) == Waiting(
+    assert check_step_applied(3, pushed, stepped, (), parse_start_steps("00-"), NONE, where) == Waiting(
         0, "member 0 is not done with step 3"
     )
 
@@ -384,7 +384,7 @@ def test_step_pushed_by_live_worker_during_scan_is_not_abandoned() -> None:
         pushed[0] = 3
 
     where.written = RacingColumn([1, 1], at=0, then=push_and_park)
-    assert is_step_complete(3, pushed, [2, 2], (), parse_start_steps("0-"), NONE, where) == Waiting(
+    assert check_step_applied(3, pushed, [2, 2], (), parse_start_steps("0-"), NONE, where) == Waiting(
         0, "member 0 is not done with step 3"
     )
 
@@ -392,8 +392,8 @@ def test_step_pushed_by_live_worker_during_scan_is_not_abandoned() -> None:
 def test_pushed_server_step_is_never_abandoned() -> None:
     where = run_state("22", "00")
     waiting = Waiting(2, "member 2 is not done with step 3")
-    assert is_step_complete(3, [3, 2], [0, 0, 2], (2,), parse_start_steps("--"), NONE, where) == waiting
-    assert is_step_complete(3, [3, 2], [0, 0, 3], (2,), parse_start_steps("--"), NONE, where) is True
+    assert check_step_applied(3, [3, 2], [0, 0, 2], (2,), parse_start_steps("--"), NONE, where) == waiting
+    assert check_step_applied(3, [3, 2], [0, 0, 3], (2,), parse_start_steps("--"), NONE, where) is True
 
 
 def test_first_server_publishes_group_size_after_stepping() -> None:
@@ -409,9 +409,9 @@ def test_epoch_barrier_waits_for_joining_worker() -> None:
     assert find_barrier_blocker(0, 1, where) == Waiting(0, "worker 0 has not finished its part of the data")
     where.wait_state[1] += GOT_NO_BATCH
     assert where.worker_state[0] == RESTARTING
-    assert isinstance(can_pass_barrier(1, where), Waiting)
+    assert isinstance(check_can_pass_barrier(1, where), Waiting)
     where.worker_state[0] = 1
-    assert can_pass_barrier(1, where) is True
+    assert check_can_pass_barrier(1, where) is True
 
 
 # --- quorum ---
@@ -500,54 +500,54 @@ def at_end_of_shard(empty: bool) -> ListRunState:
 @pytest.mark.parametrize("empty", [False, True])
 def test_end_of_shard_wait_ends_on_returned_batches_or_drain(empty: bool) -> None:
     where = at_end_of_shard(empty)
-    assert has_returned_batches(1, where) == Waiting(9, "other workers may still return unused batches")
+    assert check_returned_batches(1, where) == Waiting(9, "other workers may still return unused batches")
     where.returned_batches[0] = 1
-    assert has_returned_batches(1, where) is True
+    assert check_returned_batches(1, where) is True
     where.returned_batches[0] = 0
     assert not is_epoch_drained(0, 1, where)
     assert is_epoch_drained(0, 1, replace(where, wait_state=[1 + AWAITS_LEASES, where.wait_state[1]]))
     assert is_epoch_drained(0, 1, replace(where, worker_state=[1, 0]))
     assert not is_epoch_drained(0, 1, replace(where, worker_state=[1, 1]))
     where.drained_epochs[0] = 1
-    assert has_returned_batches(1, where) is False
+    assert check_returned_batches(1, where) is False
 
 
 def test_empty_shard_wait_ends_when_peer_evaluates() -> None:
     where = at_end_of_shard(empty=True)
     where.loader_evaluated[0] = 1
-    assert has_returned_batches(1, where) is False
+    assert check_returned_batches(1, where) is False
     assert isinstance(find_contributors(3, [3, 2], where, [1, 1], NONE), Waiting)
     where = at_end_of_shard(empty=False)
     where.loader_evaluated[0] = 1
-    assert isinstance(has_returned_batches(1, where), Waiting)
+    assert isinstance(check_returned_batches(1, where), Waiting)
     assert find_contributors(3, [3, 2], where, [1, 1], NONE) == WaitDone((0,))
 
 
 def test_empty_shard_wait_ends_first_when_all_are_blocked() -> None:
     where = at_end_of_shard(empty=True)
     where.wait_state[0], where.finished[1] = 2, [1, 0]
-    assert has_returned_batches(1, where) is False
+    assert check_returned_batches(1, where) is False
     where.worker_state[0] = RESTARTING
-    assert isinstance(has_returned_batches(1, where), Waiting)
+    assert isinstance(check_returned_batches(1, where), Waiting)
 
 
 def test_returned_batches_are_taken_while_peer_evaluates() -> None:
     where = at_end_of_shard(empty=True)
     where.loader_evaluated[0] = where.returned_batches[0] = 1
-    assert has_returned_batches(1, where) is True
+    assert check_returned_batches(1, where) is True
 
 
 @pytest.mark.parametrize("column", ["returned_batches", "drained_epochs"])
 def test_steps_wait_for_end_of_shard_worker_that_may_continue(column: str) -> None:
     where = at_end_of_shard(empty=False)
-    assert excluded_workers(where) == [False, True]
+    assert excluded_flag_per_worker(where) == [False, True]
     getattr(where, column)[0] = 1
-    assert excluded_workers(where) == [False, False]
+    assert excluded_flag_per_worker(where) == [False, False]
 
 
 def test_unsynced_loader_holds_no_worker_at_end_of_shard() -> None:
     where = at_end_of_shard(empty=False)
     where.loader_evaluated[0] = UNSYNCED
-    assert excluded_workers(where) == [False, False]
+    assert excluded_flag_per_worker(where) == [False, False]
     where.loader_trained[0] = 1
-    assert excluded_workers(where) == [False, True]
+    assert excluded_flag_per_worker(where) == [False, True]

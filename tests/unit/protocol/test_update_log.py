@@ -10,7 +10,16 @@ from hypothesis import strategies as st
 
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.server_group import encode_server_group, server_group_size
-from paceline.protocol.update_log import COPY, LOAD, RING_SIZE, STEP, LastEntry, LogEntry, UpdateLog, words_needed
+from paceline.protocol.update_log import (
+    COPY,
+    LOAD,
+    RING_SIZE,
+    STEP,
+    LogEntry,
+    UpdateLog,
+    WorkerLastLogEntry,
+    update_log_num_words,
+)
 
 
 class Words(list[int]):
@@ -27,14 +36,14 @@ class Words(list[int]):
 
 
 def make_log(workers: int) -> tuple[UpdateLog, Words]:
-    words = Words([0] * words_needed(workers))
+    words = Words([0] * update_log_num_words(workers))
     return UpdateLog(words, workers), words
 
 
 def test_new_log_is_empty() -> None:
     log, _ = make_log(3)
     assert (log.last_appended_seq, log.param_version, log.last_load_seq, log.ready_workers) == (0, 0, 0, ())
-    assert log.last_entry(2) == LastEntry(0, 0, 0, 0)
+    assert log.last_entry_of_worker(2) == WorkerLastLogEntry(0, 0, 0, 0)
 
 
 def member_sets(workers: int) -> st.SearchStrategy[tuple[int, ...]]:
@@ -58,17 +67,17 @@ def test_log_matches_list_and_counts_steps_and_loads(
     log, words = make_log(workers)
     reader = UpdateLog(words, workers)  # another process's view
     entries: list[LogEntry] = []
-    fates = {worker: LastEntry(0, 0, 0, 0) for worker in range(workers)}
+    fates = {worker: WorkerLastLogEntry(0, 0, 0, 0) for worker in range(workers)}
     for number, (kind, by, members, staleness) in enumerate(given_, start=1):
         version = sum(entry.kind == STEP for entry in entries) + (kind == STEP)
         expected = LogEntry(number, kind, by, version, staleness, members)
         assert log.append(kind, by, members, staleness) == expected
         entries.append(expected)
-        fates |= {member: LastEntry(number, version, by, len(members)) for member in members}
+        fates |= {member: WorkerLastLogEntry(number, version, by, len(members)) for member in members}
         assert (reader.last_appended_seq, reader.param_version) == (number, version)
         assert reader.last_load_seq == max((entry.seq for entry in entries if entry.kind == LOAD), default=0)
     assert [reader.read_entry(number) for number in range(1, len(entries) + 1)] == entries
-    assert {worker: reader.last_entry(worker) for worker in range(workers)} == fates
+    assert {worker: reader.last_entry_of_worker(worker) for worker in range(workers)} == fates
 
 
 @given(st.lists(st.tuples(st.integers(0, 2**39), st.integers(0, 64)), max_size=2 * RING_SIZE), st.data())
@@ -81,7 +90,7 @@ def test_log_tracks_server_group_and_last_size_change(crews: list[tuple[int, int
     newest = range(max(1, len(given_) - RING_SIZE + 1), len(given_) + 1)
     assert [reader.read_entry(number).server_group for number in newest] == [given_[number - 1] for number in newest]
     assert all(reader.read_entry(number).kind == STEP for number in newest)
-    since, size = reader.server_group
+    since, size = reader.server_group_start_and_size
     assert {server_group_size(server_group) for server_group in given_[max(since, 1) - 1 :]} <= {size}
     assert since <= 1 or server_group_size(given_[since - 2]) != size
 
@@ -107,10 +116,12 @@ def test_entry_is_invisible_until_fully_written() -> None:
             )
             if reader.last_appended_seq:
                 assert reader.read_entry(1) == LogEntry(1, STEP, 1, 1, 7, (0, 1))
-                assert reader.last_entry(0) == reader.last_entry(1) == LastEntry(1, 1, 1, 2)
+                assert (
+                    reader.last_entry_of_worker(0) == reader.last_entry_of_worker(1) == WorkerLastLogEntry(1, 1, 1, 2)
+                )
                 assert reader.param_version == 1
 
-    UpdateLog(Watched([0] * words_needed(2)), 2).append(STEP, 1, (0, 1), 7)
+    UpdateLog(Watched([0] * update_log_num_words(2)), 2).append(STEP, 1, (0, 1), 7)
     assert seen[-1] == (1, 1)
     assert len([appended for appended, _ in seen if appended]) == 1
 
@@ -138,8 +149,8 @@ def test_each_worker_has_membership_and_last_entry(workers: int) -> None:
     assert log.read_entry(1).members == tuple(range(workers))
     for worker in range(workers):
         log.append(COPY, worker, (worker,))
-    assert [log.last_entry(worker).seq for worker in range(workers)] == list(range(2, workers + 2))
-    assert {log.last_entry(worker).param_version for worker in range(workers)} == {1}
+    assert [log.last_entry_of_worker(worker).seq for worker in range(workers)] == list(range(2, workers + 2))
+    assert {log.last_entry_of_worker(worker).param_version for worker in range(workers)} == {1}
 
 
 def test_ready_flags_of_dead_workers_are_withdrawn() -> None:

@@ -12,7 +12,7 @@ from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.events import Metric, RunInfo
 from paceline.report.comparison import compare_runs, format_recommendation, list_caveats
-from paceline.report.run_directories import RunFiles, read_run
+from paceline.report.run_directories import RunDirectoryContents, read_run_directory
 from tests.support.reports import png_size
 
 
@@ -23,7 +23,7 @@ def falling_losses(start: float, steps: int = 100) -> list[float | None]:
 def write_run(
     folder: Path, losses: Sequence[float | None], *, step_s: float = 1.0, samples: int = 8, args: tuple[str, ...] = (),
     workers: int = 2, pace: str = "sync", seed: int = 0,
-) -> RunFiles:  # fmt: skip
+) -> RunDirectoryContents:  # fmt: skip
     """Writes a run with a line for each loss; a worker waits a quarter of the time."""
     directory = folder / f"{len(list(folder.iterdir()))}-train"
     directory.mkdir()
@@ -33,7 +33,7 @@ def write_run(
     (directory / "run.json").write_bytes(msgspec.json.encode(info))
     lines = [Metric(n, 1, (n + 1) * step_s, loss, samples, 0.5, 0.25, 0.25) for n, loss in enumerate(losses, 1)]
     (directory / "metrics.jsonl").write_bytes(b"".join(msgspec.json.encode(line) + b"\n" for line in lines))
-    return read_run(directory)
+    return read_run_directory(directory)
 
 
 def test_losses_are_compared_at_common_sample_count(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_advice_recommends_fastest_config_after_two_seeds(tmp_path: Path) -> Non
     )
     comparison = compare_runs([slow, quick])
     assert [row["seconds_to_common_loss"] for row in comparison.metrics_by_config().values()] == [[99.0], [49.5]]
-    result = f"reached a loss of {comparison.best_common_loss:.3g} 2.0 times as fast as sync, the second best"
+    result = f"reached a loss of {comparison.lowest_loss_reached_by_all:.3g} 2.0 times as fast as sync, the second best"
     assert format_recommendation(comparison).startswith(f"no recommendation from one seed: async {result}; ")
     again = (
         write_run(tmp_path, falling_losses(4.0), seed=1),
@@ -103,7 +103,11 @@ def test_runs_without_losses_or_samples_are_compared_by_speed(tmp_path: Path) ->
     comparison = compare_runs(
         [write_run(tmp_path, [None] * 30, samples=0), write_run(tmp_path, [None] * 20, pace="async")]
     )
-    assert (comparison.shortest_run_length, comparison.length_unit, comparison.best_common_loss) == (20, "steps", None)
+    assert (comparison.shortest_run_length, comparison.length_unit, comparison.lowest_loss_reached_by_all) == (
+        20,
+        "steps",
+        None,
+    )
     assert "run.log(loss=loss)" in format_recommendation(comparison)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from paceline.errors import UsageError
 from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary
-from paceline.report.run_directories import MAX_TAIL_BYTES, find_run, last_notices, list_runs, read_run
+from paceline.report.run_directories import MAX_TAIL_BYTES, find_run, list_runs, read_last_notices, read_run_directory
 from paceline.run_lock import lock_run_directory
 
 INFO = RunInfo(run="a", status="running", argv=["paceline"], seed=0, pace="sync", workers=2, servers=0)
@@ -42,7 +42,7 @@ def write_run(folder: Path, name: str, *, steps: int = 0, summary: bool = False)
 
 
 def test_finished_run_is_read_from_summary(tmp_path: Path) -> None:
-    run = read_run(write_run(tmp_path, "a", steps=3, summary=True))
+    run = read_run_directory(write_run(tmp_path, "a", steps=3, summary=True))
     assert (run.status, run.num_steps, run.latest_loss) == ("done", 100, 1.5)
 
 
@@ -51,7 +51,7 @@ def test_active_run_is_read_from_last_complete_line(tmp_path: Path) -> None:
     path = directory / "metrics.jsonl"
     assert path.stat().st_size > MAX_TAIL_BYTES
     path.write_bytes(path.read_bytes()[:-20])
-    run = read_run(directory)
+    run = read_run_directory(directory)
     assert (run.status, run.num_steps, run.latest_loss) == ("running", 2999, 299.9)
 
 
@@ -62,7 +62,7 @@ def test_damaged_files_give_unreadable_status(tmp_path: Path, damage: bytes) -> 
         (directory / name).write_bytes(damage)
     (run,) = list_runs(tmp_path)
     assert (run.status, run.num_steps, run.latest_loss) == ("unreadable", None, None)
-    assert last_notices(directory, 5) == []
+    assert read_last_notices(directory, 5) == []
 
 
 def test_list_runs_sorts_by_creation(tmp_path: Path) -> None:
@@ -114,8 +114,8 @@ def test_last_notices_skips_other_events(tmp_path: Path) -> None:
     records = [Notice(1.0, "join", "a"), Epoch(1.5, 1, 10), Notice(2.0, "leave", "b"), Notice(3.0, "stop", "c")]
     lines = b"".join(msgspec.json.encode(each) + b"\n" for each in records)
     (tmp_path / "events.jsonl").write_bytes(lines + b'{"type": "notice", "ti')
-    assert [notice.text for notice in last_notices(tmp_path, 2)] == ["b", "c"]
-    assert [notice.text for notice in last_notices(tmp_path, 9)] == ["a", "b", "c"]
+    assert [notice.text for notice in read_last_notices(tmp_path, 2)] == ["b", "c"]
+    assert [notice.text for notice in read_last_notices(tmp_path, 9)] == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_unlocked_run_is_lost_only_on_same_host(host: str, status: str, tmp_path
     directory = write_run(tmp_path, "a")
     info = msgspec.structs.replace(INFO, processes=[Process("front", 0, os.getpid(), host)])
     (directory / "run.json").write_bytes(msgspec.json.encode(info))
-    assert read_run(directory).status == status
+    assert read_run_directory(directory).status == status
 
 
 def test_resumed_run_is_running_despite_old_summary(tmp_path: Path) -> None:
@@ -135,7 +135,7 @@ def test_resumed_run_is_running_despite_old_summary(tmp_path: Path) -> None:
     (directory / "run.json").write_bytes(msgspec.json.encode(info))
     (directory / "summary.json").write_bytes(msgspec.json.encode(SUMMARY))
     with lock_run_directory(directory):
-        assert read_run(directory).status == "running"
+        assert read_run_directory(directory).status == "running"
 
 
 def test_latest_run_within_same_minute_is_last_started(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.events import Metric, Notice, Record, Started, Summary
 from paceline.report import trackers
-from paceline.report.trackers import add_trackers
+from paceline.report.trackers import wrap_callback_with_trackers
 
 TRACKER = """
 import json, os
@@ -51,7 +51,9 @@ class FakeRun:
 
     def __init__(self, names: str) -> None:
         self.records: list[Record] = []
-        self._watch = add_trackers(Job("train", track=names), self.records.append, ["paceline", "run", "train.py"])
+        self._watch = wrap_callback_with_trackers(
+            Job("train", track=names), self.records.append, ["paceline", "run", "train.py"]
+        )
         self._watch(Started("run", []))
         self._steps = 0
 
@@ -150,7 +152,7 @@ def test_slow_tracker_is_not_reported_as_failed(monkeypatch: pytest.MonkeyPatch)
 def test_missing_tracker_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(UsageError) as raised:
-        add_trackers(Job("train", track="wandb"), print, [])
+        wrap_callback_with_trackers(Job("train", track="wandb"), print, [])
     assert raised.value.fix == "pip install wandb"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paceline.run.ignored_options import warn_if_ignored_standalone
+from paceline.run.ignored_options import warn_options_ignored_standalone
 from paceline.run.initialization import is_distributed_rank, warn_of_independent_copies
 
 BATCH = {"SLURM_NTASKS": "4", "SLURM_PROCID": "0", "SLURM_JOB_ID": "7"}
@@ -54,7 +54,7 @@ def test_single_torchrun_process_counts_as_rank(environment: dict[str, str], is_
 def test_standalone_script_names_ignored_options(
     options: dict[str, object], environment: dict[str, str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    warn_if_ignored_standalone(options, environment)
+    warn_options_ignored_standalone(options, environment)
     stderr = capsys.readouterr().err
     assert expected in stderr
     assert bool(stderr) == bool(expected)

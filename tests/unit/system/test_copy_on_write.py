@@ -33,7 +33,7 @@ def test_written_pages_are_detected_and_kept_until_dropped(seed: int) -> None:
             pages.discard_writes([(page * PAGE + 7, page * PAGE + 8)])
             own.pop(page, None)
         else:
-            pages.copy_all_pages()
+            pages.make_all_pages_private()
             own = {one: shared[one * PAGE + 5] for one in range(PAGES)} | own
         assert [one // PAGE for span in pages.dirty_ranges() for one in range(*span, PAGE)] == sorted(own)
         assert list(pages.memory[5::PAGE]) == [own.get(one, shared[one * PAGE + 5]) for one in range(PAGES)]
@@ -44,7 +44,7 @@ def test_kept_bytes_keep_whole_pages() -> None:
     pages = CopyOnWriteMapping(fd, (0, PAGES * PAGE))
     os.close(fd)
     kept = [(PAGE + 1, 2 * PAGE + 1), (6 * PAGE, 7 * PAGE)]
-    assert pages.subtract_pages([(0, 4 * PAGE), (6 * PAGE, 8 * PAGE)], kept) == [
+    assert pages.ranges_minus_excluded_pages([(0, 4 * PAGE), (6 * PAGE, 8 * PAGE)], kept) == [
         (0, PAGE),
         (3 * PAGE, 4 * PAGE),
         (7 * PAGE, 8 * PAGE),

@@ -9,10 +9,10 @@ from paceline.extensions.columns.tables.non_data_rows import NUMERIC_CELL_PATTER
 
 WHITESPACE_SEPARATOR = r"\s+"  # the value of ``sep`` that separates columns at any run of spaces, as in pandas
 _NON_DATA_LINE_PATTERN = re.compile(r"\s*(#.*|[-=_\s]*)")  # a comment, a rule or an empty line
-_READ_FWF_FIX = "paceline.Table(pandas.read_fwf(...))"
+_USE_READ_FWF_HINT = "paceline.Table(pandas.read_fwf(...))"
 
 
-def detect_column_gap(text_sample: str) -> str:
+def detect_column_gap_pattern(text_sample: str) -> str:
     """Returns the pattern of the spaces between columns, if the text has aligned columns and one has numbers. Else
     returns ""."""
     lines = [line.strip() for line in text_sample.split("\n", 100)[:100] if not _NON_DATA_LINE_PATTERN.fullmatch(line)]
@@ -41,13 +41,13 @@ def convert_gaps_to_tabs(text: bytes, gap: str, source: str) -> bytes:
             raise ConfigError(
                 f"line {index + 1:,} of {source} has {len(cells)} fields, and the header has {num_columns}",
                 why="its columns are separated by spaces, which cannot show an empty cell or a cell with spaces",
-                fix=_READ_FWF_FIX,
+                fix=_USE_READ_FWF_HINT,
             )
         lines[index] = "\t".join(cells)
     return "\n".join(lines).encode()
 
 
-def one_column_warning(rows: list[list[str]], source: str) -> str:
+def unsplit_columns_warning(rows: list[list[str]], source: str) -> str:
     """Returns a warning if the only column of ``rows``, which begin with the header, looks like several. Else ""."""
     header, *body = [row[0].split() for row in rows if row and not _NON_DATA_LINE_PATTERN.fullmatch(row[0])] or [[]]
     num_numeric_rows = sum(len(words) > 1 and any(map(NUMERIC_CELL_PATTERN.fullmatch, words)) for words in body)
@@ -55,5 +55,5 @@ def one_column_warning(rows: list[list[str]], source: str) -> str:
         return ""
     return (
         f"{source} is read as one column, {' '.join(header)[:40]!r}. "
-        f"If spaces separate its columns: read_table(..., sep=r'{WHITESPACE_SEPARATOR}'), or {_READ_FWF_FIX}"
+        f"If spaces separate its columns: read_table(..., sep=r'{WHITESPACE_SEPARATOR}'), or {_USE_READ_FWF_HINT}"
     )

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paceline.core.checkpoint import safetensors
-from paceline.core.checkpoint.saved_scalings import read_scalings
+from paceline.core.checkpoint.saved_scalings import read_feature_scalings
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
 
@@ -45,7 +45,9 @@ class Scaling(dict[str, list[Any]]):
         the weights outside a run. If the file has several scalings, ``names`` selects the one with these columns.
         Raises ConfigError."""
         try:
-            saved_scalings = [scaling for scalings in read_scalings(Path(path)).values() for scaling in scalings]
+            saved_scalings = [
+                scaling for scalings in read_feature_scalings(Path(path)).values() for scaling in scalings
+            ]
         except (OSError, safetensors.InvalidFileError) as error:
             raise ConfigError(f"{path} cannot be read: {error}") from None
         matches = [scaling for scaling in saved_scalings if set(names) <= set(scaling)]

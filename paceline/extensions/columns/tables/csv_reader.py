@@ -37,7 +37,7 @@ class CsvSource:
     file_name: str
     max_extra_fields: int = 1  # how many more fields than the header a row may have
 
-    def user_typed_columns(self) -> set[str]:
+    def columns_with_user_dtype(self) -> set[str]:
         dtype = self.read_csv_options.get("dtype")
         return set() if dtype is None else set(dtype) if isinstance(dtype, dict) else set(self.column_names)
 
@@ -72,7 +72,7 @@ class CsvSource:
             frame.index = np.delete(np.arange(len(frame) + len(skip_rows)), skip_rows)
         return frame
 
-    def read_as_text(self, names: list[str], *, skip_rows: Sequence[int]) -> Any:
+    def read_columns_as_text(self, names: list[str], *, skip_rows: Sequence[int]) -> Any:
         """Reads the columns ``names`` as unparsed text. Only empty cells and the user's ``na_values`` count as
         missing."""
         num_fields = len(self.column_names) + self.max_extra_fields
@@ -100,17 +100,17 @@ def reread_missing_cells(source: CsvSource, frame: Any, names: list[str], *, ski
     """Rereads the columns ``names`` as unparsed text. The result covers at least the rows in which ``frame`` has a
     missing value in these columns."""
     if b'"' in source.text:  # a quoted cell may span lines, so rows cannot be picked by line number
-        return source.read_as_text(names, skip_rows=skip_rows)
+        return source.read_columns_as_text(names, skip_rows=skip_rows)
     positions, lines = frame.index[frame[names].isna().any(axis=1)], source.text.splitlines(keepends=True)
     selected_lines = b"".join(lines[source.num_rows_above_header + 1 + position] for position in positions)
     return (
         replace(source, text=selected_lines, num_rows_above_header=-1)
-        .read_as_text(names, skip_rows=())
+        .read_columns_as_text(names, skip_rows=())
         .set_index(positions)
     )
 
 
-def read_frame(source: CsvSource, decimal: str, notices: list[str]) -> Any:
+def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> Any:
     """Reads the rows into a data frame. A column stays text if pandas could misread it as numbers.
 
     ``decimal``: the decimal mark, "" if unknown. If rows of units, totals or notes are left out, a warning is appended
@@ -130,7 +130,7 @@ def read_frame(source: CsvSource, decimal: str, notices: list[str]) -> Any:
         source.check_row_lengths()
     unused = [name for name in source.column_names if name.startswith("Unnamed: ") and frame[name].isna().all()]
     frame = frame.drop(columns=extra_columns + unused)
-    typed = source.user_typed_columns()
+    typed = source.columns_with_user_dtype()
     has_codes = any(re.search(code, source.text) for code in _NUMERIC_CODE_PATTERNS)
     columns_with_nan = [name for name, column in frame.items() if column.dtype in ("str", "object") and column.hasnans]
     # Pandas may have taken a word for a missing value: NA for Namibia.
@@ -143,10 +143,10 @@ def read_frame(source: CsvSource, decimal: str, notices: list[str]) -> Any:
         if name not in typed and _may_lose_digits(column, has_codes, decimal == ".")
     ]
     if lossy_columns:  # rereads the columns that may have lost digits, as unparsed text
-        frame[lossy_columns] = source.read_as_text(lossy_columns, skip_rows=skip_rows)
+        frame[lossy_columns] = source.read_columns_as_text(lossy_columns, skip_rows=skip_rows)
     float_columns = [name for name, column in frame.items() if name not in typed and column.dtype.kind == "f"]
     if float_columns and re.search(rb'\.\d+0[\s",;|]', source.text):
-        for name, column in source.read_as_text(float_columns, skip_rows=skip_rows).items():
+        for name, column in source.read_columns_as_text(float_columns, skip_rows=skip_rows).items():
             if differ_by_trailing_zeros("\n".join(column.dropna().unique())):
                 frame[name] = column
     if non_data_rows:

@@ -29,7 +29,7 @@ def detect_decimal_mark(sep: str, rows: list[list[str]]) -> tuple[str, str]:
     return "." if sep == "," else "", ""
 
 
-def find_ambiguous_columns(sep: str, rows: list[list[str]], decimal: str) -> tuple[list[int], list[int]]:
+def find_ambiguous_decimal_columns(sep: str, rows: list[list[str]], decimal: str) -> tuple[list[int], list[int]]:
     """Returns the indices of the columns with a number such as 1.234 that the file's decimal ``decimal`` does not
     settle, in two lists. In the first, only a column's own cells can settle it. In the second, nothing but the commas
     between the fields suggests fractions."""

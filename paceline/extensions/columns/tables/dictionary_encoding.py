@@ -66,7 +66,7 @@ def auto_increment_dict() -> defaultdict[Any, int]:
     return code_by_value
 
 
-def format_number(value: float | str) -> str:
+def format_without_point_zero(value: float | str) -> str:
     """Converts a number to the text that a person would write: 7 for 7.0."""
     return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
 
@@ -116,7 +116,7 @@ def _key_value_to_text(value: Any, name: str) -> str:
     if isinstance(value, bytes):
         value = value.decode(errors="replace")
     if isinstance(value, str | int | float | date | time | Decimal | UUID):
-        return format_number(value) if isinstance(value, float) else str(value)
+        return format_without_point_zero(value) if isinstance(value, float) else str(value)
     raise ConfigError(
         f"{name} holds {type(value).__name__}, which cannot be a key",
         why="the values of a key must be numbers, text, dates or times",

@@ -31,7 +31,7 @@ _HIGH_PRECISION_TYPES = ("decimal", "hugeint", "uhugeint")  # DuckDB types that 
 _UNSUPPORTED_TYPES = ("array", "blob", "list", "map", "struct", "union", "variant")
 
 
-def too_large_error(source: str) -> ConfigError:
+def table_too_large_error(source: str) -> ConfigError:
     return ConfigError(
         f"{source} is too large to be read into memory: more than 1 GiB of text, or 200 million cells",
         fix="save only the columns and rows that you need, as Parquet",
@@ -42,7 +42,8 @@ def too_large_error(source: str) -> ConfigError:
 class CsvText:
     text: bytes  # CSV in UTF-8
     sep: str = ""  # the separator; "" if unknown
-    skipped_columns: dict[str, str] = field(default_factory=dict)  # name -> type of each column left out as unsupported
+    # Name -> type of each column left out as unsupported.
+    skipped_column_types: dict[str, str] = field(default_factory=dict)
     notice: str = ""
 
 
@@ -51,7 +52,7 @@ def read_as_csv_text(path: Path, magic_bytes: bytes, table: str, encoding: str) 
     if magic_bytes == b"SQLite format 3\0":
         return _sqlite_to_csv(path, table)
     if path.stat().st_size > MAX_TEXT_BYTES:
-        raise too_large_error(path.name)
+        raise table_too_large_error(path.name)
     data = _read_decompressed(path, magic_bytes)
     if data.startswith((b"PK\3\4", b"\xd0\xcf\x11\xe0")):
         text, notice = sheet_to_tsv(data, table, path.name)
@@ -85,7 +86,7 @@ def _read_decompressed(path: Path, magic_bytes: bytes) -> bytes:
             # These entries identify an Excel or LibreOffice workbook.
             if any(entry.filename in ("[Content_Types].xml", "mimetype") for entry in files):
                 if sum(entry.file_size for entry in files) > MAX_TEXT_BYTES:
-                    raise too_large_error(path.name)
+                    raise table_too_large_error(path.name)
                 return path.read_bytes()
             if any(entry.filename.endswith(".iwa") for entry in files):
                 raise ConfigError(f"{path.name} is of Apple Numbers", fix="export it as CSV or Excel")
@@ -102,7 +103,7 @@ def _read_decompressed(path: Path, magic_bytes: bytes) -> bytes:
 def _read_with_size_limit(stream: IO[bytes], source: str) -> bytes:
     data = stream.read(MAX_TEXT_BYTES + 1)
     if len(data) > MAX_TEXT_BYTES:
-        raise too_large_error(source)
+        raise table_too_large_error(source)
     return data
 
 
@@ -141,7 +142,7 @@ def _sqlite_to_csv(path: Path, table: str) -> CsvText:
             while rows := list(islice(cursor, 10_000)):
                 writer.writerows(rows)
                 if text.tell() > MAX_TEXT_BYTES:
-                    raise too_large_error(path.name)
+                    raise table_too_large_error(path.name)
             return CsvText(text.getvalue().encode(), ",", skipped_columns)
         except sqlite3.Error as error:
             raise ConfigError(f"{path.name} cannot be read: {error}") from error
@@ -161,7 +162,7 @@ def read_parquet(path: Path) -> Any:
             file = database.read_parquet(glob.escape(str(path)))
             num_rows, num_columns = file.shape
             if num_rows * num_columns > MAX_CELLS:
-                raise too_large_error(path.name)
+                raise table_too_large_error(path.name)
             column_types = dict(zip(file.columns, file.types, strict=True))
             supported_columns = [
                 duckdb.ColumnExpression(name).cast("VARCHAR").alias(name)

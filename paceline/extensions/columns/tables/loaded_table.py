@@ -19,8 +19,8 @@ from paceline.extensions.columns.tables.column_scaling import Scaling, fit
 from paceline.extensions.columns.tables.type_inference import (
     AmbiguousValueError,
     parse_dates,
-    parse_floats,
-    parse_numbers,
+    parse_floats_or_nan,
+    parse_numbers_losslessly,
     strip_unit_symbols,
 )
 
@@ -66,13 +66,13 @@ class Table:
     def __getitem__(self, name: str) -> NDArray[Any]:
         column_name = self._require_column_name(name)
         if column_name not in self._columns:
-            self._columns[column_name] = self._convert_column(column_name)
+            self._columns[column_name] = self._parse_column_to_array(column_name)
         return self._columns[column_name]
 
     def __getattr__(self, name: str) -> NDArray[Any]:
         if name.startswith("_"):  # pickle and copy ask for ``__setstate__`` while the table has no attributes yet
             raise AttributeError(name)
-        if self._find_column_name(name) is None:
+        if self._match_column_name(name) is None:
             raise AttributeError(f"the table has no column {name!r}; it has {', '.join(self.names[:30])}")
         return self[name]
 
@@ -105,10 +105,10 @@ class Table:
         )
         plain = list(strip_unit_symbols(texts))
         amounts = None if plain == texts else self._parse_numbers_or_dates(column_name, plain, codes)
-        values = parse_floats(texts, self._decimal) if amounts is None else amounts.astype(np.float64)
+        values = parse_floats_or_nan(texts, self._decimal) if amounts is None else amounts.astype(np.float64)
         is_invalid = np.append(np.isnan(values), False)[codes]
         if is_invalid.any():
-            raise self._cell_error(
+            raise self._invalid_cell_error(
                 column_name, is_invalid, "is no number", fix=self._suggest_parse_fix(column_name, texts)
             )
         return np.append(values, np.nan)[codes]
@@ -118,7 +118,7 @@ class Table:
 
         ``known``: texts that never count as missing, such as a known category named "NA".
         """
-        return _clean_text_values(*self._factorize_as_text(self._require_column_name(name)), known)
+        return _drop_missing_text_values(*self._factorize_as_text(self._require_column_name(name)), known)
 
     def _factorize_as_text(self, name: str) -> tuple[list[str], NDArray[np.int64]]:
         """Converts a column's cells to texts. Returns the distinct texts, and for each row the index of its text: -1 if
@@ -134,7 +134,7 @@ class Table:
         above = self._frame.iloc[:row].map(lambda cell: str(cell).count("\n"))
         return int(self._first_line + self._frame.index[row] + above.to_numpy().sum())
 
-    def _find_column_name(self, name: str) -> str | None:
+    def _match_column_name(self, name: str) -> str | None:
         """Returns the name of the column that matches ``name``, or None. Without an exact match, ignores letter case,
         spaces and punctuation."""
         if name in self.names:
@@ -145,7 +145,7 @@ class Table:
         return matches[0] if len(matches) == 1 else None
 
     def _require_column_name(self, name: str) -> str:
-        column_name = self._find_column_name(name)
+        column_name = self._match_column_name(name)
         if column_name is None:
             close = get_close_matches(name, self.names, n=1)
             raise ConfigError(
@@ -161,7 +161,7 @@ class Table:
             )
         return column_name
 
-    def _convert_column(self, name: str) -> NDArray[Any]:
+    def _parse_column_to_array(self, name: str) -> NDArray[Any]:
         stored = self._frame[name]
         kind = stored.dtype.kind
         if kind == "M":
@@ -174,7 +174,7 @@ class Table:
         texts, codes = _drop_missing_values(_MISSING_VALUE_TEXTS | _AMBIGUOUS_NA_WORDS, *cells)
         values = None if name in self._kept else self._parse_numbers_or_dates(name, texts, codes)
         if values is None:
-            texts, codes = _clean_text_values(*cells)
+            texts, codes = _drop_missing_text_values(*cells)
             values = np.array(texts, object if max(map(len, texts), default=0) > _MAX_FIXED_WIDTH_CHARS else str)
         missing = {"i": 0, "f": np.nan, "M": np.datetime64("NaT")}.get(values.dtype.kind, "")
         return np.append(values, np.array([missing], values.dtype))[codes]
@@ -183,12 +183,12 @@ class Table:
         """Converts texts to numbers or times. Returns None if they are neither."""
         try:
             decimal = "" if name in self._unclear else self._decimal
-            if (parsed := parse_numbers(texts, decimal, has_missing=bool((codes < 0).any()))) is not None:
+            if (parsed := parse_numbers_losslessly(texts, decimal, has_missing=bool((codes < 0).any()))) is not None:
                 return parsed
             timestamps = parse_dates(texts, dayfirst=self._dayfirst)
         except AmbiguousValueError as error:
             row = codes == next(index for index, text in enumerate(texts) if text == error.text)
-            raise self._cell_error(name, row, "can be read in two ways", why=error.why, fix=error.fix) from None
+            raise self._invalid_cell_error(name, row, "can be read in two ways", why=error.why, fix=error.fix) from None
         if timestamps is not None and self._dayfirst is None and re.fullmatch(r"\d\d\.\d\d\.\d\d", texts[0]):
             what = f"values such as {texts[0]!r} in column {name!r} of {self._source} are read as dates"
             fix = f"If they are codes: read_table(..., dtype={{{name!r}: str}}); if dates: dayfirst=True"
@@ -198,12 +198,16 @@ class Table:
     def _suggest_parse_fix(self, name: str, texts: list[str]) -> str:
         """Returns a suggested fix for the error message about a column whose cells cannot all be read as numbers."""
         for option, decimal in (("", self._decimal), ("decimal=',', ", ","), ("decimal='.', ", ".")):
-            invalid = [text for text, value in zip(texts, parse_floats(texts, decimal), strict=True) if np.isnan(value)]
+            invalid = [
+                text for text, value in zip(texts, parse_floats_or_nan(texts, decimal), strict=True) if np.isnan(value)
+            ]
             if len(invalid) <= min(5, len(texts) - 1) and not re.search(r"[=\d]", "".join(invalid)):
                 missing = f"na_values={invalid}" if invalid else ""
                 return f"read_table(..., {(option + missing).removesuffix(', ')})"
         invalid = [
-            text for text, value in zip(texts, parse_floats(texts, self._decimal), strict=True) if np.isnan(value)
+            text
+            for text, value in zip(texts, parse_floats_or_nan(texts, self._decimal), strict=True)
+            if np.isnan(value)
         ]
         if all(text.startswith("=") for text in invalid):
             return "open the workbook in Excel or LibreOffice, and save it: its formulas have no results yet"
@@ -211,7 +215,7 @@ class Table:
             return "read_table(..., thousands=' ')"
         return f"correct it in the file, or name the column as one of categories: fit(..., categories=[{name!r}])"
 
-    def _cell_error(
+    def _invalid_cell_error(
         self, name: str, rows: NDArray[np.bool_], what: str, *, why: str = "", fix: str = ""
     ) -> ConfigError:
         row = int(np.argmax(rows))
@@ -221,7 +225,7 @@ class Table:
         )
 
 
-def _clean_text_values(
+def _drop_missing_text_values(
     texts: list[str], codes: NDArray[np.int64], known_categories: Collection[str] = ()
 ) -> tuple[list[str], NDArray[np.int64]]:
     """Removes missing values from a text column's distinct ``texts``, and updates the row indices ``codes``. NA, null,

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.extensions.columns.tables.type_inference import UNIT_SYMBOL_PATTERN, parse_floats
+from paceline.extensions.columns.tables.type_inference import UNIT_SYMBOL_PATTERN, parse_floats_or_nan
 
 _NUM_SAMPLED_ROWS = 200  # how many rows are examined at the table's start, and at its end
 # Matches numbers, amounts of money, dates, times, and formulas without a result.
@@ -47,7 +47,9 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
         _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS]),
         _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:]),
     )
-    numeric_columns = {index for index, cells in enumerate(zip(*first_rows, strict=True)) if is_numeric_column(cells)}
+    numeric_columns = {
+        index for index, cells in enumerate(zip(*first_rows, strict=True)) if is_mostly_numeric_column(cells)
+    }
     comments = _find_comment_rows(rows, numeric_columns)
     if comments:
         rows = rows.drop(index=list(comments))
@@ -71,7 +73,7 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
         if (
             len(rows) > 2
             and _has_numeric_cells(_frame_to_text_rows(rows.iloc[[end]]), numeric_columns)
-            and _is_total_row(rows, end, decimal)
+            and _is_grand_total_row(rows, end, decimal)
         ):
             totals[rows.index[end]] = _first_nonempty_cell(_frame_to_text_rows(rows.iloc[[end]])[0])
             rows = rows.drop(index=rows.index[end])
@@ -83,7 +85,7 @@ def _frame_to_text_rows(frame: Any) -> list[list[str]]:
     return [[str(cell).strip() if is_present else "" for cell, is_present in zip(*row, strict=True)] for row in rows]
 
 
-def is_numeric_column(cells: Sequence[str]) -> bool:
+def is_mostly_numeric_column(cells: Sequence[str]) -> bool:
     """True if at least half of the cells in the column's upper half are numbers, dates or times. The lower half is
     ignored because it may contain notes."""
     nonempty = list(filter(None, cells))
@@ -147,7 +149,8 @@ def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> d
             [_column_to_floats(rows.iloc[:, index], decimal_mark) for index in sorted(numeric_columns)], axis=1
         )
         is_total |= (
-            _group_sum_mask(values, positions) | _group_sum_mask(values[::-1], len(rows) - 1 - positions[::-1])[::-1]
+            _mask_rows_equal_to_group_sum(values, positions)
+            | _mask_rows_equal_to_group_sum(values[::-1], len(rows) - 1 - positions[::-1])[::-1]
         )
     totals = rows.iloc[positions[is_total]]
     return dict(zip(totals.index, map(_first_nonempty_cell, _frame_to_text_rows(totals)), strict=True))
@@ -156,10 +159,10 @@ def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> d
 def _column_to_floats(column: Any, decimal_mark: str) -> NDArray[np.float64]:
     if column.dtype.kind in "iuf":
         return np.asarray(column, np.float64)
-    return parse_floats([" ".join(str(cell).split()) for cell in column], decimal_mark)
+    return parse_floats_or_nan([" ".join(str(cell).split()) for cell in column], decimal_mark)
 
 
-def _group_sum_mask(values: NDArray[np.float64], positions: NDArray[np.intp]) -> NDArray[np.bool_]:
+def _mask_rows_equal_to_group_sum(values: NDArray[np.float64], positions: NDArray[np.intp]) -> NDArray[np.bool_]:
     """Returns for each row in ``positions`` whether it has the sums of the rows since the one before. Its other numbers
     must repeat the row above, as a group's number does. All False if only groups of one row match."""
     sums = np.vstack([np.zeros(values.shape[1]), np.nancumsum(values, axis=0)])
@@ -211,7 +214,7 @@ def _find_footnote_rows(
     return footnote_rows
 
 
-def _is_total_row(rows: Any, end: int, decimal: str) -> bool:
+def _is_grand_total_row(rows: Any, end: int, decimal: str) -> bool:
     """True if the row at position ``end`` is a row of totals. Either it is the only row with a label such as "Total",
     or it is the only row with an empty first cell and one of its numbers is the sum of the rest of its column."""
     row = _frame_to_text_rows(rows.iloc[[end]])[0]
@@ -222,7 +225,7 @@ def _is_total_row(rows: Any, end: int, decimal: str) -> bool:
         return False
     for index in np.flatnonzero(row):
         for decimal_mark in decimal or ".,":
-            values = parse_floats(_frame_to_text_rows(rows.iloc[:, [index]].T)[0], decimal_mark)
+            values = parse_floats_or_nan(_frame_to_text_rows(rows.iloc[:, [index]].T)[0], decimal_mark)
             if values[end] and np.isclose(np.nansum(values), 2 * values[end]):
                 return True
     return False

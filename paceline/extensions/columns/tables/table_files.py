@@ -58,26 +58,26 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     from paceline.extensions.columns.tables.aligned_text import (
         WHITESPACE_SEPARATOR,
         convert_gaps_to_tabs,
-        detect_column_gap,
-        one_column_warning,
+        detect_column_gap_pattern,
+        unsplit_columns_warning,
     )
-    from paceline.extensions.columns.tables.csv_reader import CsvSource, read_frame
+    from paceline.extensions.columns.tables.csv_reader import CsvSource, read_cleaned_frame
     from paceline.extensions.columns.tables.decimal_marks import (
         detect_decimal_mark,
-        find_ambiguous_columns,
+        find_ambiguous_decimal_columns,
         guessed_decimal_warning,
     )
     from paceline.extensions.columns.tables.file_formats import (
         MAX_CELLS,
         read_as_csv_text,
         read_parquet,
-        too_large_error,
+        table_too_large_error,
     )
     from paceline.extensions.columns.tables.loaded_table import Table
     from paceline.extensions.columns.tables.table_header import (
         detect_separator,
         find_header,
-        header_warning,
+        header_resembles_data_warning,
         parse_first_rows,
     )
 
@@ -89,35 +89,39 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     notices += [file.notice] if file.notice else []
     text, sep = file.text, file.sep or options.pop("sep", "")
     is_detected, text_sample = not sep, text[: 2**22].decode("utf-8-sig", "ignore")
-    if gap := detect_column_gap(text_sample) if is_detected else WHITESPACE_SEPARATOR * (sep == WHITESPACE_SEPARATOR):
+    if (
+        gap := detect_column_gap_pattern(text_sample)
+        if is_detected
+        else WHITESPACE_SEPARATOR * (sep == WHITESPACE_SEPARATOR)
+    ):
         text, sep = convert_gaps_to_tabs(text, gap, path.name), "\t"
         text_sample = text[: 2**22].decode("utf-8", "ignore")
     sep = sep or detect_separator(text_sample)
     rows = parse_first_rows(text_sample, sep)
     header_index, names = find_header(rows, path.name)
     if text.count(b"\n") * len(names) > MAX_CELLS:
-        raise too_large_error(path.name)
-    possible_warnings = [header_warning(rows, header_index, path.name)]
+        raise table_too_large_error(path.name)
+    possible_warnings = [header_resembles_data_warning(rows, header_index, path.name)]
     if is_detected and len(names) == 1:
-        possible_warnings.append(one_column_warning(rows[header_index:], path.name))
+        possible_warnings.append(unsplit_columns_warning(rows[header_index:], path.name))
     dayfirst, decimal = options.pop("dayfirst", None), _pop_decimal_option(options)
     ambiguous, guessed = list[str](), list[str]()
     if not decimal:
         decimal, decimal_warning = detect_decimal_mark(sep, [] if file.sep else rows)
         possible_warnings.append(decimal_warning and f"{path.name}: {decimal_warning}")
         if decimal:
-            index_lists = find_ambiguous_columns(sep, rows[header_index + 1 :], decimal)
+            index_lists = find_ambiguous_decimal_columns(sep, rows[header_index + 1 :], decimal)
             ambiguous, guessed = ([names[index] for index in indices if index < len(names)] for indices in index_lists)
     notices += filter(None, possible_warnings)
     source = CsvSource(text.rstrip(b"\r\n") + b"\n", sep, names, header_index, options, path.name)
-    frame = read_frame(source, "" if ambiguous else decimal, notices)
-    frame.attrs |= {"unread": file.skipped_columns, "unclear": ambiguous}
+    frame = read_cleaned_frame(source, "" if ambiguous else decimal, notices)
+    frame.attrs |= {"unread": file.skipped_column_types, "unclear": ambiguous}
     result = Table(
         frame,
         path.name,
         decimal=decimal,
         first_line=header_index + 2,
-        typed=source.user_typed_columns(),
+        typed=source.columns_with_user_dtype(),
         dayfirst=dayfirst,
     )
     if guessed := [name for name in guessed if name in result.names and _has_only_ambiguous_decimals(result, name)]:

@@ -12,7 +12,7 @@ from statistics import multimode
 import pandas as pd
 
 from paceline.errors import ConfigError
-from paceline.extensions.columns.tables.non_data_rows import NUMERIC_CELL_PATTERN, is_numeric_column
+from paceline.extensions.columns.tables.non_data_rows import NUMERIC_CELL_PATTERN, is_mostly_numeric_column
 
 _NUM_SAMPLED_ROWS = 200  # how many rows are examined
 _MAX_CELL_CHARS = 2**30  # the longest cell in characters; the default of Python's csv module is 131,072
@@ -63,7 +63,7 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
         if is_r_header or (row and len(row) >= num_columns and has_enough_names):  # this row is the header
             header_index, has_row_names = index, is_r_header
             break
-    header_index = _skip_metadata_rows(rows, header_index)
+    header_index = _header_index_after_metadata(rows, header_index)
     if not re.search(r"^,|[^\W\d]", ",".join(rows[header_index] if num_columns else [])) or _resembles_data(
         rows[header_index], rows[header_index + 1 :]
     ):
@@ -73,7 +73,7 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
     return header_index, list(pd.read_csv(io.StringIO(line)))  # pandas names unnamed columns, and renames duplicates
 
 
-def header_warning(rows: list[list[str]], header_index: int, source: str) -> str:
+def header_resembles_data_warning(rows: list[list[str]], header_index: int, source: str) -> str:
     """Returns a warning if the header, row ``header_index``, looks like data: it has a number or a date above each
     column of these. Else returns "". Years and evenly spaced numbers are usual names."""
     header, below = (
@@ -81,7 +81,7 @@ def header_warning(rows: list[list[str]], header_index: int, source: str) -> str
         [row for row in rows[header_index + 1 :] if len(row) == len(rows[header_index])],
     )
     columns = zip(header, zip(*below, strict=True), strict=False)
-    names = [name for name, cells in columns if is_numeric_column([cell.strip() for cell in cells])]
+    names = [name for name, cells in columns if is_mostly_numeric_column([cell.strip() for cell in cells])]
     if not names or not header[0] or not all(map(NUMERIC_CELL_PATTERN.fullmatch, names)):
         return ""
     if all(map(str.isdecimal, names)):
@@ -94,7 +94,7 @@ def header_warning(rows: list[list[str]], header_index: int, source: str) -> str
     return f"{what}. If the file has no header, give each column a name in the first row"
 
 
-def _skip_metadata_rows(rows: list[list[str]], header_index: int) -> int:
+def _header_index_after_metadata(rows: list[list[str]], header_index: int) -> int:
     """Returns the index of the real header row if the supposed header, row ``header_index``, begins a block of metadata
     lines such as "Height,34" that have as many fields as the table. Otherwise returns ``header_index``."""
     filled = [index for index in range(header_index, len(rows)) if rows[index]]

@@ -45,7 +45,7 @@ class AmbiguousValueError(ValueError):
         self.text, self.why, self.fix = text, why, fix
 
 
-def parse_numbers(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray[Any] | None:
+def parse_numbers_losslessly(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray[Any] | None:
     """Parses the texts as an int64 or float64 array. Returns None if a text is not a number, or if a digit would be
     lost. Raises AmbiguousValueError if a text is ambiguous.
 
@@ -98,7 +98,7 @@ def differ_by_trailing_zeros(lines: str) -> bool:
     return len({text.rstrip("0") for text in fractions}) < len(fractions)
 
 
-def parse_floats(texts: Sequence[str], decimal: str) -> NDArray[np.float64]:
+def parse_floats_or_nan(texts: Sequence[str], decimal: str) -> NDArray[np.float64]:
     """Parses the texts as float64, including codes such as 007. A text that is not a number becomes NaN."""
     decimal_mark = decimal or "."
     lines = _remove_digit_grouping("\n".join(strip_unit_symbols(texts))).split("\n") if texts else []

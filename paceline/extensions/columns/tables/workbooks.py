@@ -47,7 +47,7 @@ def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
         if row >= len(cells) or column >= cells.shape[1]:
             cells = cells.reindex(index=range(max(row + 1, len(cells))), columns=range(max(column + 1, cells.shape[1])))
         cells.iat[row, column] = formula
-    return cast(str, cells.map(_disambiguate_float).to_csv(header=False, index=False, sep="\t")).encode(), notice
+    return cast(str, cells.map(_append_zero_to_float).to_csv(header=False, index=False, sep="\t")).encode(), notice
 
 
 def _password_protected_error(source: str) -> ConfigError:
@@ -114,7 +114,7 @@ def _get_xml_attribute(element: ElementTree.Element, name: str) -> str:
     return next((value for key, value in element.items() if key.rpartition("}")[2] == name), "")
 
 
-def _disambiguate_float(cell: Any) -> Any:
+def _append_zero_to_float(cell: Any) -> Any:
     """Appends a zero to a float's digits (1.234 becomes 1.2340), so that its point is not later taken for a thousands
     separator. Returns other cells unchanged."""
     return f"{cell!r}0" if isinstance(cell, float) and "." in repr(cell) and "e" not in repr(cell) else cell

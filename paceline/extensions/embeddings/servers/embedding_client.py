@@ -16,9 +16,9 @@ import numpy as np
 from paceline.errors import HostError
 from paceline.extensions.embeddings.servers import embedding_messages, server_sockets
 from paceline.extensions.embeddings.servers.embedding_messages import (
-    EmbeddingAddress,
     EmbeddingCommand,
     EmbeddingRequest,
+    EmbeddingServerAddress,
 )
 from paceline.extensions.embeddings.table_spec import ids_to_servers
 from paceline.protocol.applied_steps import RecentSteps
@@ -42,17 +42,23 @@ class EmbeddingClient:
     """
 
     def __init__(
-        self, addresses: Sequence[EmbeddingAddress], key: bytes, servers_lost: threading.Event | None = None
+        self, addresses: Sequence[EmbeddingServerAddress], key: bytes, servers_lost: threading.Event | None = None
     ) -> None:
-        self._addresses, self._auth_key, self._servers_lost, self._pid = addresses, key, servers_lost, os.getpid()
-        self._sockets = dict[int, socket.socket]()
-        self._pending_responses = set[int]()  # servers whose last answer must be read before the next request
+        self._addresses, self._auth_key, self._servers_lost_event, self._owner_pid = (
+            addresses,
+            key,
+            servers_lost,
+            os.getpid(),
+        )
+        self._socket_by_server = dict[int, socket.socket]()
+        # Servers whose last answer must be read before the next request.
+        self._servers_with_unread_response = set[int]()
         self.recent_steps: Mapping[int, RecentSteps] = {}  # each optimizer's latest steps; sent with every request
 
     def __len__(self) -> int:
         return len(self._addresses)
 
-    def request_per_server(self, commands: Mapping[int, EmbeddingCommand], response_type: type[T]) -> dict[int, T]:
+    def send_request_per_server(self, commands: Mapping[int, EmbeddingCommand], response_type: type[T]) -> dict[int, T]:
         """Sends each server its request, and returns the answers by server. Each answer must be of type
         ``response_type``."""
         requests = {server: self._encode_request(command) for server, command in commands.items()}
@@ -63,9 +69,9 @@ class EmbeddingClient:
         }
 
     def broadcast_request(self, command: EmbeddingCommand, response_type: type[T]) -> list[T]:
-        return [*self.request_per_server(dict.fromkeys(range(len(self)), command), response_type).values()]
+        return [*self.send_request_per_server(dict.fromkeys(range(len(self)), command), response_type).values()]
 
-    def announce_steps(self) -> None:
+    def tell_servers_to_apply_steps(self) -> None:
         """Tells the servers to apply the latest optimizer steps now. Does not wait; the next request lists them
         again.
         """
@@ -79,7 +85,7 @@ class EmbeddingClient:
         """Returns a snapshot of one server's rows of a table: a new one, or the one taken for ``checkpoint``. Only one
         snapshot per server and table can be read at a time.
         """
-        info = self.request_per_server(
+        info = self.send_request_per_server(
             {server: embedding_messages.OpenSnapshot(table, checkpoint)}, embedding_messages.SnapshotInfo
         )[server]
 
@@ -88,7 +94,7 @@ class EmbeddingClient:
                 {server: embedding_messages.ReadSnapshotChunk(table)},
                 info.num_rows * info.record_bytes,
             )
-            while records := self.request_per_server(command, embedding_messages.SnapshotChunk)[server].records:
+            while records := self.send_request_per_server(command, embedding_messages.SnapshotChunk)[server].records:
                 remaining_bytes -= len(records)
                 if remaining_bytes < 0 or len(records) % info.record_bytes:
                     break
@@ -115,10 +121,10 @@ class EmbeddingClient:
                 for server, server_records in records_by_server.items()
                 if len(server_records)
             }
-            self.request_per_server(commands, embedding_messages.Acknowledged)
+            self.send_request_per_server(commands, embedding_messages.Acknowledged)
 
     def close(self) -> None:
-        for server in [*self._sockets]:
+        for server in [*self._socket_by_server]:
             self._disconnect(server)
 
     def _encode_request(self, command: EmbeddingCommand | None) -> bytes:
@@ -129,33 +135,33 @@ class EmbeddingClient:
             self._send(server, request)
         except OSError:
             self._disconnect(server)
-        return server in self._pending_responses
+        return server in self._servers_with_unread_response
 
     def _send(self, server: int, request: bytes) -> None:
-        if self._pid != os.getpid():
-            self._pid = os.getpid()
+        if self._owner_pid != os.getpid():
+            self._owner_pid = os.getpid()
             self.close()
-        if server in self._pending_responses:
+        if server in self._servers_with_unread_response:
             self._receive(server)
-        if server not in self._sockets:
-            self._sockets[server] = server_sockets.connect(
+        if server not in self._socket_by_server:
+            self._socket_by_server[server] = server_sockets.connect(
                 self._addresses[server], self._auth_key, _SERVER_START_TIMEOUT_S
             )
         try:
-            server_sockets.send_message(self._sockets[server], request)
+            server_sockets.send_message(self._socket_by_server[server], request)
         except BaseException:  # even after Ctrl-C, a half-sent message makes the connection unusable
             self._disconnect(server)
             raise
-        self._pending_responses.add(server)
+        self._servers_with_unread_response.add(server)
 
     def _receive(self, server: int) -> bytearray:
         try:
-            return server_sockets.receive_message(self._sockets[server])
+            return server_sockets.receive_message(self._socket_by_server[server])
         except BaseException:
             self._disconnect(server)
             raise
         finally:
-            self._pending_responses.discard(server)
+            self._servers_with_unread_response.discard(server)
 
     def _receive_with_retries(self, server: int, request: bytes, response_type: type[T], is_sent: bool) -> T:
         start_s, num_retries = time.monotonic(), 0
@@ -166,7 +172,7 @@ class EmbeddingClient:
                 return _decode_response(server, self._receive(server), response_type)
             except OSError as error:
                 is_sent, num_retries = False, num_retries + 1
-                if self._servers_lost is not None and self._servers_lost.is_set():
+                if self._servers_lost_event is not None and self._servers_lost_event.is_set():
                     raise HostError("no checkpoint is saved, since embedding servers are lost") from None
                 if num_retries > _MIN_RETRIES and time.monotonic() > start_s + _RETRY_TIMEOUT_S:
                     raise HostError(
@@ -177,8 +183,8 @@ class EmbeddingClient:
                 time.sleep(_RETRY_INTERVAL_S * (num_retries > 3))
 
     def _disconnect(self, server: int) -> None:
-        self._pending_responses.discard(server)
-        if (sock := self._sockets.pop(server, None)) is not None:
+        self._servers_with_unread_response.discard(server)
+        if (sock := self._socket_by_server.pop(server, None)) is not None:
             with suppress(OSError):
                 sock.close()
 

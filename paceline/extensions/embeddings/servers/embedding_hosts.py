@@ -22,7 +22,7 @@ import numpy as np
 
 from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointStore, LoadedCheckpoint
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
-from paceline.core.checkpoint.safetensors import RawTensor, StreamedFile, encode_header
+from paceline.core.checkpoint.safetensors import RawTensor, StreamedFileContent, encode_header
 from paceline.errors import ConfigError, HostError, PacelineError, ServerLost
 from paceline.extensions.embeddings.servers import embedding_messages, server_sockets
 from paceline.extensions.embeddings.servers.embedding_client import MAX_CHUNK_BYTES, EmbeddingClient
@@ -44,9 +44,9 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         self._resume_checkpoint_path, self._report_to_launcher = resume, report
         self._cluster_info: EmbeddingClusterInfo | None = None
         # Queue of tables to restore: (table number, name, optimizer index). None stops the thread.
-        self._restore_queue = SimpleQueue[tuple[int, str, int] | None]()
+        self._tables_to_restore = SimpleQueue[tuple[int, str, int] | None]()
         self._supervisor_sockets = dict[threading.Thread, socket.socket]()
-        self._is_closed, self._servers_lost = False, threading.Event()
+        self._is_closed, self._servers_lost_event = False, threading.Event()
 
     def register_tables(self, payload: bytes) -> None:
         try:
@@ -66,10 +66,12 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
                 threading.Thread(target=self._watch_supervisor, args=(host, cluster_info.auth_key), daemon=True).start()
             threading.Thread(target=self._run_restore_loop, daemon=True).start()
         for table in range(0 if previous is None else len(previous.tables), len(cluster_info.tables)):
-            self._restore_queue.put((table, *cluster_info.tables[table]))
+            self._tables_to_restore.put((table, *cluster_info.tables[table]))
 
     @contextmanager
-    def checkpoint_files(self, checkpoint_id: int, manifest: EmbeddingManifest) -> Iterator[dict[str, StreamedFile]]:
+    def stream_checkpoint_files(
+        self, checkpoint_id: int, manifest: EmbeddingManifest
+    ) -> Iterator[dict[str, StreamedFileContent]]:
         client, files = self._create_client(), {}
         try:
             for table in range(len(manifest.tables)):
@@ -82,14 +84,16 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
                     )
                     chunks = chain([memoryview(prefix)], (chunk.data.cast("B") for chunk in records))
                     size_bytes = len(prefix) + info.num_rows * info.record_bytes
-                    files[f"{EMBEDDING_FILE_PREFIX}-{table}-{server}.safetensors"] = StreamedFile(size_bytes, chunks)
+                    files[f"{EMBEDDING_FILE_PREFIX}-{table}-{server}.safetensors"] = StreamedFileContent(
+                        size_bytes, chunks
+                    )
             yield files
         finally:
             client.close()
 
     def close(self) -> None:
         self._is_closed = True
-        self._restore_queue.put(None)
+        self._tables_to_restore.put(None)
         supervisor_sockets = dict(self._supervisor_sockets)
         for sock in supervisor_sockets.values():
             # Bypasses SSLSocket.shutdown, since another thread still reads from the TLS connection.
@@ -103,7 +107,7 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         return EmbeddingClient(
             embedding_messages.server_addresses(self._cluster_info.host_addresses),
             self._cluster_info.auth_key,
-            self._servers_lost,
+            self._servers_lost_event,
         )
 
     def _watch_supervisor(self, host: HostServerAddresses, key: bytes) -> None:
@@ -123,14 +127,14 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
                 self._report_to_launcher(
                     messages.ProcessFailed.from_error(_servers_lost_error(host, error, was_connected=was_connected))
                 )
-            self._servers_lost.set()
+            self._servers_lost_event.set()
 
     # --- a resumed run ---
 
     def _run_restore_loop(self) -> None:
         client = self._create_client()
         try:
-            while (queued_table := self._restore_queue.get()) is not None:
+            while (queued_table := self._tables_to_restore.get()) is not None:
                 state = (
                     embedding_messages.TABLE_FILLED
                     if self._restore_table(client, *queued_table)
@@ -145,7 +149,7 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
             client.close()
 
     @cached_property
-    def _resume_checkpoint(self) -> LoadedCheckpoint | None:
+    def _loaded_resume_checkpoint(self) -> LoadedCheckpoint | None:
         """The checkpoint with the rows that are not restored yet. A mapped file would keep its disk space."""
         if self._resume_checkpoint_path is None:
             return None
@@ -161,7 +165,7 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         """Sends a table's rows from the checkpoint to the servers. Returns False if there is no checkpoint, or if it
         was saved before the table's optimizer was wrapped.
         """
-        loaded = self._resume_checkpoint
+        loaded = self._loaded_resume_checkpoint
         if loaded is None or optimizer >= len(loaded.json_documents["state"]["exchanges"]):
             return False
         saved = EmbeddingManifest.from_documents(loaded.json_documents)

@@ -215,7 +215,7 @@ class EmbeddingRequest(msgspec.Struct, frozen=True, array_like=True):
 # --- where the servers are ---
 
 
-class EmbeddingAddress(msgspec.Struct, frozen=True):
+class EmbeddingServerAddress(msgspec.Struct, frozen=True):
     """A process's address: an abstract Unix socket for clients on the same ``host_id``, and ``tcp_address`` for all
     others."""
 
@@ -227,8 +227,8 @@ class EmbeddingAddress(msgspec.Struct, frozen=True):
 class HostServerAddresses(msgspec.Struct, frozen=True):
     """The addresses of one host's embedding servers, by server number, and of the process that supervises them."""
 
-    supervisor: EmbeddingAddress
-    servers: dict[NonNegativeInt, EmbeddingAddress]
+    supervisor: EmbeddingServerAddress
+    servers: dict[NonNegativeInt, EmbeddingServerAddress]
 
 
 class EmbeddingClusterInfo(msgspec.Struct, frozen=True):
@@ -239,6 +239,6 @@ class EmbeddingClusterInfo(msgspec.Struct, frozen=True):
     tables: list[tuple[str, NonNegativeInt]]
 
 
-def server_addresses(host_addresses: Sequence[HostServerAddresses]) -> list[EmbeddingAddress]:
+def server_addresses(host_addresses: Sequence[HostServerAddresses]) -> list[EmbeddingServerAddress]:
     by_server = {server: address for host in host_addresses for server, address in host.servers.items()}
     return [by_server[server] for server in sorted(by_server)]

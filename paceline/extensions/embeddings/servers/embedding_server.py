@@ -43,7 +43,7 @@ _MAX_PENDING_CHECKPOINTS = 8  # maximum number of checkpoints whose snapshots ar
 _REQUEST_DECODER = msgspec.msgpack.Decoder(embedding_messages.EmbeddingRequest)
 
 
-class _OpenedTable(msgspec.Struct):
+class _TableRegistryEntry(msgspec.Struct):
     open_request: embedding_messages.OpenTable
     state: int = embedding_messages.TABLE_NEW
 
@@ -54,18 +54,18 @@ class EmbeddingServer:
     def __init__(self, server_id: int, directory: Path) -> None:
         self._server_id, self._directory, self._lock = server_id, directory, threading.Lock()
         registry_path = directory / "tables"
-        self._tables = (
-            msgspec.msgpack.decode(registry_path.read_bytes(), type=dict[int, _OpenedTable])
+        self._table_registry = (
+            msgspec.msgpack.decode(registry_path.read_bytes(), type=dict[int, _TableRegistryEntry])
             if registry_path.exists()
             else {}
         )
         self._row_stores = dict[int, RowStore]()
         self._stored_gradients = StoredGradients(directory)
         # Optimizer -> (last applied step, descriptor of the file that stores it).
-        self._last_applied_steps = dict[int, tuple[int, int]]()
+        self._applied_step_by_optimizer = dict[int, tuple[int, int]]()
         # Cached norms by encoded request; cleared when a gradient arrives.
-        self._norm_cache = dict[bytes, float | None]()
-        self._checkpoint_snapshots = dict[int, SnapshotsByTable]()
+        self._gradient_norm_cache = dict[bytes, float | None]()
+        self._snapshots_by_checkpoint = dict[int, SnapshotsByTable]()
 
     def handle_request(self, request: bytearray, open_snapshots: SnapshotsByTable) -> bytes:
         """Returns the encoded answer to an encoded request. ``open_snapshots``: the snapshots that this connection
@@ -90,10 +90,10 @@ class EmbeddingServer:
 
     def close(self) -> None:
         """Closes the server's files. Needed only if the process keeps running afterwards."""
-        while self._last_applied_steps:
-            os.close(self._last_applied_steps.popitem()[1][1])
-        while self._checkpoint_snapshots:
-            _close_snapshots(self._checkpoint_snapshots.popitem()[1])
+        while self._applied_step_by_optimizer:
+            os.close(self._applied_step_by_optimizer.popitem()[1][1])
+        while self._snapshots_by_checkpoint:
+            _close_snapshots(self._snapshots_by_checkpoint.popitem()[1])
         self._row_stores.clear()
 
     def _decode_request(self, request: bytearray) -> embedding_messages.EmbeddingRequest:
@@ -126,16 +126,16 @@ class EmbeddingServer:
             case embedding_messages.ReadRows():
                 return embedding_messages.ReadRowsResponse([self._read_rows(query) for query in command.queries])
             case embedding_messages.StoreGradients():
-                self._norm_cache.clear()
+                self._gradient_norm_cache.clear()
                 self._stored_gradients.put(command, request)
             case embedding_messages.GetRowGradientNorm():
-                return embedding_messages.PartialGradientNorm(self._gradient_norm(command))
+                return embedding_messages.PartialGradientNorm(self._averaged_gradient_norm(command))
             case embedding_messages.OpenTable():
                 return self._open_table(command)
             case embedding_messages.TableStatus():
                 return self._advance_table_state(command.table_id, command.state)
             case embedding_messages.RestoreRecords() if (
-                self._get_table(command.table_id).state != embedding_messages.TABLE_FILLED
+                self._get_registry_entry(command.table_id).state != embedding_messages.TABLE_FILLED
             ):
                 records = np.frombuffer(command.records, np.uint8).reshape(-1, command.record_bytes)
                 self._get_row_store(command.table_id).restore(
@@ -153,9 +153,9 @@ class EmbeddingServer:
     # --- tables ---
 
     def _open_table(self, command: embedding_messages.OpenTable) -> embedding_messages.TableStatus:
-        if command.table_id not in self._tables:
-            self._save_table_registry(self._tables | {command.table_id: _OpenedTable(command)})
-        existing = self._tables[command.table_id].open_request
+        if command.table_id not in self._table_registry:
+            self._save_table_registry(self._table_registry | {command.table_id: _TableRegistryEntry(command)})
+        existing = self._table_registry[command.table_id].open_request
         if (existing.name, msgspec.structs.replace(existing.spec, seed=command.spec.seed)) != (
             command.name,
             command.spec,
@@ -167,23 +167,25 @@ class EmbeddingServer:
         return self._advance_table_state(command.table_id, embedding_messages.TABLE_NEW)
 
     def _advance_table_state(self, table: int, state: int) -> embedding_messages.TableStatus:
-        if state > self._get_table(table).state:
-            self._save_table_registry(self._tables | {table: _OpenedTable(self._tables[table].open_request, state)})
-        return embedding_messages.TableStatus(table, self._tables[table].state, len(self._get_row_store(table)))
+        if state > self._get_registry_entry(table).state:
+            self._save_table_registry(
+                self._table_registry | {table: _TableRegistryEntry(self._table_registry[table].open_request, state)}
+            )
+        return embedding_messages.TableStatus(table, self._table_registry[table].state, len(self._get_row_store(table)))
 
-    def _save_table_registry(self, tables: dict[int, _OpenedTable]) -> None:
+    def _save_table_registry(self, tables: dict[int, _TableRegistryEntry]) -> None:
         (self._directory / "new").write_bytes(msgspec.msgpack.encode(tables))
         (self._directory / "new").replace(self._directory / "tables")
-        self._tables = tables
+        self._table_registry = tables
 
-    def _get_table(self, table: int) -> _OpenedTable:
-        if table not in self._tables:
+    def _get_registry_entry(self, table: int) -> _TableRegistryEntry:
+        if table not in self._table_registry:
             raise ConfigError(f"embedding server {self._server_id} has no table {table}")
-        return self._tables[table]
+        return self._table_registry[table]
 
     def _get_row_store(self, table: int) -> RowStore:
         if table not in self._row_stores:
-            spec, directory = self._get_table(table).open_request.spec, self._directory / f"table-{table}"
+            spec, directory = self._get_registry_entry(table).open_request.spec, self._directory / f"table-{table}"
             directory.mkdir(exist_ok=True)
             self._row_stores[table] = RowStore(spec, directory)
         return self._row_stores[table]
@@ -193,7 +195,7 @@ class EmbeddingServer:
         if query.changed_since_step is None:
             values, rare = store.read(ids)
         else:
-            mask, values, rare = store.read_changed(ids, query.changed_since_step)
+            mask, values, rare = store.read_rows_changed_since(ids, query.changed_since_step)
             changed = tensor_to_bytes(mask)
         mask_bytes = b"" if rare is None else tensor_to_bytes(rare)
         return embedding_messages.RowQueryResult(
@@ -203,17 +205,20 @@ class EmbeddingServer:
     # --- steps ---
 
     def _apply_missed_steps(self, optimizer: int, recent_steps: RecentSteps) -> None:
-        if optimizer not in self._last_applied_steps:
+        if optimizer not in self._applied_step_by_optimizer:
             initial_steps = [
                 table.open_request.num_optimizer_steps
-                for table in self._tables.values()
+                for table in self._table_registry.values()
                 if table.open_request.optimizer_index == optimizer
             ]
             if not initial_steps:
                 return  # this server has no table of this optimizer yet
             fd = os.open(self._directory / f"applied-{optimizer}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._last_applied_steps[optimizer] = int.from_bytes(os.pread(fd, 8, 0), "little") or initial_steps[0], fd
-        applied, fd = self._last_applied_steps[optimizer]
+            self._applied_step_by_optimizer[optimizer] = (
+                int.from_bytes(os.pread(fd, 8, 0), "little") or initial_steps[0],
+                fd,
+            )
+        applied, fd = self._applied_step_by_optimizer[optimizer]
         if (steps := steps_to_apply(applied, recent_steps)) is None:
             raise HostError(
                 f"embedding server {self._server_id} has applied step {applied}, and has not heard of the next one"
@@ -221,11 +226,11 @@ class EmbeddingServer:
         for step in steps:
             self._apply_step(optimizer, step)
             os.pwrite(fd, step.step.to_bytes(8, "little"), 0)
-            self._last_applied_steps[optimizer] = step.step, fd
+            self._applied_step_by_optimizer[optimizer] = step.step, fd
 
     def _apply_step(self, optimizer: int, step: AppliedStep) -> None:
         """Applies one step to the optimizer's tables. Skips tables that applied it before the server was restarted."""
-        for table, weighted_gradients in self._collect_gradients(
+        for table, weighted_gradients in self._weighted_gradients_by_table(
             optimizer, embedding_messages.STEP_GRADIENT_SLOT, step.worker_weights
         ).items():
             first = weighted_gradients[0][0]
@@ -238,7 +243,7 @@ class EmbeddingServer:
                 step.step, self._average_gradients(weighted_gradients), RowOptimizerSpec(optimizer_class, group)
             )
 
-    def _collect_gradients(
+    def _weighted_gradients_by_table(
         self, optimizer: int, slot: int, weights: Mapping[int, float]
     ) -> dict[int, list[tuple[embedding_messages.TableGradient, float]]]:
         """Returns, for each table, the workers' stored gradients in rank order, each with its averaging weight."""
@@ -251,7 +256,7 @@ class EmbeddingServer:
     def _average_gradients(
         self, weighted_gradients: list[tuple[embedding_messages.TableGradient, float]]
     ) -> RowGradient:
-        spec, gradients = self._get_table(weighted_gradients[0][0].table_id).open_request.spec, []
+        spec, gradients = self._get_registry_entry(weighted_gradients[0][0].table_id).open_request.spec, []
         for gradient, _ in weighted_gradients:
             ids = bytes_to_tensor(gradient.ids, torch.int64)
             lookup_ids = ids if gradient.lookup_ids is None else bytes_to_tensor(gradient.lookup_ids, torch.int64)
@@ -263,30 +268,32 @@ class EmbeddingServer:
             )
         return average_gradients(gradients, [weight for _, weight in weighted_gradients])
 
-    def _gradient_norm(self, command: embedding_messages.GetRowGradientNorm) -> float | None:
+    def _averaged_gradient_norm(self, command: embedding_messages.GetRowGradientNorm) -> float | None:
         # The norm is cached, since all workers ask for the same one.
-        if (request := msgspec.msgpack.encode(command)) not in self._norm_cache:
-            weighted_gradients = self._collect_gradients(command.optimizer_index, command.slot, command.worker_weights)
+        if (request := msgspec.msgpack.encode(command)) not in self._gradient_norm_cache:
+            weighted_gradients = self._weighted_gradients_by_table(
+                command.optimizer_index, command.slot, command.worker_weights
+            )
             averages = [
                 self._average_gradients(weighted_gradients[table]).values
                 for table in command.table_ids
                 if table in weighted_gradients
             ]
             norms = [_vector_norm(values, command.norm_type) for values in averages if values.numel()]
-            self._norm_cache[request] = (
+            self._gradient_norm_cache[request] = (
                 _vector_norm(torch.tensor(norms, dtype=torch.float64), command.norm_type) if norms else None
             )
-        return self._norm_cache[request]
+        return self._gradient_norm_cache[request]
 
     # --- snapshots ---
 
     def _take_snapshots(self, command: embedding_messages.TakeSnapshots) -> embedding_messages.SnapshotSize:
-        _close_snapshots(self._checkpoint_snapshots.pop(command.checkpoint_id, {}))
-        snapshots = self._checkpoint_snapshots[command.checkpoint_id] = {
+        _close_snapshots(self._snapshots_by_checkpoint.pop(command.checkpoint_id, {}))
+        snapshots = self._snapshots_by_checkpoint[command.checkpoint_id] = {
             table: self._get_row_store(table).snapshot() for table in command.table_ids
         }
-        if len(self._checkpoint_snapshots) > _MAX_PENDING_CHECKPOINTS:
-            _close_snapshots(self._checkpoint_snapshots.pop(min(self._checkpoint_snapshots)))
+        if len(self._snapshots_by_checkpoint) > _MAX_PENDING_CHECKPOINTS:
+            _close_snapshots(self._snapshots_by_checkpoint.pop(min(self._snapshots_by_checkpoint)))
         return embedding_messages.SnapshotSize(
             sum(snapshot.num_rows * snapshot.record_bytes for snapshot in snapshots.values())
         )
@@ -300,12 +307,16 @@ class EmbeddingServer:
             open_snapshots[command.table_id] = self._get_row_store(command.table_id).snapshot()
         else:
             for older in [
-                checkpoint_id for checkpoint_id in self._checkpoint_snapshots if checkpoint_id < command.checkpoint_id
+                checkpoint_id
+                for checkpoint_id in self._snapshots_by_checkpoint
+                if checkpoint_id < command.checkpoint_id
             ]:
-                _close_snapshots(self._checkpoint_snapshots.pop(older))
-            if command.table_id not in self._checkpoint_snapshots.get(command.checkpoint_id, {}):
+                _close_snapshots(self._snapshots_by_checkpoint.pop(older))
+            if command.table_id not in self._snapshots_by_checkpoint.get(command.checkpoint_id, {}):
                 raise self._snapshot_lost_error()
-            open_snapshots[command.table_id] = self._checkpoint_snapshots[command.checkpoint_id].pop(command.table_id)
+            open_snapshots[command.table_id] = self._snapshots_by_checkpoint[command.checkpoint_id].pop(
+                command.table_id
+            )
         return embedding_messages.SnapshotInfo(
             open_snapshots[command.table_id].encoded_metadata,
             open_snapshots[command.table_id].num_rows,

@@ -43,7 +43,7 @@ class FetchedRows:
     def __init__(self, spec: TableSpec, ids: Tensor, num_servers: int) -> None:
         self.ids, self.positions_by_server = ids, id_positions_by_server(ids, num_servers)
         self.values = torch.empty(len(ids), spec.embedding_dim, dtype=DTYPES_BY_NAME[spec.dtype])
-        self.rare_mask = torch.empty(len(ids), dtype=torch.bool) if spec.admission_threshold > 1 else None
+        self.unadmitted_id_mask = torch.empty(len(ids), dtype=torch.bool) if spec.admission_threshold > 1 else None
         # For each server, the table's step count when these rows were read; None before the first read.
         self.read_step_by_server: list[int | None] = [None] * num_servers
         self.warnings = list[RowWarning]()  # from all servers
@@ -64,23 +64,27 @@ class FetchedRows:
         _copy_to_positions(
             self.values, positions, bytes_to_tensor(result.values, self.values.dtype, num_rows, self.values.shape[1])
         )
-        if self.rare_mask is not None:
-            _copy_to_positions(self.rare_mask, positions, bytes_to_tensor(result.rare_mask, torch.bool, num_rows))
+        if self.unadmitted_id_mask is not None:
+            _copy_to_positions(
+                self.unadmitted_id_mask, positions, bytes_to_tensor(result.rare_mask, torch.bool, num_rows)
+            )
         self.read_step_by_server[server] = result.num_table_steps
         self.warnings += result.warnings
 
-    def copy_rows(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
+    def copy_rows_if_fetched(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
         """Returns copies of the values of ``ids`` and of the mask of ids without a row; None if any id was not
         fetched.
         """
         if torch.equal(ids, self.ids):
-            return self.values.clone(), None if self.rare_mask is None else self.rare_mask.clone()
+            return self.values.clone(), None if self.unadmitted_id_mask is None else self.unadmitted_id_mask.clone()
         if not len(self.ids):
             return None
         positions = torch.searchsorted(self.ids, ids).clamp_(max=len(self.ids) - 1)
         if not torch.equal(self.ids[positions], ids):
             return None
-        return self.values.index_select(0, positions), None if self.rare_mask is None else self.rare_mask[positions]
+        return self.values.index_select(
+            0, positions
+        ), None if self.unadmitted_id_mask is None else self.unadmitted_id_mask[positions]
 
 
 @dataclass
@@ -89,7 +93,7 @@ class _PrefetchedBatchRows:
     recent_steps: Mapping[int, RecentSteps]  # the latest optimizer steps that these rows reflect
 
 
-class RowReader:
+class RemoteRowReader:
     """Reads and prefetches rows from the servers. The script's thread uses ``client``, and the prefetch thread uses
     ``prefetch_client``. ``refresh_recent_steps`` is called before reading, to put the latest optimizer steps in
     ``client.recent``.
@@ -101,25 +105,26 @@ class RowReader:
         self.client, self._prefetch_client, self.refresh_recent_steps = client, prefetch_client, refresh_recent_steps
         self.table_specs = list[TableSpec]()  # indexed by table number
         self.warnings = dict[int, list[RowWarning]]()  # table -> what the servers warned of at its last lookup
-        self._prefetch_executor, self._pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
-        self._prefetches = dict[int, Future[_PrefetchedBatchRows]]()  # ``id(batch)`` -> its prefetched rows
+        self._prefetch_executor, self._owner_pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
+        # ``id(batch)`` -> its prefetched rows.
+        self._prefetch_future_by_batch = dict[int, Future[_PrefetchedBatchRows]]()
         self._current_prefetch: Future[_PrefetchedBatchRows] | None = None
 
     def prefetch(self, batch: Any, ids: Mapping[int, Tensor]) -> None:
         """Starts prefetching the rows that the script will probably look up with ``batch``. ``ids``: table number ->
         ids.
         """
-        if ids and self._pid == os.getpid():
+        if ids and self._owner_pid == os.getpid():
             self.refresh_recent_steps()
             with suppress(RuntimeError):  # submit() raises this once the main thread has ended
-                self._prefetches[id(batch)] = self._prefetch_executor.submit(
+                self._prefetch_future_by_batch[id(batch)] = self._prefetch_executor.submit(
                     self._run_prefetch, ids, self.client.recent_steps
                 )
-            if len(self._prefetches) > _MAX_PREFETCHED_BATCHES:
-                self._prefetches.pop(next(iter(self._prefetches))).cancel()
+            if len(self._prefetch_future_by_batch) > _MAX_PREFETCHED_BATCHES:
+                self._prefetch_future_by_batch.pop(next(iter(self._prefetch_future_by_batch))).cancel()
 
-    def start_batch(self, batch: Any) -> None:
-        self._current_prefetch = self._prefetches.pop(id(batch), None)
+    def select_prefetch_for_batch(self, batch: Any) -> None:
+        self._current_prefetch = self._prefetch_future_by_batch.pop(id(batch), None)
 
     def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         self.refresh_recent_steps()
@@ -128,16 +133,16 @@ class RowReader:
             if batch.recent_steps != self.client.recent_steps:
                 _fetch_rows(self.client, batch.rows_by_table)
                 batch.recent_steps = self.client.recent_steps
-            if (result := batch.rows_by_table[table].copy_rows(ids)) is not None:
+            if (result := batch.rows_by_table[table].copy_rows_if_fetched(ids)) is not None:
                 self.warnings[table] = batch.rows_by_table[table].warnings
                 return result
         rows = FetchedRows(self.table_specs[table], ids, len(self.client))
         _fetch_rows(self.client, {table: rows})
         self.warnings[table] = rows.warnings
-        return rows.values, rows.rare_mask
+        return rows.values, rows.unadmitted_id_mask
 
     def _wait_for_prefetch(self) -> _PrefetchedBatchRows | None:
-        if self._current_prefetch is None or self._pid != os.getpid():  # a forked process has no prefetch thread
+        if self._current_prefetch is None or self._owner_pid != os.getpid():  # a forked process has no prefetch thread
             return None
         try:
             return self._current_prefetch.result()
@@ -158,9 +163,9 @@ class RowReader:
 class RemoteRows:
     """The ``RowSource`` of an embedding whose rows are on the servers."""
 
-    def __init__(self, reader: RowReader, table: int) -> None:
+    def __init__(self, reader: RemoteRowReader, table: int) -> None:
         self._reader, self._table_id, self.spec = reader, table, reader.table_specs[table]
-        self._warning_filter = WarningDeduplicator()
+        self._warning_deduplicator = WarningDeduplicator()
 
     def __len__(self) -> int:
         self._reader.refresh_recent_steps()
@@ -180,9 +185,9 @@ class RemoteRows:
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         return self._reader.read(self._table_id, ids)
 
-    def new_warnings(self, name: str) -> list[str]:
+    def take_new_warnings(self, name: str) -> list[str]:
         """Returns the servers' warnings about this table that have not been returned before."""
-        return self._warning_filter.format_new_warnings(name, self._reader.warnings.get(self._table_id, []))
+        return self._warning_deduplicator.format_new_warnings(name, self._reader.warnings.get(self._table_id, []))
 
     def iter_partitions(self) -> Iterator[tuple[bytes, Iterator[RecordArray]]]:
         self._reader.refresh_recent_steps()
@@ -197,7 +202,7 @@ def _fetch_rows(client: EmbeddingClient, tables: Mapping[int, FetchedRows]) -> N
         server: embedding_messages.ReadRows([rows.build_query(table, server) for table, rows in tables.items()])
         for server in range(len(client))
     }
-    for server, response in client.request_per_server(commands, embedding_messages.ReadRowsResponse).items():
+    for server, response in client.send_request_per_server(commands, embedding_messages.ReadRowsResponse).items():
         if len(response.results) != len(tables):
             raise HostError(
                 f"embedding server {server} has sent rows of {len(response.results)} tables, not of {len(tables)}"

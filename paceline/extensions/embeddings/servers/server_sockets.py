@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import cache
 
 from paceline.errors import HostError
-from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingAddress
+from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingServerAddress
 from paceline.network import tls
 from paceline.network.job_key import JobKey
 from paceline.system.map_via_proc import host_id
@@ -25,7 +25,7 @@ _TCP_USER_TIMEOUT_S = 20  # the other host counts as lost after this long withou
 _PEER_CREDENTIALS = struct.Struct("3i")
 
 
-def listen(address: str) -> tuple[EmbeddingAddress, list[socket.socket]]:
+def listen(address: str) -> tuple[EmbeddingServerAddress, list[socket.socket]]:
     """Opens a listening Unix socket, and a TCP socket at ``address`` for other hosts unless it is empty. Raises
     HostError.
     """
@@ -33,7 +33,7 @@ def listen(address: str) -> tuple[EmbeddingAddress, list[socket.socket]]:
     unix_socket.bind(name)
     unix_socket.listen(socket.SOMAXCONN)
     if not address:
-        return EmbeddingAddress(host_id(), name, None), [unix_socket]
+        return EmbeddingServerAddress(host_id(), name, None), [unix_socket]
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         tcp_socket = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
@@ -42,10 +42,10 @@ def listen(address: str) -> tuple[EmbeddingAddress, list[socket.socket]]:
         raise HostError(
             f"embedding servers cannot listen at {address}: {error.strerror}", fix="--interface NAME"
         ) from None
-    return EmbeddingAddress(host_id(), name, (address, tcp_socket.getsockname()[1])), [unix_socket, tcp_socket]
+    return EmbeddingServerAddress(host_id(), name, (address, tcp_socket.getsockname()[1])), [unix_socket, tcp_socket]
 
 
-def connect(address: EmbeddingAddress, key: bytes, timeout_s: float) -> socket.socket:
+def connect(address: EmbeddingServerAddress, key: bytes, timeout_s: float) -> socket.socket:
     """Returns an authenticated connection. ``timeout_s``: how long the peer may take to start. Raises OSError."""
     with ExitStack() as stack:
         if address.host_id == host_id() or address.tcp_address is None:

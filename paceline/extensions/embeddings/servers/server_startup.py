@@ -21,10 +21,10 @@ from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.errors import HostError
 from paceline.extensions.embeddings.servers import server_sockets, supervisor
-from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingAddress, HostServerAddresses
+from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingServerAddress, HostServerAddresses
 from paceline.network.job_key import KEY_BYTES
 from paceline.system.map_via_proc import host_id
-from paceline.system.spawn import python_command
+from paceline.system.spawn import python_call_command
 
 POLL_INTERVAL_S = 0.02
 # Time limit for a worker on another host to publish the addresses of its embedding servers.
@@ -39,9 +39,9 @@ class ServerPlacement(msgspec.Struct, frozen=True):
     num_servers: int
 
 
-def publish_host(run: EmbeddingCalls, rank: int) -> None:
+def publish_host_id(run: EmbeddingCalls, rank: int) -> None:
     """Publishes this worker's host. Every worker must call this, then a collective, then ``find_or_start_servers``."""
-    run.set_if_absent(f"host-{rank}", host_id().encode())
+    run.set_shared_value_if_absent(f"host-{rank}", host_id().encode())
 
 
 def find_or_start_servers(
@@ -52,19 +52,23 @@ def find_or_start_servers(
     ``run_name``: the run's name. ``address``: this host's IP address; empty if the run has only one host.
     """
     placement = msgspec.msgpack.decode(
-        run.set_if_absent("plan", b"") or run.set_if_absent("plan", _propose_placement(run, job)), type=ServerPlacement
+        run.set_shared_value_if_absent("plan", b"")
+        or run.set_shared_value_if_absent("plan", _propose_placement(run, job)),
+        type=ServerPlacement,
     )
     if host_id() in placement.hosts:
         host_index = placement.hosts.index(host_id())
-        if not run.set_if_absent(f"keeper-{host_index}", b""):
+        if not run.set_shared_value_if_absent(f"keeper-{host_index}", b""):
             _start_supervisor(run, host_index, placement, run_name, address)
     else:  # this host runs no embedding servers now, but a crash may have left their files here
-        supervisor.delete_abandoned_rows(Path(disk_temp_directory()))
-    return placement.auth_key, [_wait_for_supervisor(run, host_index) for host_index in range(len(placement.hosts))]
+        supervisor.delete_abandoned_row_directories(Path(disk_temp_directory()))
+    return placement.auth_key, [
+        _wait_for_server_addresses(run, host_index) for host_index in range(len(placement.hosts))
+    ]
 
 
 def _propose_placement(run: EmbeddingCalls, job: Job) -> bytes:
-    worker_hosts = (run.set_if_absent(f"host-{rank}", b"").decode() for rank in range(job.workers))
+    worker_hosts = (run.set_shared_value_if_absent(f"host-{rank}", b"").decode() for rank in range(job.workers))
     hosts = [host for host in dict.fromkeys(worker_hosts) if host] or [host_id()]
     num_servers = job.servers or len(hosts)
     return msgspec.msgpack.encode(ServerPlacement(secrets.token_bytes(KEY_BYTES), hosts[:num_servers], num_servers))
@@ -78,7 +82,7 @@ def _start_supervisor(
     """
     with ExitStack() as stack:
 
-        def listen() -> tuple[EmbeddingAddress, list[int]]:
+        def listen() -> tuple[EmbeddingServerAddress, list[int]]:
             bound_address, sockets = server_sockets.listen(address)
             return bound_address, [stack.enter_context(sock).fileno() for sock in sockets]
 
@@ -104,13 +108,13 @@ def _start_supervisor(
         )
         with suppress(BrokenPipeError):  # if the new process has died, the launcher reports it
             process.stdin.write(msgspec.json.encode(config) + b"\n")
-            is_first = run.set_if_absent(f"keeper-{host_index}", addresses) == addresses
+            is_first = run.set_shared_value_if_absent(f"keeper-{host_index}", addresses) == addresses
             process.stdin.write(b"\n" if is_first else supervisor.ALREADY_RUNNING_MESSAGE + b"\n")
 
 
 def _spawn_supervisor_process(descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        python_command(supervisor.MODULE_NAME, "main"),
+        python_call_command(supervisor.MODULE_NAME, "main"),
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
@@ -122,9 +126,9 @@ def _spawn_supervisor_process(descriptors: Sequence[int]) -> subprocess.Popen[by
     )
 
 
-def _wait_for_supervisor(run: EmbeddingCalls, host_index: int) -> HostServerAddresses:
+def _wait_for_server_addresses(run: EmbeddingCalls, host_index: int) -> HostServerAddresses:
     deadline_s = time.monotonic() + _SUPERVISOR_TIMEOUT_S
-    while not (payload := run.set_if_absent(f"keeper-{host_index}", b"")):
+    while not (payload := run.set_shared_value_if_absent(f"keeper-{host_index}", b"")):
         if time.monotonic() > deadline_s:
             raise HostError(
                 f"no worker has started the embedding servers of machine {host_index} "

@@ -22,7 +22,7 @@ class StoredGradients:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._cached_messages = dict[tuple[int, int, int], StoreGradients]()
+        self._cached_gradient_messages = dict[tuple[int, int, int], StoreGradients]()
         self._restarts_by_worker = dict[int, int]()  # worker -> highest restart count seen in its messages
 
     def put(self, command: StoreGradients, request: bytearray) -> None:
@@ -40,12 +40,12 @@ class StoredGradients:
         except OSError as error:
             what = f"{self._directory} has no room for a gradient: {error.strerror}"
             raise HostError(what, fix="free some space there, or set TMPDIR to a larger disk") from None
-        self._cached_messages[key] = command
+        self._cached_gradient_messages[key] = command
 
     def get(self, optimizer: int, worker: int, slot: int) -> StoreGradients:
         """Returns the gradients that the worker has stored in this slot. Raises ConfigError if there are none."""
         key = optimizer, worker, slot
-        if key not in self._cached_messages:
+        if key not in self._cached_gradient_messages:
             try:
                 with self._gradient_path(*key).open("rb") as file:
                     command = _REQUEST_DECODER.decode(file.read(int.from_bytes(file.read(8), "little"))).command
@@ -53,8 +53,8 @@ class StoredGradients:
                 command = None
             if not isinstance(command, StoreGradients):
                 raise ConfigError(f"a step counts the gradient of worker {worker}, which has sent none for the rows")
-            self._cached_messages[key] = command
-        return self._cached_messages[key]
+            self._cached_gradient_messages[key] = command
+        return self._cached_gradient_messages[key]
 
     def _gradient_path(self, optimizer: int, worker: int, slot: int) -> Path:
         return self._directory / f"gradient-{optimizer}-{worker}-{slot}"

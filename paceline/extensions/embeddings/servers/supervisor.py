@@ -88,11 +88,11 @@ class ServerSupervisor:
         from paceline.core.memory.disk_tensors import disk_temp_directory
         from paceline.extensions.embeddings.servers import embedding_server  # noqa: F401  imports torch once, for all servers
 
-        self._launcher_socket = self._wait_for_launcher()
+        self._launcher_socket = self._accept_launcher_connection()
         if self._launcher_socket is None:
             return
         try:
-            self._directory = _create_locked_directory(Path(disk_temp_directory()))
+            self._rows_directory = _create_locked_directory(Path(disk_temp_directory()))
         except OSError as error:
             self._notify_user(f"cannot make a directory for rows in {disk_temp_directory()}: {error.strerror}")
             return
@@ -111,9 +111,9 @@ class ServerSupervisor:
             for pid in self._servers_by_pid:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-            shutil.rmtree(self._directory, ignore_errors=True)
+            shutil.rmtree(self._rows_directory, ignore_errors=True)
 
-    def _wait_for_launcher(self) -> socket.socket | None:
+    def _accept_launcher_connection(self) -> socket.socket | None:
         deadline_s, listeners = (
             time.monotonic() + _LAUNCHER_TIMEOUT_S,
             {sock.fileno(): sock for sock in self._supervisor_listeners},
@@ -135,7 +135,10 @@ class ServerSupervisor:
             set_process_name(f"paceline:r{server_id}", [self._config.run_name])
             os.close(self._launcher_socket.detach())
             run_server(
-                server_id, self._directory / str(server_id), self._server_listeners[server_id], self._config.auth_key
+                server_id,
+                self._rows_directory / str(server_id),
+                self._server_listeners[server_id],
+                self._config.auth_key,
             )
         finally:
             os._exit(1)
@@ -201,7 +204,7 @@ def _wait_readable(descriptors: Sequence[int], timeout_s: float | None = None) -
     return [descriptor for descriptor, _ in poll.poll(None if timeout_s is None else 1000 * timeout_s)]
 
 
-def delete_abandoned_rows(parent: Path) -> None:
+def delete_abandoned_row_directories(parent: Path) -> None:
     """Deletes row directories that earlier runs on this host left behind after a kill or a power failure."""
     for directory in parent.glob(f"{_host_directory_prefix()}*"):
         with suppress(OSError):
@@ -214,7 +217,7 @@ def delete_abandoned_rows(parent: Path) -> None:
 
 def _create_locked_directory(parent: Path) -> Path:
     """Makes a directory that is locked while this process lives."""
-    delete_abandoned_rows(parent)
+    delete_abandoned_row_directories(parent)
     directory = Path(tempfile.mkdtemp(prefix=_host_directory_prefix(), dir=parent))
     lock = os.open(directory / "new", os.O_CREAT | os.O_RDWR, 0o600)
     with suppress(OSError):  # Lustre may have no locks (noflock); no other run deletes the directory then

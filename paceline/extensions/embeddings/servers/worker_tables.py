@@ -32,7 +32,7 @@ from paceline.extensions.embeddings.local_rows import LocalRows
 from paceline.extensions.embeddings.row_store import RowGradient, check_optimizer_supported
 from paceline.extensions.embeddings.servers import embedding_messages, server_startup
 from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
-from paceline.extensions.embeddings.servers.remote_rows import RemoteRows, RowReader, id_positions_by_server
+from paceline.extensions.embeddings.servers.remote_rows import RemoteRowReader, RemoteRows, id_positions_by_server
 from paceline.extensions.embeddings.servers.tensor_encoding import tensor_to_bytes
 from paceline.protocol.applied_steps import RecentSteps
 
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class _WrappedTable:
+class _ServerBackedTable:
     table_id: int
     name: str
     active_rows: ActiveRows
@@ -53,15 +53,16 @@ class _OptimizerTables(clipping.ServerSideParameters):
 
     index: int
     optimizer: optim.Optimizer
-    tables: list[_WrappedTable] = field(default_factory=list)
-    num_norms_in_step: int = 0  # how many times the tables' gradients were sent for a norm in this step
+    tables: list[_ServerBackedTable] = field(default_factory=list)
+    num_norm_requests_in_step: int = 0  # how many times the tables' gradients were sent for a norm in this step
     is_norm_requested: bool = False  # True from the script's request for a gradient norm until the gradients are sent
     # Each worker's averaging weight for the current gradient norm; None if no gradients were sent for it.
-    worker_weights: dict[int, float] | None = None
-    is_state_replaced: bool = False  # True if the script has loaded or cleared the optimizer's state after ``run.wrap``
+    norm_weight_by_worker: dict[int, float] | None = None
+    # True if the script has loaded or cleared the optimizer's state after ``run.wrap``.
+    is_optimizer_state_replaced: bool = False
 
     def before_grad_norm(self) -> None:
-        self.is_norm_requested, self.worker_weights = True, None
+        self.is_norm_requested, self.norm_weight_by_worker = True, None
 
     @property
     def parameters(self) -> list[Any]:
@@ -75,13 +76,13 @@ class WorkerEmbeddingTables(Extension):
 
     def __init__(self, worker: Worker, address: str) -> None:
         check_job_supports_embeddings(worker.job)
-        self._worker, self._runtime, self._host_address, self._pid = worker, worker.runtime, address, os.getpid()
+        self._worker, self._runtime, self._host_address, self._owner_pid = worker, worker.runtime, address, os.getpid()
         self._tables_by_optimizer = dict[int, _OptimizerTables]()
-        self._tables = list[_WrappedTable]()
+        self._tables = list[_ServerBackedTable]()
         self._id_predictor, self._num_restarts = BatchIdPredictor(), 0
-        self._row_reader: RowReader | None = None
-        worker.runtime.script_state.snapshot_embeddings = self._take_snapshots
-        server_startup.publish_host(self._runtime.embedding_calls, worker.rank)
+        self._row_reader: RemoteRowReader | None = None
+        worker.runtime.script_state.snapshot_embeddings = self._take_checkpoint_snapshots
+        server_startup.publish_host_id(self._runtime.embedding_calls, worker.rank)
 
     # --- run.wrap ---
 
@@ -113,14 +114,16 @@ class WorkerEmbeddingTables(Extension):
         from the checkpoint or else from the first worker. Raises ConfigError, HostError.
         """
         reader, optimizer_tables = self._connect_to_servers(), _OptimizerTables(index, optimizer)
-        self._num_restarts = self._runtime.embedding_calls.subscribe_to_steps(index)
+        self._num_restarts = self._runtime.embedding_calls.register_embedding_optimizer(index)
         names = unique_parameter_names(optimizers.parameter_set(optimizer), models)
         for table_id, active_rows in enumerate(trainable_active_rows(optimizer), len(self._tables)):
             reader.table_specs.append(active_rows.row_source.spec)
             name = names.get(id(active_rows.weight), f"table {table_id}")
             if any(name == table.name for table in self._tables):
                 name = f"optimizer{index}.{name}"  # the prefix of this optimizer's dense parameters in a checkpoint
-            optimizer_tables.tables.append(_WrappedTable(table_id, name, active_rows, RemoteRows(reader, table_id)))
+            optimizer_tables.tables.append(
+                _ServerBackedTable(table_id, name, active_rows, RemoteRows(reader, table_id))
+            )
         self._tables_by_optimizer[index], self._tables = optimizer_tables, self._tables + optimizer_tables.tables
         self._refresh_recent_steps()
         steps = reader.client.recent_steps[index].latest_step
@@ -129,12 +132,12 @@ class WorkerEmbeddingTables(Extension):
             reader.client.broadcast_request(command, embedding_messages.TableStatus)
         self._report_tables_to_launcher()
         for table in optimizer_tables.tables:
-            self._ensure_table_filled(table, reader.client)
-            table.active_rows.row_source, table.active_rows.on_lookup = (
+            self._upload_or_await_initial_rows(table, reader.client)
+            table.active_rows.row_source, table.active_rows.lookup_callback = (
                 table.remote_rows,
-                partial(self._id_predictor.on_lookup, table.table_id),
+                partial(self._id_predictor.learn_id_location, table.table_id),
             )
-            table.active_rows.on_save = self._on_rows_saved
+            table.active_rows.save_callback = self._record_rows_saved_by_script
         if self._worker.rank == 0 and not self._num_restarts:
             table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables)
             self._runtime.show_notice(
@@ -143,12 +146,12 @@ class WorkerEmbeddingTables(Extension):
         if self._worker.job.pace.averages_gradients:
             clipping.patch_clipping(self)
 
-    def _on_rows_saved(self) -> None:
+    def _record_rows_saved_by_script(self) -> None:
         """Records that the script saves the rows itself. Otherwise the run keeps its last checkpoint, and warns."""
-        if self._pid == os.getpid() and not self._runtime.is_closed:
+        if self._owner_pid == os.getpid() and not self._runtime.is_closed:
             # Neither a failing run nor its full disk may stop the script's saving.
             with suppress(RunAbortedError, HostError):
-                self._runtime.embedding_calls.set_if_absent(EMBEDDINGS_SAVED_FILE, b"1")
+                self._runtime.embedding_calls.set_shared_value_if_absent(EMBEDDINGS_SAVED_FILE, b"1")
 
     def _report_tables_to_launcher(self) -> None:
         tables = [
@@ -156,20 +159,20 @@ class WorkerEmbeddingTables(Extension):
             for optimizer_tables in self._tables_by_optimizer.values()
             for table in optimizer_tables.tables
         ]
-        self._runtime.embedding_calls.report_servers(
+        self._runtime.embedding_calls.report_servers_to_launcher(
             msgspec.msgpack.encode(
-                embedding_messages.EmbeddingClusterInfo(self._auth_key, self._host_addresses, tables)
+                embedding_messages.EmbeddingClusterInfo(self._auth_key, self._server_addresses_per_host, tables)
             )
         )
 
-    def _connect_to_servers(self) -> RowReader:
+    def _connect_to_servers(self) -> RemoteRowReader:
         if self._row_reader is None:
             runtime = self._runtime
-            self._auth_key, self._host_addresses = server_startup.find_or_start_servers(
+            self._auth_key, self._server_addresses_per_host = server_startup.find_or_start_servers(
                 runtime.embedding_calls, runtime.job, runtime.directory.name, self._host_address
             )
-            addresses = embedding_messages.server_addresses(self._host_addresses)
-            self._row_reader = RowReader(
+            addresses = embedding_messages.server_addresses(self._server_addresses_per_host)
+            self._row_reader = RemoteRowReader(
                 EmbeddingClient(addresses, self._auth_key),
                 EmbeddingClient(addresses, self._auth_key),
                 self._refresh_recent_steps,
@@ -177,7 +180,7 @@ class WorkerEmbeddingTables(Extension):
             self._report_tables_to_launcher()  # no server starts until the launcher has connected to its host
         return self._row_reader
 
-    def _ensure_table_filled(self, table: _WrappedTable, client: EmbeddingClient) -> None:
+    def _upload_or_await_initial_rows(self, table: _ServerBackedTable, client: EmbeddingClient) -> None:
         while True:
             state = min(
                 response.state
@@ -188,7 +191,7 @@ class WorkerEmbeddingTables(Extension):
             if state == embedding_messages.TABLE_FILLED:
                 return
             # The result is unused: the call updates whether this is the first worker, and notices if the run has ended.
-            self._runtime.embedding_calls.set_if_absent("plan", b"")
+            self._runtime.embedding_calls.set_shared_value_if_absent("plan", b"")
             if state == embedding_messages.TABLE_EMPTY and self._runtime.is_main:
                 for encoded_metadata, records in table.active_rows.row_source.iter_partitions():
                     client.restore_snapshot(table.table_id, encoded_metadata, records)
@@ -212,7 +215,7 @@ class WorkerEmbeddingTables(Extension):
 
     def after_state_load(self, index: int) -> None:
         if index in self._tables_by_optimizer:
-            self._tables_by_optimizer[index].is_state_replaced = True
+            self._tables_by_optimizer[index].is_optimizer_state_replaced = True
 
     # --- batches ---
 
@@ -223,7 +226,7 @@ class WorkerEmbeddingTables(Extension):
     def on_batch(self, batch: T) -> T:
         if self._row_reader is not None:
             self._id_predictor.on_batch(batch)
-            self._row_reader.start_batch(batch)
+            self._row_reader.select_prefetch_for_batch(batch)
         return batch
 
     # --- steps ---
@@ -237,12 +240,15 @@ class WorkerEmbeddingTables(Extension):
         """Collects the optimizer steps taken since the last call, so that the next requests report them to the
         servers.
         """
-        if self._pid == os.getpid():  # a process forked by the script takes no steps
-            self._record_steps(
-                {index: self._runtime.embedding_calls.take_new_steps(index) for index in self._tables_by_optimizer}
+        if self._owner_pid == os.getpid():  # a process forked by the script takes no steps
+            self._merge_into_recent_steps(
+                {
+                    index: self._runtime.embedding_calls.take_unreported_steps(index)
+                    for index in self._tables_by_optimizer
+                }
             )
 
-    def _record_steps(self, new_steps: dict[int, RecentSteps]) -> None:
+    def _merge_into_recent_steps(self, new_steps: dict[int, RecentSteps]) -> None:
         job, recent_steps = self._worker.job, self._client.recent_steps
         max_steps = 1 if job.pace.is_synchronous else job.worker_limit
         self._client.recent_steps = {
@@ -254,7 +260,7 @@ class WorkerEmbeddingTables(Extension):
 
     def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
         if (optimizer_tables := self._tables_by_optimizer.get(index)) is not None:
-            optimizer_tables.num_norms_in_step = 0
+            optimizer_tables.num_norm_requests_in_step = 0
             self._push_gradients(optimizer_tables, embedding_messages.STEP_GRADIENT_SLOT, skip_gradient=skip_gradient)
 
     def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
@@ -262,15 +268,15 @@ class WorkerEmbeddingTables(Extension):
             for table in optimizer_tables.tables:
                 table.active_rows.after_step()
                 if self._runtime.is_main:
-                    for text in table.remote_rows.new_warnings(table.name.removesuffix(".weight")):
+                    for text in table.remote_rows.take_new_warnings(table.name.removesuffix(".weight")):
                         self._runtime.show_notice(text)
-            self._worker.dist_optimizers[index].replica.nonfinite_tables = []
+            self._worker.dist_optimizers[index].replica.nonfinite_embedding_names = []
             self._refresh_recent_steps()
-            self._client.announce_steps()
+            self._client.tell_servers_to_apply_steps()
 
     def _push_gradients(self, optimizer_tables: _OptimizerTables, slot: int, *, skip_gradient: bool = False) -> None:
         """Blocks until all servers have stored the gradients. Raises ConfigError, HostError."""
-        _check_no_state_loaded(optimizer_tables)
+        _check_nothing_loaded_after_wrap(optimizer_tables)
         self._refresh_recent_steps()
         gradients_by_server = [list[embedding_messages.TableGradient]() for _ in range(len(self._client))]
         groups, not_finite = optimizers.get_hyperparameters(optimizer_tables.optimizer), []
@@ -300,8 +306,8 @@ class WorkerEmbeddingTables(Extension):
             )
             for server_gradients in gradients_by_server
         ]
-        self._client.request_per_server(dict(enumerate(commands)), embedding_messages.Acknowledged)
-        self._worker.dist_optimizers[optimizer_tables.index].replica.nonfinite_tables = not_finite
+        self._client.send_request_per_server(dict(enumerate(commands)), embedding_messages.Acknowledged)
+        self._worker.dist_optimizers[optimizer_tables.index].replica.nonfinite_embedding_names = not_finite
         if not_finite:
             self._set_dense_gradient_nan(optimizer_tables.index)
 
@@ -321,9 +327,9 @@ class WorkerEmbeddingTables(Extension):
         if dense is not None:
             dense.fill_(torch.nan)
 
-    def _take_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+    def _take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
         self._refresh_recent_steps()
-        self._record_steps({index: recent.get(index, RecentSteps()) for index in self._tables_by_optimizer})
+        self._merge_into_recent_steps({index: recent.get(index, RecentSteps()) for index in self._tables_by_optimizer})
         command = embedding_messages.TakeSnapshots(checkpoint, [table.table_id for table in self._tables])
         size_bytes = sum(
             response.size_bytes for response in self._client.broadcast_request(command, embedding_messages.SnapshotSize)
@@ -343,38 +349,38 @@ class WorkerEmbeddingTables(Extension):
         if (
             (optimizer_tables := self._tables_by_optimizer.get(index)) is not None
             and optimizer_tables.is_norm_requested
-            and self._runtime.is_participating()
+            and self._runtime.join_run_unless_replaying()
         ):
-            optimizer_tables.num_norms_in_step, optimizer_tables.worker_weights = (
-                optimizer_tables.num_norms_in_step + 1,
+            optimizer_tables.num_norm_requests_in_step, optimizer_tables.norm_weight_by_worker = (
+                optimizer_tables.num_norm_requests_in_step + 1,
                 {},
             )
-            self._push_gradients(optimizer_tables, 1 + optimizer_tables.num_norms_in_step % 2)
+            self._push_gradients(optimizer_tables, 1 + optimizer_tables.num_norm_requests_in_step % 2)
 
     def after_grad_norm(self, index: int) -> None:
         if (
             optimizer_tables := self._tables_by_optimizer.get(index)
         ) is not None and optimizer_tables.is_norm_requested:
-            optimizer_tables.is_norm_requested, optimizer_tables.worker_weights = (
+            optimizer_tables.is_norm_requested, optimizer_tables.norm_weight_by_worker = (
                 False,
-                None if optimizer_tables.worker_weights is None else dict(self._runtime.gradient_weights),
+                None if optimizer_tables.norm_weight_by_worker is None else dict(self._runtime.gradient_weight_by_rank),
             )
 
-    def grad_norm(self, dist_optimizer: _OptimizerTables, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, dist_optimizer: _OptimizerTables, param_mask: bytes, norm_type: float) -> float:
         optimizer_tables, dense = dist_optimizer, self._worker.dist_optimizers[dist_optimizer.index]
         # Not sent yet, because the script clips no dense parameter of this optimizer.
         if optimizer_tables.is_norm_requested:
-            self._worker.grad_norm(dense, bytes(len(dense.parameters)), norm_type)
+            self._worker.averaged_gradient_norm(dense, bytes(len(dense.parameters)), norm_type)
         # Nothing was sent: the script is skipping finished epochs, or was forked.
-        if optimizer_tables.worker_weights is None:
+        if optimizer_tables.norm_weight_by_worker is None:
             return 0.0
         tables = [
             table.table_id for table, is_chosen in zip(optimizer_tables.tables, param_mask, strict=True) if is_chosen
         ]
         command = embedding_messages.GetRowGradientNorm(
             optimizer_tables.index,
-            1 + optimizer_tables.num_norms_in_step % 2,
-            optimizer_tables.worker_weights,
+            1 + optimizer_tables.num_norm_requests_in_step % 2,
+            optimizer_tables.norm_weight_by_worker,
             tables,
             norm_type,
         )
@@ -385,7 +391,7 @@ class WorkerEmbeddingTables(Extension):
         ]
         return float(torch.linalg.vector_norm(torch.tensor(partial_norms or [0.0], dtype=torch.float64), norm_type))
 
-    def on_clip(self, dist_optimizer: _OptimizerTables, clip_coef: Tensor) -> None:
+    def record_clip_coef(self, dist_optimizer: _OptimizerTables, clip_coef: Tensor) -> None:
         """Does nothing: the clipped gradients are sent to the embedding servers at ``optimizer.step()``."""
 
 
@@ -407,7 +413,7 @@ def check_job_supports_embeddings(job: Job) -> None:
         )
 
 
-def _check_no_state_loaded(optimizer_tables: _OptimizerTables) -> None:
+def _check_nothing_loaded_after_wrap(optimizer_tables: _OptimizerTables) -> None:
     for table in optimizer_tables.tables:
         if table.active_rows.row_source is not table.remote_rows:
             raise ConfigError(
@@ -415,7 +421,7 @@ def _check_no_state_loaded(optimizer_tables: _OptimizerTables) -> None:
                 why="after run.wrap, loaded rows stay on this worker, for an evaluation",
                 fix="call model.load_state_dict(...) before run.wrap",
             )
-    if optimizer_tables.is_state_replaced:
+    if optimizer_tables.is_optimizer_state_replaced:
         raise ConfigError(
             f"the script trains {optimizer_tables.tables[0].name} after it has loaded or cleared its optimizer's state",
             why="after run.wrap, the state of the rows is on the embedding servers, and only steps change it",
@@ -424,7 +430,7 @@ def _check_no_state_loaded(optimizer_tables: _OptimizerTables) -> None:
 
 
 def _split_gradient_by_server(
-    table: _WrappedTable, gradient: RowGradient, num_servers: int
+    table: _ServerBackedTable, gradient: RowGradient, num_servers: int
 ) -> list[tuple[Any, Any, Any, Any]]:
     """Splits a gradient by server. Returns for each server the bytes of the ids, their gradient, all looked-up ids
     (None if they are the same ids), and their occurrence counts.

@@ -69,7 +69,7 @@ def initial_weights(settings: dict[str, Any]) -> dict[str, Any]:
         return dict(load_file(str(settings["begin-with"])))
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "first.safetensors")
-        run_script(
+        run_script_without_training(
             settings, [f"--save-weights={path}", f"--run-dir={directory}"], {"PARTITIONS": str(settings["clients"])}
         )
         return dict(load_file(path))
@@ -80,14 +80,16 @@ def evaluate_on_server(settings: dict[str, Any], arrays: ArrayRecord, round_numb
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "begin.safetensors")
         save_weights(arrays, arrays, path)
-        summary = run_script(
+        summary = run_script_without_training(
             settings, [f"--init-weights={path}", f"--run-dir={directory}"], {"ROUND": str(round_number)}
         )
     logged = summary["values"] | ({} if summary["loss"] is None else {"loss": summary["loss"]})
     return MetricRecord({name: math.nan if value is None else value for name, value in logged.items()})
 
 
-def run_script(settings: dict[str, Any], options: list[str], variables: dict[str, str]) -> dict[str, Any]:
+def run_script_without_training(
+    settings: dict[str, Any], options: list[str], variables: dict[str, str]
+) -> dict[str, Any]:
     """Runs the training script in a subprocess with zero training steps, to initialize or evaluate the model. Returns
     the run's summary."""
     command = [sys.executable, "-m", "paceline", "run", "--workers=1", "--steps=0", "--quiet", "--json", *options]

@@ -27,7 +27,7 @@ from paceline.extensions.layouts.layer_calls import build_layers, layer_paramete
 from paceline.extensions.layouts.pipeline_stage import PipelineStage, StageAssignment
 from paceline.network import tensor_commands
 from paceline.network.tensor_channel import TensorHeader
-from paceline.network.tensor_commands import GradientNormRequest, ParameterState, TensorRef, encode_argument
+from paceline.network.tensor_commands import GradientNormRequest, ParameterOptimizerState, TensorRef, encode_argument
 
 _tensor_data_descriptor: Any = torch.Tensor.data
 
@@ -42,7 +42,7 @@ def serve_remote_stage(
         stage = RemoteStage(
             stage_index,
             model,
-            msgpack.decode(header.argument, type=stage_commands.StagePlan),
+            msgpack.decode(header.argument, type=stage_commands.StageLayerPlan),
             script_optimizers,
             channels,
         )
@@ -62,7 +62,7 @@ class RemoteStage(PipelineStage):
         self,
         stage_index: int,
         model: nn.Module,
-        plan: stage_commands.StagePlan,
+        plan: stage_commands.StageLayerPlan,
         script_optimizers: Sequence[optim.Optimizer],
         channels: StageChannels,
     ) -> None:
@@ -81,7 +81,7 @@ class RemoteStage(PipelineStage):
             _tensor_data_descriptor.__set__(
                 tensor, torch.empty_like(tensor) if is_local else tensor.new_zeros(()).expand(tensor.shape)
             )
-        self._local_tensors = {name: tensor for name, tensor in tensors.items() if id(tensor) in local_ids}
+        self._local_tensors_by_name = {name: tensor for name, tensor in tensors.items() if id(tensor) in local_ids}
         self._optimizers = script_optimizers
         for group in (group for optimizer in script_optimizers for group in optimizer.param_groups):
             group["params"] = [parameter for parameter in group["params"] if id(parameter) in local_ids]
@@ -90,19 +90,19 @@ class RemoteStage(PipelineStage):
         )
         super().__init__(stage_index, assignment, layers, channels.prev_stage, channels.next_stage)
         if channels.primary_replica is None:
-            self._replica_sync: PrimaryStageReplica | SecondaryStageReplica = PrimaryStageReplica(
+            self._replica_synchronizer: PrimaryStageReplica | SecondaryStageReplica = PrimaryStageReplica(
                 channels.secondary_replicas, local_parameters, self._param_range, self._step_or_compute_norm
             )
         else:
-            self._replica_sync = SecondaryStageReplica(channels.primary_replica, local_parameters)
+            self._replica_synchronizer = SecondaryStageReplica(channels.primary_replica, local_parameters)
 
-    def _channels(self) -> list[Any]:
-        return [*super()._channels(), *self._replica_sync.channels]
+    def _channels_to_poll(self) -> list[Any]:
+        return [*super()._channels_to_poll(), *self._replica_synchronizer.channels]
 
     def _handle_message(self, channel: Any) -> None:
-        if any(channel is candidate for candidate in self._replica_sync.channels):
+        if any(channel is candidate for candidate in self._replica_synchronizer.channels):
             with torch.no_grad():
-                self._replica_sync.receive(channel)
+                self._replica_synchronizer.receive(channel)
         else:
             super()._handle_message(channel)
 
@@ -116,30 +116,36 @@ class RemoteStage(PipelineStage):
         """Handles a command from the worker. Returns the message for the next stage."""
         payload = header.argument
         match header.command:
-            case tensor_commands.WRITE if (ref := msgpack.decode(payload, type=TensorRef)).name in self._local_tensors:
-                self._resolve_tensor(ref).copy_(tensors[0])
-                return _done_header(), []
-            case tensor_commands.READ if (ref := msgpack.decode(payload, type=TensorRef)).name in self._local_tensors:
-                return _done_header(), [self._resolve_tensor(ref).clone()]
+            case tensor_commands.WRITE if (
+                ref := msgpack.decode(payload, type=TensorRef)
+            ).name in self._local_tensors_by_name:
+                self._resolve_tensor_ref(ref).copy_(tensors[0])
+                return _command_done_header(), []
+            case tensor_commands.READ if (
+                ref := msgpack.decode(payload, type=TensorRef)
+            ).name in self._local_tensors_by_name:
+                return _command_done_header(), [self._resolve_tensor_ref(ref).clone()]
             case tensor_commands.WRITE_STATE if (
-                state := msgpack.decode(payload, type=ParameterState)
-            ).name in self._local_tensors:
-                parameter = self._local_tensors[state.name]
-                if (optimizer := self._find_optimizer(parameter)) is not None:
+                state := msgpack.decode(payload, type=ParameterOptimizerState)
+            ).name in self._local_tensors_by_name:
+                parameter = self._local_tensors_by_name[state.name]
+                if (optimizer := self._find_parameter_optimizer(parameter)) is not None:
                     optimizer.state[parameter] = unpack(
                         state.packed_state, dict(zip(state.tensor_names, tensors, strict=True))
                     )
-                return _done_header(), []
-            case tensor_commands.READ_STATE if (name := msgpack.decode(payload)) in self._local_tensors:
+                return _command_done_header(), []
+            case tensor_commands.READ_STATE if (name := msgpack.decode(payload)) in self._local_tensors_by_name:
                 return self._read_optimizer_state(name)
             case tensor_commands.SCALE_GRADIENTS:
-                for gradient in self._assignment.gradients:
+                for gradient in self._layer_assignment.gradients:
                     gradient.mul_(msgpack.decode(payload))
             case stage_commands.BROADCAST_PARAMETERS:
-                self._replica_sync.sync_initial_parameters()
+                self._replica_synchronizer.sync_initial_parameters()
             case stage_commands.COMPUTE_GRAD_NORM:
                 norm = msgpack.decode(payload, type=GradientNormRequest)
-                partial_norm = self._replica_sync.reduce_and_execute(norm, self._masked_gradients(norm.param_mask))
+                partial_norm = self._replica_synchronizer.average_then_step_or_norm(
+                    norm, self._masked_gradients(norm.param_mask)
+                )
                 total = (
                     max(norm.partial_norm, partial_norm)
                     if math.isinf(norm.norm_type)
@@ -148,17 +154,17 @@ class RemoteStage(PipelineStage):
                 return replace(header, argument=encode_argument(replace(norm, partial_norm=total))), []
             case stage_commands.OPTIMIZER_STEP:
                 step = msgpack.decode(payload, type=stage_commands.StageStep)
-                self._replica_sync.reduce_and_execute(step, self._masked_gradients(step.param_mask))
+                self._replica_synchronizer.average_then_step_or_norm(step, self._masked_gradients(step.param_mask))
         return header, tensors
 
-    def _resolve_tensor(self, ref: TensorRef) -> Tensor:
-        tensor = self._local_tensors[ref.name]
+    def _resolve_tensor_ref(self, ref: TensorRef) -> Tensor:
+        tensor = self._local_tensors_by_name[ref.name]
         if not ref.is_gradient:
             return tensor
-        pairs = zip(self._assignment.parameters, self._assignment.gradients, strict=True)
+        pairs = zip(self._layer_assignment.parameters, self._layer_assignment.gradients, strict=True)
         return next(gradient for parameter, gradient in pairs if parameter is tensor)
 
-    def _find_optimizer(self, parameter: Tensor) -> optim.Optimizer | None:
+    def _find_parameter_optimizer(self, parameter: Tensor) -> optim.Optimizer | None:
         groups = ((optimizer, group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
         return next(
             (
@@ -170,16 +176,16 @@ class RemoteStage(PipelineStage):
         )
 
     def _read_optimizer_state(self, name: str) -> tuple[TensorHeader, list[Tensor]]:
-        parameter, tensors = self._local_tensors[name], TensorsByKey()
-        optimizer = self._find_optimizer(parameter)
+        parameter, tensors = self._local_tensors_by_name[name], TensorsByKey()
+        optimizer = self._find_parameter_optimizer(parameter)
         document = pack({} if optimizer is None else dict(optimizer.state.get(parameter, {})), tensors, "")
         copies = [tensor.clone() for tensor in tensors.values()]
-        return _done_header(encode_argument(ParameterState(name, document, list(tensors)))), copies
+        return _command_done_header(encode_argument(ParameterOptimizerState(name, document, list(tensors)))), copies
 
     def _masked_gradients(self, mask: bytes) -> list[Tensor | None]:
         """Returns the gradients of this stage's parameters, None where ``mask`` has a 0. ``mask``: one byte for each
         parameter of all stages."""
-        pairs = zip(self._assignment.gradients, mask[self._param_range], strict=True)
+        pairs = zip(self._layer_assignment.gradients, mask[self._param_range], strict=True)
         return [gradient if is_selected else None for gradient, is_selected in pairs]
 
     def _step_or_compute_norm(
@@ -193,7 +199,7 @@ class RemoteStage(PipelineStage):
                 float(torch.linalg.vector_norm(g, norm_type, dtype=torch.float64)) for g in gradients if g is not None
             ]
             return max(norms, default=0.0) if math.isinf(norm_type) else sum(norm**norm_type for norm in norms)
-        for parameter, gradient in zip(self._assignment.parameters, gradients, strict=True):
+        for parameter, gradient in zip(self._layer_assignment.parameters, gradients, strict=True):
             parameter.grad = gradient
         optimizer = self._optimizers[request.optimizer_index]
         optimizers.load_hyperparameters(optimizer, request.param_group_settings)
@@ -201,5 +207,5 @@ class RemoteStage(PipelineStage):
         return 0.0
 
 
-def _done_header(payload: bytes = b"") -> TensorHeader:
+def _command_done_header(payload: bytes = b"") -> TensorHeader:
     return TensorHeader(0, 0, 1, command=stage_commands.COMMAND_DONE, argument=payload)

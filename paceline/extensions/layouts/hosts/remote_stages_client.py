@@ -18,7 +18,12 @@ from paceline.errors import ConfigError, WorkersLost
 from paceline.extensions.layouts.captured_values import CapturedValuesSnapshot
 from paceline.extensions.layouts.hosts import stage_commands
 from paceline.extensions.layouts.layer_calls import PipelineLayer, layer_parameters
-from paceline.network.remote_tensors import RemoteTensor, TensorOwner, make_remote, make_remote_gradient
+from paceline.network.remote_tensors import (
+    RemoteTensor,
+    RemoteTensorAccessor,
+    convert_to_remote_tensor,
+    make_remote_gradient,
+)
 from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_commands import SCALE_GRADIENTS, GradientNormRequest, TensorRef, encode_argument
 
@@ -32,28 +37,28 @@ class RemoteStagesClient:
     def __init__(
         self, model: nn.Module, layers: Sequence[PipelineLayer], bounds: Sequence[int], channels: ChannelPair
     ) -> None:
-        self._channels = channels
+        self._first_and_last_channels = channels
         self.request(
             stage_commands.ASSIGN_LAYERS,
-            stage_commands.StagePlan([layer.recorded_call for layer in layers], list(bounds)),
+            stage_commands.StageLayerPlan([layer.recorded_call for layer in layers], list(bounds)),
         )
         remote_ids = {id(tensor) for layer in layers[bounds[1] :] for tensor in _parameters_and_buffers(layer.module)}
         parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
         self.parameters = layer_parameters(layers[bounds[1] :])
-        self._captured_values = CapturedValuesSnapshot(layers[bounds[1] :])
+        self._captured_values_snapshot = CapturedValuesSnapshot(layers[bounds[1] :])
         self._buffer_names = set(buffers)
-        self._parameter_names = {id(parameter): name for name, parameter in parameters.items()}
+        self._name_by_parameter_id = {id(parameter): name for name, parameter in parameters.items()}
         for name, tensor in (*parameters.items(), *buffers.items()):
             if id(tensor) in remote_ids:
                 owner = _StageTensorOwner(self, TensorRef(name))
                 owner.put(tensor)
-                make_remote(tensor, owner)
+                convert_to_remote_tensor(tensor, owner)
 
     def stages_for_batch(self, *, restart: bool = False) -> tuple[RemoteStagesClient, str]:
         """Returns ``self``, because stages on other hosts are never restarted. Also returns the name of a value that
         the layers read and the script has changed since the stages started, or "". The stages still use the old
         value. Raises ConfigError if that value is a buffer."""
-        changed = self._captured_values.find_changed_name()
+        changed = self._captured_values_snapshot.find_changed_value_name()
         if changed in self._buffer_names:
             raise ConfigError(
                 f"the script has assigned a new tensor to the buffer {changed}",
@@ -63,7 +68,7 @@ class RemoteStagesClient:
         return self, changed
 
     def __enter__(self) -> ChannelPair:
-        return self._channels
+        return self._first_and_last_channels
 
     def __exit__(self, error_type: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         if isinstance(error, ChannelClosedError):
@@ -73,7 +78,7 @@ class RemoteStagesClient:
             ) from None
 
     def close(self) -> None:
-        for channel in self._channels:
+        for channel in self._first_and_last_channels:
             channel.close()
 
     def request(self, command: str, argument: Any, tensors: Sequence[Tensor] = ()) -> tuple[bytes, list[Tensor]]:
@@ -94,7 +99,7 @@ class RemoteStagesClient:
     def grad_overwrite_flags(self) -> bytes:
         """Returns one flag byte for each parameter of the stages: 1 if its next gradient overwrites the old one, 0 if
         it accumulates."""
-        self._send_assigned_gradients()
+        self._send_gradients_set_by_script()
         return bytes(parameter.grad is None for parameter in self.parameters)
 
     def collect_gradients(self, has_gradient: bytes) -> dict[Tensor, Tensor]:
@@ -102,25 +107,27 @@ class RemoteStagesClient:
         gradient. Returns an empty dict, because the real gradients stay in the stages."""
         for parameter, is_present in zip(self.parameters, has_gradient, strict=True):
             if is_present and parameter.grad is None:
-                parameter.grad = make_remote_gradient(parameter, self._remote_owner(parameter).gradient_owner())
+                parameter.grad = make_remote_gradient(
+                    parameter, self._remote_parameter_handle(parameter).gradient_owner()
+                )
         return {}
 
-    def _send_assigned_gradients(self) -> None:
+    def _send_gradients_set_by_script(self) -> None:
         """Sends the stages all gradients that the script itself has assigned to ``parameter.grad``."""
         for parameter in self.parameters:
             if parameter.grad is not None and not isinstance(parameter.grad, RemoteTensor):
-                owner = self._remote_owner(parameter).gradient_owner()
+                owner = self._remote_parameter_handle(parameter).gradient_owner()
                 owner.put(parameter.grad)
                 parameter.grad = make_remote_gradient(parameter, owner)
 
-    def _remote_owner(self, parameter: Tensor) -> _StageTensorOwner:
-        return _StageTensorOwner(self, TensorRef(self._parameter_names[id(parameter)]))
+    def _remote_parameter_handle(self, parameter: Tensor) -> _StageTensorOwner:
+        return _StageTensorOwner(self, TensorRef(self._name_by_parameter_id[id(parameter)]))
 
-    def gradient_norm(self, mask: bytes, norm_type: float, gradient_weights: dict[int, float]) -> float:
+    def averaged_gradient_norm(self, mask: bytes, norm_type: float, gradient_weights: dict[int, float]) -> float:
         """Returns the norm of the stages' averaged gradients. All workers in ``gradient_weights`` must call this.
         ``mask``: one byte for each parameter, 1 to include its gradient. ``gradient_weights``: worker's rank -> its
         gradient's factor in the weighted average."""
-        self._send_assigned_gradients()
+        self._send_gradients_set_by_script()
         payload, _ = self.request(
             stage_commands.COMPUTE_GRAD_NORM, GradientNormRequest(norm_type, mask, gradient_weights)
         )
@@ -130,11 +137,11 @@ class RemoteStagesClient:
     def scale_gradients(self, factor: float) -> None:
         self.request(SCALE_GRADIENTS, factor)
 
-    def step_stages(self, index: int, optimizer: optim.Optimizer, gradient_weights: dict[int, float]) -> None:
+    def step_stage_optimizers(self, index: int, optimizer: optim.Optimizer, gradient_weights: dict[int, float]) -> None:
         """Makes the stages do a step of ``optimizer`` on their parameters. ``index``: the optimizer's position among
         those that the script has wrapped. ``gradient_weights``: worker's rank -> its gradient's factor in the weighted
         average."""
-        self._send_assigned_gradients()
+        self._send_gradients_set_by_script()
         mask = bytes(parameter.grad is not None for parameter in self.parameters)
         self.request(
             stage_commands.OPTIMIZER_STEP,
@@ -142,9 +149,9 @@ class RemoteStagesClient:
         )
 
 
-class _StageTensorOwner(TensorOwner):
-    def gradient_owner(self) -> TensorOwner:
-        return TensorOwner(self.client, TensorRef(self.tensor_ref.name, is_gradient=True))
+class _StageTensorOwner(RemoteTensorAccessor):
+    def gradient_owner(self) -> RemoteTensorAccessor:
+        return RemoteTensorAccessor(self.client, TensorRef(self.tensor_ref.name, is_gradient=True))
 
 
 def _parameters_and_buffers(module: nn.Module) -> Iterable[Tensor]:

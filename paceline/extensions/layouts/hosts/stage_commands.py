@@ -19,7 +19,7 @@ BROADCAST_PARAMETERS = "share"  # copies the parameters of worker 0's stages to 
 COMMAND_DONE = "done"  # marks a command as answered; later stages only forward the message to the worker
 
 
-class StagePlan(msgspec.Struct, frozen=True):
+class StageLayerPlan(msgspec.Struct, frozen=True):
     """Tells the stages which layers to compute: stage k computes the layers from ``layer_boundaries[k]`` up to
     ``layer_boundaries[k + 1]``."""
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from paceline.extensions.layouts.hosts.stage_commands import COMPUTE_GRAD_NORM, OPTIMIZER_STEP, StageStep
 from paceline.network.tensor_channel import TensorHeader
-from paceline.network.tensor_commands import GradientNormRequest, encode_argument, weighted_mean
+from paceline.network.tensor_commands import GradientNormRequest, encode_argument, weighted_mean_gradients
 
 # Message types: new parameters, and the acknowledgement that they have arrived.
 _PARAMETERS_MESSAGE, _ACK_MESSAGE = "values", "taken"
@@ -42,7 +42,7 @@ class PrimaryStageReplica:
             param_range,
             step_or_compute_norm,
         )
-        self._received_gradients: dict[int, GradientList] = {}
+        self._received_gradients_by_rank: dict[int, GradientList] = {}
 
     @property
     def channels(self) -> list[Any]:
@@ -55,24 +55,24 @@ class PrimaryStageReplica:
     def receive(self, channel: Any) -> None:
         """Receives a request with gradients from another worker's stage. If worker 0 is not among the averaged workers,
         handles the request at once, because worker 0 will send no request of its own."""
-        request = self._receive_request(
+        request = self._receive_gradients_and_request(
             next(worker for worker, candidate in self._channel_by_rank.items() if candidate is channel)
         )
         if 0 not in request.gradient_weights:
-            self.reduce_and_execute(request, None)
+            self.average_then_step_or_norm(request, None)
 
-    def reduce_and_execute(self, request: StageRequest, local_gradients: GradientList | None) -> float:
+    def average_then_step_or_norm(self, request: StageRequest, local_gradients: GradientList | None) -> float:
         """Averages the gradients of the workers in ``request.averaged``, waiting for those that have not arrived;
         ``local_gradients`` is worker 0's. Then does an optimizer step or computes this stage's part of the norm, and
         answers the other stages."""
         siblings = [worker for worker in request.gradient_weights if worker]
         for worker in siblings:
-            if worker not in self._received_gradients:
-                self._receive_request(worker)
-        gradients = {worker: self._received_gradients.pop(worker) for worker in siblings}
+            if worker not in self._received_gradients_by_rank:
+                self._receive_gradients_and_request(worker)
+        gradients = {worker: self._received_gradients_by_rank.pop(worker) for worker in siblings}
         if local_gradients is not None:
             gradients[0] = local_gradients
-        partial_norm = self._step_or_compute_norm(request, weighted_mean(gradients, request.gradient_weights))
+        partial_norm = self._step_or_compute_norm(request, weighted_mean_gradients(gradients, request.gradient_weights))
         is_step = isinstance(request, StageStep)
         if is_step:
             # First sends the new parameters to the stages that contributed no gradient. The answers below unblock the
@@ -84,11 +84,11 @@ class PrimaryStageReplica:
             )
         return partial_norm
 
-    def _receive_request(self, worker: int) -> StageRequest:
+    def _receive_gradients_and_request(self, worker: int) -> StageRequest:
         header, tensors = self._channel_by_rank[worker].receive()
         request: StageRequest = msgpack.decode(header.argument, type=_REQUEST_TYPES[header.command])
         remaining = iter(tensors)
-        self._received_gradients[worker] = [
+        self._received_gradients_by_rank[worker] = [
             next(remaining) if has_gradient else None for has_gradient in request.param_mask[self._param_range]
         ]
         return request
@@ -122,7 +122,7 @@ class SecondaryStageReplica:
         self._load_parameters(values)
         channel.send(_make_header(_ACK_MESSAGE))
 
-    def reduce_and_execute(self, request: StageRequest, local_gradients: GradientList | None) -> float:
+    def average_then_step_or_norm(self, request: StageRequest, local_gradients: GradientList | None) -> float:
         """Sends gradients to worker 0's stage. Receives new parameters, or this stage's part of the norm."""
         assert local_gradients is not None
         is_step = isinstance(request, StageStep)

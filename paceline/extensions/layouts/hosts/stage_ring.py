@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paceline.network.remote_tensor_channel import Address, ChannelConnector, RemoteTensorChannel
-from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 
 _PREV_ROLE, _NEXT_ROLE, _REPLICA_ROLE = "before", "after", "sibling"  # roles of a process that connects to a stage
 
@@ -50,7 +50,7 @@ class StageListener:
         primary_channel = None if server is None else self._connector.connect(server, _REPLICA_ROLE)
         return StageChannels(self._prev_channel, self._next_channel, self._replica_channels, primary_channel)
 
-    def _accept(self, peer: Peer) -> RemoteTensorChannel:
+    def _accept(self, peer: PeerIdentity) -> RemoteTensorChannel:
         if peer.role == _REPLICA_ROLE and peer.rank in self._replica_channels:
             return self._replica_channels[peer.rank]
         if peer.role not in (_PREV_ROLE, _NEXT_ROLE):

@@ -75,7 +75,7 @@ def _address_store_key(worker: int, stage: int) -> str:
     return f"worker/{worker}/stage/{stage}"
 
 
-class _WrapRecorder:
+class _WrappedObjectRecorder:
     """Records the models and optimizers that a script passes to ``run.wrap`` before its first batch."""
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class _WrapRecorder:
         return self._model
 
 
-class MultiHostPipeline(_WrapRecorder, Extension):
+class MultiHostPipeline(_WrappedObjectRecorder, Extension):
     """Used in a worker: connects to the worker's pipeline stages, and spreads the script's largest model over them."""
 
     def __init__(self, stage_config: StageConfig) -> None:
@@ -106,15 +106,15 @@ class MultiHostPipeline(_WrapRecorder, Extension):
 
         super().__init__()
         addresses = _wait_for_stage_addresses(stage_config, stage_config.worker_rank, range(1, stage_config.num_stages))
-        self._stage_config, self._channels = (
+        self._stage_config, self._first_and_last_channels = (
             stage_config,
             connect_to_stages(
                 ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key), addresses
             ),
         )
-        for channel in self._channels:
+        for channel in self._first_and_last_channels:
             atexit.register(channel.close)  # closing the connections also ends the stages
-        self._deferred_actions: list[Callable[[], None]] = []
+        self._deferred_wrap_calls: list[Callable[[], None]] = []
         self._stages_client: RemoteStagesClient | None = None
 
     def attach(self, worker: StageOwnerWorker, notify_user: Callable[[str], None]) -> None:
@@ -122,10 +122,10 @@ class MultiHostPipeline(_WrapRecorder, Extension):
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
         """Spreads the largest model in ``objects`` over the stages at its first batch."""
-        from paceline.extensions.layouts.pipelined_model import pipeline_model
+        from paceline.extensions.layouts.pipelined_model import install_model_pipeline
 
         if (model := self._record_wrapped_objects(objects)) is not None:
-            pipeline_model(
+            install_model_pipeline(
                 model,
                 self._stage_config.num_stages,
                 self._stage_config.num_micro_batches,
@@ -134,11 +134,11 @@ class MultiHostPipeline(_WrapRecorder, Extension):
             )
 
     def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
-        if is_deferred := self._may_move(item):
-            self._deferred_actions.append(wrap)  # until the stages have received their layers
+        if is_deferred := self._may_move_to_remote_stage(item):
+            self._deferred_wrap_calls.append(wrap)  # until the stages have received their layers
         return is_deferred
 
-    def _may_move(self, item: Any) -> bool:
+    def _may_move_to_remote_stage(self, item: Any) -> bool:
         """True if ``item``, a model or optimizer, has parameters that may still move to a pipeline stage. They move
         when the script runs its first batch."""
         if self._model is None or self._stages_client is not None:
@@ -152,7 +152,7 @@ class MultiHostPipeline(_WrapRecorder, Extension):
         """Does an optimizer step in the stages, after ``optimizer`` has changed the worker's own parameters."""
         if self._stages_client is not None:
             index = next(n for n, candidate in enumerate(self._optimizers) if candidate is optimizer)
-            self._stages_client.step_stages(index, optimizer, self._worker.gradient_weights)
+            self._stages_client.step_stage_optimizers(index, optimizer, self._worker.gradient_weight_by_rank)
 
     def agree_on_layers(self, decide: Callable[[], LayerChain]) -> LayerChain:
         """Calls ``decide`` in worker 0, and returns its result in all workers. Raises ConfigError if this fails."""
@@ -176,10 +176,10 @@ class MultiHostPipeline(_WrapRecorder, Extension):
         from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
 
         self._disk_parameters_context.close()
-        self._stages_client = RemoteStagesClient(model, layers, bounds, self._channels)
-        for action in self._deferred_actions:
+        self._stages_client = RemoteStagesClient(model, layers, bounds, self._first_and_last_channels)
+        for action in self._deferred_wrap_calls:
             action()
-        if (restore := self._worker.script_state.deferred_load) is not None:
+        if (restore := self._worker.script_state.deferred_load_callback) is not None:
             restore()
         self._stages_client.broadcast_parameters()
         self._clipping_adapter = _StageClippingAdapter(self._stages_client, self._worker)
@@ -193,7 +193,7 @@ class StageOwnerWorker(Protocol):
     script_state: ScriptState
 
     @property
-    def gradient_weights(self) -> dict[int, float]:
+    def gradient_weight_by_rank(self) -> dict[int, float]:
         """Maps each worker's rank to the factor of its gradient in the latest weighted average."""
 
 
@@ -204,17 +204,17 @@ class _StageClippingAdapter:
         self._stages, self._worker, self.parameters = stages, worker, stages.parameters
         self.dist_optimizers = [self]
 
-    def grad_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
+    def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the stages' averaged gradients. The caller must first compute the gradient norm of the
         worker's local parameters, because that call decides which workers' gradients are averaged."""
-        return self._stages.gradient_norm(param_mask, norm_type, self._worker.gradient_weights)
+        return self._stages.averaged_gradient_norm(param_mask, norm_type, self._worker.gradient_weight_by_rank)
 
-    def on_clip(self, dist_optimizer: Any, clip_coef: torch.Tensor) -> None:
+    def record_clip_coef(self, dist_optimizer: Any, clip_coef: torch.Tensor) -> None:
         if clip_coef != 1:
             self._stages.scale_gradients(float(clip_coef))
 
 
-class StageScriptRunner(_WrapRecorder):
+class StageScriptRunner(_WrappedObjectRecorder):
     """Used in a stage process: lets the user's script run up to the first call of the model, then computes this stage's
     layers until the worker ends."""
 

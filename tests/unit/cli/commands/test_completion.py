@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from paceline.cli.commands.completion import print_completion
-from paceline.cli.parsing.command_table import COMMANDS, subcommands
+from paceline.cli.parsing.command_table import COMMANDS, subcommand_names
 from paceline.cli.parsing.options import option_descriptions
 from paceline.errors import UsageError
 
@@ -25,10 +25,10 @@ def bash_completions(script: str, directory: Path, *words: str) -> set[str]:
 @pytest.mark.parametrize(
     ("words", "offered"),
     [
-        (["paceline", ""], {*subcommands("")}),
+        (["paceline", ""], {*subcommand_names("")}),
         (["paceline", "re"], {"resume"}),
         (["paceline", "--v"], {"--version"}),
-        (["paceline", "runs", ""], {*subcommands("runs")}),
+        (["paceline", "runs", ""], {*subcommand_names("runs")}),
         (["paceline", "runs", "list", "--"], {"--help", "--run-dir", "--json"}),
         (["paceline", "run", "--workers", "2", "--check"], {"--checkpoint-every", "--check-first-step"}),
         (["paceline", "run", ""], set()),  # then bash completes the names of files

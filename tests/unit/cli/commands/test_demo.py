@@ -17,7 +17,7 @@ from paceline.cli.commands.demo import (
     WORKERS_BY_DEMO,
     demo_script_path,
     run_demo,
-    samples_within_budget,
+    samples_within_time_budget,
     suggest_next_command,
 )
 from paceline.config import Job
@@ -133,8 +133,8 @@ def test_speed_measurement_is_short_on_slow_host(monkeypatch: pytest.MonkeyPatch
 
 
 def test_demo_samples_are_multiple_of_global_batch() -> None:
-    assert samples_within_budget(100.0, 20.0, workers=3) == 41 * 48
-    assert samples_within_budget(100.0, -5.0, workers=1) == 25 * 16
+    assert samples_within_time_budget(100.0, 20.0, workers=3) == 41 * 48
+    assert samples_within_time_budget(100.0, -5.0, workers=1) == 25 * 16
 
 
 def test_speedup_is_not_claimed_on_busy_host(

@@ -6,16 +6,16 @@ import subprocess
 
 from rich.console import Console as Screen
 
-from paceline.cli.commands.demo_kill import DemoKiller
+from paceline.cli.commands.demo_kill import DemoWorkerKiller
 from paceline.cli.terminal.console import Console
 from paceline.config import Job
 from paceline.events import Notice, Process, Started
 from tests.support.fake_engine import metric
 
 
-def make_killer(samples: int) -> DemoKiller:
+def make_killer(samples: int) -> DemoWorkerKiller:
     job, stream = Job("text", workers=2), io.StringIO()
-    return DemoKiller(job, samples, Console(job, Screen(file=stream), stream, live=False))
+    return DemoWorkerKiller(job, samples, Console(job, Screen(file=stream), stream, live=False))
 
 
 def test_demo_kills_worker_1_midway_and_counts_samples() -> None:
@@ -29,12 +29,12 @@ def test_demo_kills_worker_1_midway_and_counts_samples() -> None:
         assert worker.wait() == -signal.SIGKILL
     for step, samples in enumerate([32, 16, 16, 32, 16, 16], 5):  # one step had all gradients already
         watch(metric(step, samples=samples))
-    assert watch.report_lines() == [
+    assert watch.recovery_report_lines() == [
         "worker 1 was killed after step 4; the others made 2 steps until another process had taken its place",
         "256 samples in the data, 256 counted: none lost, none twice",
     ]
     watch(metric(11, samples=16))
-    assert watch.report_lines()[1] == "256 samples in the data, 272 counted"
+    assert watch.recovery_report_lines()[1] == "256 samples in the data, 272 counted"
 
 
 def test_demo_kills_no_worker_after_real_death() -> None:
@@ -45,4 +45,4 @@ def test_demo_kills_no_worker_after_real_death() -> None:
         watch(metric(1))
         assert worker.poll() is None
         worker.terminate()
-    assert watch.report_lines() == []
+    assert watch.recovery_report_lines() == []

@@ -21,8 +21,8 @@ from paceline.cli.commands.doctor_checks import (
     CheckResult,
     NetworkProbe,
     NetworkSpeeds,
-    _check_accelerators,
-    check_bandwidth,
+    _check_gpus,
+    bandwidth_check_result,
     run_host_checks,
 )
 from paceline.errors import ConfigError, HostError, UsageError
@@ -71,7 +71,7 @@ def test_gpus_are_listed_with_gradient_backend(asked: str, expected: str, monkey
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda number: f"GPU {number}")
     monkeypatch.setenv("PACELINE_GROUPS", asked)
-    assert _check_accelerators() == (f"GPU 0, GPU 1; --pace sync averages gradients {expected}", "")
+    assert _check_gpus() == (f"GPU 0, GPU 1; --pace sync averages gradients {expected}", "")
 
 
 @pytest.mark.slow
@@ -112,13 +112,13 @@ def test_network_test_reports_bad_key_and_missing_listener() -> None:
     listener = Listener(NetworkProbe(JOB_KEY_ENV).link_settings, port=0, on_refused=refused.append)
     other = NetworkProbe({KEY_ENV_VAR: bytes(range(1, 33)).hex()})
     with pytest.raises(HostError, match="another job key"):
-        other.check_network("127.0.0.1", listener.port)
+        other.measure_network_as_checks("127.0.0.1", listener.port)
     listener.close()
     assert len(refused) == 1
     with pytest.raises(ConfigError, match="need a job key"):
         NetworkProbe({})
     with pytest.raises(HostError, match=r"within 0\.1 s: connection refused"):
-        NetworkProbe(JOB_KEY_ENV).check_network("127.0.0.1", listener.port, 0.1)
+        NetworkProbe(JOB_KEY_ENV).measure_network_as_checks("127.0.0.1", listener.port, 0.1)
 
 
 @pytest.mark.parametrize("text", ["node7:", ":80", "node7:http", "node7:0", "node7:65536", ""])
@@ -137,7 +137,7 @@ def test_address_port_is_optional() -> None:
 
 @pytest.mark.parametrize(("back", "fix"), [(118.0, ""), (12.0, "--codec int4")])
 def test_codec_is_recommended_for_slow_link(back: float, fix: str) -> None:
-    found = check_bandwidth(NetworkSpeeds(__version__, 0.001, 118.0, back, 70.0))
+    found = bandwidth_check_result(NetworkSpeeds(__version__, 0.001, 118.0, back, 70.0))
     assert found.message.startswith(f"118 MB/s there, {back:.0f} MB/s back, 70 MB/s each way at once")
     assert ("take 3.3 s" in found.message) is bool(fix)
     assert fix in found.fix

@@ -15,7 +15,7 @@ from paceline.cli.main import run_command_line
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.extensions.embeddings.export_file import contiguous_bytes
-from paceline.extensions.embeddings.row_records import ID_FIELD, int64_fields
+from paceline.extensions.embeddings.row_records import ID_FIELD, view_records_as_int64
 from paceline.extensions.embeddings.row_store import RowStore
 from paceline.extensions.embeddings.table_spec import ids_to_servers
 from tests.support.embeddings.click_model import IDS, ClickModel, train_click_model
@@ -47,7 +47,7 @@ def train_and_checkpoint(run: Path, servers: int = 2, without: str = "") -> Any:
             store = RowStore(table.window.row_source.spec)
             store.restore(
                 whole.encoded_metadata,
-                records[ids_to_servers(int64_fields(records)[:, ID_FIELD].copy(), servers) == server],
+                records[ids_to_servers(view_records_as_int64(records)[:, ID_FIELD].copy(), servers) == server],
             )
             part = store.snapshot()
             own = part.read_next_records(part.num_rows)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.commands.resume import checkpoint_from_env, checkpoint_run_directory, resume_run
+from paceline.cli.commands.resume import checkpoint_run_directory, resume_checkpoint_from_env, resume_run
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError, UsageError
 
@@ -40,13 +40,13 @@ def damage_config(directory: Path, number: int, text: str = DAMAGED[0]) -> str:
 
 
 def last_run_name(directory: Path) -> str | None:
-    loaded = checkpoint_from_env(LAST, Path("train.py"), directory)
+    loaded = resume_checkpoint_from_env(LAST, Path("train.py"), directory)
     return checkpoint_run_directory(loaded).name if loaded is not None else None
 
 
 def test_resume_last_picks_latest_run_of_script(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert last_run_name(workdir) == "20260133-0900-train-sync"
-    assert checkpoint_from_env({}, Path("train.py"), workdir) is None
+    assert resume_checkpoint_from_env({}, Path("train.py"), workdir) is None
     assert capsys.readouterr().err == ""
 
 
@@ -163,5 +163,7 @@ def test_resume_from_other_directory_names_script_directory(
 
 def test_resume_last_skips_runs_with_other_arguments(workdir: Path) -> None:
     (workdir / "20260132-0900-train-sync" / "config.toml").write_text('script = "train.py"\nargs = ["--fold", "2"]\n')
-    found = [checkpoint_from_env(LAST, Path("train.py"), workdir, args) for args in (("--fold", "2"), (), ("x",))]
+    found = [
+        resume_checkpoint_from_env(LAST, Path("train.py"), workdir, args) for args in (("--fold", "2"), (), ("x",))
+    ]
     assert [loaded and loaded.step for loaded in found] == [2, 3, None]

@@ -18,7 +18,7 @@ from paceline.cli.planning.plan_candidates import (
     multi_process_candidates,
 )
 from paceline.cli.planning.plan_peer import PeerHost
-from paceline.cli.planning.throughput_model import MeasuredStep
+from paceline.cli.planning.throughput_model import MeasuredStepTiming
 from paceline.config import Job
 from paceline.errors import ConfigError, PacelineError, ScriptError
 from paceline.network.job_key import KEY_ENV_VAR
@@ -182,17 +182,17 @@ def test_second_host_is_predicted_from_measured_network(capsys: pytest.CaptureFi
 
 
 def test_prediction_starts_from_fastest_sync_config() -> None:
-    step = MeasuredStep(0.1, 0.09, 40_000_000)
+    step = MeasuredStepTiming(0.1, 0.09, 40_000_000)
     found = [replace(way, step_timing=step) for way in measured_candidates((100, 100, 150, 190, 170, 100))]
     other = PeerHost("node7", NetworkSpeeds("1", 0.0003, 118.0, 118.0, 70.0))
-    assert other.report_lines(found) == [
+    assert other.speedup_prediction_lines(found) == [
         "link  node7: 70 MB/s each way at once, 0.30 ms",
         "  two machines, sync                0.3 to 0.3 times as fast as this one at sync, predicted",
         "  two machines, sync, --codec int4  1.0 to 1.6 times as fast as this one at sync, predicted",
         "      if the other machine is as fast as this one, with 2 workers on each:",
         "      --hosts localhost:2,node7:2",
     ]
-    assert other.report_lines([]) == ["link  node7: 70 MB/s each way at once, 0.30 ms"]
+    assert other.speedup_prediction_lines([]) == ["link  node7: 70 MB/s each way at once, 0.30 ms"]
 
 
 def test_plan_varies_only_workers_and_servers_with_batches_per_step(capsys: pytest.CaptureFixture[str]) -> None:

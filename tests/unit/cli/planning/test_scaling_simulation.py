@@ -58,11 +58,13 @@ def test_sync_waits_for_slowest_worker(workers: int) -> None:
     ("workers", "pace", "busy"), [(4, "sync", 2), (3, "sync", 1.5), (3, "async", 2), (4, "async", 2)]
 )
 def test_workers_sharing_cores_compute_sequentially(workers: int, pace: str, busy: float) -> None:
-    assert speed(EVEN, pace, SimulatedCluster(workers, shared_cores=2)) == pytest.approx(busy * 32 / 0.12, rel=1e-9)
+    assert speed(EVEN, pace, SimulatedCluster(workers, num_cores_shared_by_workers=2)) == pytest.approx(
+        busy * 32 / 0.12, rel=1e-9
+    )
 
 
 def test_jitter_evens_out_on_shared_cores() -> None:
-    assert speed(JITTERY, "sync", SimulatedCluster(4, shared_cores=2)) > 1.05 * speed(
+    assert speed(JITTERY, "sync", SimulatedCluster(4, num_cores_shared_by_workers=2)) > 1.05 * speed(
         JITTERY, "sync", SimulatedCluster(2)
     )
 

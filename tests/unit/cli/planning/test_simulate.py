@@ -15,7 +15,7 @@ from paceline.cli.planning.step_timings import read_measured_runs
 from paceline.config import Job
 from paceline.errors import UsageError
 from paceline.events import Metric, RunInfo, Wrapped
-from paceline.report.run_directories import read_run
+from paceline.report.run_directories import read_run_directory
 
 Write = Callable[..., Path]
 
@@ -53,7 +53,7 @@ def steps(workers: int, slower: float = 1.0) -> np.ndarray:
 
 def test_step_times_of_two_workers_are_recovered_from_means(write: Write) -> None:
     computing = steps(2)
-    (run,) = read_measured_runs([read_run(write(computing))])
+    (run,) = read_measured_runs([read_run_directory(write(computing))])
     assert run.step_trace is not None
     assert np.sort(run.step_trace.computing_s) == pytest.approx(np.sort(computing[50:], axis=None), rel=0.01)
     assert (run.step_trace.exchanging_s, run.step_trace.batch_size) == pytest.approx((0.01, 32))
@@ -88,7 +88,7 @@ def test_simulate_defaults_to_latest_runs_of_script(write: Write, capsys: pytest
 
 
 def test_simulate_rejects_runs_with_different_batch_sizes(write: Write) -> None:
-    runs = [read_run(write(steps(1), 64)), read_run(write(steps(2), 32))]
+    runs = [read_run_directory(write(steps(1), 64)), read_run_directory(write(steps(2), 32))]
     with pytest.raises(UsageError, match="batches of different size"):
         read_measured_runs(runs)
 

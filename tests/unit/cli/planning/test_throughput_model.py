@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.cli.planning.throughput_model import MeasuredStep, predict_speedup_range, predict_step_time_range
+from paceline.cli.planning.throughput_model import MeasuredStepTiming, predict_speedup_range, predict_step_time_range
 
-STEP = MeasuredStep(0.1, 0.09, 40_000_000)
+STEP = MeasuredStepTiming(0.1, 0.09, 40_000_000)
 steps = st.builds(
-    lambda seconds, share, size: MeasuredStep(seconds, share * seconds, size),
+    lambda seconds, share, size: MeasuredStepTiming(seconds, share * seconds, size),
     st.floats(1e-4, 100), st.floats(0, 1), st.integers(1, 10**10),
 )  # fmt: skip
 
@@ -37,7 +37,7 @@ def test_slow_network_dominates_step_time() -> None:
 
 @given(steps, st.integers(2, 1000), st.floats(1e3, 1e12), st.floats(0, 1))
 def test_speedup_never_exceeds_host_count(
-    step: MeasuredStep, machines: int, bytes_per_s: float, round_trip_s: float
+    step: MeasuredStepTiming, machines: int, bytes_per_s: float, round_trip_s: float
 ) -> None:
     lowest, highest = predict_speedup_range(step, machines, bytes_per_s, round_trip_s)
     assert 0 < lowest <= highest * (1 + 1e-9)

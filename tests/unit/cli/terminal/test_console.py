@@ -10,12 +10,12 @@ from rich.console import Console as Screen
 
 from paceline.cli.terminal.console import (
     Console,
-    format_energy_line,
+    format_energy_and_cpu_line,
     format_live_progress,
     format_result_line,
     format_run_header,
 )
-from paceline.cli.terminal.progress import ProgressLine
+from paceline.cli.terminal.progress import ProgressLineData
 from paceline.config import Job
 from paceline.events import Epoch, LongWait, Notice, Output, Started, Summary, Wrapped
 from paceline.protocol import messages
@@ -227,17 +227,17 @@ def test_script_and_status_output_can_use_different_streams() -> None:
 
 @pytest.mark.parametrize("width", [1, 10, 40, 60, 80, 200])
 def test_live_line_never_wraps(width: int) -> None:
-    standing = ProgressLine("epoch 1/1", 5, 10, 2.41, 3900, 0, 21)
+    standing = ProgressLineData("epoch 1/1", 5, 10, 2.41, 3900, 0, 21)
     assert format_live_progress(standing, width).cell_len <= width
 
 
 def test_narrow_live_line_keeps_essentials() -> None:
-    standing = ProgressLine("epoch 1/1", 5, 10, 2.41, 3900, 0, 21)
+    standing = ProgressLineData("epoch 1/1", 5, 10, 2.41, 3900, 0, 21)
     ending = "   50 %  loss 2.41  3,900 samples/s  "
     assert format_live_progress(standing, 110).plain == f"epoch 1/1 {'━' * 10}{'─' * 10}{ending}ETA 0:21"
     assert format_live_progress(standing, 66).plain == f"epoch 1/1 {'━' * 5}╸{'─' * 5}{ending}ETA 0:21"
     assert format_live_progress(standing, 55).plain == f"epoch 1/1{ending}ETA 0:21"
-    between_machines = ProgressLine("epoch 1/1", 5, 10, 2.41, 3900, 7_000_000, 21, {"lr": 0.5}, is_epoch_eta=True)
+    between_machines = ProgressLineData("epoch 1/1", 5, 10, 2.41, 3900, 7_000_000, 21, {"lr": 0.5}, is_epoch_eta=True)
     everything = "   50 %  loss 2.41  lr 0.500  3,900 samples/s  sent 7 MB  epoch ETA 0:21"
     assert format_live_progress(between_machines, 110).plain == f"epoch 1/1 {'━' * 10}{'─' * 10}{everything}"
     assert format_live_progress(between_machines, 62).plain == f"epoch 1/1{ending}epoch ETA 0:21"
@@ -285,15 +285,15 @@ def test_result_line_summarizes_run() -> None:
 
 def test_energy_line_gives_source_or_reason_if_unknown() -> None:
     end = summary(Job(name="x"), Path("runs/x"))
-    assert format_energy_line(end) == ""
+    assert format_energy_and_cpu_line(end) == ""
     used = msgspec.structs.replace(
         end, cpu_s=1240.4, cpu_s_per_1000=0.9, energy_from="a virtual machine does not count it"
     )
     cpu = "1,240 CPU seconds, 0.9 for 1,000 samples"
-    assert format_energy_line(used) == cpu
+    assert format_energy_and_cpu_line(used) == cpu
     measured = msgspec.structs.replace(used, energy_j=41200.0, energy_j_per_1000=12.0, energy_from="2 processors")
     assert (
-        format_energy_line(measured)
+        format_energy_and_cpu_line(measured)
         == f"41.2 kJ by 2 processors, other programs included, 12 J for 1,000 samples; {cpu}"
     )
 

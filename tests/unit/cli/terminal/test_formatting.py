@@ -57,7 +57,7 @@ def test_format_size(count: int, text: str) -> None:
     ("count", "text"), [(650, "650"), (999_999, "1 M"), (1_600_000, "1.6 M"), (7_000_000_000, "7 B")]
 )
 def test_format_count(count: int, text: str) -> None:
-    assert formatting.format_count(count) == text
+    assert formatting.format_abbreviated_count(count) == text
 
 
 @pytest.mark.parametrize(("share", "text"), [(0, "0 %"), (0.001, "<1 %"), (0.04, "4 %"), (1, "100 %")])
@@ -66,10 +66,10 @@ def test_percent_never_rounds_to_zero(share: float, text: str) -> None:
 
 
 def test_plural_uses_singular_for_one() -> None:
-    assert [formatting.pluralize(n, "worker") for n in (0, 1, 2)] == ["0 workers", "1 worker", "2 workers"]
+    assert [formatting.count_with_plural_noun(n, "worker") for n in (0, 1, 2)] == ["0 workers", "1 worker", "2 workers"]
 
 
 def test_paths_below_working_directory_are_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert formatting.format_path(tmp_path / "runs" / "a") == os.path.join("runs", "a")
-    assert formatting.format_path(tmp_path.parent) == str(tmp_path.parent)
+    assert formatting.format_path_relative_to_cwd(tmp_path / "runs" / "a") == os.path.join("runs", "a")
+    assert formatting.format_path_relative_to_cwd(tmp_path.parent) == str(tmp_path.parent)

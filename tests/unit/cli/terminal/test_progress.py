@@ -15,9 +15,9 @@ def feed_steps(progress: RunProgress, first: int, last: int) -> None:
 
 def test_rate_and_eta_use_record_times() -> None:
     progress = RunProgress(Job("train", epochs=3))
-    progress.on_epoch_start(Epoch(0.0, 2, 200))
+    progress.reset_epoch_progress(Epoch(0.0, 2, 200))
     feed_steps(progress, 1, 50)  # ten rounds of 32 samples a second
-    standing = progress.progress_line()
+    standing = progress.compute_progress_line_data()
 
     assert standing.label == "epoch 2/3"
     assert standing.fraction_done == 0.25
@@ -27,9 +27,9 @@ def test_rate_and_eta_use_record_times() -> None:
 
 def test_epoch_progress_resumes_from_checkpoint() -> None:
     progress = RunProgress(Job("train"))
-    progress.on_epoch_start(Epoch(0.0, 1, 200, samples_done=100 * 32))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 200, samples_done=100 * 32))
     feed_steps(progress, 101, 150)
-    standing = progress.progress_line()
+    standing = progress.compute_progress_line_data()
 
     assert standing.fraction_done == 0.75
     assert standing.eta_s == pytest.approx(5)
@@ -38,50 +38,56 @@ def test_epoch_progress_resumes_from_checkpoint() -> None:
 def test_rate_forgets_old_steps() -> None:
     progress = RunProgress(Job("train"))
     feed_steps(progress, 1, 100)
-    progress.progress_line()
+    progress.compute_progress_line_data()
     for step in range(101, 401):  # from here ten times as fast
         progress.add_metric(metric(step, time_s=10 + (step - 100) / 100))
         if step % 10 == 0:
-            progress.progress_line()
+            progress.compute_progress_line_data()
     for step in range(401, 1401):
         progress.add_metric(metric(step, time_s=13 + (step - 400) / 100))
         if step % 10 == 0:
-            progress.progress_line()
-    assert progress.progress_line().samples_per_s == pytest.approx(3200)
+            progress.compute_progress_line_data()
+    assert progress.compute_progress_line_data().samples_per_s == pytest.approx(3200)
 
 
 def test_loss_is_unbiased_running_mean() -> None:
     progress = RunProgress(Job("train"))
-    assert progress.progress_line().loss is None
+    assert progress.compute_progress_line_data().loss is None
     progress.add_metric(metric(1, loss=5.0))
-    assert progress.progress_line().loss == pytest.approx(5.0)
+    assert progress.compute_progress_line_data().loss == pytest.approx(5.0)
     progress.add_metric(metric(2, loss=None))
-    assert progress.progress_line().loss == pytest.approx(5.0)
+    assert progress.compute_progress_line_data().loss == pytest.approx(5.0)
 
 
 def test_epoch_total_is_capped_by_step_limit() -> None:
     progress = RunProgress(Job("train", steps=40))
-    progress.on_epoch_start(Epoch(0.0, 1, 1000))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 1000))
     feed_steps(progress, 1, 10)
-    standing = progress.progress_line()
+    standing = progress.compute_progress_line_data()
     assert (standing.total_steps, standing.fraction_done) == (40, 0.25)
     assert standing.eta_s == pytest.approx(3)
 
 
 def test_eta_falls_back_to_epoch_end() -> None:
     progress = RunProgress(Job("train"))
-    progress.on_epoch_start(Epoch(0.0, 2, 200))
+    progress.reset_epoch_progress(Epoch(0.0, 2, 200))
     feed_steps(progress, 1, 50)
-    assert progress.progress_line().eta_s == pytest.approx(15)
+    assert progress.compute_progress_line_data().eta_s == pytest.approx(15)
 
 
 def test_bar_without_epoch_length_uses_step_limit_or_is_hidden() -> None:
     limited, endless = RunProgress(Job("train", steps=40)), RunProgress(Job("train"))
     for progress in (limited, endless):
-        progress.on_epoch_start(Epoch(0.0, 1, None))
+        progress.reset_epoch_progress(Epoch(0.0, 1, None))
         feed_steps(progress, 1, 10)
-    assert (limited.progress_line().label, limited.progress_line().fraction_done) == ("steps", 0.25)
-    assert (endless.progress_line().fraction_done, endless.progress_line().eta_s) == (None, None)
+    assert (limited.compute_progress_line_data().label, limited.compute_progress_line_data().fraction_done) == (
+        "steps",
+        0.25,
+    )
+    assert (endless.compute_progress_line_data().fraction_done, endless.compute_progress_line_data().eta_s) == (
+        None,
+        None,
+    )
 
 
 def test_steady_speed_excludes_warm_up() -> None:
@@ -92,15 +98,15 @@ def test_steady_speed_excludes_warm_up() -> None:
     for step in range(1, 21):
         progress.add_metric(metric(WARM_UP_STEPS + step, time_s=WARM_UP_STEPS * 10.0 + step / 10))
     assert progress.steady_samples_per_s == pytest.approx(320)
-    assert progress.overhead_fraction == pytest.approx(0.2)
+    assert progress.wait_and_exchange_fraction == pytest.approx(0.2)
 
 
 def test_values_logged_after_epoch_are_shown_but_not_counted() -> None:
     progress = RunProgress(Job("train"))
     feed_steps(progress, 1, 20)
-    before = progress.progress_line()
+    before = progress.compute_progress_line_data()
     progress.add_metric(Metric(20, 1, 2.0, 1.0, 0, 0.0, 0.0, 0.0, values={"accuracy": 0.5}))
-    after = progress.progress_line()
+    after = progress.compute_progress_line_data()
     assert (after.steps_done, after.logged_values) == (before.steps_done, {"accuracy": 0.5})
     assert after.loss is not None
     assert before.loss is not None

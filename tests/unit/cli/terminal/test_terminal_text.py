@@ -6,7 +6,7 @@ import shlex
 import pytest
 from rich.text import Text
 
-from paceline.cli.terminal.output import Screen, print_error, print_table
+from paceline.cli.terminal.output import SanitizingRichConsole, print_error, print_table
 from paceline.cli.terminal.terminal_text import escape_control_chars, wrap_text
 from paceline.errors import ConfigError, ScriptError
 
@@ -96,7 +96,10 @@ def test_narrow_table_puts_full_names_above_values(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("COLUMNS", str(width))
     terminal = Terminal()
     print_table(
-        Screen(terminal), ("run", "steps", "loss"), [("20260131-0900-finetune", "1,000", "0.123")], num_numeric=2
+        SanitizingRichConsole(terminal),
+        ("run", "steps", "loss"),
+        [("20260131-0900-finetune", "1,000", "0.123")],
+        num_numeric=2,
     )
     shown = terminal.getvalue().splitlines()
     assert len(shown) == lines

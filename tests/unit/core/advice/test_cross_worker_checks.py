@@ -26,35 +26,35 @@ def steps_in_epochs(*epochs: int) -> StepMetrics:
 def test_extra_epochs_on_one_worker_warn_once() -> None:
     checks = CrossWorkerChecks()
     warnings = [
-        checks.check_message(0, steps_in_epochs(1, 2)),
-        checks.check_message(1, steps_in_epochs(1)),
-        checks.check_message(1, ScriptFinished()),
+        checks.warning_for_message(0, steps_in_epochs(1, 2)),
+        checks.warning_for_message(1, steps_in_epochs(1)),
+        checks.warning_for_message(1, ScriptFinished()),
     ]
     assert warnings == [""] * 3
-    assert checks.check_message(0, steps_in_epochs(2)).startswith(
+    assert checks.warning_for_message(0, steps_in_epochs(2)).startswith(
         "warning: worker 1 stopped after epoch 1, and worker 0 trains on"
     )
-    assert checks.check_message(0, steps_in_epochs(3)) == ""
+    assert checks.warning_for_message(0, steps_in_epochs(3)) == ""
 
 
 def test_finishing_interrupted_epoch_does_not_warn() -> None:
     checks = CrossWorkerChecks()
     warnings = [
-        checks.check_message(1, steps_in_epochs(3)),
-        checks.check_message(1, ScriptFinished()),
-        checks.check_message(0, steps_in_epochs(2, 3)),
+        checks.warning_for_message(1, steps_in_epochs(3)),
+        checks.warning_for_message(1, ScriptFinished()),
+        checks.warning_for_message(0, steps_in_epochs(2, 3)),
     ]
     assert warnings == [""] * 3
 
 
 def test_different_loaded_weights_are_reported_once() -> None:
     checks = CrossWorkerChecks()
-    assert checks.check_message(1, WeightsLoaded(7, 1, 111, "train.py:52")) == ""
-    assert checks.check_message(2, WeightsLoaded(7, 1, 111, "train.py:52")) == ""
-    warning = checks.check_message(0, WeightsLoaded(7, 1, 222, "train.py:52"))
+    assert checks.warning_for_message(1, WeightsLoaded(7, 1, 111, "train.py:52")) == ""
+    assert checks.warning_for_message(2, WeightsLoaded(7, 1, 111, "train.py:52")) == ""
+    warning = checks.warning_for_message(0, WeightsLoaded(7, 1, 222, "train.py:52"))
     assert warning.startswith("warning: workers 0 and 1 load different weights into the model at train.py:52")
-    assert checks.check_message(0, WeightsLoaded(7, 2, 222, "train.py:52")) == ""
-    assert checks.check_message(1, WeightsLoaded(7, 2, 111, "train.py:52")) == ""
+    assert checks.warning_for_message(0, WeightsLoaded(7, 2, 222, "train.py:52")) == ""
+    assert checks.warning_for_message(1, WeightsLoaded(7, 2, 111, "train.py:52")) == ""
 
 
 def test_weights_from_different_loads_are_not_compared() -> None:
@@ -64,55 +64,59 @@ def test_weights_from_different_loads_are_not_compared() -> None:
         WeightsLoaded(7, 2, 2, "train.py:52"),
         WeightsLoaded(8, 1, 3, "train.py:60"),
     ]
-    assert [checks.check_message(rank, loads) for rank in (0, 1) for loads in given] == [""] * 6
+    assert [checks.warning_for_message(rank, loads) for rank in (0, 1) for loads in given] == [""] * 6
 
 
 def test_identical_gradients_are_reported() -> None:
     checks = CrossWorkerChecks()
-    assert [checks.check_message(rank, GradientFingerprint(mark)) for rank, mark in ((0, 5), (2, 6), (0, 5))] == [
+    assert [checks.warning_for_message(rank, GradientFingerprint(mark)) for rank, mark in ((0, 5), (2, 6), (0, 5))] == [
         ""
     ] * 3
-    assert checks.check_message(1, GradientFingerprint(6)).startswith(
+    assert checks.warning_for_message(1, GradientFingerprint(6)).startswith(
         "warning: workers 1 and 2 train on the same batches"
     )
 
 
 def test_dataset_ignoring_index_is_reported() -> None:
     checks = CrossWorkerChecks()
-    assert checks.check_message(0, GradientFingerprint(5, from_loader=True)) == ""
-    assert "the data set returns the same samples" in checks.check_message(1, GradientFingerprint(5, from_loader=True))
+    assert checks.warning_for_message(0, GradientFingerprint(5, from_loader=True)) == ""
+    assert "the data set returns the same samples" in checks.warning_for_message(
+        1, GradientFingerprint(5, from_loader=True)
+    )
 
 
 def test_different_gradients_from_same_samples_are_reported() -> None:
     checks = CrossWorkerChecks()
     given = [(0, 7, [1.0, 2.0]), (1, 7, [1.0, 2.001]), (1, 8, [3.0, 0.0])]  # rounding; other samples
-    assert [checks.check_message(rank, SharedSampleGradient(2, mark, gradient)) for rank, mark, gradient in given] == [
-        ""
-    ] * 3
-    assert checks.check_message(1, SharedSampleGradient(3, 7, [1.0, 2.5])) == ""  # an epoch later
-    assert checks.check_message(2, SharedSampleGradient(2, 7, [1.0, 2.5], gradient_noise=0.4)) == ""
-    assert "workers 0 and 3 compute different gradients" in checks.check_message(
+    assert [
+        checks.warning_for_message(rank, SharedSampleGradient(2, mark, gradient)) for rank, mark, gradient in given
+    ] == [""] * 3
+    assert checks.warning_for_message(1, SharedSampleGradient(3, 7, [1.0, 2.5])) == ""  # an epoch later
+    assert checks.warning_for_message(2, SharedSampleGradient(2, 7, [1.0, 2.5], gradient_noise=0.4)) == ""
+    assert "workers 0 and 3 compute different gradients" in checks.warning_for_message(
         3, SharedSampleGradient(2, 7, [1.0, 2.5])
     )
 
 
 def test_file_written_by_two_workers_is_reported_once() -> None:
     checks, file = CrossWorkerChecks(), FileWriteStarted(os.path.abspath("best.pt"))
-    assert checks.check_message(1, file) == ""
-    assert checks.check_message(1, file) == ""
-    assert "workers 0 and 1 both write best.pt" in checks.check_message(0, file)
-    assert checks.check_message(2, file) == ""
+    assert checks.warning_for_message(1, file) == ""
+    assert checks.warning_for_message(1, file) == ""
+    assert "workers 0 and 1 both write best.pt" in checks.warning_for_message(0, file)
+    assert checks.warning_for_message(2, file) == ""
 
 
 def test_file_written_by_one_worker_is_not_reported() -> None:
     checks = CrossWorkerChecks()
-    assert [checks.check_message(rank, FileWriteStarted(f"/runs/part-{rank}.pt")) for rank in range(3)] == [""] * 3
+    assert [checks.warning_for_message(rank, FileWriteStarted(f"/runs/part-{rank}.pt")) for rank in range(3)] == [
+        ""
+    ] * 3
 
 
 def checks_after_mkdir(rank: int, path: str) -> CrossWorkerChecks:
     """Returns what is known after this worker made a folder."""
     checks = CrossWorkerChecks()
-    checks.check_message(rank, FileWriteStarted(os.path.abspath(path), is_new=True, is_directory=True))
+    checks.warning_for_message(rank, FileWriteStarted(os.path.abspath(path), is_new=True, is_directory=True))
     return checks
 
 
@@ -121,7 +125,7 @@ def checks_after_mkdir(rank: int, path: str) -> CrossWorkerChecks:
     ["exited with 'results exists already'", "raised FileExistsError: [Errno 17] File exists: './results/'"],
 )
 def test_directory_error_names_creating_worker(warnings: str) -> None:
-    failed = checks_after_mkdir(0, "results").explain_failure(
+    failed = checks_after_mkdir(0, "results").explain_file_conflict_failure(
         1, ProcessFailed("ScriptError", f"worker 1: the script {warnings}")
     )
     assert failed.why.startswith("worker 0 made results in this run")
@@ -133,9 +137,9 @@ def test_directory_error_names_replaced_worker() -> None:
         checks_after_mkdir(0, "results"),
         ProcessFailed("ScriptError", "worker 0: the script exited with 'results exists'"),
     )
-    assert checks.explain_failure(0, failed) == failed
-    checks.on_worker_exit(0)
-    assert checks.explain_failure(0, failed).why.startswith("a worker that was replaced made results")
+    assert checks.explain_file_conflict_failure(0, failed) == failed
+    checks.remember_dead_worker_files(0)
+    assert checks.explain_file_conflict_failure(0, failed).why.startswith("a worker that was replaced made results")
 
 
 @pytest.mark.parametrize(
@@ -143,9 +147,9 @@ def test_directory_error_names_replaced_worker() -> None:
 )
 def test_unrelated_file_errors_are_unchanged(warnings: str) -> None:
     failed = ProcessFailed("ScriptError", f"worker 1 raised ValueError: {warnings}")
-    assert checks_after_mkdir(0, "results").explain_failure(1, failed) == failed
+    assert checks_after_mkdir(0, "results").explain_file_conflict_failure(1, failed) == failed
 
 
 def test_directory_created_by_two_workers_is_not_reported() -> None:
     directory = FileWriteStarted(os.path.abspath("results"), is_directory=True)
-    assert checks_after_mkdir(0, "results").check_message(1, directory) == ""
+    assert checks_after_mkdir(0, "results").warning_for_message(1, directory) == ""

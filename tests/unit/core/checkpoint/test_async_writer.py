@@ -34,7 +34,7 @@ class WriterHarness:
         sender, receiver = Channel.pair()
         send_checkpoint_part(sender, number, step, groups, documents)
         ((message, descriptors),) = receiver.receive_available()
-        self.saver.add_part(rank, message, descriptors[0])
+        self.saver.add_worker_part(rank, message, descriptors[0])
         sender.close()
         receiver.close()
 
@@ -59,7 +59,7 @@ def test_checkpoint_is_written_once_all_parts_arrive(tmp_path: Path) -> None:
     job.own(1, 7)
     job.shared(0, 7, step=70)
     job.saver.poll()
-    assert job.store.list_paths() == []
+    assert job.store.list_checkpoint_paths() == []
     job.own(0, 7)
     job.saver.close()
     ((kind, text),) = job.notices
@@ -76,9 +76,9 @@ def test_checkpoint_without_script_state_is_not_written(tmp_path: Path) -> None:
     job = WriterHarness(tmp_path)
     job.shared(0, 7, step=70)
     job.send_part(1, 7, {}, {"worker-1": {"is_behind": True}})
-    job.saver.on_worker_exited(0)
+    job.saver.stop_waiting_for_worker(0)
     job.saver.close()
-    assert job.store.list_paths() == []
+    assert job.store.list_checkpoint_paths() == []
 
 
 @pytest.mark.parametrize("finished", [False, True])
@@ -86,13 +86,13 @@ def test_checkpoint_does_not_wait_for_exited_worker(finished: bool, tmp_path: Pa
     job = WriterHarness(tmp_path)
     job.shared(0, 7, step=70)
     job.own(0, 7)
-    job.saver.on_worker_exited(1, finished=finished)
+    job.saver.stop_waiting_for_worker(1, finished=finished)
     job.saver.close()
-    assert [path.name for path in job.store.list_paths()] == ["step-00000070"]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000070"]
     job.shared(0, 8, step=80)
     job.own(0, 8)
     job.saver.close()
-    assert len(job.store.list_paths()) == (2 if finished else 1)  # another may have taken its place
+    assert len(job.store.list_checkpoint_paths()) == (2 if finished else 1)  # another may have taken its place
 
 
 def test_older_incomplete_checkpoint_is_dropped(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_older_incomplete_checkpoint_is_dropped(tmp_path: Path) -> None:
     job.shared(1, 8, step=80)
     job.own(1, 7)
     job.saver.close()
-    assert [path.name for path in job.store.list_paths()] == ["step-00000080"]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000080"]
 
 
 def test_failed_write_sends_notice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,7 +121,7 @@ def test_failed_write_sends_notice(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     ((kind, text),) = job.notices
     assert kind == "alarm"
     assert "the checkpoint of step 70 could not be written" in text
-    assert job.store.list_paths() == []
+    assert job.store.list_checkpoint_paths() == []
     assert msgspec.json.encode(text)
 
 
@@ -130,14 +130,14 @@ def test_only_first_auto_checkpoint_is_reported(tmp_path: Path) -> None:
     for number in (1, 2, 3):
         job.send_all_parts(number)
     assert job.notices == [("checkpoint", "it can be resumed")]
-    assert [path.name for path in job.store.list_paths()] == ["step-00000002", "step-00000003"]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000002", "step-00000003"]
 
 
 def test_auto_checkpoints_leave_half_of_disk_and_warn_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "measured").mkdir()
     measured = WriterHarness(tmp_path / "measured")
     measured.send_all_parts(1)
-    files = [file for file in measured.store.list_paths()[0].iterdir() if file.name != "manifest.json"]
+    files = [file for file in measured.store.list_checkpoint_paths()[0].iterdir() if file.name != "manifest.json"]
     size_bytes = sum(file.stat().st_size for file in files)
     monkeypatch.setattr(CheckpointStore, "_free_bytes", lambda self: 1.5 * size_bytes)
     job = WriterHarness(tmp_path, first="it can be resumed")
@@ -146,9 +146,9 @@ def test_auto_checkpoints_leave_half_of_disk_and_warn_once(tmp_path: Path, monke
     ((kind, text),) = job.notices
     assert kind == "alarm"
     assert "automatic checkpoints leave half of the free space" in text
-    job.saver.is_automatic = False  # as after Ctrl-C
+    job.saver.are_checkpoints_automatic = False  # as after Ctrl-C
     job.send_all_parts(3)
-    assert [path.name for path in job.store.list_paths()] == ["step-00000003"]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000003"]
 
 
 def test_stopped_run_keeps_one_checkpoint(tmp_path: Path) -> None:
@@ -157,7 +157,7 @@ def test_stopped_run_keeps_one_checkpoint(tmp_path: Path) -> None:
     for number in (1, 2):
         job.send_all_parts(number)
     job.saver.close(keep_only_last=True)
-    assert [path.name for path in job.store.list_paths()] == ["step-00000002"]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000002"]
 
 
 def test_auto_checkpoint_keeps_last_one_before_nan_loss(tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_auto_checkpoint_keeps_last_one_before_nan_loss(tmp_path: Path) -> None:
         job.own(rank, 2)
     job.saver.poll(is_diverging=True)
     job.saver.close()
-    assert [path.name for path in job.store.list_paths()] == ["step-00000001"]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000001"]
 
 
 def test_failed_deletion_does_not_hide_failed_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

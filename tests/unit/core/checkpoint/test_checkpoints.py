@@ -110,7 +110,7 @@ def test_dtypes_and_shapes_round_trip_and_match_safetensors(store: CheckpointSto
 def test_safetensors_files_can_be_read(store_with_two_steps: CheckpointStore) -> None:
     tensors = {"a": torch.randn(3, 4), "b": torch.arange(5, dtype=torch.int8), "c": torch.tensor(True)}
     tensors |= {"d": torch.zeros(0, 9, dtype=torch.bfloat16)}
-    directory = store_with_two_steps.list_paths()[-1]
+    directory = store_with_two_steps.list_checkpoint_paths()[-1]
     safetensors.torch.save_file(tensors, directory / "model.safetensors", metadata={"from": "elsewhere"})
     reseal_manifest(directory, ["model.safetensors"])
     loaded = store_with_two_steps.load()
@@ -297,7 +297,7 @@ FILES = ["model.safetensors", "state.json", "manifest.json"]
 
 @pytest.mark.parametrize("file", FILES)
 def test_changed_byte_is_detected(store_with_two_steps: CheckpointStore, file: str) -> None:
-    path = store_with_two_steps.list_paths()[-1] / file
+    path = store_with_two_steps.list_checkpoint_paths()[-1] / file
     content = path.read_bytes()
     assert len(content) > 20
     for place in range(len(content)):
@@ -311,7 +311,7 @@ def test_changed_byte_is_detected(store_with_two_steps: CheckpointStore, file: s
 
 @pytest.mark.parametrize("file", FILES)
 def test_wrong_file_length_is_detected(store_with_two_steps: CheckpointStore, file: str) -> None:
-    path = store_with_two_steps.list_paths()[-1] / file
+    path = store_with_two_steps.list_checkpoint_paths()[-1] / file
     content = path.read_bytes()
     for length in range(len(content)):
         path.write_bytes(content[:length])
@@ -322,13 +322,13 @@ def test_wrong_file_length_is_detected(store_with_two_steps: CheckpointStore, fi
 
 @pytest.mark.parametrize("file", FILES)
 def test_checkpoint_with_missing_file_is_skipped(store_with_two_steps: CheckpointStore, file: str) -> None:
-    (store_with_two_steps.list_paths()[-1] / file).unlink()
+    (store_with_two_steps.list_checkpoint_paths()[-1] / file).unlink()
     assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is missing")
 
 
 @pytest.mark.parametrize("file", FILES)
 def test_file_from_other_checkpoint_is_detected(store_with_two_steps: CheckpointStore, file: str) -> None:
-    older, newer = store_with_two_steps.list_paths()
+    older, newer = store_with_two_steps.list_checkpoint_paths()
     shutil.copy(older / file, newer / file)
     warning = assert_skipped(store_with_two_steps, file)
     if file == "manifest.json":
@@ -337,7 +337,11 @@ def test_file_from_other_checkpoint_is_detected(store_with_two_steps: Checkpoint
 
 def test_newer_format_is_skipped(store_with_two_steps: CheckpointStore) -> None:
     reseal_manifest(
-        store_with_two_steps.list_paths()[-1], ["model.safetensors", "state.json"], format=2, shards=[1, 2], step="2"
+        store_with_two_steps.list_checkpoint_paths()[-1],
+        ["model.safetensors", "state.json"],
+        format=2,
+        shards=[1, 2],
+        step="2",
     )
     assert assert_skipped(store_with_two_steps, "manifest.json").endswith(
         "has format 2; this version of paceline reads format 1"
@@ -361,7 +365,7 @@ def test_load_falls_back_past_two_damaged_checkpoints(tmp_path: Path) -> None:
 
 
 def test_load_error_names_all_damaged_checkpoints(store_with_two_steps: CheckpointStore) -> None:
-    for path in store_with_two_steps.list_paths():
+    for path in store_with_two_steps.list_checkpoint_paths():
         (path / "state.json").unlink()
     with pytest.raises(ConfigError) as caught:
         store_with_two_steps.load()
@@ -373,7 +377,7 @@ def test_load_error_names_all_damaged_checkpoints(store_with_two_steps: Checkpoi
 
 
 def test_load_error_names_empty_directory(store: CheckpointStore) -> None:
-    assert store.list_paths() == []
+    assert store.list_checkpoint_paths() == []
     for _ in range(2):
         with pytest.raises(ConfigError) as caught:
             store.load()
@@ -383,7 +387,7 @@ def test_load_error_names_empty_directory(store: CheckpointStore) -> None:
 
 
 def test_load_by_path_does_not_fall_back(store_with_two_steps: CheckpointStore, tmp_path: Path) -> None:
-    older, newer = store_with_two_steps.list_paths()
+    older, newer = store_with_two_steps.list_checkpoint_paths()
     assert store_with_two_steps.load(older).step == 1
     best = tmp_path / "best"  # a copy may have any name
     shutil.copytree(older, best)
@@ -409,12 +413,12 @@ def replace_with_symlink(path: Path, elsewhere: Path) -> None:
 
 @pytest.mark.parametrize("file", FILES)
 def test_symlink_to_file_is_not_followed(store_with_two_steps: CheckpointStore, tmp_path: Path, file: str) -> None:
-    replace_with_symlink(store_with_two_steps.list_paths()[-1] / file, tmp_path / "elsewhere")
+    replace_with_symlink(store_with_two_steps.list_checkpoint_paths()[-1] / file, tmp_path / "elsewhere")
     assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is a symbolic link")
 
 
 def test_symlink_to_checkpoint_is_not_followed(store_with_two_steps: CheckpointStore, tmp_path: Path) -> None:
-    newest = store_with_two_steps.list_paths()[-1]
+    newest = store_with_two_steps.list_checkpoint_paths()[-1]
     replace_with_symlink(newest, tmp_path / "elsewhere")
     assert store_with_two_steps.load().warnings == ["step-00000002 cannot be used: step-00000002 is a symbolic link"]
     with pytest.raises(ConfigError, match="step-00000002 is a symbolic link"):
@@ -434,7 +438,7 @@ def test_removing_symlink_keeps_target(store_with_two_steps: CheckpointStore, tm
 
 @pytest.mark.parametrize("file", FILES)
 def test_pipe_or_directory_instead_of_file_is_rejected(store_with_two_steps: CheckpointStore, file: str) -> None:
-    path = store_with_two_steps.list_paths()[-1] / file
+    path = store_with_two_steps.list_checkpoint_paths()[-1] / file
     path.unlink()
     os.mkfifo(path)
     assert assert_skipped(store_with_two_steps, file).endswith(f"{file} is not a file")
@@ -486,7 +490,7 @@ INVALID_HEADERS = {
 
 @pytest.mark.parametrize("lie", INVALID_HEADERS)
 def test_invalid_tensor_header_is_skipped_without_allocating(store_with_two_steps: CheckpointStore, lie: str) -> None:
-    directory = store_with_two_steps.list_paths()[-1]
+    directory = store_with_two_steps.list_checkpoint_paths()[-1]
     (directory / "model.safetensors").write_bytes(INVALID_HEADERS[lie])
     reseal_manifest(directory, ["model.safetensors", "state.json"])
     tracemalloc.start()
@@ -498,7 +502,7 @@ def test_invalid_tensor_header_is_skipped_without_allocating(store_with_two_step
 
 def test_resealed_checkpoint_is_accepted(store_with_two_steps: CheckpointStore) -> None:
     """Otherwise the tests above would only find that the seal is wrong."""
-    directory = store_with_two_steps.list_paths()[-1]
+    directory = store_with_two_steps.list_checkpoint_paths()[-1]
     (directory / "model.safetensors").write_bytes(header({"a": entry()}, b"12345678"))
     reseal_manifest(directory, ["model.safetensors", "state.json"])
     assert store_with_two_steps.load().tensors == {"model": {"a": RawTensor("float32", (2,), memoryview(b"12345678"))}}
@@ -544,18 +548,18 @@ def test_resealed_corruption_is_rejected_or_loads_full_tensors(tmp_path: Path, p
 )
 def test_invalid_manifest_values_are_skipped(store_with_two_steps: CheckpointStore, changed: dict[str, Any]) -> None:
     (store_with_two_steps.directory / "secret.json").write_bytes(b"{}")
-    reseal_manifest(store_with_two_steps.list_paths()[-1], ["model.safetensors", "state.json"], **changed)
+    reseal_manifest(store_with_two_steps.list_checkpoint_paths()[-1], ["model.safetensors", "state.json"], **changed)
     assert_skipped(store_with_two_steps, "manifest.json")
 
 
 @pytest.mark.parametrize("body", ["", "[1", '{"format": 1, "files": ' + "[" * 50_000, '{"format": 1'])
 def test_unreadable_manifest_is_skipped(store_with_two_steps: CheckpointStore, body: str) -> None:
-    (store_with_two_steps.list_paths()[-1] / "manifest.json").write_text(append_checksum(body))
+    (store_with_two_steps.list_checkpoint_paths()[-1] / "manifest.json").write_text(append_checksum(body))
     assert_skipped(store_with_two_steps, "manifest.json")
 
 
 def test_oversized_manifest_is_not_read(store_with_two_steps: CheckpointStore) -> None:
-    path = store_with_two_steps.list_paths()[-1] / "manifest.json"
+    path = store_with_two_steps.list_checkpoint_paths()[-1] / "manifest.json"
     os.truncate(path, 1 << 40)
     tracemalloc.start()
     assert assert_skipped(store_with_two_steps, "manifest.json").endswith(f"has {1 << 40} bytes")
@@ -573,7 +577,7 @@ def test_latest_checkpoints_are_kept(tmp_path: Path, keep: int) -> None:
     for step in range(1, 6):
         write_checkpoint(store, step)
         expected = [f"step-{number:08d}" for number in range(max(1, step - keep + 1), step + 1)]
-        assert list_directory(store) == expected == [path.name for path in store.list_paths()]
+        assert list_directory(store) == expected == [path.name for path in store.list_checkpoint_paths()]
         assert store.load().step == step
 
 
@@ -581,7 +585,7 @@ def test_steps_are_sorted_numerically(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path, keep=3)
     for step in (0, 99_999_999, 100_000_000):
         write_checkpoint(store, step)
-    assert [path.name for path in store.list_paths()] == ["step-00000000", "step-99999999", "step-100000000"]
+    assert [path.name for path in store.list_checkpoint_paths()] == ["step-00000000", "step-99999999", "step-100000000"]
     assert store.load().step == 100_000_000
 
 
@@ -592,7 +596,7 @@ def test_rewritten_step_replaces_checkpoint(store_with_two_steps: CheckpointStor
         assert (loaded.path, loaded.step, loaded.json_documents["state"]["name"]) == (path, 2, name)
         assert [
             CheckpointStore(store_with_two_steps.directory.parent).load(path).step
-            for path in store_with_two_steps.list_paths()
+            for path in store_with_two_steps.list_checkpoint_paths()
         ] == [1, 2]
 
 
@@ -601,19 +605,19 @@ def test_resume_from_earlier_step_removes_later_checkpoints(tmp_path: Path) -> N
     for step in (1, 2, 3, 4):
         write_checkpoint(store, step)
     write_checkpoint(store, 3, "from step 2")
-    assert [store.load(path).step for path in store.list_paths()] == [2, 3]
+    assert [store.load(path).step for path in store.list_checkpoint_paths()] == [2, 3]
     loaded = store.load()
     assert (loaded.step, loaded.json_documents["state"]["name"]) == (3, "from step 2")
 
 
 def test_leftover_directories_are_ignored_then_removed(store_with_two_steps: CheckpointStore) -> None:
-    newest = store_with_two_steps.list_paths()[-1]
+    newest = store_with_two_steps.list_checkpoint_paths()[-1]
     shutil.copytree(newest, store_with_two_steps.directory / ".new-step-00000003")
     shutil.copytree(newest, store_with_two_steps.directory / ".old-step-00000000")
     (store_with_two_steps.directory / ".new-step-00000004").write_bytes(b"")
     (store_with_two_steps.directory / "notes.txt").write_bytes(b"a person's")
     loaded = store_with_two_steps.load()
-    assert (loaded.step, loaded.warnings, len(store_with_two_steps.list_paths())) == (2, [], 2)
+    assert (loaded.step, loaded.warnings, len(store_with_two_steps.list_checkpoint_paths())) == (2, [], 2)
     write_checkpoint(store_with_two_steps, 3)
     assert list_directory(store_with_two_steps) == ["notes.txt", "step-00000002", "step-00000003"]
 
@@ -848,7 +852,7 @@ def test_undeletable_checkpoint_does_not_block_other_deletions(
 def test_trim_keeps_checkpoint_of_other_process(store_with_two_steps: CheckpointStore) -> None:
     again = CheckpointStore(store_with_two_steps.directory.parent)
     again.delete_all_but_last()
-    assert len(again.list_paths()) == 2
+    assert len(again.list_checkpoint_paths()) == 2
     write_checkpoint(again, 3)
     again.delete_all_but_last()
     assert list_directory(again) == ["step-00000003"]

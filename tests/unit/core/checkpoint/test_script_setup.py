@@ -51,7 +51,7 @@ class FakeScript:
         return optimizer
 
     def epoch(self, steps: int, *schedulers: Any) -> None:
-        self.setup.before_loop()
+        self.setup.record_hyperparams_before_loop()
         for _ in range(steps):
             self.setup.before_step(len(self.dist_optimizers) - 1)
             step(self.dist_optimizers[-1].optimizer, *schedulers)

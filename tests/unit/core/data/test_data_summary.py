@@ -24,7 +24,7 @@ from torch.utils.data import (
 )
 
 from paceline.core.data.data_summary import summarize_loader
-from paceline.protocol.data_changes import DataChange, DataSummary, compare_data
+from paceline.protocol.data_changes import DatasetDifference, DataSummary, compare_data_summaries
 
 X = torch.randn(1000, 5, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -66,10 +66,10 @@ def make_image_folder(numbers: Any, root: str = "/data", size: int = 224) -> Cus
     return CustomDataset(len(samples), samples=samples, size=(size, size), classes=["cat", "dog"])
 
 
-def detect_change(old: Any, new: Any) -> DataChange | None:
+def detect_change(old: Any, new: Any) -> DatasetDifference | None:
     old, new = (DataLoader(one, batch_size=4) if isinstance(one, Dataset) else one for one in (old, new))
     saved = msgspec.json.decode(msgspec.json.encode(summarize_loader(old)), type=DataSummary)
-    return compare_data(saved, summarize_loader(new))
+    return compare_data_summaries(saved, summarize_loader(new))
 
 
 SAME: dict[str, Callable[[], tuple[Any, Any]]] = {
@@ -152,7 +152,7 @@ def test_moved_samples_are_different_split(name: str) -> None:
 
 @pytest.mark.parametrize("what", HARMLESS)
 def test_harmless_changes_are_only_reported(what: str) -> None:
-    assert detect_change(*HARMLESS[what]()) == DataChange(what)
+    assert detect_change(*HARMLESS[what]()) == DatasetDifference(what)
 
 
 @pytest.mark.slow

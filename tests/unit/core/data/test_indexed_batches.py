@@ -17,7 +17,7 @@ from paceline.core.data.indexed_batches import (
     LoaderStepReader,
     NotTrainingError,
     RandomAccessLoader,
-    StepReader,
+    StepBatchReader,
     StreamStepReader,
     iter_claimed_batches,
 )
@@ -53,27 +53,27 @@ def stream_steps() -> StreamStepReader:
     return StreamStepReader(iter(BATCHES), len, V, SEED)
 
 
-def read(reader: StepReader, number: int, place: int = 0, members: int = 1) -> Any:
+def read(reader: StepBatchReader, number: int, place: int = 0, members: int = 1) -> Any:
     """Returns the batch, its number of samples, and what dropout would draw next."""
     step, batch = divmod(number, V)
-    assert batch < reader.num_batches(step)
+    assert batch < reader.num_batches_in_step(step)
     return *reader.read_batch(step, BatchClaim(batch, place, members)), draw_random_numbers()
 
 
-def read_all(reader: StepReader) -> list[Any]:
+def read_all(reader: StepBatchReader) -> list[Any]:
     return [read(reader, number) for number in range(len(BATCHES))]
 
 
 @pytest.mark.parametrize("make", [loader_steps, stream_steps])
-def test_steps_have_v_batches_and_last_has_remainder(make: Callable[[], StepReader]) -> None:
+def test_steps_have_v_batches_and_last_has_remainder(make: Callable[[], StepBatchReader]) -> None:
     reader = make()
-    assert [reader.num_batches(step) for step in range(5)] == [4, 4, 2, 0, 0]
+    assert [reader.num_batches_in_step(step) for step in range(5)] == [4, 4, 2, 0, 0]
 
 
 @pytest.mark.parametrize("make", [loader_steps, stream_steps])
 @given(numbers=st.lists(st.integers(0, len(BATCHES) - 1), max_size=8), members=st.integers(1, V + 1))
 def test_batch_is_independent_of_earlier_reads(
-    make: Callable[[], StepReader], numbers: list[int], members: int
+    make: Callable[[], StepBatchReader], numbers: list[int], members: int
 ) -> None:
     expected, reader = read_all(make()), make()
     for number in sorted(numbers, key=lambda number: number // V):

@@ -63,7 +63,7 @@ def test_each_batch_counts_once_per_epoch(workers: int, total: int, ahead: int, 
         for one in those:
             one.push()
         assert Counter(lease for one in those for lease in one.counted) == Counter(range(total))
-        assert lease_table.num_committed == total
+        assert lease_table.num_committed_batches == total
 
 
 @given(st.integers(1, 6), st.integers(6, 30), st.integers(0, 2**32))
@@ -127,11 +127,11 @@ def test_secured_batch_cannot_be_stolen() -> None:
     lease_table.start_epoch(0, 1, [0, 1])
     assert [lease_table.acquire(0, 5), lease_table.acquire(0, 5), lease_table.acquire(0, 5)] == [0, 2, 3]
     assert lease_table.start_lease(0)
-    assert lease_table.guarantee_next_batch(0, 5) == (True, None)  # the second
+    assert lease_table.reserve_unstealable_batch(0, 5) == (True, None)  # the second
     assert [lease_table.acquire(1, 5) for _ in range(4)] == [1, 4, 3, None]
     assert [lease_table.start_lease(1) for _ in range(3)] == [True] * 3
     assert [lease_table.start_lease(0), lease_table.start_lease(0)] == [True, False]
-    assert lease_table.guarantee_next_batch(0, 5) == (False, None)  # what the other has taken is not taken back
+    assert lease_table.reserve_unstealable_batch(0, 5) == (False, None)  # what the other has taken is not taken back
 
 
 def test_worker_without_lease_acquires_one_to_secure() -> None:
@@ -139,12 +139,12 @@ def test_worker_without_lease_acquires_one_to_secure() -> None:
     lease_table.start_epoch(0, 0, [0])
     assert lease_table.acquire(0, 3) == 0
     assert lease_table.start_lease(0)
-    assert lease_table.guarantee_next_batch(0, None) == (False, None)
-    assert lease_table.guarantee_next_batch(0, 3) == (True, 1)
-    assert lease_table.guarantee_next_batch(0, 3) == (True, None)
+    assert lease_table.reserve_unstealable_batch(0, None) == (False, None)
+    assert lease_table.reserve_unstealable_batch(0, 3) == (True, 1)
+    assert lease_table.reserve_unstealable_batch(0, 3) == (True, None)
     assert [lease_table.acquire(1, 3), lease_table.acquire(1, 3)] == [2, None]
     assert lease_table.start_lease(0)
-    assert lease_table.guarantee_next_batch(0, 3) == (True, 2)  # the other has not begun it
+    assert lease_table.reserve_unstealable_batch(0, 3) == (True, 2)  # the other has not begun it
     assert not lease_table.start_lease(1)
 
 
@@ -168,7 +168,7 @@ def test_leases_past_stream_end_are_not_started_next() -> None:
     assert lease_table.acquire(0, None, 2) == 2
     assert lease_table.start_lease(0)
     lease_table.release(0, include_started=False)
-    assert lease_table.num_released == 0
+    assert lease_table.num_released_batches == 0
 
 
 def test_endless_epoch_does_not_fill_table() -> None:
@@ -178,7 +178,7 @@ def test_endless_epoch_does_not_fill_table() -> None:
         assert lease_table.acquire(0, None, ordinal) == ordinal
         assert lease_table.start_lease(0)
     lease_table.commit(0)
-    assert lease_table.num_committed == 3 * RING_SIZE
+    assert lease_table.num_committed_batches == 3 * RING_SIZE
 
 
 def test_prefetch_beyond_capacity_asserts() -> None:
@@ -196,14 +196,14 @@ def test_dead_workers_uncommitted_leases_are_released() -> None:
     assert [lease_table.acquire(0, 8) for _ in range(4)] == [0, 2, 3, 4]
     assert lease_table.start_lease(0)
     assert lease_table.start_lease(0)
-    place = lease_table.num_started(0)
+    place = lease_table.num_batches_started(0)
     assert lease_table.start_lease(0)
     lease_table.commit(0, place)  # its last push came after two of the three
-    assert lease_table.num_committed == 2
+    assert lease_table.num_committed_batches == 2
     lease_table.commit(0, place)
-    assert lease_table.num_committed == 2
+    assert lease_table.num_committed_batches == 2
     lease_table.release(0, include_started=True)
-    assert lease_table.num_released == 2
+    assert lease_table.num_released_batches == 2
     lease_table.start_epoch(0, 0, [0, 1])
     assert [lease_table.acquire(0, 8) for _ in range(3)] == [3, 4, 5]
 
@@ -224,7 +224,7 @@ def test_remaining_batches_can_be_resharded(workers: int, total: int, ahead: int
     assert other.is_unused
     other.restore_progress(epoch, first, before, committed)
     assert not other.is_unused
-    assert other.num_committed == len(counted)
+    assert other.num_committed_batches == len(counted)
     assert other.epoch_progress() == (epoch, first, before, committed)
     found = []
     for rank in range(workers + 1):
@@ -241,7 +241,7 @@ def test_full_ring_commits_one_lease_per_acquire() -> None:
         lease_table.acquire(0, None, ordinal)
     assert [lease_table.start_lease(0) for _ in range(3)] == [True] * 3
     lease_table.acquire(0, None, RING_SIZE)
-    assert lease_table.num_committed == 1
+    assert lease_table.num_committed_batches == 1
 
 
 def test_full_ring_does_not_commit_stolen_lease() -> None:
@@ -253,7 +253,7 @@ def test_full_ring_does_not_commit_stolen_lease() -> None:
     assert [lease_table.start_lease(0) for _ in range(RING_SIZE)] == [True] * (RING_SIZE - 1) + [False]
     for ordinal in range(RING_SIZE, 2 * RING_SIZE):
         lease_table.acquire(0, None, ordinal)
-    assert lease_table.num_committed == RING_SIZE - 1
+    assert lease_table.num_committed_batches == RING_SIZE - 1
 
 
 def test_all_leases_in_rings_can_be_released() -> None:
@@ -262,7 +262,7 @@ def test_all_leases_in_rings_can_be_released() -> None:
     for ordinal in range(RING_SIZE):
         lease_table.acquire(0, None, ordinal)
     lease_table.release(0, include_started=False)
-    assert lease_table.num_released == RING_SIZE
+    assert lease_table.num_released_batches == RING_SIZE
     assert lease_table.acquire(0, None, RING_SIZE) == RING_SIZE  # a stream that is past what came back
     with pytest.raises(AssertionError, match="room"):
         lease_table.release(0, include_started=False)
@@ -271,7 +271,7 @@ def test_all_leases_in_rings_can_be_released() -> None:
 def test_restored_leases_are_limited_by_capacity() -> None:
     lease_table = make_lease_table(1)
     lease_table.restore_progress(0, RING_SIZE, range(RING_SIZE), 0)
-    assert lease_table.num_released == RING_SIZE
+    assert lease_table.num_released_batches == RING_SIZE
     with pytest.raises(ValueError, match="1025 batches were released, and there is room for 1024"):
         make_lease_table(1).restore_progress(0, RING_SIZE + 1, range(RING_SIZE + 1), 0)
 
@@ -286,4 +286,4 @@ def test_new_epoch_starts_empty() -> None:
     assert lease_table.acquire(0, 3) == 0
     assert lease_table.start_lease(0)
     lease_table.commit(0)
-    assert lease_table.num_committed == 1
+    assert lease_table.num_committed_batches == 1

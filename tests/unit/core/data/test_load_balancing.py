@@ -18,10 +18,10 @@ from paceline.core.data.load_balancing import (
     BatchCostModel,
     BatchSizeTable,
     WorkerBatchSizes,
-    apply_all_split_sizes,
-    apply_split_sizes,
+    apply_batch_size_changes,
     balance_batch_sizes,
-    step_time_s,
+    predicted_step_time_s,
+    resplit_global_batch,
 )
 from paceline.core.data.sample_assignment import batch_bounds
 from paceline.protocol.sharding import ALL_BATCHES
@@ -38,9 +38,9 @@ def test_split_sizes_minimize_step_time(costs: list[BatchCostModel], total: int)
     sizes = balance_batch_sizes(total, costs)
     assert sum(sizes) == total
     possible = itertools.product(range(2, total + 1), repeat=len(costs))
-    assert step_time_s(sizes, costs) <= min(step_time_s(one, costs) for one in possible if sum(one) == total) * (
-        1 + 1e-9
-    )
+    assert predicted_step_time_s(sizes, costs) <= min(
+        predicted_step_time_s(one, costs) for one in possible if sum(one) == total
+    ) * (1 + 1e-9)
 
 
 def test_meter_ignores_one_slow_step_but_tracks_lasting_change() -> None:
@@ -65,7 +65,7 @@ def simulate_balancing(
         for worker, size in enumerate(seen[-1]):
             busy_s = costs[worker].time_s(size) * (slower(window) if worker == 1 else 1.0)
             if (cost := meters[worker].add_step_time(busy_s, size, 9.0 * window)) is not None:
-                windows.record_cost(worker, cost, 1)
+                windows.record_cost_model(worker, cost, 1)
     return seen
 
 
@@ -81,8 +81,8 @@ def test_split_sizes_converge_in_two_changes(costs: tuple[BatchCostModel, BatchC
     """Workers only know how long their steps took, not which part of it depends on the number of samples."""
     windows = make_batch_size_table(2)
     seen = simulate_balancing(windows, costs)
-    assert windows.num_changes <= 2
-    assert step_time_s(seen[-1], costs) < 1.1 * step_time_s(balance_batch_sizes(128, costs), costs)
+    assert windows.num_size_changes <= 2
+    assert predicted_step_time_s(seen[-1], costs) < 1.1 * predicted_step_time_s(balance_batch_sizes(128, costs), costs)
     assert set(seen[MIN_STEPS_AT_START + MIN_STEPS :]) == {seen[-1]}
 
 
@@ -92,7 +92,7 @@ def test_recovered_worker_regains_batch_size(cost: BatchCostModel) -> None:
         make_batch_size_table(2), (cost, cost), lambda window: 5.0 if 100 <= window < 200 else 1.0
     )
     assert seen[190][1] < seen[99][1] == 64
-    assert step_time_s(seen[-1], (cost, cost)) < 1.2 * cost.time_s(64)
+    assert predicted_step_time_s(seen[-1], (cost, cost)) < 1.2 * cost.time_s(64)
 
 
 @given(st.integers(1, 4), st.integers(1, 9), st.integers(0, 200), st.booleans(), st.integers(1, 3), st.data())
@@ -110,17 +110,17 @@ def test_each_sample_is_read_once_in_same_global_batch(
         place = data.draw(st.sampled_from([place for place in left if left[place]]))
         ordinal = left[place].pop(0)
         sizes = windows.choose_batch_sizes(7, ordinal // workers, ranks, size, may_differ=True)
-        apply_split_sizes(bounds[place], ordinal // workers, sizes)
+        resplit_global_batch(bounds[place], ordinal // workers, sizes)
         read[ordinal] = list(range(bounds[place][ordinal], bounds[place][ordinal + 1]))
         for rank in ranks:
-            windows.record_cost(rank, BatchCostModel(0.0, data.draw(st.sampled_from([1.0, 3.0, 9.0]))), batches)
+            windows.record_cost_model(rank, BatchCostModel(0.0, data.draw(st.sampled_from([1.0, 3.0, 9.0]))), batches)
     for first in range(0, len(equal) - 1, workers):
         stop = min(first + workers, len(equal) - 1)
         window = [sample for ordinal in range(first, stop) for sample in read[ordinal]]
         assert window == list(range(equal[first], equal[stop]))
-    assert all(window % batches == 0 for window, _ in windows.split_sizes(7))
+    assert all(window % batches == 0 for window, _ in windows.batch_size_changes(7))
     recorded = equal.copy()
-    apply_all_split_sizes(recorded, windows.split_sizes(7))
+    apply_batch_size_changes(recorded, windows.batch_size_changes(7))
     assert all(read[i] == list(range(recorded[i], recorded[i + 1])) for i in range(len(equal) - 1))
 
 
@@ -132,7 +132,7 @@ def test_trained_plus_remaining_equals_epoch(samples: int, size: int, done: list
     order = np.random.default_rng(0).permutation(samples)
     left = TrainedBatches(2, 3, "round_robin", 0, tuple(done), split_sizes=cuts).remaining_samples(order, size, samples)
     bounds = batch_bounds(samples, size, 3)
-    apply_all_split_sizes(bounds, cuts)
+    apply_batch_size_changes(bounds, cuts)
     batches = [order[bounds[i] : bounds[i + 1]].tolist() for i in range(len(bounds) - 1)]
     trained = [batch for worker in range(3) for batch in batches[worker::3][: done[worker]]]
     assert sorted([*left.tolist(), *itertools.chain.from_iterable(trained)]) == list(range(samples))
@@ -141,8 +141,8 @@ def test_trained_plus_remaining_equals_epoch(samples: int, size: int, done: list
 def test_split_sizes_persist_across_epochs_and_reset_on_resize() -> None:
     windows = make_batch_size_table(3)
     assert windows.choose_batch_sizes(5, 0, (0, 1), 8, may_differ=True) == (8, 8)
-    windows.record_cost(0, BatchCostModel(0.0, 1.0), 1)
-    windows.record_cost(1, BatchCostModel(0.0, 3.0), 1)
+    windows.record_cost_model(0, BatchCostModel(0.0, 1.0), 1)
+    windows.record_cost_model(1, BatchCostModel(0.0, 3.0), 1)
     assert windows.choose_batch_sizes(5, 1, (0, 1), 8, may_differ=False) == (8, 8)
     assert windows.choose_batch_sizes(5, 2, (0, 1), 8, may_differ=True) == (12, 4)
     assert windows.choose_batch_sizes(5, 1, (0, 1), 8, may_differ=True) == (8, 8)  # read again by a replaced worker

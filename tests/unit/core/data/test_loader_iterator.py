@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from paceline.core.data import loader_iterator
-from paceline.core.data.loader_iterator import LeaseSource, PendingBatches, WorkerLoader
+from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, WorkerLoader
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 
 
@@ -16,7 +16,7 @@ class FakeEpochTracker(loader_iterator.LoaderHooks):
     finished = False
 
     def __init__(self) -> None:
-        self.batches_pending = PendingBatches()
+        self.batches_pending = BatchRetryBuffer()
         self.gradient_applied: bool | None = None
         self.prefetch_tracker = PrefetchTracker()
 
@@ -26,11 +26,11 @@ class FakeEpochTracker(loader_iterator.LoaderHooks):
     def num_batches_to_skip(self, loader: int) -> int:
         return 0
 
-    def pop_gradient_applied(self, loader: int) -> bool | None:
+    def pop_was_gradient_applied(self, loader: int) -> bool | None:
         applied, self.gradient_applied = self.gradient_applied, None
         return applied
 
-    def pending_batches(self, loader: int) -> PendingBatches:
+    def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer:
         return self.batches_pending
 
 
@@ -44,10 +44,10 @@ class LetterLoader(WorkerLoader):
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
         return ((batch, 1) for batch in self._text)
 
-    def nominal_length(self) -> int:
+    def nominal_num_batches(self) -> int:
         return len(self._text)
 
-    exact_length = nominal_length
+    exact_num_batches = nominal_num_batches
 
 
 def read_epoch(passes: FakeEpochTracker, batches: str, pushes: dict[int, bool], leave_after: int = 0) -> str:

@@ -81,7 +81,7 @@ def shard_batches(
     loader = sharder_of(make(samples), 0, part, FixedShardTracker(sharding), None)
     batches = [numbers(batch) for batch, _ in loader.iter_shard(None)]
     with suppress(TypeError):  # a stream has no length
-        assert loader.exact_length() == len(batches)
+        assert loader.exact_num_batches() == len(batches)
     return batches
 
 

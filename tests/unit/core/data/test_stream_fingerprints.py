@@ -37,7 +37,7 @@ def launcher_warning(make: Callable[[int], Any], monkeypatch: Any) -> str:
 
         def record_message(message: Any, *rest: Any) -> None:
             if isinstance(message, DataFingerprint):
-                texts.append(checks.check_message(run.rank, message))
+                texts.append(checks.warning_for_message(run.rank, message))
             send(message, *rest)
 
         monkeypatch.setattr(channel, "send", record_message)

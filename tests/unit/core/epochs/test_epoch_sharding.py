@@ -64,12 +64,12 @@ def test_lost_shard_is_resharded_only_in_same_epoch(host: tuple[RunState, list[E
     with shardings[0]._lock:
         run_state.sharding_state.request_reshard(0, 0)
         run_state.sharding_state.exclude_worker(0, 0, 1, 5)
-        run_state.sharding_state.reshard(0, 0)
+        run_state.sharding_state.advance_sharding_id(0, 0)
     before, ahead = run_state.sharding_state.sharding_history(0, 0), run_state.sharding_state.sharding_history(0, 1)
     assert before is not None
     assert ahead is not None
-    assert (before.latest_id, dict(before.removed_workers)) == (1, {1: (0, 5)})
-    assert (ahead.latest_id, dict(ahead.removed_workers)) == (0, {})
+    assert (before.latest_sharding_id, dict(before.progress_by_lost_worker)) == (1, {1: (0, 5)})
+    assert (ahead.latest_sharding_id, dict(ahead.progress_by_lost_worker)) == (0, {})
     assert run_state.sharding_state.stored_epochs() == [(0, 0), (0, 1)]
 
 
@@ -81,7 +81,7 @@ def test_worker_two_epochs_ahead_shards_as_in_evaluation(
         run_state.finished_epochs(0)[2] = number
         assert shardings[2].assign_shard(0, number, is_training=True)
     assert shardings[2].current_assignment(0) == ShardAssignment(2, 3)
-    assert shardings[2].sharding_id(0) is None
+    assert shardings[2].num_reshards(0) is None
     assert run_state.sharding_state.sharding_history(0, 2) is None
     run_state.mark_dead(1, permanent=True)
     shardings[0].assign_shard(0, 0, is_training=True)

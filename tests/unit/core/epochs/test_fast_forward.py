@@ -43,7 +43,7 @@ def record_finished_epochs(run_state: RunState, loader: int, passes: int, *, tra
     """Notes these passes for both the worker that died and the other one."""
     for worker in range(2):
         run_state.finished_epochs(loader)[worker] = passes
-        run_state.epoch_stats(loader, passes, worker)[2] = trained
+        run_state.epoch_loss_sums(loader, passes, worker)[2] = trained
     run_state.loader_trained[loader] = trained
 
 

@@ -9,7 +9,7 @@ from paceline.core.exchange import data_access
 
 
 def test_data_get_and_set_are_counted_and_match_torch() -> None:
-    data_access.watch_parameters()
+    data_access.count_parameter_data_accesses()
     parameter = nn.Parameter(torch.ones(3))
     before, version = data_access.num_data_accesses(), parameter._version
     parameter.data.clamp_(max=0.5)
@@ -22,7 +22,7 @@ def test_data_get_and_set_are_counted_and_match_torch() -> None:
 
 def test_ordinary_step_does_not_access_data() -> None:
     """Else every step would compare all parameters."""
-    data_access.watch_parameters()
+    data_access.count_parameter_data_accesses()
     model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 1))
     optimizer = torch.optim.AdamW(model.parameters())
     before = data_access.num_data_accesses()
@@ -36,7 +36,7 @@ def test_ordinary_step_does_not_access_data() -> None:
 
 
 def test_internal_writes_are_not_counted() -> None:
-    data_access.watch_parameters()
+    data_access.count_parameter_data_accesses()
     parameter, before = nn.Parameter(torch.ones(3)), data_access.num_data_accesses()
     data_access.set_data_untracked(parameter, torch.zeros(3))
     assert parameter.tolist() == [0.0] * 3

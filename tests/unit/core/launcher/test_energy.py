@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from paceline.core.launcher.energy import EnergyMeter, ResourceUsageMeter
+from paceline.core.launcher.energy import EnergyAndCpuMeter, EnergyMeter
 
 
 @pytest.fixture(autouse=True)
@@ -33,11 +33,11 @@ def test_rapl_packages_are_summed_without_subzones(tmp_path: Path) -> None:
         make_rapl_zone(tmp_path, "2", "psys", 0),
     ]
     meter = EnergyMeter(tmp_path)
-    assert (meter.source_description, meter.total_joules()) == ("2 processors", 0)
+    assert (meter.source_description, meter.read_total_joules()) == ("2 processors", 0)
     for counter in counters:
         counter.write_text("7000000")
-    assert meter.total_joules() == 2 + 7
-    assert meter.total_joules() == 2 + 7
+    assert meter.read_total_joules() == 2 + 7
+    assert meter.read_total_joules() == 2 + 7
 
 
 def test_counter_wraparound_is_handled(tmp_path: Path) -> None:
@@ -45,13 +45,13 @@ def test_counter_wraparound_is_handled(tmp_path: Path) -> None:
     meter = EnergyMeter(tmp_path)
     for uj, joules in ((5_000_000, 15), (4_000_000, 1014), (6_000_000, 1016)):
         counter.write_text(str(uj))
-        assert meter.total_joules() == pytest.approx(joules)
+        assert meter.read_total_joules() == pytest.approx(joules)
 
 
 def test_unreadable_energy_is_unknown_with_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "cpuinfo").write_text("processor: 0\nflags\t: fpu hypervisor sse\n")
     meter = EnergyMeter(tmp_path, proc=tmp_path)
-    assert (meter.total_joules(), meter.source_description) == (None, "a virtual machine does not count it")
+    assert (meter.read_total_joules(), meter.source_description) == (None, "a virtual machine does not count it")
     assert EnergyMeter(tmp_path, proc=tmp_path / "none").source_description == "this machine does not count it"
 
     in_container = tmp_path / "container" / "class/powercap"
@@ -62,7 +62,7 @@ def test_unreadable_energy_is_unknown_with_reason(tmp_path: Path, monkeypatch: p
     counter = make_rapl_zone(tmp_path, "0", "package-0", 0)
     begun = EnergyMeter(tmp_path)
     counter.write_text("broken")
-    assert begun.total_joules() is None
+    assert begun.read_total_joules() is None
     assert begun.source_description.startswith("its counter cannot be read any more")
     read = Path.read_text
 
@@ -73,7 +73,7 @@ def test_unreadable_energy_is_unknown_with_reason(tmp_path: Path, monkeypatch: p
 
     monkeypatch.setattr(Path, "read_text", refuse)  # root may read every file, so its mode does not help here
     refused = EnergyMeter(tmp_path, proc=tmp_path / "none")
-    assert refused.total_joules() is None
+    assert refused.read_total_joules() is None
     assert refused.source_description.endswith("sudo chmod a+r /sys/class/powercap/intel-rapl:*/energy_uj")
 
 
@@ -90,13 +90,13 @@ def test_gpu_energy_is_read_with_nvml(tmp_path: Path, monkeypatch: pytest.Monkey
     make_rapl_zone(tmp_path, "0", "package-0", 0)
     meter = EnergyMeter(tmp_path)
     used_mj |= {0: 3000, 1: 5500}
-    assert (meter.source_description, meter.total_joules()) == ("1 processor and 2 GPUs", 2.5)
+    assert (meter.source_description, meter.read_total_joules()) == ("1 processor and 2 GPUs", 2.5)
     used_mj.clear()
-    assert meter.total_joules() is None
+    assert meter.read_total_joules() is None
 
 
 def test_cpu_time_is_reported_per_1000_samples() -> None:
-    used, before_s = ResourceUsageMeter(), sum(os.times()[:2])
+    used, before_s = EnergyAndCpuMeter(), sum(os.times()[:2])
     while sum(os.times()[:2]) < before_s + 0.05:
         pass
     stats = used.summary_fields(500)

@@ -12,8 +12,8 @@ import pytest
 
 from paceline.core.epochs import reduce_history
 from paceline.core.epochs.reduce_history import ReduceHistory
-from paceline.core.launcher.forked_process import WorkerLogFile
-from paceline.core.launcher.run_files import LineWriter
+from paceline.core.launcher.forked_process import DiskFullTolerantLogFile
+from paceline.core.launcher.run_files import RetryingLineWriter
 from paceline.core.memory.reduce_buffer import ReduceValues
 
 
@@ -29,7 +29,7 @@ def limit_file_size(size_bytes: int) -> Iterator[None]:
 
 
 def test_lines_are_complete_and_ordered_after_space_is_freed(tmp_path: Path) -> None:
-    lines = LineWriter(tmp_path / "metrics.jsonl")
+    lines = RetryingLineWriter(tmp_path / "metrics.jsonl")
     lines.write(b"first\n")
     with limit_file_size(10):
         lines.write(b"second\n")
@@ -43,7 +43,7 @@ def test_lines_are_complete_and_ordered_after_space_is_freed(tmp_path: Path) -> 
 
 
 def test_print_works_while_log_cannot_grow() -> None:
-    with io.TextIOWrapper(io.BufferedWriter(WorkerLogFile("/dev/full", "w")), line_buffering=True) as log:
+    with io.TextIOWrapper(io.BufferedWriter(DiskFullTolerantLogFile("/dev/full", "w")), line_buffering=True) as log:
         for _ in range(3):
             print("epoch", file=log)
 
@@ -55,7 +55,7 @@ def test_sum_space_is_preallocated(tmp_path: Path) -> None:
         pytest.skip("this file system reserves no space")
     end, total = 0, ReduceValues.from_bytes(bytes(8), 1, 0)
     for step in range(3_000):
-        end = past.write_sum(end, 1, step, total, is_repeat_call=False)
+        end = past.append_sum_result(end, 1, step, total, is_repeat_call=False)
         taken_bytes = 512 * file.stat().st_blocks
         assert taken_bytes >= end + 30_000
     assert file.stat().st_size == end

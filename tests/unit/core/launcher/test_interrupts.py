@@ -20,11 +20,11 @@ from paceline.core.launcher.interrupts import InterruptCounter
 )
 def test_repeated_signals_count_as_one_request(signals: dict[float, int], times: int) -> None:
     interrupts = InterruptCounter(clock=iter(signals).__next__)
-    assert sum(map(interrupts.record_signal, signals.values())) == interrupts.num_stop_requests == times
+    assert sum(map(interrupts.record_stop_signal, signals.values())) == interrupts.num_stop_requests == times
 
 
 def test_forwarded_ctrl_c_does_not_interrupt_cleanup() -> None:
     interrupts = InterruptCounter(clock=iter([0.0, 0.07]).__next__)
     with pytest.raises(KeyboardInterrupt):
-        interrupts.raise_if_new_request(SIGINT, None)
-    interrupts.raise_if_new_request(SIGINT, None)
+        interrupts.raise_on_new_stop_signal(SIGINT, None)
+    interrupts.raise_on_new_stop_signal(SIGINT, None)

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from paceline.core.launcher.merge_traces import relabel_events
+from paceline.core.launcher.merge_traces import remap_trace_pids_and_times
 
 
 def make_trace_events(own: int) -> list[dict[str, Any]]:
@@ -18,7 +18,10 @@ def make_trace_events(own: int) -> list[dict[str, Any]]:
 
 
 def test_merged_trace_separates_workers_gpus_and_flows() -> None:
-    events = [*relabel_events(make_trace_events(812), 0, 0.0), *relabel_events(make_trace_events(813), 1, 20.0)]
+    events = [
+        *remap_trace_pids_and_times(make_trace_events(812), 0, 0.0),
+        *remap_trace_pids_and_times(make_trace_events(813), 1, 20.0),
+    ]
 
     names = {event["pid"]: event["args"]["name"] for event in events if event["name"] == "process_name"}
     assert list(names.values()) == ["worker 0", "worker 0, GPU 0", "worker 1", "worker 1, GPU 0"]

@@ -269,7 +269,7 @@ def test_resumed_run_continues_files_and_clock(make_recorder: MakeRecorder, torn
         with (made.directory / name).open("a") as end:
             end.write(torn)
     resumed = RunRecorder(Job(name="text"), made.directory, lambda record: None, [], resume_step=6)
-    assert resumed.resume_offset_s == 3.0
+    assert resumed.elapsed_before_resume_s == 3.0
     resumed.write(metric(7))
     left = events.Notice(3.5, "leave", "worker 1 has finished")
     resumed.write(left)

@@ -182,9 +182,9 @@ def test_step_timeout_grows_with_earlier_steps(fake_host: FakeProcFs, typical_s:
 
 def test_ctrl_c_timeout_covers_longest_step(fake_host: FakeProcFs) -> None:
     watch = fake_host.watch(600.0)
-    assert watch.stop_timeout_s == 10.0
+    assert watch.graceful_stop_timeout_s == 10.0
     fake_host.run_state.longest_step_ns[1] = 30 * 10**9
-    assert watch.stop_timeout_s == 60.0
+    assert watch.graceful_stop_timeout_s == 60.0
 
 
 def test_process_may_exit_while_threads_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

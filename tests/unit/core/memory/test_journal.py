@@ -114,7 +114,7 @@ def test_changes_are_published_after_commit_or_rollback() -> None:
     journal = KillableMemory().process()
     shown: list[int] = []
     cells = journal.journaled_view(0, 0, SIZE)
-    journal.release_callbacks.append(lambda: shown.append(cells[3]))
+    journal.lock_release_callbacks.append(lambda: shown.append(cells[3]))
     cells[3] = 7
     assert shown == []
     journal.commit()

@@ -74,7 +74,7 @@ def regions(memory: OptimizerMemory, spec: OptimizerSpec) -> Iterator[tuple[str,
     for dtype, vector in memory.params.items():
         yield f"params {dtype}", as_bytes(vector)
     for runtime, undo in enumerate(memory.undo_buffers):
-        yield f"undo header {runtime}", torch.frombuffer(undo._header, dtype=torch.uint8)
+        yield f"undo header {runtime}", torch.frombuffer(undo._progress_counters, dtype=torch.uint8)
         yield f"undo {runtime}", undo.backup
     yield "present", memory.state.block_has_state
     for param, items in memory.state._items_by_param.items():
@@ -227,7 +227,7 @@ def test_log_entry_is_visible_to_other_process() -> None:
         1,
         entry,
     )
-    assert reader.update_log.last_entry(68).seq == 1
+    assert reader.update_log.last_entry_of_worker(68).seq == 1
     writer.last_applied_entry[1] = 1
     writer.worker_clocks[69] = 7
     assert (list(reader.last_applied_entry), reader.worker_clocks[69], reader.worker_clocks[68]) == ([0, 1], 7, 0)
@@ -259,13 +259,13 @@ def test_slot_header_round_trips(
     assert (
         reader.averaging_weight(7),
         reader.loss_and_samples(7),
-        reader.next_action(7),
+        reader.action_after_step(7),
         reader.partial_grad_norm,
     ) == (weight, (loss, samples), then, norm)
     assert (reader.num_local_steps(7), reader.num_local_steps(8)) == (steps, 1)
-    assert reader.has_pushed(7)
-    assert reader.has_pushed(8)
-    assert not reader.has_pushed(6)
+    assert reader.has_pushed_gradient(7)
+    assert reader.has_pushed_gradient(8)
+    assert not reader.has_pushed_gradient(6)
     assert reader.hyperparameters == b"lr"
 
 
@@ -285,7 +285,7 @@ def test_withdrawn_gradient_is_not_counted_as_previous(slot_views: tuple[WorkerS
     for number in (6, 7):
         slot.write_header(number, 1.0, (0.0, 0.0), 0, data_position=(1, 5))
         assert slot.withdraw_gradient(number) == 5
-        slot.drop_later_positions(5)
+        slot.drop_later_data_positions(5)
     assert slot.data_position(5) == (1, 4)
 
 
@@ -294,7 +294,7 @@ def test_new_slot_is_empty(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
     assert (
         reader.averaging_weight(1),
         reader.loss_and_samples(1),
-        reader.next_action(1),
+        reader.action_after_step(1),
         reader.hyperparameters,
         reader.hyperparameters_version,
     ) == (0, (0, 0), 0, b"", 0)

@@ -25,7 +25,7 @@ def state_and_lock() -> Iterator[tuple[RunState, InterProcessLock]]:
 def enter_epoch_barrier(run_state: RunState, lock: InterProcessLock, worker: int) -> None:
     with lock:
         run_state.finished_epochs(0)[worker] += 1
-        run_state.participants.enter_barrier(worker, 1)
+        run_state.participant_tracker.enter_barrier(worker, 1)
 
 
 def test_last_worker_at_epoch_barrier_readmits_all(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
@@ -45,14 +45,14 @@ def test_epoch_barrier_waits_for_restarting_but_not_exited_worker(
     enter_epoch_barrier(run_state, lock, 0)
     enter_epoch_barrier(run_state, lock, 1)
     with lock:
-        run_state.participants.set_worker_state(2, presence)
+        run_state.participant_tracker.set_worker_state(2, presence)
         assert list(run_state.excluded) == [1, 1, 0, 1]  # steps see no change that may still be undone
     assert list(run_state.excluded) == out
 
 
 def test_rolled_back_change_excludes_no_worker(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
     run_state, lock = state_and_lock
-    run_state.participants.set_worker_state(2, EXITED)  # and the holder of the lock is killed
+    run_state.participant_tracker.set_worker_state(2, EXITED)  # and the holder of the lock is killed
     with lock:
         assert (run_state.worker_state[2], run_state.excluded[2]) == (ALIVE, 0)
 
@@ -60,9 +60,9 @@ def test_rolled_back_change_excludes_no_worker(state_and_lock: tuple[RunState, I
 def test_steps_wait_for_dead_worker_only_while_held(state_and_lock: tuple[RunState, InterProcessLock]) -> None:
     run_state, lock = state_and_lock
     with lock:
-        run_state.participants.set_worker_state(2, RESTARTING)
+        run_state.participant_tracker.set_worker_state(2, RESTARTING)
     with lock:
-        run_state.participants.block_steps_on_worker(2)
+        run_state.participant_tracker.block_steps_on_worker(2)
         assert not run_state.excluded[2]
     assert run_state.excluded[2]
 
@@ -74,7 +74,7 @@ def test_participant_update_is_skipped_once_barrier_is_empty(state_and_lock: tup
     for worker in range(3):
         assert run_state.exclusions_outdated[0]
         with lock:
-            run_state.participants.leave_barrier(worker)
+            run_state.participant_tracker.leave_barrier(worker)
     assert not run_state.exclusions_outdated[0]
 
 

@@ -37,7 +37,7 @@ def make_run_states(workers: int, servers: int, views: int = 1) -> list[RunState
 def columns(run_state: RunState) -> list[Any]:
     """Every column of cells that is written through the board."""
     some = (0, 1, MAX_LOADERS // 2, MAX_LOADERS - 1)
-    epoch_stats = [run_state.epoch_stats(loader, number, 0) for loader in some for number in (0, 1)]
+    epoch_stats = [run_state.epoch_loss_sums(loader, number, 0) for loader in some for number in (0, 1)]
     return [
         run_state.worker_state,
         run_state.wait_state,
@@ -60,7 +60,7 @@ def test_cells_do_not_overlap(workers: int, servers: int) -> None:
             column[rank] = value
     for member in range(workers + servers):
         run_state.notify(member)
-    run_state.publish_collective(3)
+    run_state.publish_collective_memory(3)
     found = [cell for column in columns(other) for cell in column]
     assert found == list(range(1, value + 1))
     assert other.num_published_collectives == 3
@@ -72,9 +72,9 @@ def test_failed_worker_does_not_exempt_collective_waiters() -> None:
     """Worker 0 is through it, and has pushed; worker 1 has still to be woken; worker 2 dies before it comes there."""
     (run_state,) = make_run_states(3, 0)
     run_state.finished_epochs(COLLECTIVES_LOADER_ID)[0] = run_state.finished_epochs(COLLECTIVES_LOADER_ID)[1] = 1
-    run_state.participants.enter_barrier(1, COLLECTIVES_LOADER_ID + 1)
+    run_state.participant_tracker.enter_barrier(1, COLLECTIVES_LOADER_ID + 1)
     run_state.mark_dead(2, permanent=False)
-    run_state.participants.set_worker_state(2, RESTARTING)
+    run_state.participant_tracker.set_worker_state(2, RESTARTING)
     run_state.journal.commit()
     assert find_contributors(1, [1, 0, 0], run_state, [0, 0, 0], [0] * 3) == WaitDone((0,))  # nobody is through it
     run_state.mark_dead(2, permanent=True)
@@ -87,7 +87,7 @@ def test_failed_worker_does_not_exempt_collective_waiters() -> None:
 def test_collective_waits_for_failed_worker_until_excluded() -> None:
     (run_state,) = make_run_states(2, 0)
     run_state.finished_epochs(COLLECTIVES_LOADER_ID)[1] = 1
-    run_state.participants.enter_barrier(1, COLLECTIVES_LOADER_ID + 1)
+    run_state.participant_tracker.enter_barrier(1, COLLECTIVES_LOADER_ID + 1)
     run_state.journal.commit()
     assert is_excluded(1, run_state)  # worker 0 has not come there
     run_state.mark_dead(1, permanent=True)
@@ -100,16 +100,16 @@ def test_proxy_waiting_for_remote_worker_awaits_no_local_member() -> None:
     for member, run_state in enumerate(boards):
         run_state.register_process(member)
     with boards[1].report_waiting(AWAITS_SERVED_WORKER):
-        assert not any(boards[0].is_awaited(member) for member in range(3))
+        assert not any(boards[0].is_blocking_other_workers(member) for member in range(3))
         with boards[2].report_waiting():
-            assert [boards[0].is_awaited(member) for member in range(3)] == [True, True, False]
-    assert not boards[0].is_awaited(0)
+            assert [boards[0].is_blocking_other_workers(member) for member in range(3)] == [True, True, False]
+    assert not boards[0].is_blocking_other_workers(0)
 
 
 @pytest.mark.parametrize(("workers", "servers"), [(1, 0), (2, 3), (256, 64)])
 def test_new_run_state_is_empty_and_has_members(workers: int, servers: int) -> None:
     (run_state,) = make_run_states(workers, servers)
-    assert (run_state.max_workers, run_state.max_servers, run_state.max_members) == (
+    assert (run_state.max_workers, run_state.max_servers, run_state.max_workers_and_servers) == (
         workers,
         servers,
         workers + servers,
@@ -122,9 +122,9 @@ def test_writes_are_visible_to_all_views() -> None:
     one, other = make_run_states(3, 1, views=2)
     one.worker_state[2] = 1
     one.finished_epochs(7)[1] = 2**63
-    one.epoch_stats(3, 4, 1)[0] = -0.5
+    one.epoch_loss_sums(3, 4, 1)[0] = -0.5
     one.set_interrupt()
-    assert (other.worker_state[2], other.finished_epochs(7)[1], other.epoch_stats(3, 2, 1)[0]) == (1, 2**63, -0.5)
+    assert (other.worker_state[2], other.finished_epochs(7)[1], other.epoch_loss_sums(3, 2, 1)[0]) == (1, 2**63, -0.5)
     assert other.is_interrupted
     assert not other.is_aborting
 

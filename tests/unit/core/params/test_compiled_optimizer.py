@@ -28,7 +28,7 @@ from tests.support.params.shards import (
 )
 
 pytestmark = pytest.mark.skipif(
-    not compiled_optimizer._matches_torch(), reason="not compiled, or torch steps to other bits here"
+    not compiled_optimizer._c_step_matches_torch(), reason="not compiled, or torch steps to other bits here"
 )
 BLOCK = 64
 SIZES = (192, 64, 64, 256)
@@ -211,7 +211,7 @@ SUPPORTED: dict[str, Callable[[Any], optim.Optimizer]] = {
 }
 if "decoupled_weight_decay" not in optim.Adam([torch.ones(1)]).defaults:  # PyTorch 2.6
     del SUPPORTED["adam, decoupled"]
-if compiled_optimizer._matches_torch() and compiled_optimizer._matches_plain_sgd():
+if compiled_optimizer._c_step_matches_torch() and compiled_optimizer._c_step_matches_unfused_sgd():
     SUPPORTED["sgd, not fused"] = lambda p: optim.SGD(p, lr=0.1, maximize=True)
 UNSUPPORTED: dict[str, Callable[[Any], optim.Optimizer]] = {
     "amsgrad": lambda p: optim.Adam(p, lr=0.01, amsgrad=True, maximize=True, fused=True),

@@ -56,7 +56,7 @@ def test_parameters_are_consecutive_and_aligned(of: list[tuple[tuple[int, ...], 
 @given(st.lists(st.tuples(st.integers(0, 300), st.sampled_from(sorted(DTYPES_BY_NAME))), max_size=8))
 def test_dtype_vectors_do_not_overlap(of: list[tuple[int, str]]) -> None:
     table = make_layout(*(torch.zeros(size, dtype=DTYPES_BY_NAME[dtype]) for size, dtype in of))
-    offsets = table.offsets_bytes()
+    offsets = table.vector_byte_offsets()
     place = 0
     for dtype, size in table.vector_sizes.items():
         assert offsets[dtype] >= place
@@ -139,7 +139,7 @@ def test_sparse_tables_get_separate_vectors() -> None:
         ("float32 rows", 64),
         ("float64 rows", 0),
     ]
-    assert [(entry.sparse_row_length, entry.num_sparse_rows, entry.alignment) for entry in table.entries] == [
+    assert [(entry.sparse_row_length, entry.num_sparse_rows, entry.split_alignment) for entry in table.entries] == [
         (3, 10, 192),
         (0, 0, 64),
         (8, 9, 64),

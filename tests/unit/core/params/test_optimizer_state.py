@@ -143,7 +143,7 @@ def test_sparse_table_state_is_loaded_in_whole_rows(parts: int) -> None:
     table = build_layout([("dense", 0, dense), ("table", 0, weight)], {id(weight)})
     blocks = [piece for share in partition_layout(table, parts) for piece in share]
     memory = StateMemory(table, per_value_items(table, "mean"), blocks)
-    memory.view().load_param_state(1, {"mean": weight.clone()})
+    memory.view().write_param_state(1, {"mean": weight.clone()})
     pieces = [piece for piece in blocks if piece.param_index == 1]
     loaded = [memory.view().block_state(piece, keep_shapes=False)["mean"] for piece in pieces]
     assert torch.equal(torch.cat(loaded), weight)
@@ -154,7 +154,7 @@ def test_sparse_table_state_is_loaded_in_whole_rows(parts: int) -> None:
 
 def partition_layout(table: FlatLayout, parts: int) -> tuple[tuple[ParamSlice, ...], ...]:
     entries = table.entries
-    return partition([entry.numel for entry in entries], parts, alignments=[entry.alignment for entry in entries])
+    return partition([entry.numel for entry in entries], parts, alignments=[entry.split_alignment for entry in entries])
 
 
 LAYOUTS = {
@@ -218,8 +218,8 @@ def test_state_plan_is_deterministic(of: list[tuple[int, str]]) -> None:
     items = per_value_items(table, "mean") + scalar_items(table, "step")
     blocks = partition_slices([entry.numel for entry in table.entries], 3)
     one, other = OptimizerStateLayout(table, items, blocks), OptimizerStateLayout(table, tuple(items), tuple(blocks))
-    assert (one.vector_locations, one.scalar_offsets, one.size_bytes) == (
-        other.vector_locations,
+    assert (one.state_vector_locations, one.scalar_offsets, one.size_bytes) == (
+        other.state_vector_locations,
         other.scalar_offsets,
         other.size_bytes,
     )
@@ -271,7 +271,7 @@ def test_loaded_state_reaches_all_blocks(sizes: list[int], parts: int) -> None:
     for param, size in enumerate(sizes):
         if size:
             state = {"mean": torch.arange(size) + 1000.0 * param, "step": torch.tensor(7.0), "count": param + 0.5}
-            memory.view().load_param_state(param, state)
+            memory.view().write_param_state(param, state)
     for piece in pieces:
         state = memory.view().block_state(piece, keep_shapes=False)
         real = max(0, min(piece.stop, sizes[piece.param_index]) - piece.start)
@@ -300,7 +300,7 @@ def test_cleared_state_is_empty_in_every_view(parts: int) -> None:
         table, per_value_items(table, "mean") + scalar_items(table, "step"), partition_slices([200, 70], parts)
     )
     for param, size in enumerate((200, 70)):
-        memory.view().load_param_state(param, {"mean": torch.ones(size), "step": torch.tensor(2.0)})
+        memory.view().write_param_state(param, {"mean": torch.ones(size), "step": torch.tensor(2.0)})
     second_view = memory.view()
     assert second_view.param_state(1)["step"].item() == 2.0
     memory.view().clear()

@@ -62,7 +62,7 @@ def make_layout(optimizer: optim.Optimizer) -> FlatLayout:
 def state_items(optimizer: optim.Optimizer) -> tuple[OptimizerStateItem, ...]:
     kind = type(optimizer)
     flat = [p for group in optimizer.param_groups for p in group["params"]]
-    return optimizer_probe.describe_state(
+    return optimizer_probe.describe_optimizer_state(
         make_layout(optimizer),
         optimizers.decode_hyperparameters(optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer))),
         lambda groups: optimizers.clone_optimizer(vars(optimizer), kind, groups),
@@ -217,7 +217,7 @@ def test_unshareable_state_is_rejected_by_key() -> None:
 
 def test_lbfgs_is_rejected_with_alternative() -> None:
     with pytest.raises(ConfigError, match="LBFGS") as caught:
-        optimizers.check_optimizer(optim.LBFGS([torch.zeros(1)]))
+        optimizers.check_optimizer_supported(optim.LBFGS([torch.zeros(1)]))
     assert "Adam" in caught.value.fix
 
 
@@ -227,7 +227,7 @@ def test_fsdp2_model_is_rejected_by_name() -> None:
         model = nn.Linear(8, 16)
         fully_shard(model, mesh=init_device_mesh("cpu", (4,)))
         with pytest.raises(ConfigError, match="fully_shard"):
-            optimizers.check_optimizer(optim.SGD(model.parameters(), lr=0.1))
+            optimizers.check_optimizer_supported(optim.SGD(model.parameters(), lr=0.1))
     finally:
         distributed.destroy_process_group()
 
@@ -237,9 +237,9 @@ def test_sparse_adam_with_dense_parameter_is_rejected_by_name() -> None:
     table, bias = optimizer.param_groups[0]["params"]
     both = build_layout([("table", 0, table), ("bias", 0, bias)], {id(table)})
     with pytest.raises(ConfigError, match="SparseAdam has bias, whose gradient is dense") as caught:
-        optimizers.check_sparse_adam(optimizer, both)
+        optimizers.reject_sparse_adam_dense_params(optimizer, both)
     assert "Adam for the other parameters" in caught.value.fix
-    optimizers.check_sparse_adam(optimizer, build_layout([("table", 0, table)], {id(table)}))
+    optimizers.reject_sparse_adam_dense_params(optimizer, build_layout([("table", 0, table)], {id(table)}))
 
 
 SPARSE_OPTIMIZERS: dict[str, tuple[Callable[[Any], optim.Optimizer], bool]] = {
@@ -294,7 +294,7 @@ def test_unsupported_sparse_optimizer_is_rejected_with_alternative(name: str) ->
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_supported_optimizers_are_accepted(name: str) -> None:
-    optimizers.check_optimizer(OPTIMIZERS[name](parameters(name)))
+    optimizers.check_optimizer_supported(OPTIMIZERS[name](parameters(name)))
 
 
 # --- settings ---
@@ -511,4 +511,4 @@ def test_unimportable_class_raises_config_error(path: str) -> None:
 def test_fused_kernel_is_chosen_when_applicable(
     kind: type, group: dict[str, Any], dtypes: list[torch.dtype], device: str, chosen: bool
 ) -> None:
-    assert bool(optimizers.choose_fused(kind, group, dtypes, torch.device(device))) is chosen
+    assert bool(optimizers.should_use_fused(kind, group, dtypes, torch.device(device))) is chosen

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import optim
 
 from paceline.core.params import optimizers
-from paceline.core.params.dense_chunk import UpdateTarget
+from paceline.core.params.dense_chunk import OptimizerStepTarget
 from paceline.core.params.flat_layout import FlatLayout, ParameterEntry
 from paceline.core.params.optimizer_state import OptimizerStateLayout, SharedOptimizerState
 from paceline.core.params.param_shard import ParamShard
@@ -246,8 +246,13 @@ def test_shard_memory_is_independent_of_table_size() -> None:
             stepped.extend(p.grad for p in self.param_groups[0]["params"])
 
     vectors = {"float32 rows": vector}
-    target = UpdateTarget(
-        table, vectors, state, lambda groups: optimizers.clone_optimizer({}, Seen, groups), [{}], keep_shapes=False
+    target = OptimizerStepTarget(
+        table,
+        vectors,
+        state,
+        lambda groups: optimizers.clone_optimizer({}, Seen, groups),
+        [{}],
+        keeps_param_shapes=False,
     )
     shard = ParamShard(target, [piece])
     indices = torch.tensor([2, 1, rows - 3, 0])
@@ -339,7 +344,7 @@ def test_replaced_state_is_used_after_cache_reset(name: str) -> None:
     for number, (value, state) in enumerate(zip(*saved, strict=True)):
         entry = job.table.entries[number]
         job.table.param_view(entry, job.vectors[entry.dtype]).copy_(value)
-        job.state.load_param_state(number, state)
+        job.state.write_param_state(number, state)
     for shard in (*shards, *others):
         shard.drop_state()
     step(others, gradients[2])
@@ -409,7 +414,7 @@ def test_stale_gradient_is_delay_compensated(parts: int, strength: float, seed: 
     job = ShardedJob(lambda p: optim.SGD(p, lr=1.0), now)
     gradient, computed_on = flat_vectors(job.table, given_), flat_vectors(job.table, before)
     for shard in job.shards(parts):
-        shard.set_compensated_gradient(PushedGradient(gradient), computed_on, strength)
+        shard.set_delay_compensated_gradient(PushedGradient(gradient), computed_on, strength)
         shard.update_shard(None, None)
     for found, w, w_c, g in zip(job.values(), now, before, given_, strict=True):
         torch.testing.assert_close(found, w - (g + strength * g * g * (w - w_c)), rtol=1e-12, atol=1e-12)
@@ -421,7 +426,7 @@ def test_compensation_does_not_affect_next_gradient() -> None:
     job = ShardedJob(lambda p: optim.SGD(p, lr=1.0), [torch.zeros(3, dtype=torch.float64)])
     (shard,) = job.shards(1)
     one, two = (flat_vectors(job.table, [torch.full((3,), value, dtype=torch.float64)]) for value in (1.0, 2.0))
-    shard.set_compensated_gradient(PushedGradient(two), one, 0.5)  # 2 + 0.5 x 4 x (0 - 1)
+    shard.set_delay_compensated_gradient(PushedGradient(two), one, 0.5)  # 2 + 0.5 x 4 x (0 - 1)
     shard.update_shard(None, None)
     assert job.values()[0].tolist() == [0.0] * 3
     shard.set_gradient_average([PushedGradient(two)], [1.0])

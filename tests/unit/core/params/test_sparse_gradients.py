@@ -53,7 +53,7 @@ def test_written_rows_are_read_by_range_with_duplicates_summed(
         count,
     )
     place = SlotBuffers(count, row)
-    sparse_gradients.write_gradient(place.area, place.values, gradient, allow_duplicates=raw)
+    sparse_gradients.write_sparse_gradient(place.area, place.values, gradient, allow_duplicates=raw)
     ends = [0, *sorted(chance.randrange(count + 1) for _ in range(parts - 1)), count]
     read = []
     for start, stop in pairwise(ends):
@@ -67,14 +67,14 @@ def test_written_rows_are_read_by_range_with_duplicates_summed(
 
 def test_write_touches_only_needed_memory() -> None:
     place = SlotBuffers(1000, 2)
-    sparse_gradients.write_gradient(
+    sparse_gradients.write_sparse_gradient(
         place.area, place.values, sparse_gradient([900, 3, 900], torch.ones(3, 2, dtype=torch.float64), 1000)
     )
     assert place.area[:3].tolist() == [2, 3, 900]
     assert place.values[:4].tolist() == [1, 1, 2, 2]
     assert (place.area[3:] == UNTOUCHED).all()
     assert (place.values[4:] == UNTOUCHED).all()
-    sparse_gradients.write_gradient(place.area, place.values, None)
+    sparse_gradients.write_sparse_gradient(place.area, place.values, None)
     assert place.area[:3].tolist() == [0, 3, 900]
     assert [len(part) for part in read_rows(place.area, place.values, 2, 0, 1000)[:2]] == [0, 0]
 
@@ -84,21 +84,21 @@ def test_dense_gradient_writes_nonzero_rows() -> None:
     gradient[1, 2], gradient[4, 0] = 5.0, float("nan")
     for given_ in (gradient, gradient.to_sparse()):
         place = SlotBuffers(6, 3)
-        sparse_gradients.write_gradient(place.area, place.values, given_)
+        sparse_gradients.write_sparse_gradient(place.area, place.values, given_)
         assert place.area[:3].tolist() == [2, 1, 4]
         assert place.values[:3].tolist() == [0, 0, 5]
 
 
 def test_all_rows_may_be_present() -> None:
     place, gradient = SlotBuffers(5, 2), torch.ones(5, 2, dtype=torch.float64)
-    sparse_gradients.write_gradient(place.area, place.values, gradient)
+    sparse_gradients.write_sparse_gradient(place.area, place.values, gradient)
     assert place.area.tolist() == [5, 0, 1, 2, 3, 4]
     assert place.values.tolist() == [1.0] * 10
 
 
 def test_single_worker_rows_are_not_copied() -> None:
     place = SlotBuffers(9, 2)
-    sparse_gradients.write_gradient(
+    sparse_gradients.write_sparse_gradient(
         place.area, place.values, sparse_gradient([4, 6], torch.ones(2, 2, dtype=torch.float64), 9)
     )
     indices, values, *_ = read_rows(place.area, place.values, 2, 0, 9)
@@ -159,12 +159,12 @@ def test_tied_weight_is_sparse_if_any_module_is_sparse(kind: type) -> None:
 def test_frequent_duplicate_rows_are_coalesced_before_sending(ids: list[int], count: int) -> None:
     gradient = torch.sparse_coo_tensor([ids], torch.arange(3.0 * len(ids)).view(-1, 3), (8, 3), check_invariants=True)
     area, values = torch.zeros(9, dtype=torch.int64), torch.zeros(24)
-    sparse_gradients.write_gradient(area, values, gradient, allow_duplicates=True, is_sent_remotely=True)
+    sparse_gradients.write_sparse_gradient(area, values, gradient, allow_duplicates=True, is_sent_remotely=True)
     assert int(area[0]) == count
     assert torch.equal(
         sparse_gradients.to_sparse_tensor(read_rows(area, values, 3, 0, 8), (8, 3)).to_dense(), gradient.to_dense()
     )
-    sparse_gradients.write_gradient(area, values, gradient, allow_duplicates=True)
+    sparse_gradients.write_sparse_gradient(area, values, gradient, allow_duplicates=True)
     assert int(area[0]) == -len(ids)
 
 
@@ -186,7 +186,9 @@ def bag_gradient(
 def test_embedding_bag_values_are_sent_once(count: int, row: int, seed: int, parts: int, wide: bool) -> None:
     gradient, ids, which = bag_gradient(seed, count, row, torch.float64 if wide else torch.float32)
     place, chance = SlotBuffers(count, row, gradient.dtype), random.Random(seed)
-    sparse_gradients.write_gradient(place.area, place.values, gradient, allow_duplicates=True, is_sent_remotely=True)
+    sparse_gradients.write_sparse_gradient(
+        place.area, place.values, gradient, allow_duplicates=True, is_sent_remotely=True
+    )
     again = sum(a == b for a, b in pairwise(which.tolist()))
     if 8 * again < len(ids) - 1 or len(ids) < 2:
         return  # hardly any: they are written as any others
@@ -208,7 +210,7 @@ def test_rows_with_shared_values_average_step_and_slice(workers: int, count: int
     for own in range(workers):
         gradient, ids, _ = bag_gradient(seed + own, count, 8)
         place = SlotBuffers(count, 8, torch.float32)
-        sparse_gradients.store_rows(
+        sparse_gradients.write_rows_to_buffers(
             place.area, place.values, sparse_gradients._deduplicate_values(ids, gradient._values())
         )
         sources.append(read_rows(place.area, place.values, 8, 0, count))
@@ -225,21 +227,23 @@ def test_rows_with_shared_values_average_step_and_slice(workers: int, count: int
         sparse_gradients.add_to_table(table, some, -0.3)
     assert torch.equal(*tables)
     again = SlotBuffers(2 * len(averaged.indices) * workers, 8, torch.float32)
-    sparse_gradients.store_rows(again.area, again.values, averaged)
+    sparse_gradients.write_rows_to_buffers(again.area, again.values, averaged)
     assert torch.equal(
         read_rows(again.area, again.values, 8, 0, len(again.area) - 1).expanded_values, expected.expanded_values
     )
     picked = torch.arange(0, len(averaged.indices), 3)
     some = averaged.select_rows(picked)
     assert torch.equal(some.expanded_values, expected.expanded_values[picked])
-    assert some.value_indices is None or some.value_indices.unique().tolist() == list(range(len(some.values)))
+    assert some.value_index_per_row is None or some.value_index_per_row.unique().tolist() == list(
+        range(len(some.values))
+    )
     assert torch.equal(averaged.slice_rows(slice(1, 5)).expanded_values, expected.expanded_values[1:5])
 
 
 def test_values_are_shared_only_if_bitwise_equal() -> None:
     values = torch.tensor([[0.0, 1], [-0.0, 1], [-0.0, 1], [float("nan"), 1], [float("nan"), 1], [2, 1], [2, 3]])
     place = SlotBuffers(9, 2, torch.float32)
-    sparse_gradients.write_gradient(
+    sparse_gradients.write_sparse_gradient(
         place.area,
         place.values,
         sparse_gradient([0, 1, 2, 3, 4, 5, 6], values, 9),
@@ -276,7 +280,7 @@ def test_compiled_step_matches_torch_bitwise() -> None:
         places = [SlotBuffers(50, row, dtype) for _ in range(1 + seed % 3)]
         for worker, place in enumerate(places):
             gradient, *_ = bag_gradient(100 * seed + worker, 50, row, dtype)
-            sparse_gradients.write_gradient(
+            sparse_gradients.write_sparse_gradient(
                 place.area, place.values, gradient, allow_duplicates=True, is_sent_remotely=True
             )
         shares, first, stop = [0.3, 0.5, 0.2][: len(places)], seed % 7, 50 - seed % 11
@@ -287,7 +291,10 @@ def test_compiled_step_matches_torch_bitwise() -> None:
         sparse_gradients.add_to_table(expected[first:stop], averaged, -0.7)
         areas, values = [place.area for place in places], [place.values for place in places]
         pushed = compiled.UnaveragedSparseGradients(areas, values, shares if len(read) > 1 else [1.0], first, stop)
-        kept, saved = torch.zeros(pushed.max_rows, dtype=torch.int64), torch.zeros(pushed.max_rows, row, dtype=dtype)
+        kept, saved = (
+            torch.zeros(pushed.max_changed_rows, dtype=torch.int64),
+            torch.zeros(pushed.max_changed_rows, row, dtype=dtype),
+        )
         count = pushed.back_up_rows(table[first:stop], kept, saved)
         assert torch.equal(kept[:count], averaged.indices)
         assert torch.equal(saved[:count], table[first:stop][averaged.indices])

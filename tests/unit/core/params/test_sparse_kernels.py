@@ -26,7 +26,7 @@ def test_row_addition_matches_sgd(dtype: torch.dtype, *, maximize: bool) -> None
     oracle = copy.deepcopy(table)
     oracle.grad = to_sparse_tensor(given, oracle.shape)
     optimizer = optim.SGD([oracle], lr=0.1, maximize=maximize)
-    rate = sparse_kernels.plain_sgd_rate(optimizer)
+    rate = sparse_kernels.signed_lr_if_plain_sgd(optimizer)
     assert rate is not None
     add_to_table(table, given, rate)
     optimizer.step()
@@ -42,7 +42,7 @@ def test_row_addition_matches_sgd(dtype: torch.dtype, *, maximize: bool) -> None
     ],
 )
 def test_non_additive_steps_fall_back_to_torch(optimizer: Callable[[Any], optim.Optimizer]) -> None:
-    assert sparse_kernels.plain_sgd_rate(optimizer([torch.zeros(4, 2)])) is None
+    assert sparse_kernels.signed_lr_if_plain_sgd(optimizer([torch.zeros(4, 2)])) is None
 
 
 SPARSE_OPTIMIZERS: dict[str, Callable[[Any], optim.Optimizer]] = {
@@ -120,7 +120,7 @@ def test_global_step_hooks_force_fallback_to_torch() -> None:
     handle = register_optimizer_step_post_hook(lambda *_: None)
     try:
         assert sparse_kernels.has_global_step_hooks()
-        assert sparse_kernels.plain_sgd_rate(optim.SGD([torch.zeros(4, 2)], lr=0.1)) is None
+        assert sparse_kernels.signed_lr_if_plain_sgd(optim.SGD([torch.zeros(4, 2)], lr=0.1)) is None
     finally:
         handle.remove()
     assert not sparse_kernels.has_global_step_hooks()

@@ -10,7 +10,7 @@ import torch
 from torch import optim
 
 from paceline.core.params import compiled, optimizer_probe, optimizers, sparse_gradients
-from paceline.core.params.dense_chunk import UpdateTarget
+from paceline.core.params.dense_chunk import OptimizerStepTarget
 from paceline.core.params.flat_layout import build_layout
 from paceline.core.params.optimizer_state import OptimizerStateLayout, SharedOptimizerState
 from paceline.core.params.param_shard import ParamShard
@@ -48,8 +48,8 @@ class TableHarness:
             return optimizers.clone_optimizer(vars(optimizer), type(optimizer), asked)
 
         own = [optimizer.state.get(p) or {} for p in parameters]
-        items = optimizer_probe.describe_state(self.table, groups, make, own, elementwise=True)
-        sizes, grains = [entry.numel for entry in entries], [entry.alignment for entry in entries]
+        items = optimizer_probe.describe_optimizer_state(self.table, groups, make, own, elementwise=True)
+        sizes, grains = [entry.numel for entry in entries], [entry.split_alignment for entry in entries]
         self.blocks = split_into_blocks(sizes, parts, max_block_size=64, alignments=grains, sparse_params={self.param})
         self.plan = OptimizerStateLayout(self.table, items, self.blocks)
         memory = torch.zeros(self.plan.size_bytes, dtype=torch.uint8)
@@ -58,12 +58,12 @@ class TableHarness:
         )
         for number, state in enumerate(own):
             if state:
-                self.state.load_param_state(number, dict(state))
+                self.state.write_param_state(number, dict(state))
         self.vectors = {vector: torch.zeros(n) for vector, n in self.table.vector_sizes.items()}
         for entry, parameter in zip(entries, parameters, strict=True):
             self.table.param_view(entry, self.vectors[entry.vector_name]).copy_(parameter.detach())
         self.areas = [make_undo_area(backup_size_bytes(self.table, self.plan, MAX_BYTES)) for _ in range(parts)]
-        self._target = UpdateTarget(self.table, self.vectors, self.state, make, groups, keep_shapes=False)
+        self._target = OptimizerStepTarget(self.table, self.vectors, self.state, make, groups, keeps_param_shapes=False)
 
     def undo(self, share: int) -> UndoBuffer:
         return UndoBuffer(*self.areas[share])
@@ -87,7 +87,7 @@ class TableHarness:
             values = torch.randn(num_lookups, entry.sparse_row_length, generator=generator)
             gradient = torch.sparse_coo_tensor(indices[None], values, entry.shape)
             area = torch.zeros(entry.num_sparse_rows + 1, dtype=torch.int64)
-            sparse_gradients.write_gradient(area, vectors[entry.vector_name], gradient, allow_duplicates=raw)
+            sparse_gradients.write_sparse_gradient(area, vectors[entry.vector_name], gradient, allow_duplicates=raw)
             pushed.append(PushedGradient(vectors, {self.param: area}))
         return pushed
 

@@ -61,7 +61,7 @@ def test_resumed_step_is_bitwise_identical(name: str, before: int) -> None:
 
 def test_header_records_step_progress() -> None:
     undo = UndoBuffer(*make_undo_area(0))
-    assert undo.start_update(7) == 0
+    assert undo.start_or_resume_update(7) == 0
     undo.set_progress(5)
-    assert undo.start_update(7) == 5
-    assert undo.start_update(8) == 0
+    assert undo.start_or_resume_update(7) == 5
+    assert undo.start_or_resume_update(8) == 0

@@ -28,7 +28,7 @@ def snapshot(files: dict[str, str], *command: str) -> FileSnapshot:
 
 
 def stored_names(found: FileSnapshot) -> set[str]:
-    return {found.relative_path(path) for path in found.contents} - {"train.py"}
+    return {found.path_relative_to_script(path) for path in found.contents} - {"train.py"}
 
 
 @pytest.mark.parametrize(
@@ -70,13 +70,13 @@ def test_binary_and_large_files_are_only_hashed() -> None:
     files = {"a.pt": "\0", "huge.csv": "x" * (MAX_FILE_BYTES + 1), **large}
     found = snapshot({"train.py": repr(list(files)), **files})
     assert sum(map(len, found.contents.values())) <= MAX_TOTAL_BYTES
-    assert set(map(found.relative_path, found.data_hashes)) == {"a.pt", "huge.csv", "3.txt", "4.txt"}
+    assert set(map(found.path_relative_to_script, found.data_hashes)) == {"a.pt", "huge.csv", "3.txt", "4.txt"}
 
 
 def test_hosts_with_local_data_get_only_modules() -> None:
     found = snapshot({"train.py": "import model; 'a.csv', 'a.yaml'", "model.py": "", "a.csv": "", "a.yaml": ""})
     sent = found.for_remote_hosts(Job("train", data="own"))
-    assert (stored_names(sent), set(map(sent.relative_path, sent.hashes))) == (
+    assert (stored_names(sent), set(map(sent.path_relative_to_script, sent.hashes))) == (
         {"model.py"},
         {"train.py", "model.py", "a.yaml"},
     )

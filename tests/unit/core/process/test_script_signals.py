@@ -9,14 +9,14 @@ from collections.abc import Iterator
 import pytest
 
 from paceline.core.data.loader_iterator import length_or_none
-from paceline.core.process.script_signals import call_deferred_handlers, defer_script_handlers
+from paceline.core.process.script_signals import call_deferred_handlers, patch_signal_to_defer_handlers
 from paceline.system.process_stats import has_signal_handler
 
 
 @pytest.fixture(autouse=True)
 def patch_signals() -> Iterator[None]:
     functions, before = (signal.signal, signal.getsignal), signal.getsignal(signal.SIGUSR1)
-    defer_script_handlers()
+    patch_signal_to_defer_handlers()
     yield
     signal.signal(signal.SIGUSR1, before)
     signal.signal, signal.getsignal = functions

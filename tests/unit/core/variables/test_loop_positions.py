@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from paceline.core.variables.loop_positions import loop_positions, restore_loop_positions, split_off_epoch_state
-from paceline.core.variables.stack_frames import running_scopes
+from paceline.core.variables.loop_positions import find_per_epoch_variables, loop_positions, restore_loop_positions
+from paceline.core.variables.stack_frames import user_scopes_on_stack
 
 PROGRESS_BAR = {}
 exec(compile("def bar(items):\n for item in items:\n  yield item", "/site-packages/bar.py", "exec"), PROGRESS_BAR)
@@ -61,7 +61,7 @@ def limited(loader):
 
 
 def function_scopes(function):
-    return {name: scope for name, scope in running_scopes().items() if f":{function.__qualname__}" in name}
+    return {name: scope for name, scope in user_scopes_on_stack().items() if f":{function.__qualname__}" in name}
 
 
 def run_interrupted(function):
@@ -95,7 +95,7 @@ def test_epoch_sums_are_distinguished_from_run_counters():
     found = []
 
     def loader():
-        found.append({name for _, name in split_off_epoch_state(function_scopes(train), {})[0]})
+        found.append({name for _, name in find_per_epoch_variables(function_scopes(train), {})[0]})
         yield 1
 
     def train():

@@ -9,7 +9,7 @@ from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import (
     MISSED_UNKNOWN,
     SnapshotHeader,
-    count_missed_batches,
+    count_batches_since_snapshot,
     encode_header,
     read_snapshot,
     snapshot_path,
@@ -50,17 +50,23 @@ def test_latest_complete_file_is_read_after_writer_kill(tmp_path):
         (SnapshotHeader(0, 0, EPOCH, 0, can_replay=False), make_progress(make_epoch_id(1, 3), 7), None),
         (SnapshotHeader(0, 0, EPOCH, 40), make_progress(0, 0, leases={"0": [42]}), 2),
         (SnapshotHeader(0, 0, EPOCH, 4), make_progress(EPOCH, 5, EPOCH, 8, in_steps=True), 4),
-        (SnapshotHeader(0, 0, EPOCH, 4, num_missed_batches=MISSED_UNKNOWN), make_progress(EPOCH, 4), None),
+        (SnapshotHeader(0, 0, EPOCH, 4, num_batches_since_snapshot=MISSED_UNKNOWN), make_progress(EPOCH, 4), None),
     ],
 )
 def test_missed_batches_are_counted(header, now, missed):
-    assert count_missed_batches(header, 0, now) == missed
+    assert count_batches_since_snapshot(header, 0, now) == missed
 
 
 def test_resume_uses_checkpoint_files_and_lost_workers_older_file(tmp_path):
     for rank, step in enumerate((99, 8, 99)):
         write_snapshot(snapshot_path(tmp_path, rank), SnapshotHeader(3, step, EPOCH, 2), b"own")
     state = {"step": 10, "trained_batches": make_progress(*(EPOCH, 5) * 3)}
-    variable_files.rewind_to_checkpoint(tmp_path, state, {0: encode_header(SnapshotHeader(5, 10, EPOCH, 5)) + b"saved"})
+    variable_files.rewind_snapshots_to_checkpoint(
+        tmp_path, state, {0: encode_header(SnapshotHeader(5, 10, EPOCH, 5)) + b"saved"}
+    )
     found = [read_snapshot(snapshot_path(tmp_path, rank)) for rank in range(3)]
-    assert [one and (bytes(one[1]), one[0].num_missed_batches) for one in found] == [(b"saved", 0), (b"own", 3), None]
+    assert [one and (bytes(one[1]), one[0].num_batches_since_snapshot) for one in found] == [
+        (b"saved", 0),
+        (b"own", 3),
+        None,
+    ]

@@ -50,7 +50,7 @@ REQUESTS = [
     (tensor_commands.READ, tensor_commands.TensorRef(WEIGHT, is_gradient=True), []),
     (tensor_commands.WRITE, tensor_commands.TensorRef(WEIGHT), [torch.ones(2, 3)]),
     (tensor_commands.READ_STATE, WEIGHT, []),
-    (tensor_commands.WRITE_STATE, tensor_commands.ParameterState(WEIGHT, {}, []), []),
+    (tensor_commands.WRITE_STATE, tensor_commands.ParameterOptimizerState(WEIGHT, {}, []), []),
 ]
 
 
@@ -162,7 +162,7 @@ def test_fuzzed_requests_reveal_no_secret(office: PartyTrainer):
             grad_reset_mask=b"\1\1\1",
         )
         try:
-            office.is_message_ready(note, {0: note})
+            office.can_handle_message_now(note, {0: note})
             answer = office.handle_message(0, note, tensors)
         except Exception:  # noqa: BLE001  the party's process tells the worker, see serving.py
             continue

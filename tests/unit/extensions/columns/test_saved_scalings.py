@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from paceline.core.checkpoint.saved_scalings import initial_scalings
+from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError, UsageError
@@ -20,7 +20,7 @@ from paceline.extensions.columns.party import PartyTrainer
 from paceline.extensions.columns.party_channels import LocalSocketTransport
 from paceline.extensions.columns.party_endpoints import PartyEndpoint
 from paceline.extensions.columns.party_process import PartyProcess
-from paceline.extensions.columns.run_columns import build_columns
+from paceline.extensions.columns.run_columns import build_seeded_columns_module
 from paceline.extensions.columns.tables.column_scaling import Scaling
 from paceline.extensions.columns.tables.loaded_table import Table
 from paceline.run import weight_files
@@ -49,10 +49,10 @@ def test_run_started_from_model_reuses_training_scaling(place: str, tmp_path: Pa
     right = inputs(TRAINED)
     if place == "weights":
         weight_files.FinalWeightsFile(tmp_path / "a.safetensors", [nn.Linear(3, 1)]).save_weights({})
-        saved = initial_scalings(str(tmp_path / "a.safetensors"), None)
+        saved = load_initial_feature_scalings(str(tmp_path / "a.safetensors"), None)
     else:
         written = msgspec.json.encode({"state": {}, "worker-0": ScriptState().pack_state([], {})})
-        saved = initial_scalings(None, msgspec.json.decode(written))
+        saved = load_initial_feature_scalings(None, msgspec.json.decode(written))
     table_scalings.fitted_scalings.clear()
     table_scalings.set_saved_scalings(saved)
     assert inputs(LATER)[:3] == right
@@ -75,7 +75,7 @@ def test_scaling_loads_without_run(tmp_path: Path) -> None:
 def test_foreign_weights_have_no_scaling(tmp_path: Path) -> None:
     path = tmp_path / "a.safetensors"
     save_file({"weight": torch.zeros(1)}, path)
-    assert initial_scalings(str(path), None) == {}
+    assert load_initial_feature_scalings(str(path), None) == {}
     with pytest.raises(ConfigError, match="has no scaling"):
         Scaling.load(path)
 
@@ -95,7 +95,7 @@ def test_party_reuses_training_scaling_for_later_table(tmp_path: Path) -> None:
             features = np.array(inputs(table), np.float32)
             return Columns(keys=[table.day], features=features, net=nn.Linear(features.shape[1], 2))
 
-        rebuild = partial(build_columns, "weather", build)
+        rebuild = partial(build_seeded_columns_module, "weather", build)
         party = PartyTrainer(endpoint.name, rebuild(), tmp_path, secret=b"secret", rebuild=rebuild)
         PartyProcess(
             party,

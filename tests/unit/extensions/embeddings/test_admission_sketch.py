@@ -47,7 +47,9 @@ def test_sketch_counts_survive_resize_and_resharding(before: int, after: int) ->
 
 def test_saved_counter_takes_one_bit_with_admit_2() -> None:
     sketch, ids = np.zeros(admission_sketch.num_counters(SMALL), np.uint8), np.arange(200_000)
-    admission_sketch.apply_counter_updates(sketch, admission_sketch.estimate_counts(sketch, ids, ids % 9 + 1, 2)[1])
+    admission_sketch.apply_counter_updates(
+        sketch, admission_sketch.estimate_counts_and_updates(sketch, ids, ids % 9 + 1, 2)[1]
+    )
     assert len(admission_sketch.encode_sketch(sketch)) < 1.1 * len(sketch) / 8
 
 

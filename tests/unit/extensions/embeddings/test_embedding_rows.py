@@ -56,7 +56,7 @@ def test_admission_matches_table_with_shared_row(set_to_none: bool) -> None:
 def test_active_rows_count_each_occurrence_once() -> None:
     table, lookups = paceline.Embedding(2, admit=2), []
     window, ids = table.window, torch.tensor([[5, 7], [5, 5]], dtype=torch.int32)
-    window.on_lookup = lookups.append
+    window.lookup_callback = lookups.append
     loss = table(ids).sum()
     assert window.row_gradient() is None
     assert lookups[0] is ids

@@ -33,7 +33,7 @@ def train(learner: BatchIdPredictor, script: Script, *batches: Any) -> None:
     for batch in batches:
         learner.on_batch(batch)
         for table, lookup_ids in script(batch):
-            learner.on_lookup(table, lookup_ids)
+            learner.learn_id_location(table, lookup_ids)
 
 
 def assert_guessed(learner: BatchIdPredictor, script: Script, batch: Any) -> None:
@@ -185,7 +185,7 @@ def test_no_batch_is_kept_alive() -> None:
     assert tensor() is None
     assert all(storage.expired() for storage in storages)
     assert len(guessed) == 3
-    learner.on_lookup(3, ids(8))
+    learner.learn_id_location(3, ids(8))
 
 
 def test_odd_batches_and_ids_raise_nothing() -> None:
@@ -195,7 +195,7 @@ def test_odd_batches_and_ids_raise_nothing() -> None:
     tensors += [torch.full((4,), torch.nan), torch.ones(4, dtype=torch.bool), ids(4, 3), ids(2, 3).view(torch.int32)]
     tensors += [torch.nested.nested_tensor([ids(2), ids(3)], layout=torch.jagged)]
     learner = BatchIdPredictor()
-    learner.on_lookup(0, ids(4))
+    learner.learn_id_location(0, ids(4))
     for batch in (None, 3, "text", {}, loop, ["text"] * 100, tensors, *tensors, ids(4, 1)):
         train(learner, lambda _: [*enumerate(tensors), (-1, tensors[4][:, 1]), (-2, tensors[9][:, 2])], batch)
         for other in (batch, *tensors):

@@ -237,7 +237,7 @@ def test_read_changed_flags_every_changed_row(admit: int) -> None:
         reads.append(now := store.read(ids))
         for since, then in enumerate(reads):
             differs = (then[0] != now[0]).any(1) | (then[1] != now[1] if admit else False)
-            changed = store.read_changed(ids, since)[0]
+            changed = store.read_rows_changed_since(ids, since)[0]
             assert not (differs & ~changed).any()
             if since >= max(number - 1, store.table.state.last_compaction_step):
                 assert changed.sum() <= 800 * (number - since)
@@ -267,7 +267,7 @@ def test_rows_expire_by_time_of_last_step(monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.setattr(time, "time", lambda now_s=now_s: now_s)
         store.apply_step(number, random_gradient(torch.tensor([number])), ADAGRAD)
         assert decode_records(*snapshot_records(store.snapshot()))["ids"].tolist() == live
-    assert store.read_changed(torch.tensor([1, 2]), 2)[0].tolist() == [True, False]
+    assert store.read_rows_changed_since(torch.tensor([1, 2]), 2)[0].tolist() == [True, False]
 
 
 def test_space_of_expired_rows_is_reused(tmp_path: Path) -> None:

@@ -147,7 +147,7 @@ def test_killed_restore_can_be_repeated(tmp_path: Path) -> None:
 
 
 def test_kills_detect_rows_written_before_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    commit = row_table.RowTable.commit
+    commit = row_table.RowTableFiles.commit
 
     def mutant(table: Any, state: Any, places: Any, counters: Any) -> None:
         lookup_kernels.scatter_records(
@@ -155,7 +155,7 @@ def test_kills_detect_rows_written_before_commit(tmp_path: Path, monkeypatch: py
         )
         commit(table, state, places, counters)
 
-    monkeypatch.setattr(row_table.RowTable, "commit", mutant)
+    monkeypatch.setattr(row_table.RowTableFiles, "commit", mutant)
     assert not all(survives_kills(tmp_path, SPEC, steps([1]), steps([2])))
 
 

@@ -22,7 +22,7 @@ from safetensors import torch as with_torch
 
 import paceline
 from paceline.errors import ConfigError, HostError
-from paceline.extensions.embeddings.export_index import search_index
+from paceline.extensions.embeddings.export_index import find_rows_in_index
 from tests.support.embeddings.click_model import IDS, ClickModel, train_click_model
 
 
@@ -175,7 +175,7 @@ def test_other_formats_and_directories_are_rejected(name: str, tmp_path: Path) -
 
 def test_index_hash_is_part_of_format() -> None:
     ids, index = np.array([0, -1, 5, 2**62]), np.array([0, 1, 2, 0, 0, 4, 0, 3, 0], np.int32)
-    assert search_index(index, 7, ids, np.array([5, 6, 0, -1, 2**62])).tolist() == [2, -1, 0, 1, 3]
+    assert find_rows_in_index(index, 7, ids, np.array([5, 6, 0, -1, 2**62])).tolist() == [2, -1, 0, 1, 3]
 
 
 def _contents(path: Path) -> Any:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from paceline.extensions.first_step.gradient_sketches import GradientSketch, classify_gradients, random_projection
+from paceline.extensions.first_step.gradient_sketches import GradientSketch, compare_whole_to_halves, random_projection
 
 RNG = np.random.default_rng(0)
 A, B, OTHER = RNG.normal(size=(3, 2, 64))
@@ -31,16 +31,20 @@ def make_sketch(gradient: np.ndarray, samples: float = 4, **more: object) -> Gra
     ],
 )
 def test_loss_reduction_is_classified_from_half_batches(whole: np.ndarray, kind: str) -> None:
-    assert classify_gradients(make_sketch(whole), make_sketch(A), make_sketch(B)).kind == kind
+    assert compare_whole_to_halves(make_sketch(whole), make_sketch(A), make_sketch(B)).kind == kind
 
 
 def test_halves_are_weighted_by_samples() -> None:
-    assert classify_gradients(make_sketch(0.25 * A + 0.75 * B), make_sketch(A, 1), make_sketch(B, 3)).kind == "equal"
+    assert (
+        compare_whole_to_halves(make_sketch(0.25 * A + 0.75 * B), make_sketch(A, 1), make_sketch(B, 3)).kind == "equal"
+    )
 
 
 def test_sum_divided_by_batch_size_is_not_plain_sum() -> None:
     assert (
-        classify_gradients(make_sketch(A + B, is_loss_divided_by_samples=True), make_sketch(A), make_sketch(B)).kind
+        compare_whole_to_halves(
+            make_sketch(A + B, is_loss_divided_by_samples=True), make_sketch(A), make_sketch(B)
+        ).kind
         == "divisor"
     )
 
@@ -53,12 +57,12 @@ def test_sum_is_mean_if_script_divides_gradients_by_samples(factors: tuple[float
     first, second = (
         make_sketch(half, grads_at_step=make_sketch(half * factors[1]).grads_after_backward) for half in (A, B)
     )
-    assert classify_gradients(whole, first, second).kind == kind
+    assert compare_whole_to_halves(whole, first, second).kind == kind
 
 
 def test_sum_clipped_before_division_stays_sum() -> None:
     sums = ((A + B, 8), (A, 4), (B, 4))
-    found = classify_gradients(
+    found = compare_whole_to_halves(
         *(
             make_sketch(
                 gradient,
@@ -77,26 +81,29 @@ def test_mean_denominator_is_reported() -> None:
         {"batch.numel()": 4, "int((batch != 0).sum())": 8},
         {"batch.numel()": 4, "int((batch != 0).sum())": 2},
     )
-    found = classify_gradients(
+    found = compare_whole_to_halves(
         make_sketch(0.8 * A + 0.2 * B),
         make_sketch(A, candidate_divisors=first),
         make_sketch(B, candidate_divisors=second),
     )
     assert found.suspect_names == ("int((batch != 0).sum())",)
-    assert found.half_weights == pytest.approx((0.8, 0.2))
+    assert found.fitted_half_batch_weights == pytest.approx((0.8, 0.2))
 
 
 def test_difference_below_noise_is_ignored() -> None:
     """Random numbers of the script depend on a sample's place in the batch."""
     whole, swapped = (A + B) / 2 + 0.01 * OTHER, (A + B) / 2 - 0.01 * OTHER
-    assert classify_gradients(make_sketch(whole), make_sketch(A), make_sketch(B)).kind == "mixes"
-    assert classify_gradients(make_sketch(whole), make_sketch(A), make_sketch(B), make_sketch(swapped)).kind == "equal"
+    assert compare_whole_to_halves(make_sketch(whole), make_sketch(A), make_sketch(B)).kind == "mixes"
+    assert (
+        compare_whole_to_halves(make_sketch(whole), make_sketch(A), make_sketch(B), make_sketch(swapped)).kind
+        == "equal"
+    )
 
 
 def test_layers_are_sorted_by_difference() -> None:
     whole = (A + B) / 2
     whole[1] += 3 * OTHER[1]
-    assert classify_gradients(make_sketch(whole), make_sketch(A), make_sketch(B)).suspect_names == (
+    assert compare_whole_to_halves(make_sketch(whole), make_sketch(A), make_sketch(B)).suspect_names == (
         "0.bias",
         "0.weight",
     )
@@ -108,18 +115,18 @@ def test_batch_dependent_gradient_change_is_detected() -> None:
     whole, first, second = (
         make_sketch(gradient, grads_at_step=s) for gradient, s in zip(((A + B) / 2, A, B), clipped, strict=True)
     )
-    assert classify_gradients(whole, first, second).kind == "changes"
+    assert compare_whole_to_halves(whole, first, second).kind == "changes"
 
 
 def test_buffer_set_from_batch_is_detected() -> None:
     first, second = (make_sketch(gradient, modified_tensors={"codes": gradient[0].tolist()}) for gradient in (A, B))
-    found = classify_gradients(make_sketch((A + B) / 2), first, second)
+    found = compare_whole_to_halves(make_sketch((A + B) / 2), first, second)
     assert (found.kind, found.suspect_names) == ("writes", ("codes",))
 
 
 def test_step_counter_buffer_is_not_flagged() -> None:
     first, second = (make_sketch(gradient, modified_tensors={"steps": [1.0] * 64}) for gradient in (A, B))
-    assert classify_gradients(make_sketch((A + B) / 2), first, second).kind == "equal"
+    assert compare_whole_to_halves(make_sketch((A + B) / 2), first, second).kind == "equal"
 
 
 def test_sketch_is_linear_and_same_for_sparse_gradients() -> None:

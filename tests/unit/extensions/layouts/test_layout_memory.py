@@ -53,7 +53,7 @@ def estimate_needs(
     rehearsal = MemoryEstimator(2)
     with suppress(StopAtBackward), rehearsal.fake_parameters_mode():
         model = make()
-        rehearsal.simulate_pipeline(model, lambda _: None)
+        rehearsal.install_simulated_pipeline(model, lambda _: None)
         loss_of(model(x), x).backward()
     return rehearsal.memory_estimates(list(model.parameters()))
 

@@ -204,7 +204,7 @@ def test_device_run_matches_cpu_run(pace: Pace, workers: int, monkeypatch: pytes
 
 def test_memory_estimate_rejects_gpu_model() -> None:
     with pytest.raises(ConfigError, match="Linear is on a GPU, and only the memory of CPUs is planned"):
-        MemoryEstimator(2).simulate_pipeline(nn.Linear(5, 5).to(DEVICE), lambda _: None)
+        MemoryEstimator(2).install_simulated_pipeline(nn.Linear(5, 5).to(DEVICE), lambda _: None)
 
 
 def test_unsuitable_devices_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

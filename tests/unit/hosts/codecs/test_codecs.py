@@ -107,11 +107,11 @@ def test_native_codec_matches_torch(name: str, count: int, seed: int) -> None:
             feedback, decoded = ErrorFeedback(codec, count), torch.zeros(count)
             for number in (1, 2):
                 feedback.encode(gradient(count, seed + number), number, decoded)
-                feedback.on_step_applied(number)
-            both = feedback.encoded if not results else results[0][0]
+                feedback.commit_residual(number)
+            both = feedback.encoded_gradient if not results else results[0][0]
             again = torch.zeros(count)
             codec.decode(both, again)
-            results.append((feedback.encoded, decoded, again))
+            results.append((feedback.encoded_gradient, decoded, again))
     (data, decoded, again), (others, others_decoded, others_again) = results
     assert torch.equal(again, others_again)
     if name != "int2":
@@ -135,7 +135,7 @@ def test_decoded_plus_residual_equals_input(name: str, count: int, seed: int, fa
             feedback.encode(values * 3 + 1, number, decoded)
         feedback.encode(values, number, decoded)
         if fate != "void":
-            feedback.on_step_applied(number)
+            feedback.commit_residual(number)
             decoded_sum, input_sum = decoded_sum + decoded, input_sum + values
     size = input_sum.abs().max().item() + decoded_sum.abs().max().item()
     assert torch.allclose(decoded_sum + feedback.residual, input_sum, rtol=0, atol=1e-6 * size * len(fates))

@@ -21,7 +21,7 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.SnapshotEmbeddings(1, {}),
     mirror_messages.SendAverage(0, 1, [1.0]),
     mirror_messages.SendLocalGradient(0),
-    mirror_messages.CommitStep(0, ApplyStep(1, 0, [], b"")),
+    mirror_messages.ApplyMirrorStep(0, ApplyStep(1, 0, [], b"")),
 ]
 
 

@@ -18,7 +18,7 @@ from paceline.network.link import PeerConnected, PeerMessage
 from paceline.protocol import messages
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts import mirror_messages, remote_messages, server_protocol
-from paceline.protocol.hosts.link_session import InvalidMessageError, Peer
+from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 from tests.fuzz import server_messages
 from tests.fuzz.server_messages import AT_WORKER, COORDINATOR, LOG, PROXY, ROUNDS, UNKNOWN_PEER
 from tests.fuzz.worker_messages import Saying, _encode
@@ -90,8 +90,8 @@ NEW = (COORDINATOR, server_protocol.AttachOptimizer(2, msgspec.msgpack.encode(RO
         ([step(ONE, settings=bytes(999))], "settings of 999 bytes in room for 512"),
         ([step(ONE, settings=b"\x90")], "received settings of 0 parameter groups; the optimizer has 2"),
         ([NEW, step(ONE, index=2)], "has not sent the values"),
-        ([NEW, (COORDINATOR, server_protocol.FetchValues(2, 7), b"")], "before it sent the values"),
-        ([(COORDINATOR, server_protocol.FetchValues(2, 7), b"")], "exchange 2"),
+        ([NEW, (COORDINATOR, server_protocol.FetchParamsOrState(2, 7), b"")], "before it sent the values"),
+        ([(COORDINATOR, server_protocol.FetchParamsOrState(2, 7), b"")], "exchange 2"),
         ([(COORDINATOR, server_protocol.ParametersLoaded(2, 0), b"")], "exchange 2"),
         (
             [(COORDINATOR, server_protocol.AttachOptimizer(7, NEW[1].spec), b"")],
@@ -142,7 +142,7 @@ def test_server_refuses_invalid_steps(sent: list[SentMessage], why: str) -> None
         ((PROXY, server_protocol.AsyncStepApplied(1, 2, 1), b""), "without being asked"),
         ((PROXY, server_protocol.AsyncStepApplied(1, -1, 1), b""), "without being asked"),
         ((PROXY, server_protocol.AsyncStepApplied(0, 0, 1), b""), "without being asked"),
-        ((PROXY, server_protocol.ValuesFetched(0, 8), b""), "without being asked"),
+        ((PROXY, server_protocol.ParamsOrStateFetched(0, 8), b""), "without being asked"),
         ((AT_WORKER, server_protocol.ParametersUpdated(0, 0, 3, [1] * (2**16 + 1)), b""), "more parts than there are"),
         (
             (AT_WORKER, server_protocol.ParametersUpdated(9, 0, 3, [], is_compressed=True), b""),
@@ -165,7 +165,7 @@ def test_unexpected_message_ends_link(sent: SentMessage, why: str) -> None:
         (FIRST, server_protocol.SyncStepApplied(0, 1)),
         (COORDINATOR, server_protocol.PullParameters(0, 1, 0)),
         (COORDINATOR, server_protocol.SyncStepApplied(0, 1)),
-        (PROXY, server_protocol.FetchValues(0, 7)),
+        (PROXY, server_protocol.FetchParamsOrState(0, 7)),
         (PROXY, server_protocol.ParametersUpdated(0, 0, 1, [])),
         (PROXY, server_protocol.ServerAddress("a b", 1)),
         (PROXY, server_protocol.ServerAddress("", 1)),
@@ -173,7 +173,7 @@ def test_unexpected_message_ends_link(sent: SentMessage, why: str) -> None:
         (PROXY, server_protocol.ServerAddress("a", 0)),
         (PROXY, server_protocol.ServerAddress("a", 2**16)),
         (AT_WORKER, remote_messages.RunEnded("over")),
-        (AT_WORKER, server_protocol.ValuesFetched(0, 1)),
+        (AT_WORKER, server_protocol.ParamsOrStateFetched(0, 1)),
         (AT_WORKER, server_protocol.ParametersUpdated(0, -2, 1, [])),
         (AT_WORKER, server_protocol.ParametersUpdated(0, 0, 1, [-1])),
     ],
@@ -195,17 +195,17 @@ def test_server_address_is_accepted_only_once() -> None:
         deliver(here, here)
 
 
-@pytest.mark.parametrize("peer", [Peer(0, "server"), Peer(1, "worker")])
-def test_proxy_accepts_only_matching_server(peer: Peer) -> None:
+@pytest.mark.parametrize("peer", [PeerIdentity(0, "server"), PeerIdentity(1, "worker")])
+def test_proxy_accepts_only_matching_server(peer: PeerIdentity) -> None:
     context: Any = SimpleNamespace(job=Job("test"), rank=1, run_state=None, channel=None)
     link: Any = SimpleNamespace(peer=peer)
     with pytest.raises(InvalidMessageError, match="one connection, of server 1"):
         _ServerProxy(context).on_event(PeerConnected(link))
     proxy = _ServerProxy(context)
-    link.peer = Peer(1, "server")
+    link.peer = PeerIdentity(1, "server")
     proxy.on_event(PeerConnected(link))
     with pytest.raises(InvalidMessageError, match="one connection, of server 1"):
-        proxy.on_event(PeerConnected(SimpleNamespace(peer=Peer(1, "server"))))  # type: ignore[arg-type]
+        proxy.on_event(PeerConnected(SimpleNamespace(peer=PeerIdentity(1, "server"))))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("kind", ["annotations", "__name__", "globals", "nothing", ""])
@@ -258,7 +258,7 @@ def test_replacement_worker_gets_no_stale_responses() -> None:
     server = server_messages._Server()
     server.reset()
     sent: list[Any] = []
-    old, new = (server_messages._Link(Peer(0, "worker", incarnation)) for incarnation in (0, 1))
+    old, new = (server_messages._Link(PeerIdentity(0, "worker", incarnation)) for incarnation in (0, 1))
     new.send = lambda message, payload=None, **given: sent.append(message)  # type: ignore[method-assign]
     remote_server: Any = server._server
 

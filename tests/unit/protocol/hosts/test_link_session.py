@@ -16,7 +16,7 @@ from paceline.protocol.hosts.link_session import (
     Hello,
     LinkLimits,
     LinkProtocolError,
-    Peer,
+    PeerIdentity,
     ReceiveWindow,
     SendWindow,
     SessionLostError,
@@ -49,7 +49,7 @@ class Wire:
                 number = self.out.add(self.sent[-1] + 1, 20)
                 assert number == self.sent[-1] + 1
                 self.sent.append(number)
-            case "write" if (written := self.out.next_to_write()) is not None:
+            case "write" if (written := self.out.take_next_to_write()) is not None:
                 self.under_way.append(written)
             case "arrive" | "repeat" if self.under_way:
                 number, message = self.under_way[0] if what == "repeat" else self.under_way.pop(0)
@@ -59,7 +59,7 @@ class Wire:
                 else:
                     self.incoming.record_duplicate()
             case "tell":
-                self.acks_in_flight.append(self.incoming.acknowledge())
+                self.acks_in_flight.append(self.incoming.take_seq_to_acknowledge())
             case "hear" if self.acks_in_flight:
                 self.freed += self.out.acknowledge(self.acks_in_flight.pop(0))
             case "cut":
@@ -105,7 +105,7 @@ def test_peer_with_lost_state_ends_session() -> None:
     out: SendWindow[str] = SendWindow(100, 8)
     for text in "abc":
         out.add(text, 1)
-        out.next_to_write()
+        out.take_next_to_write()
     assert out.acknowledge(2) == ["a", "b"]
     with pytest.raises(SessionLostError, match="has messages up to 1, and had acknowledged 2"):
         out.resume(1)
@@ -118,7 +118,7 @@ def test_message_larger_than_window_is_sent_alone() -> None:
     assert out.has_capacity(1000)
     out.add("large", 1000)
     assert not out.has_capacity(0)
-    out.next_to_write()
+    out.take_next_to_write()
     out.acknowledge(1)
     assert out.has_capacity(1000)
 
@@ -127,7 +127,7 @@ def test_duplicate_is_acknowledged_again() -> None:
     incoming = ReceiveWindow()
     incoming.record_received(1, 10)
     assert incoming.is_ack_due(100, 1)
-    assert incoming.acknowledge() == 1
+    assert incoming.take_seq_to_acknowledge() == 1
     assert not incoming.is_ack_due(100, 1)
     assert not incoming.is_new(1)
     incoming.record_duplicate()
@@ -137,7 +137,7 @@ def test_duplicate_is_acknowledged_again() -> None:
 def test_ack_is_resent_after_reconnect() -> None:
     incoming = ReceiveWindow()
     incoming.record_received(1, 10)
-    incoming.acknowledge()
+    incoming.take_seq_to_acknowledge()
     incoming.resume()
     assert incoming.is_ack_due(100, 1)
 
@@ -156,10 +156,10 @@ def test_silence_counts_from_receive_and_heartbeat_from_send() -> None:
     assert pulse.next_heartbeat_in_s(10.5) == 0.5
     pulse.on_sent(10.5)
     assert pulse.next_heartbeat_in_s(11.5) == 0
-    assert pulse.excess_silence_s(12.9) is None
-    assert pulse.excess_silence_s(13.0) == 3
+    assert pulse.silence_s_if_timed_out(12.9) is None
+    assert pulse.silence_s_if_timed_out(13.0) == 3
     pulse.on_received(13.0)
-    assert pulse.excess_silence_s(15.9) is None
+    assert pulse.silence_s_if_timed_out(15.9) is None
 
 
 def test_reconnect_starts_at_once_then_backs_off() -> None:
@@ -173,7 +173,7 @@ def test_reconnect_starts_at_once_then_backs_off() -> None:
 def hello(**changes: Any) -> Hello:
     first = Hello(
         job_name="a",
-        peer=Peer(1, "exchange", 2),
+        peer=PeerIdentity(1, "exchange", 2),
         session_id=b"s" * 16,
         attempt=1,
         direction=0,
@@ -190,10 +190,10 @@ def hello(**changes: Any) -> Hello:
         ({"direction": 2}, "lane 2; it must be 0 or 1"),
         ({"received_seq": -1}, "out of range"),
         ({"attempt": 2**63}, "out of range"),
-        ({"peer": Peer(-1, "exchange")}, "out of range"),
-        ({"peer": Peer(1, "")}, "a role that is no word"),
-        ({"peer": Peer(1, "x" * 65)}, "a role that is no word"),
-        ({"peer": Peer(1, "a\nb")}, "a role that is no word"),
+        ({"peer": PeerIdentity(-1, "exchange")}, "out of range"),
+        ({"peer": PeerIdentity(1, "")}, "a role that is no word"),
+        ({"peer": PeerIdentity(1, "x" * 65)}, "a role that is no word"),
+        ({"peer": PeerIdentity(1, "a\nb")}, "a role that is no word"),
     ],
 )
 def test_invalid_hello_is_rejected_with_reason(changes: dict[str, Any], says: str) -> None:
@@ -205,7 +205,7 @@ def test_valid_hello_is_admitted() -> None:
     assert refusal_reason(hello(), "a", None) is None
 
 
-KNOWN_SESSION = ExistingSession(b"s" * 16, Peer(1, "exchange", 2))
+KNOWN_SESSION = ExistingSession(b"s" * 16, PeerIdentity(1, "exchange", 2))
 
 
 @pytest.mark.parametrize(
@@ -214,17 +214,17 @@ KNOWN_SESSION = ExistingSession(b"s" * 16, Peer(1, "exchange", 2))
         ({}, KNOWN_SESSION, None),
         ({"is_reconnect": True}, KNOWN_SESSION, None),
         ({"session_id": b"n" * 16}, KNOWN_SESSION, None),
-        ({"peer": Peer(1, "exchange", 3), "session_id": b"n" * 16}, KNOWN_SESSION, None),
+        ({"peer": PeerIdentity(1, "exchange", 3), "session_id": b"n" * 16}, KNOWN_SESSION, None),
         ({"job_name": "b"}, KNOWN_SESSION, "the peer belongs to job 'b', this process to job 'a'"),
         ({"is_reconnect": True}, None, "the session is unknown here"),
         ({"is_reconnect": True, "session_id": b"n" * 16}, KNOWN_SESSION, "the session is unknown here"),
         (
-            {"peer": Peer(1, "exchange", 1)},
+            {"peer": PeerIdentity(1, "exchange", 1)},
             KNOWN_SESSION,
             "exchange 1 (restart 1) has been replaced by exchange 1 (restart 2)",
         ),
         (
-            {"peer": Peer(1, "exchange", 1)},
+            {"peer": PeerIdentity(1, "exchange", 1)},
             dataclasses.replace(KNOWN_SESSION, session_id=b"o" * 16),
             "replaced by exchange 1 (restart 2)",
         ),

@@ -12,8 +12,8 @@ from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.starters.copies.run_replication import (
     CheckpointCopyFinished,
     CheckpointCopyStarted,
-    ReplicaFragment,
     ReplicaReceiver,
+    ReplicatedFileChunk,
     ReplicationMessage,
 )
 
@@ -23,7 +23,7 @@ def checkpoint_messages(directory: Path, step: int) -> list[ReplicationMessage]:
     directory.mkdir(exist_ok=True)
     path = CheckpointStore(directory).write(step, {}, {"state": {"step": step}})
     files = {file.name: file.read_bytes() for file in path.iterdir()} | {"passes": b"until %d" % step}
-    pieces = [ReplicaFragment(name, 0, data, is_checkpoint_file=True) for name, data in files.items()]
+    pieces = [ReplicatedFileChunk(name, 0, data, is_checkpoint_file=True) for name, data in files.items()]
     return [CheckpointCopyStarted(sum(map(len, files.values()))), *pieces, CheckpointCopyFinished(step, 10 * step)]
 
 
@@ -37,7 +37,7 @@ def receive(directory: Path, messages: list[ReplicationMessage], saved: list[int
 def test_checkpoint_replaces_those_of_stepped_down_partition(tmp_path: Path) -> None:
     saved = list[int]()
     receive(tmp_path, checkpoint_messages(tmp_path / "a", 9) + checkpoint_messages(tmp_path / "b", 5), saved)
-    assert [path.name for path in CheckpointStore(tmp_path / "copy").list_paths()] == ["step-00000005"]
+    assert [path.name for path in CheckpointStore(tmp_path / "copy").list_checkpoint_paths()] == ["step-00000005"]
     assert ((tmp_path / "copy" / "passes").read_text(), saved) == ("until 5", [90, 50])
 
 
@@ -55,21 +55,23 @@ def test_incomplete_copy_keeps_older_one(tmp_path: Path) -> None:
 
 
 def test_resent_file_replaces_old_lines(tmp_path: Path) -> None:
-    receive(tmp_path, [ReplicaFragment("metrics.jsonl", 0, b"1\n2\n3\n")], [])
-    receive(tmp_path, [ReplicaFragment("metrics.jsonl", 0, b"1\n"), ReplicaFragment("metrics.jsonl", 2, b"4\n")], [])
+    receive(tmp_path, [ReplicatedFileChunk("metrics.jsonl", 0, b"1\n2\n3\n")], [])
+    receive(
+        tmp_path, [ReplicatedFileChunk("metrics.jsonl", 0, b"1\n"), ReplicatedFileChunk("metrics.jsonl", 2, b"4\n")], []
+    )
     assert (tmp_path / "copy" / "metrics.jsonl").read_text() == "1\n4\n"
 
 
 @pytest.mark.parametrize(
     "messages",
     [
-        [ReplicaFragment("../train.py", 0, b"x")],
-        [ReplicaFragment("logs/../../worker-0.log", 0, b"x")],
-        [ReplicaFragment("hands/0/order.json", 0, b"x")],
-        [ReplicaFragment("metrics.jsonl", 2**40, b"x")],
-        [ReplicaFragment("state.json", 0, b"x", is_checkpoint_file=True)],
-        [CheckpointCopyStarted(1), ReplicaFragment("../state.json", 0, b"x", is_checkpoint_file=True)],
-        [CheckpointCopyStarted(1), ReplicaFragment("state.json", 0, b"xx", is_checkpoint_file=True)],
+        [ReplicatedFileChunk("../train.py", 0, b"x")],
+        [ReplicatedFileChunk("logs/../../worker-0.log", 0, b"x")],
+        [ReplicatedFileChunk("hands/0/order.json", 0, b"x")],
+        [ReplicatedFileChunk("metrics.jsonl", 2**40, b"x")],
+        [ReplicatedFileChunk("state.json", 0, b"x", is_checkpoint_file=True)],
+        [CheckpointCopyStarted(1), ReplicatedFileChunk("../state.json", 0, b"x", is_checkpoint_file=True)],
+        [CheckpointCopyStarted(1), ReplicatedFileChunk("state.json", 0, b"xx", is_checkpoint_file=True)],
     ],
 )
 def test_wrong_names_and_sizes_are_refused(tmp_path: Path, messages: list[ReplicationMessage]) -> None:

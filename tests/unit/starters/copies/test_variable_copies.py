@@ -10,7 +10,11 @@ import pytest
 from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import MISSED_UNKNOWN, SnapshotHeader, snapshot_path
 from paceline.protocol.hosts.link_session import InvalidMessageError
-from paceline.starters.copies.variable_copies import VariablesFragment, VariablesReceiver, VariablesSender
+from paceline.starters.copies.variable_copies import (
+    VariableSnapshotChunk,
+    VariableSnapshotReceiver,
+    VariableSnapshotSender,
+)
 
 LARGE = bytes(range(251)) * 10_000  # several pieces
 
@@ -29,16 +33,16 @@ def files_in(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.glob("variables/*")}
 
 
-def copy(sender: VariablesSender, directory: Path) -> set[int]:
+def copy(sender: VariableSnapshotSender, directory: Path) -> set[int]:
     """Returns the ranks whose files were sent."""
-    receiver, messages = VariablesReceiver(directory), list(sender.iter_update_messages())
+    receiver, messages = VariableSnapshotReceiver(directory), list(sender.iter_update_messages())
     for message in messages:
         receiver.handle_message(message)
-    return {one.rank for one in messages if isinstance(one, VariablesFragment)}
+    return {one.rank for one in messages if isinstance(one, VariableSnapshotChunk)}
 
 
 def test_copy_equals_source_and_sends_only_changed_files(source: Path, tmp_path: Path) -> None:
-    sender = VariablesSender(source)
+    sender = VariableSnapshotSender(source)
     save(tmp_path, 7, b"of an earlier coordinator")
     save(source, 0, LARGE)
     save(source, 1, b"first")
@@ -54,8 +58,8 @@ def test_copy_equals_source_and_sends_only_changed_files(source: Path, tmp_path:
 def test_incomplete_copy_keeps_older_one(source: Path, tmp_path: Path) -> None:
     save(tmp_path, 0, b"older")
     save(source, 0, LARGE)
-    older, (*pieces, _) = files_in(tmp_path), VariablesSender(source).iter_update_messages()
-    receiver = VariablesReceiver(tmp_path)
+    older, (*pieces, _) = files_in(tmp_path), VariableSnapshotSender(source).iter_update_messages()
+    receiver = VariableSnapshotReceiver(tmp_path)
     for count in range(len(pieces)):
         for piece in pieces[:count]:
             receiver.handle_message(piece)
@@ -63,15 +67,15 @@ def test_incomplete_copy_keeps_older_one(source: Path, tmp_path: Path) -> None:
     with pytest.raises(InvalidMessageError):
         receiver.handle_message(pieces[2])
     with pytest.raises(InvalidMessageError):
-        receiver.handle_message(VariablesFragment(0, 4, 0, b"junk"))
+        receiver.handle_message(VariableSnapshotChunk(0, 4, 0, b"junk"))
     assert files_in(tmp_path) == older
 
 
 def test_batches_counted_for_older_checkpoint_are_unknown(source: Path, tmp_path: Path) -> None:
-    header = SnapshotHeader(1, 1, 2, 3, num_missed_batches=4)
+    header = SnapshotHeader(1, 1, 2, 3, num_batches_since_snapshot=4)
     variable_files.write_snapshot(snapshot_path(source, 0), header, b"x")
-    copy(VariablesSender(source), tmp_path)
+    copy(VariableSnapshotSender(source), tmp_path)
     assert variable_files.read_snapshot(snapshot_path(tmp_path, 0)) == (
-        replace(header, num_missed_batches=MISSED_UNKNOWN),
+        replace(header, num_batches_since_snapshot=MISSED_UNKNOWN),
         b"x",
     )

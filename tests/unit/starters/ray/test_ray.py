@@ -14,7 +14,7 @@ from paceline.cli.main import run_command_line
 from paceline.config import Job
 from paceline.errors import ConfigError
 from paceline.starters.ray.ray import _connect_to_cluster
-from paceline.starters.ray.ray_nodes import RayNodes
+from paceline.starters.ray.ray_nodes import RayNodePlacement
 
 
 def test_missing_ray_gives_install_hint(
@@ -51,17 +51,17 @@ def cluster(*, cpus: float, port: int = 0, version: str = "2.60.0") -> Any:
 def test_ray_without_labels_is_refused_if_nodes_are_chosen(which: str, options: dict[str, Any]) -> None:
     """As 2.47 and 2.48, which take selectors of labels all the same."""
     with pytest.raises(ConfigError, match=rf"{which} needs Ray 2\.49 or later; this is 2\.48\.0"):
-        RayNodes(cluster(cpus=4, version="2.48.0"), Job("a", engine="ray", **options))
+        RayNodePlacement(cluster(cpus=4, version="2.48.0"), Job("a", engine="ray", **options))
 
 
 def test_layout_needs_capacity_for_worker_0_on_driver_node() -> None:
     job = Job("a", engine="ray", layout="pipeline:2", threads=2)
     with pytest.raises(ConfigError, match="needs this command to run on a node of the Ray cluster; it runs outside"):
-        RayNodes(cluster(cpus=4), job)
+        RayNodePlacement(cluster(cpus=4), job)
     with socket.create_server(("127.0.0.1", 0)) as manager:
         here = cluster(cpus=1, port=manager.getsockname()[1])
         with pytest.raises(ConfigError, match="with 2 or more CPUs; this one has 1"):
-            RayNodes(here, job)
+            RayNodePlacement(here, job)
 
 
 def test_cluster_with_killed_head_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:

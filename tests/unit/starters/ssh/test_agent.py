@@ -16,14 +16,14 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.process_config import encode_job
 from paceline.errors import ConfigError
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
-from paceline.starters.actor_task import ActorTask
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_module_process
 from paceline.starters.ssh.agent import AGENT_MODULE
 from paceline.starters.ssh.agent_messages import (
-    AgentChannel,
     AgentConfig,
+    AgentCoordinatorChannel,
     ClusterView,
-    RunHost,
+    RunHostDescription,
     StartWorker,
     TrainingProgress,
     WorkerExited,
@@ -34,13 +34,15 @@ SHORT_KEY = "ab"  # no worker starts with it
 
 @pytest.mark.slow
 def test_agent_reports_worker_exit_and_ends_with_coordinator(tmp_path: Path) -> None:
-    machines = tuple(RunHost(name, name, 1, "train.py", (), str(tmp_path / name)) for name in ("first", "second"))
+    machines = tuple(
+        RunHostDescription(name, name, 1, "train.py", (), str(tmp_path / name)) for name in ("first", "second")
+    )
     job, addresses = encode_job(Job("train")), (("127.0.0.1", 0), None)
     order = AgentConfig("job", os.urandom(32).hex(), job, (), "0", machines, (0, 1), 1, True, addresses)
     test_end, agent_end = socket.socketpair()
     with agent_end:
         first = start_module_process(AGENT_MODULE, order, agent_end.fileno(), pass_fds=(agent_end.fileno(),))
-    line = AgentChannel(test_end)
+    line = AgentCoordinatorChannel(test_end)
     received = iter(line)
     try:
         view = next(received)
@@ -52,7 +54,9 @@ def test_agent_reports_worker_exit_and_ends_with_coordinator(tmp_path: Path) -> 
         assert stat.S_IMODE((tmp_path / "second/hands/1/order.json").stat().st_mode) == 0o600
         endpoint = ProxyEndpoints("127.0.0.1", (1,), "job", os.getpid())
         line.send(
-            StartWorker(1, 7, ActorTask(False, 1, 0, 1, endpoint, "train.py", (), 1, "0", SHORT_KEY, 1, 1, 1, 0, 0))
+            StartWorker(
+                1, 7, RemoteProcessTask(False, 1, 0, 1, endpoint, "train.py", (), 1, "0", SHORT_KEY, 1, 1, 1, 0, 0)
+            )
         )
         over = next(received)
     finally:
@@ -67,13 +71,15 @@ def test_agent_reports_worker_exit_and_ends_with_coordinator(tmp_path: Path) -> 
 
 @pytest.mark.long
 def test_leader_shutdown_stops_coordinator_and_keeps_run_open(tmp_path: Path) -> None:
-    machines = tuple(RunHost(name, name, 1, "train.py", (), str(tmp_path / name)) for name in ("first", "second"))
+    machines = tuple(
+        RunHostDescription(name, name, 1, "train.py", (), str(tmp_path / name)) for name in ("first", "second")
+    )
     job, addresses = encode_job(Job("train")), (("127.0.0.1", 0), None)
     order = AgentConfig("job", os.urandom(32).hex(), job, (), "0", machines, (0, 1), 1, True, addresses)
     test_end, agent_end = socket.socketpair()
     with agent_end:
         first = start_module_process(AGENT_MODULE, order, agent_end.fileno(), pass_fds=(agent_end.fileno(),))
-    line = AgentChannel(test_end)
+    line = AgentCoordinatorChannel(test_end)
     views = (one for one in line if isinstance(one, ClusterView))
     second = start_module_process(
         AGENT_MODULE, replace(order, host_index=1, agent_addresses=(next(views).agent_address, None))
@@ -83,7 +89,7 @@ def test_leader_shutdown_stops_coordinator_and_keeps_run_open(tmp_path: Path) ->
         next(view for view in views if view.standby_host == 1)
         first.send_signal(signal.SIGTERM)
         first.send_signal(signal.SIGHUP)
-        assert next(views).failover_host == 1
+        assert next(views).planned_handover_host == 1
         CheckpointStore(tmp_path / "first").write(7, {}, {"state": {}})
         line.shutdown()
         assert first.wait(timeout=60) == 0

@@ -14,14 +14,14 @@ import pytest
 from paceline.starters.ssh.file_sync import CompressingSender, iter_file_chunks
 from paceline.starters.ssh.file_sync_manifest import (
     FileManifest,
-    imported_packages,
+    imported_third_party_packages,
     iter_importable_paths,
-    path_in_copy,
     paths_within_size_limit,
+    relative_path_in_remote_copy,
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.ssh.file_sync_receiver import SyncedTree, create_private_cache
-from paceline.starters.ssh.ssh_hosts import has_older_libc, never_connected_error
+from paceline.starters.ssh.ssh_hosts import has_older_libc, worker_never_connected_error
 
 
 class SyncedHost:
@@ -38,7 +38,7 @@ class SyncedHost:
         return path
 
     def remote_path(self, name: str) -> Path:
-        return self.root / "files" / path_in_copy(str(self.here / name))
+        return self.root / "files" / relative_path_in_remote_copy(str(self.here / name))
 
     def copy(self, *names: str, data: str = "", directory: str = "/no such folder") -> list[str]:
         """Copies files and folders. Returns the names of those that were sent."""
@@ -47,14 +47,14 @@ class SyncedHost:
             files.add(str(self.here / name))
         by_path = {file.remote_path: file for file in files}
         order = {
-            "groups": {"a": [file.request_entry for file in files]},
-            "data": [path_in_copy(data)] if data else [],
-            "folders": [path_in_copy(directory)],
+            "groups": {"a": [file.sync_request_tuple for file in files]},
+            "data": [relative_path_in_remote_copy(data)] if data else [],
+            "folders": [relative_path_in_remote_copy(directory)],
             "python": "",
         }
         request = json.loads(json.dumps(order))
         copy, stream = SyncedTree(str(self.root)), io.BytesIO()
-        wanted = [by_path[path] for path in copy.compare_with_request(request)["wanted"]]
+        wanted = [by_path[path] for path in copy.report_files_needed(request)["wanted"]]
         CompressingSender(stream, FileSyncProgress(lambda text: None)).send(
             iter_file_chunks(file for file in wanted if file.hardlink_target is None)
         )
@@ -122,8 +122,8 @@ def test_copied_data_is_not_reported_missing(fake_host: SyncedHost) -> None:
     data = fake_host.write("data/a.csv", "1").parent
     fake_host.copy("data")
     copy = SyncedTree(str(fake_host.root))
-    assert copy.path_exists(path_in_copy(str(data)))
-    assert not copy.path_exists(path_in_copy(str(fake_host.here / "other")))
+    assert copy.path_exists(relative_path_in_remote_copy(str(data)))
+    assert not copy.path_exists(relative_path_in_remote_copy(str(fake_host.here / "other")))
 
 
 def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
@@ -136,7 +136,7 @@ def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
 def test_nothing_is_written_outside_copy(tmp_path: Path, path: str) -> None:
     order = {"groups": {"a": [[path, 0, 0, 0o600, None]]}, "data": [], "folders": [], "python": ""}
     with pytest.raises(ValueError, match="not a path in the copy"):
-        SyncedTree(str(tmp_path / "host")).compare_with_request(order)
+        SyncedTree(str(tmp_path / "host")).report_files_needed(order)
 
 
 def test_symlink_does_not_escape_copy(fake_host: SyncedHost, tmp_path: Path) -> None:
@@ -205,8 +205,10 @@ def test_older_glibc_host_must_import_needed_packages(fake_host: SyncedHost) -> 
     assert not has_older_libc(platform.libc_ver()[1])
     text = "import os, numpy.random, model, not_installed\nfrom torch import nn\nif os.name:\n    import yaml\n"
     files = [fake_host.write("train.py", text), fake_host.write("model.py", "import msgspec\nfrom . import rich\n")]
-    assert imported_packages([*map(str, files)]) == ["msgspec", "numpy", "torch"]
+    assert imported_third_party_packages([*map(str, files)]) == ["msgspec", "numpy", "torch"]
 
 
 def test_failed_import_is_not_blamed_on_network() -> None:
-    assert never_connected_error(1, "node7", "ImportError: libgomp.so.1").fix == "install what is missing on node7"
+    assert (
+        worker_never_connected_error(1, "node7", "ImportError: libgomp.so.1").fix == "install what is missing on node7"
+    )

@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from paceline.errors import ConfigError, UsageError
-from paceline.starters.shell_quoting import in_any_shell
+from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh.host_report import logind_kills_at_logout, report
 from paceline.starters.ssh.ssh_hosts import (
     HostReport,
     cd_and_exec_prefix,
-    check_host_compatibility,
-    has_same_packages,
+    check_cpu_and_glibc_compatible,
+    has_same_paceline_and_torch,
     has_same_script,
     is_ssh_server_overloaded,
     manual_copy_command,
@@ -105,7 +105,7 @@ def test_missing_ssh_key_suggests_creating_one(tmp_path: Path, monkeypatch: pyte
 )
 def test_host_files_are_reused_only_if_identical(there: dict[str, object], packages: bool, script: bool) -> None:
     found = msgspec.structs.replace(LOCAL_REPORT, **there)
-    assert (has_same_packages(LOCAL_REPORT, found), has_same_script(LOCAL_REPORT, found, "/my work")) == (
+    assert (has_same_paceline_and_torch(LOCAL_REPORT, found), has_same_script(LOCAL_REPORT, found, "/my work")) == (
         packages,
         script,
     )
@@ -123,9 +123,9 @@ def test_host_with_incompatible_python_is_refused(
     monkeypatch: pytest.MonkeyPatch, processor: str, libc: str, what: str
 ) -> None:
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
-    check_host_compatibility("node7", "x86_64", "2.31", "2.31")
+    check_cpu_and_glibc_compatible("node7", "x86_64", "2.31", "2.31")
     with pytest.raises(ConfigError, match=what):
-        check_host_compatibility("node7", processor, libc, "2.31")
+        check_cpu_and_glibc_compatible("node7", processor, libc, "2.31")
 
 
 def test_cores_are_divided_among_workers() -> None:
@@ -138,7 +138,7 @@ def test_any_directory_name_survives_login_shell(shell: str) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     names = ["it's new! (50 %)", r"a\\b \' $HOME", "~*", "größe", ""]
-    command = in_any_shell(sys.executable, "-c", "import sys; print(sys.argv[1:])", *names)
+    command = quote_command_for_any_shell(sys.executable, "-c", "import sys; print(sys.argv[1:])", *names)
     assert subprocess.run([shell, "-c", command], check=True, capture_output=True, text=True).stdout == f"{names}\n"
 
 

@@ -12,11 +12,11 @@ from torch.distributed import HashStore
 
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator
-from paceline.starters.torchrun.rendezvous import RankReport
-from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinator, TorchrunRank
+from paceline.starters.torchrun.rendezvous import RankHostAndKeyReport
+from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinatorHandle, TorchrunEnvironment
 from paceline.system.map_via_proc import host_id
 
-LOCAL_REPORT = RankReport(host_id(), "1")
+LOCAL_REPORT = RankHostAndKeyReport(host_id(), "1")
 
 
 class Ranks:
@@ -26,33 +26,37 @@ class Ranks:
         self.store, self._pool = HashStore(), pool
         self.coordinators: list[subprocess.Popen[bytes]] = []
 
-    def join(self, rank: int, own: RankReport = LOCAL_REPORT) -> Future[tuple[TorchrunCoordinator, int]]:
+    def join(
+        self, rank: int, own: RankHostAndKeyReport = LOCAL_REPORT
+    ) -> Future[tuple[TorchrunCoordinatorHandle, int]]:
         """Any but rank 0."""
         return self._pool.submit(torchrun_coordinator.wait_for_coordinator, self.store, rank, own)
 
-    def start_coordinator(self, **fields: Any) -> TorchrunCoordinator:
+    def start_coordinator(self, **fields: Any) -> TorchrunCoordinatorHandle:
         """What rank 0 does at the end. A process with the name of a coordinator stands for it."""
         # The shell's own ``read`` keeps it until its input ends, or it is killed.
         coordinator = subprocess.Popen(
             ["sh", "-c", "read line", "paceline.cli.coordinator_process"], stdin=subprocess.PIPE
         )
         self.coordinators.append(coordinator)
-        number = torchrun_coordinator.next_generation(self.store)
-        started = TorchrunCoordinator(generation=number, host_id=host_id(), pid=coordinator.pid, **fields)
+        number = torchrun_coordinator.next_coordinator_generation(self.store)
+        started = TorchrunCoordinatorHandle(generation=number, host_id=host_id(), pid=coordinator.pid, **fields)
         torchrun_coordinator.publish_coordinator(self.store, started)
         return started
 
     def end_coordinator(self) -> None:
         self.coordinators[-1].communicate()
 
-    def rank_0(self, world: int, own: RankReport = LOCAL_REPORT) -> TorchrunCoordinator:
+    def rank_0(self, world: int, own: RankHostAndKeyReport = LOCAL_REPORT) -> TorchrunCoordinatorHandle:
         """What rank 0 does. Raises what it tells the others."""
         try:
             hosts = rendezvous.gather_rank_hosts(
-                self.store, torchrun_coordinator.next_generation(self.store), world, own
+                self.store, torchrun_coordinator.next_coordinator_generation(self.store), world, own
             )
         except PacelineError as error:
-            torchrun_coordinator.publish_failure(self.store, TorchrunRank(0, world, False, "", "", True), error)
+            torchrun_coordinator.publish_startup_failure(
+                self.store, TorchrunEnvironment(0, world, False, "", "", True), error
+            )
             raise
         return self.start_coordinator(host_by_rank=hosts)
 
@@ -73,8 +77,8 @@ def error_text(call: Callable[[], object]) -> str:
 
 
 def test_all_ranks_learn_topology(ranks: Ranks) -> None:
-    others = [ranks.join(rank, RankReport("b", "1")) for rank in (1, 2)]
-    coordinator = ranks.rank_0(3, RankReport("a", "1"))
+    others = [ranks.join(rank, RankHostAndKeyReport("b", "1")) for rank in (1, 2)]
+    coordinator = ranks.rank_0(3, RankHostAndKeyReport("a", "1"))
     assert coordinator.host_by_rank == ["a", "b", "b"]
     assert [other.result() for other in others] == [(coordinator, 0)] * 2
 
@@ -90,14 +94,14 @@ def test_all_ranks_learn_topology(ranks: Ranks) -> None:
     ],
 )
 def test_key_mismatch_is_reported_to_all_ranks(ranks: Ranks, keys: str, expected: str) -> None:
-    first, *rest = (RankReport("a", key.strip()) for key in keys)
+    first, *rest = (RankHostAndKeyReport("a", key.strip()) for key in keys)
     others = [ranks.join(rank, own) for rank, own in enumerate(rest, 1)]
     assert error_text(lambda: ranks.rank_0(3, first)) == expected
     assert [error_text(other.result) for other in others] == [expected] * 2
 
 
 def test_rank_failure_is_reported_to_all_ranks(ranks: Ranks) -> None:
-    other = ranks.join(1, RankReport(failure_reason="the job key's file has mode 0644"))
+    other = ranks.join(1, RankHostAndKeyReport(failure_reason="the job key's file has mode 0644"))
     expected = "rank 1 failed: the job key's file has mode 0644"
     assert error_text(lambda: ranks.rank_0(2)) == expected
     assert error_text(other.result) == expected
@@ -125,7 +129,7 @@ def test_early_rank_waits_for_next_coordinator(ranks: Ranks) -> None:
     ranks.rank_0(3)
     assert [other.result()[1] for other in others] == [0, 0]
     ranks.end_coordinator()
-    others = [ranks.join(1), ranks.join(2, RankReport("a new host", "1"))]
+    others = [ranks.join(1), ranks.join(2, RankHostAndKeyReport("a new host", "1"))]
     coordinator = ranks.rank_0(3)
     assert coordinator.host_by_rank == [LOCAL_REPORT.host_id, LOCAL_REPORT.host_id, "a new host"]
     assert [other.result() for other in others] == [(coordinator, 0)] * 2
@@ -133,7 +137,7 @@ def test_early_rank_waits_for_next_coordinator(ranks: Ranks) -> None:
 
 def test_failure_ends_each_rank_once(ranks: Ranks) -> None:
     """Started again, rank 1 comes before rank 0 has tried again."""
-    first = ranks.join(1, RankReport("a", "2"))
+    first = ranks.join(1, RankHostAndKeyReport("a", "2"))
     error_text(lambda: ranks.rank_0(2))
     assert "job key" in error_text(first.result)
     again = ranks.join(1)

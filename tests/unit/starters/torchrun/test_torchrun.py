@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from paceline.cli.coordinator_process import resolve_job
+from paceline.cli.coordinator_process import build_job_from_options
 from paceline.config import Job
 from paceline.errors import ConfigError, HostError, UsageError
-from paceline.hosts.allreduce.placement import ParameterPlacement
+from paceline.hosts.allreduce.placement import ParameterPlacementPolicy
 from paceline.hosts.allreduce.topology import Topology
 from paceline.paces import Bounded
 from paceline.protocol.hosts import mirror_messages
 from paceline.run.initialization import init
-from paceline.starters.coordinator_address import is_insecure, reserve_proxy_ports, worker_and_server_ports
+from paceline.starters.coordinator_address import is_insecure_env_set, reserve_proxy_ports, worker_and_server_ports
 from paceline.starters.torchrun import rendezvous, torchrun, torchrun_coordinator
-from paceline.starters.torchrun.torchrun_coordinator import CoordinatorConfig, TorchrunCoordinator
+from paceline.starters.torchrun.torchrun_coordinator import CoordinatorConfig, TorchrunCoordinatorHandle
 
 FULL_ENVIRONMENT = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "29500"}
 
@@ -44,7 +44,7 @@ def coordinator_config(hosts: tuple[int, ...] = (2, 2), **options: Any) -> Coord
 @pytest.mark.parametrize("name", ["RANK", "MASTER_ADDR", "MASTER_PORT"])
 def test_partial_environment_is_refused_naming_missing_variables(name: str) -> None:
     with pytest.raises(HostError, match=f"{name} is not set"):
-        torchrun_coordinator.TorchrunRank.from_environment(
+        torchrun_coordinator.TorchrunEnvironment.from_environment(
             {key: value for key, value in FULL_ENVIRONMENT.items() if key != name}
         )
 
@@ -67,19 +67,19 @@ def test_rendezvous_wait_explains_how_to_train_alone(
 @pytest.mark.parametrize(("local", "is_one"), [("4", True), ("2", False), (None, False)])
 def test_single_host_requires_all_ranks_local(local: str | None, is_one: bool) -> None:
     known = FULL_ENVIRONMENT | ({"LOCAL_WORLD_SIZE": local} if local else {})
-    assert torchrun_coordinator.TorchrunRank.from_environment(known).is_single_host is is_one
+    assert torchrun_coordinator.TorchrunEnvironment.from_environment(known).is_single_host is is_one
 
 
 @pytest.mark.parametrize(("text", "insecure"), [("1", True), ("yes", True), ("0", False), ("", False)])
 def test_job_key_required_unless_insecure(text: str, insecure: bool) -> None:
-    assert is_insecure({"PACELINE_INSECURE": text}) is insecure
+    assert is_insecure_env_set({"PACELINE_INSECURE": text}) is insecure
 
 
 def test_invalid_insecure_flag_or_address_is_refused() -> None:
     with pytest.raises(ConfigError, match="PACELINE_INSECURE is 'maybe'"):
-        is_insecure({"PACELINE_INSECURE": "maybe"})
+        is_insecure_env_set({"PACELINE_INSECURE": "maybe"})
     with pytest.raises(ConfigError, match="PACELINE_INSECURE is set, and a job key too"):
-        is_insecure({"PACELINE_INSECURE": "1", "PACELINE_JOB_KEY": "00" * 32})
+        is_insecure_env_set({"PACELINE_INSECURE": "1", "PACELINE_JOB_KEY": "00" * 32})
     with pytest.raises(HostError, match=r"MASTER_ADDR is 127.0.0.1, .* other machines cannot reach it"):
         torchrun_coordinator._resolve_master_addr("127.0.0.1")
 
@@ -87,42 +87,42 @@ def test_invalid_insecure_flag_or_address_is_refused() -> None:
 def test_init_arguments_override_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACELINE_PACE", "async")
     monkeypatch.setenv("PACELINE_SEED", "7")
-    job = resolve_job(coordinator_config(pace="bounded:3"))
+    job = build_job_from_options(coordinator_config(pace="bounded:3"))
     assert (job.name, job.workers, job.pace, job.seed) == ("train", 4, Bounded(3), 7)
 
 
 def test_options_unsupported_on_remote_hosts_are_refused() -> None:
     with pytest.raises(UsageError, match="data is served"):
-        resolve_job(coordinator_config(data="served"))
+        build_job_from_options(coordinator_config(data="served"))
 
 
 def test_dedicated_server_host_runs_no_workers() -> None:
-    job = resolve_job(coordinator_config((1, 3), servers=2, servers_apart=True, min_workers=3))
+    job = build_job_from_options(coordinator_config((1, 3), servers=2, servers_apart=True, min_workers=3))
     assert (job.workers, job.worker_limit, job.min_workers) == (3, 3, 3)
     with pytest.raises(UsageError, match="min-workers is 3; it must be 2 or less"):
-        resolve_job(coordinator_config((2, 2), servers=2, servers_apart=True, min_workers=3))
+        build_job_from_options(coordinator_config((2, 2), servers=2, servers_apart=True, min_workers=3))
 
 
 def test_job_without_workers_is_refused() -> None:
     with pytest.raises(UsageError, match="all 4 processes are on the servers' host") as raised:
-        resolve_job(coordinator_config((4,), servers=2, servers_apart=True))
+        build_job_from_options(coordinator_config((4,), servers=2, servers_apart=True))
     assert "--nnodes N" in raised.value.fix
 
 
 def test_worker_ranks_skip_server_hosts() -> None:
     hosts = ["a", "b", "a", "c", "b"]
-    assert TorchrunCoordinator(host_by_rank=hosts).worker_ranks == [0, 1, 2, 3, 4]
-    assert TorchrunCoordinator(host_by_rank=hosts, num_server_only_hosts=1).worker_ranks == [1, 3, 4]
-    assert TorchrunCoordinator(host_by_rank=hosts, num_server_only_hosts=2).worker_ranks == [3]
+    assert TorchrunCoordinatorHandle(host_by_rank=hosts).worker_ranks == [0, 1, 2, 3, 4]
+    assert TorchrunCoordinatorHandle(host_by_rank=hosts, num_server_only_hosts=1).worker_ranks == [1, 3, 4]
+    assert TorchrunCoordinatorHandle(host_by_rank=hosts, num_server_only_hosts=2).worker_ranks == [3]
 
 
 def test_multiple_server_hosts_run_no_workers() -> None:
     apart = {"servers_apart": True, "servers": 4}
-    job = resolve_job(coordinator_config((1, 2, 3, 2), server_hosts=2, **apart))
+    job = build_job_from_options(coordinator_config((1, 2, 3, 2), server_hosts=2, **apart))
     assert (job.workers, job.servers_elsewhere) == (5, [1, 3])
-    assert resolve_job(coordinator_config((1, 2, 3, 2), server_hosts="own:2", servers=4)) == job
-    assert resolve_job(coordinator_config((1, 1, 1, 2), server_hosts=3, **apart)).workers == 2
-    assert resolve_job(coordinator_config((1, 2, 3, 2), server_hosts=1, **apart)).workers == 7
+    assert build_job_from_options(coordinator_config((1, 2, 3, 2), server_hosts="own:2", servers=4)) == job
+    assert build_job_from_options(coordinator_config((1, 1, 1, 2), server_hosts=3, **apart)).workers == 2
+    assert build_job_from_options(coordinator_config((1, 2, 3, 2), server_hosts=1, **apart)).workers == 7
 
 
 @pytest.mark.parametrize(
@@ -149,17 +149,22 @@ def test_multiple_server_hosts_run_no_workers() -> None:
 )
 def test_server_hosts_must_exist(hosts: tuple[int, ...], options: dict[str, Any], what: str, fix: str) -> None:
     with pytest.raises(UsageError) as raised:
-        resolve_job(coordinator_config(hosts, **{"servers": 4, "servers_apart": True, "server_hosts": 2} | options))
+        build_job_from_options(
+            coordinator_config(hosts, **{"servers": 4, "servers_apart": True, "server_hosts": 2} | options)
+        )
     assert what in raised.value.what
     assert fix in raised.value.fix
 
 
 def test_servers_are_assigned_to_hosts_round_robin() -> None:
     hosts = ["a", "b", "c", "b", "a", "b", "d", "c"]
-    apart = TorchrunCoordinator(host_by_rank=hosts, num_server_only_hosts=3, server_ports=[0, 501, 502, 0, 504])
-    assert apart.server_by_rank == {1: 1, 3: 4, 2: 2}  # ranks 5 and 7 have nothing to do
+    apart = TorchrunCoordinatorHandle(host_by_rank=hosts, num_server_only_hosts=3, server_ports=[0, 501, 502, 0, 504])
+    assert apart.server_index_by_rank == {1: 1, 3: 4, 2: 2}  # ranks 5 and 7 have nothing to do
     assert apart.worker_ranks == [6]
-    assert TorchrunCoordinator(host_by_rank=hosts, num_server_only_hosts=1, server_ports=[0, 0]).server_by_rank == {}
+    assert (
+        TorchrunCoordinatorHandle(host_by_rank=hosts, num_server_only_hosts=1, server_ports=[0, 0]).server_index_by_rank
+        == {}
+    )
 
 
 def test_remote_server_ports_follow_worker_ports() -> None:
@@ -178,8 +183,14 @@ def test_workers_map_no_peer_memory_with_servers(apart: list[str]) -> None:
     """Whatever hosts there are: gradients go to the coordinator and parameters come back."""
     job = Job("train", workers=len(apart), servers=1, servers_apart=True, engine="torchrun")
     for rank in range(job.workers):
-        placement = ParameterPlacement(
-            job, Topology(apart), rank, "a", can_map_shared_memory=False, has_same_arithmetic=True, is_late_joiner=False
+        placement = ParameterPlacementPolicy(
+            job,
+            Topology(apart),
+            rank,
+            "a",
+            can_map_shared_memory=False,
+            has_same_cpu_and_torch=True,
+            is_late_joiner=False,
         )
         assert not placement.can_join_allreduce
         assert placement.choose_placement(uses_allreduce=False) == mirror_messages.PRIVATE_COPY

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from paceline import config_file
-from paceline.cli.commands.resume import checkpoint_from_env
+from paceline.cli.commands.resume import resume_checkpoint_from_env
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError, HostError, UsageError
 from paceline.events import RunInfo, Summary
@@ -21,7 +21,7 @@ from paceline.network.job_key import JobKey
 from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
 from paceline.starters.copies import received_run, run_transfer
-from paceline.starters.copies.received_run import RunLocation, RunManifest
+from paceline.starters.copies.received_run import LocalRunPaths, RunManifest
 from paceline.starters.copies.run_transfer import (
     FileFragment,
     GetLatestRun,
@@ -30,13 +30,13 @@ from paceline.starters.copies.run_transfer import (
     NodeLostError,
     RunTransferLink,
 )
-from paceline.starters.copies.saved_runs import SavedRun
+from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.torchrun import torchrun_replication
 from paceline.starters.torchrun.torchrun_node import ReplicaNode, local_runs_directory
 from paceline.starters.torchrun.torchrun_replication import (
     CheckpointReplicator,
     ReplicaNodeLinks,
-    fetch_newest,
+    fetch_latest_run_from_nodes,
     pause_after_copy_s,
 )
 
@@ -46,13 +46,13 @@ WAIT_S = 30.0
 
 
 @pytest.fixture
-def places(tmp_path: Path) -> list[RunLocation]:
+def places(tmp_path: Path) -> list[LocalRunPaths]:
     """By rank. The script has another path on each node."""
-    return [RunLocation(tmp_path / node / "runs", tmp_path / node / "train.py") for node in "abc"]
+    return [LocalRunPaths(tmp_path / node / "runs", tmp_path / node / "train.py") for node in "abc"]
 
 
 @contextmanager
-def job(*others: RunLocation) -> Iterator[ReplicaNodeLinks]:
+def job(*others: LocalRunPaths) -> Iterator[ReplicaNodeLinks]:
     with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, len(others))) as nodes:
         for rank, place in enumerate(others, 1):
             ReplicaNode(rank, nodes.address, KEY, place)
@@ -60,7 +60,7 @@ def job(*others: RunLocation) -> Iterator[ReplicaNodeLinks]:
         yield nodes
 
 
-def run(place: RunLocation, *steps: int, name: str = NAME, run_id: str = "one", more: str = "") -> Path:
+def run(place: LocalRunPaths, *steps: int, name: str = NAME, run_id: str = "one", more: str = "") -> Path:
     directory = place.runs_directory / name
     (directory / "logs").mkdir(parents=True)
     info = RunInfo(run=name, status="running", argv=[], seed=0, pace="sync", workers=2, servers=0)
@@ -86,20 +86,20 @@ def finish(directory: Path, steps: int) -> None:
 
 
 def damage(directory: Path) -> None:
-    state = CheckpointStore(directory).list_paths()[-1] / "state.json"
+    state = CheckpointStore(directory).list_checkpoint_paths()[-1] / "state.json"
     state.write_text(state.read_text().replace("step", "stop"))
 
 
 def saved_steps(directory: Path) -> list[int]:
-    return [CheckpointStore(directory).load(path).step for path in CheckpointStore(directory).list_paths()]
+    return [CheckpointStore(directory).load(path).step for path in CheckpointStore(directory).list_checkpoint_paths()]
 
 
-def fetch_latest_run(places: list[RunLocation]) -> Path | SavedRun | None:
+def fetch_latest_run(places: list[LocalRunPaths]) -> Path | SavedRunDescription | None:
     with job(*places[1:]) as nodes:
-        return fetch_newest(nodes, places[0], lambda: None)
+        return fetch_latest_run_from_nodes(nodes, places[0], lambda: None)
 
 
-def copy(directory: Path, *others: RunLocation) -> list[str]:
+def copy(directory: Path, *others: LocalRunPaths) -> list[str]:
     """Copies as a run does that ends at once. Returns what the user is told."""
     notices: list[str] = []
     with job(*others) as nodes:
@@ -107,7 +107,7 @@ def copy(directory: Path, *others: RunLocation) -> list[str]:
     return notices
 
 
-def test_highest_step_of_latest_run_is_fetched_with_files(places: list[RunLocation]) -> None:
+def test_highest_step_of_latest_run_is_fetched_with_files(places: list[LocalRunPaths]) -> None:
     run(places[0], 99, name="20260130-0900-train-sync", run_id="older")
     run(places[1], 10)
     source = run(places[2], 10, 20, more='interface = "10.0.0.3"\nseed = 7\n')
@@ -117,7 +117,7 @@ def test_highest_step_of_latest_run_is_fetched_with_files(places: list[RunLocati
     directory = places[0].runs_directory / NAME
     assert fetch_latest_run(places) == directory
     assert directory.stat().st_mode & 0o077 == 0
-    loaded = checkpoint_from_env({"PACELINE_RESUME": "last"}, places[0].script_path, places[0].runs_directory)
+    loaded = resume_checkpoint_from_env({"PACELINE_RESUME": "last"}, places[0].script_path, places[0].runs_directory)
     assert loaded is not None
     assert loaded.json_documents == {"state": {"step": 20}}
     assert (directory / "sums").read_bytes() == large
@@ -126,21 +126,21 @@ def test_highest_step_of_latest_run_is_fetched_with_files(places: list[RunLocati
     assert {path.name for path in directory.iterdir()} == names
 
 
-def test_nothing_is_fetched_if_no_node_is_ahead(places: list[RunLocation]) -> None:
+def test_nothing_is_fetched_if_no_node_is_ahead(places: list[LocalRunPaths]) -> None:
     assert fetch_latest_run(places) is None
     run(places[0], 20)
     run(places[1], 20)
-    run(RunLocation(places[2].runs_directory, Path("other.py")), 30, name=LATER, run_id="of another script")
+    run(LocalRunPaths(places[2].runs_directory, Path("other.py")), 30, name=LATER, run_id="of another script")
     assert fetch_latest_run(places) is None
 
 
-def test_run_finished_on_other_node_is_not_resumed(places: list[RunLocation]) -> None:
+def test_run_finished_on_other_node_is_not_resumed(places: list[LocalRunPaths]) -> None:
     run(places[0], 20)
     finish(run(places[1], 20), 20)
-    assert isinstance(fetch_latest_run(places), SavedRun)
+    assert isinstance(fetch_latest_run(places), SavedRunDescription)
 
 
-def test_damaged_checkpoints_are_skipped(places: list[RunLocation], capsys: pytest.CaptureFixture[str]) -> None:
+def test_damaged_checkpoints_are_skipped(places: list[LocalRunPaths], capsys: pytest.CaptureFixture[str]) -> None:
     damage(run(places[0], 5, 20))
     damage(run(places[1], 10, 30))
     run(places[2], 20)
@@ -150,7 +150,7 @@ def test_damaged_checkpoints_are_skipped(places: list[RunLocation], capsys: pyte
     assert "step-00000030 on the node of rank 1 is skipped" in capsys.readouterr().err
 
 
-def test_no_new_run_starts_without_intact_checkpoint(places: list[RunLocation]) -> None:
+def test_no_new_run_starts_without_intact_checkpoint(places: list[LocalRunPaths]) -> None:
     damage(run(places[1], 10))
     with pytest.raises(ConfigError, match="no node has an intact checkpoint"):
         fetch_latest_run(places)
@@ -158,7 +158,7 @@ def test_no_new_run_starts_without_intact_checkpoint(places: list[RunLocation]) 
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_active_run_is_neither_fetched_nor_overwritten(places: list[RunLocation], rank: int) -> None:
+def test_active_run_is_neither_fetched_nor_overwritten(places: list[LocalRunPaths], rank: int) -> None:
     directories = [run(places[0], 10), run(places[1], 20)]
     with lock_run_directory(directories[rank]), pytest.raises(UsageError, match="is still running"):
         fetch_latest_run(places)
@@ -166,13 +166,13 @@ def test_active_run_is_neither_fetched_nor_overwritten(places: list[RunLocation]
 
 
 def test_unconnected_node_causes_warning(
-    places: list[RunLocation], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    places: list[LocalRunPaths], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(torchrun_replication, "CONNECT_TIMEOUT_S", 0.0)
     with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
         with pytest.raises(HostError, match="job key"):
             connect(run_transfer.transfer_link_settings(1, "job", JobKey(bytes(range(1, 33))), print), address(nodes))
-        assert fetch_newest(nodes, places[0], lambda: None) is None
+        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None) is None
     assert "1 of the other nodes did not say" in capsys.readouterr().err
 
 
@@ -181,7 +181,7 @@ def address(nodes: ReplicaNodeLinks) -> tuple[str, int]:
 
 
 @pytest.mark.parametrize("piece", [None, b"too long for the file"])
-def test_partial_copy_changes_nothing(places: list[RunLocation], piece: bytes | None) -> None:
+def test_partial_copy_changes_nothing(places: list[LocalRunPaths], piece: bytes | None) -> None:
     """The sender is lost in the second file, or sends more than it has announced."""
     directory, links = run(places[0], 10), SimpleQueue[RunTransferLink]()
     contents = RunManifest("one", NAME, 0, "step-00000020", {"run.json": 2, "config.toml": 2})
@@ -215,7 +215,7 @@ def test_unresponsive_node_is_abandoned() -> None:
 @pytest.mark.parametrize(
     "name", ["../x", "/tmp/x", "logs/../../x.log", "checkpoints/step-00000001/..", "checkpoints/step-00000002/a", "id"]
 )
-def test_foreign_files_are_refused(places: list[RunLocation], name: str) -> None:
+def test_foreign_files_are_refused(places: list[LocalRunPaths], name: str) -> None:
     contents = RunManifest("one", NAME, 0, "step-00000001", {"run.json": 0, "config.toml": 0, name: 0})
     with pytest.raises(ConfigError, match="which no run has"):
         received_run.store_received_run(contents, lambda size_bytes: [], places[0])
@@ -233,13 +233,13 @@ def test_wrong_names_and_sizes_are_not_decoded(wrong: dict[str, object]) -> None
         msgspec.convert(good | wrong, RunManifest)
 
 
-def test_copy_larger_than_disk_is_refused(places: list[RunLocation]) -> None:
+def test_copy_larger_than_disk_is_refused(places: list[LocalRunPaths]) -> None:
     contents = RunManifest("one", NAME, 0, "step-00000001", {"run.json": 2**61, "config.toml": 0})
     with pytest.raises(HostError, match=r"needs [\d,.]+ MB"):
         received_run.store_received_run(contents, lambda size_bytes: [], places[0])
 
 
-def test_only_second_node_gets_copies_during_training(places: list[RunLocation]) -> None:
+def test_only_second_node_gets_copies_during_training(places: list[LocalRunPaths]) -> None:
     directory, notices = run(places[0], 10), SimpleQueue[str]()
     with job(*places[1:]) as nodes:
         copier = CheckpointReplicator(nodes, directory, notices.put, is_new=True)
@@ -252,20 +252,20 @@ def test_only_second_node_gets_copies_during_training(places: list[RunLocation])
 
 
 @pytest.mark.parametrize(("more", "kept"), [("", [3, 10]), ("keep = 3\n", [2, 3, 10])])
-def test_copy_keeps_as_many_checkpoints_as_run(places: list[RunLocation], more: str, kept: list[int]) -> None:
+def test_copy_keeps_as_many_checkpoints_as_run(places: list[LocalRunPaths], more: str, kept: list[int]) -> None:
     earlier = run(places[1], 1, 2, 3)
     copy(run(places[0], 10, more=more), places[1])
     assert saved_steps(earlier) == kept
 
 
-def test_copy_of_finished_run_has_no_checkpoints(places: list[RunLocation]) -> None:
+def test_copy_of_finished_run_has_no_checkpoints(places: list[LocalRunPaths]) -> None:
     earlier, directory = run(places[1], 10), run(places[0], 10)
     finish(directory, 24)
     copy(directory, places[1])
     assert ([listed.status for listed in list_runs(places[1].runs_directory)], saved_steps(earlier)) == (["done"], [])
 
 
-def test_other_run_with_same_name_is_not_overwritten(places: list[RunLocation]) -> None:
+def test_other_run_with_same_name_is_not_overwritten(places: list[LocalRunPaths]) -> None:
     other, directory = run(places[1], 5, run_id="other"), run(places[0], 10)
     copy(directory, places[1])
     save(directory, 20)
@@ -273,13 +273,13 @@ def test_other_run_with_same_name_is_not_overwritten(places: list[RunLocation]) 
     assert (saved_steps(other), saved_steps(places[1].runs_directory / f"{NAME}-2")) == ([5], [10, 20])
 
 
-def test_nothing_is_copied_to_node_with_shared_directory(places: list[RunLocation]) -> None:
+def test_nothing_is_copied_to_node_with_shared_directory(places: list[LocalRunPaths]) -> None:
     directory = run(places[0], 10)
-    assert copy(directory, RunLocation(places[0].runs_directory, places[1].script_path)) == []
+    assert copy(directory, LocalRunPaths(places[0].runs_directory, places[1].script_path)) == []
     assert [(listed.name, listed.status) for listed in list_runs(places[0].runs_directory)] == [(NAME, "running")]
 
 
-def test_failed_copy_is_warning(places: list[RunLocation], capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_copy_is_warning(places: list[LocalRunPaths], capsys: pytest.CaptureFixture[str]) -> None:
     directory = run(places[0], 10)
     places[1].runs_directory.parent.touch()
     assert copy(directory, places[1]) == []
@@ -302,9 +302,9 @@ def test_node_stores_copies_in_rank_0_location(tmp_path: Path) -> None:
     assert local_runs_directory({}, {"PACELINE_CONFIG": str(tmp_path / "missing.toml")}) == Path("runs")
 
 
-def test_run_with_other_arguments_is_not_fetched(places: list[RunLocation]) -> None:
+def test_run_with_other_arguments_is_not_fetched(places: list[LocalRunPaths]) -> None:
     run(places[0], 50, name=LATER, run_id="other", more='args = ["5"]\n')
     run(places[1], 10, more='args = ["1"]\n')
     run(places[2], 60, name=LATER, run_id="other", more='args = ["5"]\n')
     with job(*places[1:]) as nodes:
-        assert fetch_newest(nodes, places[0], lambda: None, ("1",)) == places[0].runs_directory / NAME
+        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None, ("1",)) == places[0].runs_directory / NAME

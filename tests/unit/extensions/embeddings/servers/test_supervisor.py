@@ -24,7 +24,7 @@ def test_host_deletes_only_own_unlocked_rows(tmp_path: Path, monkeypatch: pytest
     of_other_host = supervisor._create_locked_directory(tmp_path)
     monkeypatch.setattr(socket, "gethostname", lambda: "node")
     supervisor._create_locked_directory(tmp_path)
-    supervisor.delete_abandoned_rows(tmp_path)
+    supervisor.delete_abandoned_row_directories(tmp_path)
     assert list(tmp_path.iterdir()) == [of_other_host]
 
 
@@ -36,5 +36,5 @@ def test_rows_in_use_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, h
     if not has_locks:
         monkeypatch.setattr(fcntl, "flock", refuse)
     directory = supervisor._create_locked_directory(tmp_path)
-    supervisor.delete_abandoned_rows(tmp_path)
+    supervisor.delete_abandoned_row_directories(tmp_path)
     assert directory.is_dir()

@@ -14,7 +14,7 @@ from paceline.errors import ConfigError, WorkersLost
 from paceline.extensions.layouts.hosts.remote_stage import serve_remote_stage
 from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
 from paceline.extensions.layouts.hosts.stage_ring import StageListener, connect_to_stages
-from paceline.extensions.layouts.pipelined_model import pipeline_model
+from paceline.extensions.layouts.pipelined_model import install_model_pipeline
 from paceline.network.remote_tensor_channel import ChannelConnector
 from paceline.network.remote_tensors import RemoteTensor
 
@@ -104,7 +104,7 @@ def step(
     loss.backward()
     if stages is not None:
         away = set(map(id, stages.remote.parameters))
-        stages.remote.step_stages(0, optimizer, {0: 1.0})
+        stages.remote.step_stage_optimizers(0, optimizer, {0: 1.0})
         optimizer.param_groups[0]["params"] = [p for p in model.parameters() if id(p) not in away]
     optimizer.step()
     optimizer.param_groups[0]["params"] = list(model.parameters())
@@ -115,7 +115,7 @@ def step(
 def test_multi_host_model_trains_like_unsplit_model(stages: int, tied: bool, batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(tied=tied), build(tied=tied)
     there = ThreadStages([build(tied=tied) for _ in range(stages - 1)])
-    pipeline_model(model[0], stages, 4, lambda _: None, remote_starter=there)
+    install_model_pipeline(model[0], stages, 4, lambda _: None, remote_starter=there)
     for x in batches:
         step(*plain, x)
         step(*model, x, there)
@@ -138,7 +138,7 @@ def test_multi_host_model_trains_like_unsplit_model(stages: int, tied: bool, bat
 def test_script_writes_reach_remote_stages(batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(), build()
     there = ThreadStages([build()])
-    pipeline_model(model[0], 2, 1, lambda _: None, remote_starter=there)
+    install_model_pipeline(model[0], 2, 1, lambda _: None, remote_starter=there)
     other = Model().double().state_dict()
     for x in batches:
         step(*plain, x)
@@ -160,7 +160,7 @@ def test_remote_gradients_need_full_backward(batches: Iterator[torch.Tensor]) ->
     """With a penalty on all parameters, and with gradients that the script sets itself."""
     plain, model = build(), build()
     there = ThreadStages([build()])
-    pipeline_model(model[0], 2, 1, lambda _: None, remote_starter=there)
+    install_model_pipeline(model[0], 2, 1, lambda _: None, remote_starter=there)
     for number, x in enumerate(batches):
         for each in (plain[0], model[0]):
             output = each(x)["out"]
@@ -179,7 +179,7 @@ def test_remote_gradients_need_full_backward(batches: Iterator[torch.Tensor]) ->
 def test_reassigning_remote_buffer_is_rejected(batches: Iterator[torch.Tensor]) -> None:
     (plain, _), (model, _) = build(), build()
     there = ThreadStages([build()])
-    pipeline_model(model, 2, 1, lambda _: None, remote_starter=there)
+    install_model_pipeline(model, 2, 1, lambda _: None, remote_starter=there)
     model(x := next(batches))
     for each in (plain, model):
         each.get_buffer("layers.4.shift").copy_(torch.ones(8))
@@ -193,7 +193,7 @@ def test_reassigning_remote_buffer_is_rejected(batches: Iterator[torch.Tensor]) 
 def test_lost_stage_ends_worker_with_message(batches: Iterator[torch.Tensor]) -> None:
     model, optimizer = build()
     there = ThreadStages([build()])
-    pipeline_model(model, 2, 1, lambda _: None, remote_starter=there)
+    install_model_pipeline(model, 2, 1, lambda _: None, remote_starter=there)
     step(model, optimizer, next(batches), there)
     there.close()
     with pytest.raises(WorkersLost, match="a process that computes layers of this worker has ended"):
@@ -203,7 +203,7 @@ def test_lost_stage_ends_worker_with_message(batches: Iterator[torch.Tensor]) ->
 def test_run_may_start_with_evaluation(batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(), build()
     there = ThreadStages([build()])
-    pipeline_model(model[0], 2, 4, lambda _: None, remote_starter=there)
+    install_model_pipeline(model[0], 2, 4, lambda _: None, remote_starter=there)
     x = next(batches)
     with torch.no_grad():
         torch.testing.assert_close(model[0].eval()(x), plain[0].eval()(x), rtol=0, atol=1e-12)

@@ -67,10 +67,10 @@ def test_replicas_start_with_parameters_of_worker_0(stages: Stages) -> None:
 def test_step_gives_weighted_average_to_all_replicas(stages: Stages) -> None:
     asked = StageStep(0, [], ALL, {0: 1.0, 1: 3.0})
     idle = threading.Thread(target=lambda: stages.siblings[2].receive(stages.siblings[2].channels[0]))
-    other = threading.Thread(target=lambda: stages.siblings[1].reduce_and_execute(asked, gradients(8)))
+    other = threading.Thread(target=lambda: stages.siblings[1].average_then_step_or_norm(asked, gradients(8)))
     idle.start()
     other.start()
-    stages.server.reduce_and_execute(asked, gradients(4))
+    stages.server.average_then_step_or_norm(asked, gradients(4))
     other.join()
     idle.join()
     for values in stages.values.values():
@@ -80,7 +80,9 @@ def test_step_gives_weighted_average_to_all_replicas(stages: Stages) -> None:
 def test_step_without_worker_0_also_updates_worker_0(stages: Stages) -> None:
     asked = {1: StageStep(0, [], ALL, {1: 1.0, 2: 1.0}), 2: StageStep(0, [], bytes([1, 1, 1, 0]), {1: 1.0, 2: 1.0})}
     others = [
-        threading.Thread(target=stages.siblings[worker].reduce_and_execute, args=(asked[worker], gradients(value)))
+        threading.Thread(
+            target=stages.siblings[worker].average_then_step_or_norm, args=(asked[worker], gradients(value))
+        )
         for worker, value in ((1, 2.0), (2, 3.0))
     ]
     for thread in others:
@@ -95,8 +97,10 @@ def test_step_without_worker_0_also_updates_worker_0(stages: Stages) -> None:
 
 def test_all_replicas_get_norm_of_mean_gradient(stages: Stages) -> None:
     asked, found = GradientNormRequest(2.0, ALL, {0: 1.0, 2: 1.0}), []
-    other = threading.Thread(target=lambda: found.append(stages.siblings[2].reduce_and_execute(asked, gradients(6))))
+    other = threading.Thread(
+        target=lambda: found.append(stages.siblings[2].average_then_step_or_norm(asked, gradients(6)))
+    )
     other.start()
-    found.append(stages.server.reduce_and_execute(asked, gradients(2)))
+    found.append(stages.server.average_then_step_or_norm(asked, gradients(2)))
     other.join()
     assert found == [20, 20]
