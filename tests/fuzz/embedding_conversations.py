@@ -1,4 +1,5 @@
-"""Conversations with a row server, for ``tests/fuzz/decoders.py``: a worker's requests, and a server's answers."""
+"""Conversations with an embedding server, for ``tests/fuzz/decoders.py``: a worker's requests, and a server's
+answers."""
 
 from __future__ import annotations
 

@@ -265,7 +265,7 @@ def _tell(
 
 
 class _Server:
-    """Server 1, which has two exchanges: one in rounds, one with a log."""
+    """Server 1, which has two exchanges: one in steps, one with a log."""
 
     def __init__(self) -> None:
         self.is_spoilt = False

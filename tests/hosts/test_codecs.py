@@ -51,6 +51,6 @@ def test_codec_compresses_traffic_and_training_converges(pace: str, runner: Runn
     codec = make_codec("int4")
     assert codec is not None
     # Each step either the halves of two gradients and of their average, or one gradient and what comes back; and the
-    # parameters as they are once to begin with, and once at a pass's end.
+    # parameters as they are once to begin with, and once at an epoch's end.
     encoded, plain = 2 * codec.encoded_size_bytes(SIZE * SIZE), 4 * SIZE * SIZE
     assert ended.summary["bytes_sent"] < STEPS * encoded + 4 * plain

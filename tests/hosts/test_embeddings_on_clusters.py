@@ -1,4 +1,4 @@
-"""Claims about ``paceline.Embedding`` with torchrun and with Ray, on hosts that each have row servers."""
+"""Claims about ``paceline.Embedding`` with torchrun and with Ray, on hosts that each have embedding servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Claims about ``paceline.Embedding`` with ``--hosts``: row servers on several machines, any of which may be lost."""
+"""Claims about ``paceline.Embedding`` with ``--hosts``: embedding servers on several machines, any of which may be
+lost."""
 
 from __future__ import annotations
 
@@ -142,7 +143,7 @@ def test_partitioned_host_deletes_rows_and_run_restarts(make_hosts: MachineFacto
         for process in processes_on(machines.hosts[1])
         if "paceline:keeper" in process or "paceline:r" in process
     ]
-    machines.kill(1)  # its hand would wait for ten minutes
+    machines.kill(1)  # its agent would wait for ten minutes
     finish(machines)
 
 
@@ -155,7 +156,7 @@ def test_standby_resumes_with_rows_of_copied_checkpoint(make_hosts: MachineFacto
     machines.wait(lambda: "continues from the checkpoint of step" in machines.events(1), "the takeover")
     machines.await_steps(1, 2)
     assert hosts_with_rows(machines) == [0, 1, 2]
-    machines.lose(2)  # the new coordinator, too, outlives row servers
+    machines.lose(2)  # the new coordinator, too, outlives embedding servers
     machines.wait(lambda: "are lost; the run continues from" in machines.events(1), "the return to a checkpoint")
     for lost in (0, 2):
         shutil.rmtree(machines.disks[lost])

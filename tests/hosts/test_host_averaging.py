@@ -89,6 +89,6 @@ def test_killed_worker_on_either_host_loses_no_sample(
 @pytest.mark.long
 @pytest.mark.parametrize("every", [5, 6])
 def test_host_averaging_resumes_bit_exact(runner: Runner, hosts: tuple[Host, Host], every: int) -> None:
-    """From the middle of a pass, or its end; random numbers and buffers are those of each worker."""
+    """From the middle of an epoch, or its end; random numbers and buffers are those of each worker."""
     script = TRAINING.replace("int(sys.argv[1]), int(sys.argv[2])", "3, 0")
     assert_resume_is_bitwise_equal(runner, script, partial(start, runner, hosts), every=every)

@@ -1,4 +1,4 @@
-"""At the door: whatever strangers do there, links go on, memory does not grow, and it is told once in words."""
+"""At the endpoint: whatever strangers do there, links go on, memory does not grow, and it is told once in words."""
 
 from __future__ import annotations
 

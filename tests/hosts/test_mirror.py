@@ -67,7 +67,7 @@ def test_in_flight_gradient_of_dead_worker_is_dropped(runner: Runner, hosts: tup
 
 @pytest.mark.long
 def test_two_hosts_resume_bit_exact(runner: Runner, hosts: tuple[Host, Host]) -> None:
-    """From the middle of a pass; the coordinator's worker maps its memory and the other has a mirror of it, as
+    """From the middle of an epoch; the coordinator's worker maps its memory and the other has a mirror of it, as
     before."""
     pause_points.prepare(runner, [])
     runner.write("train.py", TRAINING.replace("int(sys.argv[1]), int(sys.argv[2])", "3, 0"))

@@ -1,7 +1,7 @@
-"""Gradients of several batches a step: none is left over at the end of a pass, and a push weighs as many samples as
+"""Gradients of several batches a step: none is left over at the end of an epoch, and a push weighs as many samples as
 have a gradient in it.
 
-The oracle is one process. In each round it steps with the mean of the gradients that the workers would have stepped
+The oracle is one process. In each step it steps with the mean of the gradients that the workers would have stepped
 with alone, weighted by samples.
 """
 
@@ -62,7 +62,7 @@ def train_single_process(rounds: Sequence[Sequence[Group]]) -> list[float]:
 
 
 def split_into_full_steps(batches: Sequence[Any], workers: int) -> Sequence[Any]:
-    """Cuts what is left for the last round into one batch for each worker, if each gets two samples."""
+    """Cuts what is left for the last step into one batch for each worker, if each gets two samples."""
     whole = len(batches) // workers * workers
     samples = sum(len(batch[0]) for batch in batches[whole:])
     if samples < 2 * workers:
@@ -73,7 +73,7 @@ def split_into_full_steps(batches: Sequence[Any], workers: int) -> Sequence[Any]
 
 
 def batches_by_step(batches: Sequence[Any], workers: int) -> list[list[Group]]:
-    """Returns the rounds of an epoch. Batches are dealt in turn, ``ACCUMULATION_STEPS`` of them are one step, and the
+    """Returns the steps of an epoch. Batches are dealt in turn, ``ACCUMULATION_STEPS`` of them are one step, and the
     rest is the last."""
     cut_batches = split_into_full_steps(batches, workers)
     parts = [cut_batches[rank::workers] for rank in range(workers)]
@@ -131,7 +131,7 @@ ZEROING: dict[str, Callable[[nn.Module, optim.Optimizer], None]] = {
 @pytest.mark.parametrize("how", ZEROING)
 def test_gradients_dropped_at_next_epoch_have_no_weight(how: str, elsewhere: bool) -> None:
     """There are six batches, and the last one is short. Worker 1 drops its gradient, so it weighs nothing in the first
-    round of the next pass."""
+    round of the next epoch."""
 
     def body(run: Any) -> list[float]:
         net, optimizer = model()
@@ -235,7 +235,7 @@ def test_batches_of_two_loaders_are_both_weighted() -> None:
 
 
 def test_leftover_gradients_count_in_next_step() -> None:
-    """The script asks for the length only before the pass, and worker 0 has more batches than worker 1."""
+    """The script asks for the length only before the epoch, and worker 0 has more batches than worker 1."""
 
     def body(run: Any) -> list[float]:
         net, optimizer = model()

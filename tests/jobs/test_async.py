@@ -61,7 +61,7 @@ def test_final_weight_is_sum_of_all_samples(
     workers: int, servers: int, pace: Pace, samples: int, batch: int, epochs: int, schedule: list[int]
 ) -> None:
     """SGD steps at rate 1 with the sum of the batch as gradient, in whole numbers. Sums of local steps are sent at the
-    end of a pass at the latest. All workers end with the same weight."""
+    end of an epoch at the latest. All workers end with the same weight."""
     turns = StepScheduler(workers, choose_by_indices(schedule))
 
     def body(run: Any) -> list[float]:

@@ -182,7 +182,7 @@ def test_worker_without_data_does_not_block(leaves: str, bound: int, servers: in
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("bound", [0, 1])
 def test_steps_of_past_epoch_do_not_block(bound: int, servers: int) -> None:
-    """Worker 1 leaves every pass after one batch of five. When the next pass begins, both clocks are set to the
+    """Worker 1 leaves every epoch after one batch of five. When the next epoch begins, both clocks are set to the
     highest."""
 
     def body(run: Any) -> list[int]:

@@ -47,7 +47,7 @@ def test_worker_has_all_updates_required_by_bound() -> None:
 
 
 def test_clock_catches_up_only_to_past_epoch() -> None:
-    """Each worker has three batches in each of two passes, but worker 1 leaves the first pass after one. It begins the
+    """Each worker has three batches in each of two epochs, but worker 1 leaves the first epoch after one. It begins the
     second after worker 0's first step there. If its clock were set to 4, as if it had taken that step, worker 0 could
     be s+1 steps ahead of it."""
 

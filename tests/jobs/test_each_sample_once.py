@@ -57,7 +57,7 @@ def test_each_sample_counts_once_per_epoch(
 def test_each_sample_is_in_one_sync_step_per_epoch(
     loader: str, samples: int, size: int, pace: Pace, assign: str, workers: int, servers: int
 ) -> None:
-    """A round averages, so the weights cannot count the samples. The test counts the samples of every step that was
+    """A step averages, so the weights cannot count the samples. The test counts the samples of every step that was
     taken."""
 
     def body(run: Any) -> tuple[list[list[int]], float]:
@@ -106,7 +106,7 @@ def test_accumulated_batches_count_once(pace: Pace) -> None:
 @pytest.mark.parametrize("assign", ["lease", "round_robin"])
 def test_batches_dropped_by_quorum_are_retried(assign: str) -> None:
     """The gradient is 1 in the places of a batch. The mean of two batches of equal size has 1/2 there. So every sample
-    has 1/2 in the end, or 1 if its round had a single push."""
+    has 1/2 in the end, or 1 if its step had a single push."""
     samples, size = 48, 2
     counted: list[int] = []
 
@@ -123,7 +123,7 @@ def test_batches_dropped_by_quorum_are_retried(assign: str) -> None:
     weights = run_job(body, workers=3, pace=Quorum(2), assign=assign)
     assert all(torch.equal(weight, weights[0]) for weight in weights)
     assert set(weights[0].tolist()) <= {0.5, 1.0}
-    alone = int((weights[0] == 1.0).sum()) // size  # batches in rounds of one push
+    alone = int((weights[0] == 1.0).sum()) // size  # batches in steps of one push
     assert len(set(counted)) == 1
     assert counted[0] == alone + (samples // size - alone) // 2
 

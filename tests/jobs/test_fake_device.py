@@ -94,7 +94,7 @@ def steps_with_state(device: str, make: Callable[[list[nn.Parameter]], optim.Opt
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("pace", [Sync(), Local(8)], ids=str)
 @pytest.mark.usefixtures("_by_gloo")
-@pytest.mark.local_workers  # calls the keeper, which would wait for this script if its worker were remote
+@pytest.mark.local_workers  # calls the supervisor, which would wait for this script if its worker were remote
 def test_loaded_state_moves_to_parameter_device(
     pace: Pace, make: Callable[[list[nn.Parameter]], optim.Optimizer]
 ) -> None:

@@ -371,7 +371,7 @@ def test_worker_may_have_no_batch_in_any_epoch() -> None:
 
 @pytest.mark.parametrize("pace", ["sync", "async", "local:2", "async:2"])
 def test_worker_without_batches_waits_for_mid_epoch_evaluation(pace: str) -> None:
-    """Worker 0 finds the first pass empty, before anything has shown that it is for training. Worker 1 has nothing to
+    """Worker 0 finds the first epoch empty, before anything has shown that it is for training. Worker 1 has nothing to
     evaluate, so at times all workers wait."""
     passed = [0, 0]
 

@@ -36,14 +36,14 @@ class Weight:
 
 
 class DeadlockError(Exception):
-    """Raised when all workers wait at the ends of passes, for each other."""
+    """Raised when all workers wait at the ends of epochs, for each other."""
 
 
 _asked: dict[int, dict[int, Callable[[], Any]]] = {}  # by job: what each of its workers waits for
 
 
 def detect_deadlock(run: Any) -> None:
-    """Raises Stuck instead of hanging, once every worker waits at the end of a pass and none may continue."""
+    """Raises Stuck instead of hanging, once every worker waits at the end of an epoch and none may continue."""
     run_state, rank = local_runtime(run).context.run_state, run.rank
     waiting = _asked.setdefault(id(local_runtime(run).context.job), {})
     wait = run_state.wait_until
@@ -295,7 +295,7 @@ def test_every_assignment_trains_all_samples_in_lockstep(assign: str, servers: i
 
 @pytest.mark.parametrize(("first", "second"), [(4, 7), (7, 4), (5, 5)])
 def test_zipped_loaders_restart_on_all_workers(first: int, second: int) -> None:
-    """``zip`` leaves the longer one in the middle of its pass; the next pass begins anew on all workers."""
+    """``zip`` leaves the longer one in the middle of its epoch; the next epoch begins anew on all workers."""
 
     def body(run: Any) -> tuple[list[int], float]:
         weight = Weight()

@@ -33,7 +33,7 @@ from tests.support.jobs.pacing import (
 )
 
 BATCH = 4
-UNEVEN = BATCH * 9 + 1  # a short batch, and a last round without some of the workers
+UNEVEN = BATCH * 9 + 1  # a short batch, and a last step without some of the workers
 Outer = Callable[[Tensors, Tensors], Tensors]  # (shared parameters, mean of shared - own) -> the next
 
 
@@ -68,8 +68,8 @@ def train_reference(
 ) -> Tensors:
     """Trains one copy with its own optimizer for each worker.
 
-    After ``every`` steps (a number, or one for each period), or at the end of its part of a pass, the workers that have
-    trained since then meet. The mean of (shared - own), weighted by samples, is the gradient of the outer step.
+    After ``every`` steps (a number, or one for each period), or at the end of its part of an epoch, the workers that
+    have trained since then meet. The mean of (shared - own), weighted by samples, is the gradient of the outer step.
     """
     models = [copy.deepcopy(common) for _ in range(workers)]
     optimizers = [make(model.parameters()) for model in models]
@@ -111,7 +111,7 @@ def test_sgd_averaged_every_step_equals_sync(workers: int, servers: int, samples
 @pytest.mark.parametrize("every", [2, 3, 100])
 @pytest.mark.parametrize(("name", "servers"), CASES)
 def test_average_is_weighted_by_samples(name: str, servers: int, every: int) -> None:
-    """Each with an optimizer of its own, whose state it keeps; a period ends early at the end of a pass."""
+    """Each with an optimizer of its own, whose state it keeps; a period ends early at the end of an epoch."""
     workers, model, data, make = 2, make_model(), make_data(UNEVEN), OPTIMIZERS[name]
     expected = train_reference(model, make, make_batches(data, BATCH), workers, every, MeanOuterStep(), epochs=2)
     body = train(model, make, data, batch=BATCH, epochs=2)
@@ -174,7 +174,7 @@ def test_single_worker_matches_plain_loop(name: str, servers: int, every: int) -
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("name", ["sgd", "adamw"])
 def test_nesterov_matches_diloco(name: str, workers: int, servers: int, lr: float, momentum: float) -> None:
-    """There are several rounds, so that the momentum counts. Some workers are not in the last round of a pass."""
+    """There are several steps, so that the momentum counts. Some workers are not in the last step of an epoch."""
     model, data, make = make_model(), make_data(UNEVEN), OPTIMIZERS[name]
     expected = train_reference(model, make, make_batches(data, BATCH), workers, 2, DiLoCo(lr, momentum), epochs=2)
     body = train(model, make, data, batch=BATCH, epochs=2)

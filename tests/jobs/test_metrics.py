@@ -1,4 +1,4 @@
-"""Rows of workers become one record a round, in order, weighted by samples."""
+"""Rows of workers become one record a step, in order, weighted by samples."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_step_waits_for_earlier_incomplete_steps() -> None:
 
 
 def test_step_waits_for_earlier_unreported_steps() -> None:
-    """Worker 0 was alone in round 1, and reports later than worker 1, which was alone in round 2."""
+    """Worker 0 was alone in step 1, and reports later than worker 1, which was alone in step 2."""
     merger = MetricsMerger(started_s=0.0)
     merger.add_rows(row(2, 1), 0)
     assert steps(merger) == []
@@ -279,7 +279,7 @@ def test_slow_worker_causes_no_duplicate_step_after_death() -> None:
     merger.add_rows(row(1, 2) + row(1, 2) + row(2, 2), 0)
     merger.record_worker_death(1)
     assert steps(merger) == [1]
-    merger.add_rows(row(2, 2) + row(3, 2), 1)  # of its newcomer
+    merger.add_rows(row(2, 2) + row(3, 2), 1)  # of its joining worker
     merger.add_rows(row(4, 2) + row(4, 2) + row(5, 2), 0)
     assert steps(merger) == [2]  # there may be more of 3
     merger.add_rows(row(3, 2) + row(5, 2), 1)
@@ -292,7 +292,7 @@ def test_steps_wait_for_earlier_steps_of_slow_worker() -> None:
     merger.add_rows(row(1, 2), 1)
     assert steps(merger) == [1]
     merger.record_worker_death(1)
-    merger.add_rows(row(4, 1) + row(5, 1), 1)  # of its newcomer, when worker 0 had nothing more to read
+    merger.add_rows(row(4, 1) + row(5, 1), 1)  # of its joining worker, when worker 0 had nothing more to read
     assert steps(merger) == []
     merger.add_rows(row(2, 2) + row(3, 1), 0)
     assert steps(merger) == [2, 3, 4, 5]

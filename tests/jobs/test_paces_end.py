@@ -71,7 +71,7 @@ def script(
 ) -> Callable[[Any], WorkerRecord]:
     """SGD of rate 1 with a gradient of -1: at async and bounded the weight counts pushes, elsewhere rounds.
 
-    ``loss(pass)`` is logged. ``leaves(rank, pass, batch)`` says whether a worker leaves "the pass" or "the script".
+    ``loss(pass)`` is logged. ``leaves(rank, pass, batch)`` says whether a worker leaves "the epoch" or "the script".
     """
 
     def body(run: Any) -> WorkerRecord:
@@ -140,7 +140,7 @@ def test_step_limit_gives_same_samples_at_every_pace(
         if pace.outer_lr == 1.0:
             assert total == pytest.approx(steps, rel=1e-12)
     else:
-        assert total == pytest.approx(steps, rel=1e-12)  # the mean of gradients of -1, in each round
+        assert total == pytest.approx(steps, rel=1e-12)  # the mean of gradients of -1, in each step
 
 
 @pytest.mark.sampled
@@ -168,7 +168,7 @@ def test_step_limit_stops_mid_epoch_without_schedule(workers: int, servers: int,
 @servers_or_none
 @pytest.mark.parametrize("samples", [1, 7, 8])
 def test_epoch_limit_applies_to_all_workers(samples: int, servers: int, pace: Pace) -> None:
-    """Each worker has its part of three passes, and no more."""
+    """Each worker has its part of three epochs, and no more."""
     results = on_workers(script(9, samples), servers=servers, pace=pace, epochs=3)
     assert all(seen.over for seen in results)
     for rank, seen in enumerate(results):
@@ -195,7 +195,7 @@ def test_low_loss_at_epoch_end_stops_all_workers(servers: int, pace: Pace) -> No
 @every_pace
 @servers_or_none
 def test_patience_stops_all_workers_after_same_epoch(servers: int, pace: Pace) -> None:
-    """The best loss is that of the first pass; two looks without a better one end the run with the third."""
+    """The best loss is that of the first epoch; two looks without a better one end the run with the third."""
     losses = [1.0, 2.0, 2.5, 2.4, 2.6, 2.7]
     results = on_workers(script(6, 8, loss=lambda number: losses[number]), servers=servers, pace=pace, patience=2)
     assert all(seen.over for seen in results)
@@ -216,7 +216,7 @@ def test_mid_epoch_loss_check_stops_all_workers(pace: Pace) -> None:
 @every_pace
 @servers_or_none
 def test_ctrl_c_stops_all_workers(servers: int, pace: Pace) -> None:
-    """Worker 1 sets the interrupt within a pass, after its fourth step."""
+    """Worker 1 sets the interrupt within an epoch, after its fourth step."""
 
     def body(run: Any) -> str:
         def interrupt(rank: int, number: int, index: int) -> str:
@@ -302,7 +302,7 @@ def _exited_in_last_epoch(early: dict[tuple[int, int], int], passes: int, what: 
 @servers_or_none
 @pytest.mark.parametrize("leaver", [0, 1])
 def test_training_continues_after_one_worker_exits(leaver: int, servers: int, pace: Pace) -> None:
-    """Each of two workers has six batches a pass, and one leaves after its second. All twelve steps of the other
+    """Each of two workers has six batches an epoch, and one leaves after its second. All twelve steps of the other
     count."""
     body = script(2, 12, leaves=lambda rank, _, index: "the script" if (rank, index) == (leaver, 1) else "")
     results = on_workers(body, servers=servers, pace=pace)
@@ -379,7 +379,7 @@ def test_parameters_are_identical_at_step_limit(steps: int, servers: int, pace: 
 def test_last_push_reaches_all_workers_without_loader(
     pace: Pace, servers: int, steps: int, schedule: list[int]
 ) -> None:
-    """There is no end of a pass to meet at. A worker that learns of the end copies what others have pushed until
+    """There is no end of an epoch to meet at. A worker that learns of the end copies what others have pushed until
     then."""
     turns = StepScheduler(3, choose_by_indices(schedule))
 

@@ -170,7 +170,7 @@ def test_parameters_are_worker_local_tensors(pace: Any) -> None:
 
 @pytest.mark.parametrize("servers", [0, 1])
 def test_edit_after_last_step_reaches_workers_without_batch(servers: int) -> None:
-    """5 batches for 3 workers: in the last round of an epoch worker 2 has none."""
+    """5 batches for 3 workers: in the last step of an epoch worker 2 has none."""
 
     def body(run: Any) -> float:
         weight = nn.Parameter(torch.zeros(1, dtype=torch.float64))

@@ -1,4 +1,4 @@
-"""A loader with ``coming`` tells each batch one batch early, and training is the same as without."""
+"""A loader with ``prefetch_hook`` tells each batch one batch early, and training is the same as without."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.support.jobs.sample_counts import EPOCHS, LOADERS, Stream, assert_cou
 
 
 class RecordingRun:
-    """A run whose wrapped loaders have ``coming``. ``calls``: "c3" for ``coming`` and "s3" for ``seen``, if the batch
-    begins with sample 3."""
+    """A run whose wrapped loaders have ``prefetch_hook``. ``calls``: "c3" for ``prefetch_hook`` and "s3" for ``seen``,
+    if the batch begins with sample 3."""
 
     def __init__(self, run: Any) -> None:
         self._run = run

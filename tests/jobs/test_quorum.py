@@ -1,4 +1,4 @@
-"""Pace quorum: the first k pushes close a round, and the other workers continue with its result."""
+"""Pace quorum: the first k pushes close a step, and the other workers continue with its result."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_late_push_is_dropped_and_worker_gets_latest_parameters(servers: int) ->
 def test_step_has_k_pushes_or_all_remaining_workers(
     steps_and_count: tuple[list[int], int], servers: int, schedule: list[int]
 ) -> None:
-    """Every push is either in exactly one round, or reported as dropped. Each worker's gradient is 12, which 1, 2, 3
+    """Every push is either in exactly one step, or reported as dropped. Each worker's gradient is 12, which 1, 2, 3
     and 4 divide without a remainder."""
     steps, count = steps_and_count
     workers = len(steps)
@@ -128,7 +128,7 @@ def test_step_has_k_pushes_or_all_remaining_workers(
     for worker in range(workers):
         assert sum(worker in entry.members for entry in entries) == sum(used for _, used in results[worker])
         assert len(results[worker]) == steps[worker]
-    # Who is in the last round has seen what it left: 12 / (pushes of the round) for each of its members.
+    # Who is in the last step has seen what it left: 12 / (pushes of the step) for each of its members.
     expected = [
         sum(12 // len(entry.members) for entry in entries if worker in entry.members) for worker in range(workers)
     ]

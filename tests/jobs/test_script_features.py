@@ -194,7 +194,7 @@ def test_model_copies_are_independent_of_run(pace: Pace) -> None:
 
 @servers_or_none
 def test_training_continues_with_optimizer_state_loaded_after_wrap(servers: int) -> None:
-    """The oracle is a plain loop that stops after one pass, saves, and continues in another process."""
+    """The oracle is a plain loop that stops after one epoch, saves, and continues in another process."""
     plain = copy.deepcopy(MODEL)
     steps = optim.Adam(plain.parameters(), lr=0.01)
     loader = DataLoader(TensorDataset(X, Y), batch_size=4)

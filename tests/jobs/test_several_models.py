@@ -228,7 +228,7 @@ def test_final_local_steps_are_averaged_without_loader(ends: str, servers: int) 
 def test_step_count_continues_across_models(
     script: Callable[[Wrap, int], Tensors], steps: int, pace: str, servers: int
 ) -> None:
-    """``steps``: how many steps one worker of three takes in all passes. The two steps of a GAN for each batch count as
+    """``steps``: how many steps one worker of three takes in all epochs. The two steps of a GAN for each batch count as
     one."""
 
     def body(run: Any) -> int:

@@ -237,7 +237,7 @@ def test_uneven_batches_are_weighted_by_samples(servers: int) -> None:
     def body(run: Any) -> Any:
         return train(run, copy.deepcopy(model), OPTIMIZERS["adagrad"], data)[0]
 
-    alone, _ = train(None, make_model(), OPTIMIZERS["adagrad"], data, batch=BATCH + 3)  # one round: 8 and 3 samples
+    alone, _ = train(None, make_model(), OPTIMIZERS["adagrad"], data, batch=BATCH + 3)  # one step: 8 and 3 samples
     assert_close(run_job(body, workers=2, servers=servers)[0], alone)
 
 

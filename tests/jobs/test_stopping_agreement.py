@@ -25,7 +25,7 @@ Loss = Callable[[Any, int, int], float]  # (run, pass, batch) -> what the script
 
 @dataclass
 class WorkerRecord:
-    """What one worker saw: the rounds of its steps, by pass."""
+    """What one worker saw: the steps of its steps, by pass."""
 
     steps: list[list[int]] = field(default_factory=list)
     contributors: list[tuple[int, ...]] = field(default_factory=list)
@@ -34,7 +34,7 @@ class WorkerRecord:
 
     @property
     def rounds(self) -> list[int]:
-        """The rounds that it took part in. A step after the end of training is in none."""
+        """The steps that it took part in. A step after the end of training is in none."""
         return sorted({number for numbers in self.steps for number in numbers})
 
 
@@ -55,7 +55,7 @@ def index_loader(count: int, batch_size: int = 1) -> DataLoader[Any]:
 
 
 def make_slow(run: Any, behind: int) -> None:
-    """Makes this worker pause after its rounds and barriers from now on, as long as worker ``behind`` can continue
+    """Makes this worker pause after its steps and barriers from now on, as long as worker ``behind`` can continue
     alone."""
     run_state, me = local_runtime(run).context.run_state, run.rank
     wait = run_state.wait_until
@@ -84,7 +84,7 @@ def make_slow(run: Any, behind: int) -> None:
                 if run_state.max_servers
                 else [memory.last_applied_step[me], memory.last_applied_step[behind]]
             )
-            if min(stepped) >= memory.last_pushed_step[me] > 0:  # else the other one waits for this round as well
+            if min(stepped) >= memory.last_pushed_step[me] > 0:  # else the other one waits for this step as well
                 wait(can_go_no_further)
         return answer
 
@@ -92,7 +92,7 @@ def make_slow(run: Any, behind: int) -> None:
 
 
 def step_and_record(run: Any, weight: Weight, seen: WorkerRecord) -> None:
-    """Steps, and records the round that the step was in, if any."""
+    """Steps, and records the step that the step was in, if any."""
     before = run.worker.runtime.finished
     weight.step()
     if not before:
@@ -113,8 +113,8 @@ def train_epochs(
     evaluates: int = 0,
     last: Callable[[int], int] = lambda rank: 10**9,
 ) -> Callable[[Any], WorkerRecord]:
-    """A training loop. ``slow`` is (worker, behind whom); ``leaves(rank, pass, batch)`` breaks out of a pass after that
-    batch; ``evaluates`` loops over a second loader follow each pass; ``last(rank)`` is a worker's last pass."""
+    """A training loop. ``slow`` is (worker, behind whom); ``leaves(rank, pass, batch)`` breaks out of an epoch after
+    that batch; ``evaluates`` loops over a second loader follow each epoch; ``last(rank)`` is a worker's last epoch."""
 
     def body(run: Any) -> WorkerRecord:
         weight, seen = Weight(), WorkerRecord()
@@ -149,7 +149,7 @@ def train_without_loader(run: Any, loss: Loss, rounds: int, seen: WorkerRecord) 
 
 
 def all_steps(results: list[WorkerRecord]) -> list[int]:
-    """Returns the rounds of the run. Fails unless every worker was in all of them."""
+    """Returns the steps of the run. Fails unless every worker was in all of them."""
     assert all(result.rounds == results[0].rounds for result in results), [result.rounds[-3:] for result in results]
     return results[0].rounds
 
@@ -164,7 +164,7 @@ SLOW = [None, (1, 0), (0, 1)]
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("slow", SLOW)
 def test_mid_epoch_check_uses_losses_of_same_step(slow: tuple[int, int] | None, servers: int) -> None:
-    """Up to the check worker 0 has a loss of 10 in each round and worker 1 none: the mean is 5, far from the goal.
+    """Up to the check worker 0 has a loss of 10 in each step and worker 1 none: the mean is 5, far from the goal.
     After it worker 0 has none either. A worker that checks late must not use worker 0's next push instead."""
 
     def body(run: Any) -> WorkerRecord:
@@ -182,7 +182,7 @@ def test_mid_epoch_check_uses_losses_of_same_step(slow: tuple[int, int] | None, 
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("slow", SLOW)
 def test_interrupt_stops_all_workers_in_same_step(slow: tuple[int, int] | None, servers: int) -> None:
-    """It comes after the fast worker's fourth round, before the slow one has noticed that the round is over."""
+    """It comes after the fast worker's fourth step, before the slow one has noticed that the step is over."""
 
     def body(run: Any) -> WorkerRecord:
         seen, fast = WorkerRecord(), 1 - slow[0] if slow else 0
@@ -245,7 +245,7 @@ def test_losses_of_exited_worker_expire() -> None:
 @pytest.mark.parametrize("count", [2, 7, 9])
 @pytest.mark.parametrize("slow", [None, (2, 0), (0, 1)])
 def test_uneven_data_stops_in_same_step(count: int, slow: tuple[int, int] | None) -> None:
-    """Some workers are out of data in the last round of a pass, or always."""
+    """Some workers are out of data in the last step of an epoch, or always."""
     body = train_epochs(9, lambda run, number, _: 10.0 - number, count=count, slow=slow)
     results = run_job(body, workers=3, until_loss=7.5)
     a_pass = -(-count // 3)
@@ -262,7 +262,7 @@ def test_uneven_data_stops_in_same_step(count: int, slow: tuple[int, int] | None
 @pytest.mark.parametrize("slow", SLOW)
 @pytest.mark.parametrize("steps", [1, 4, 6, 9])
 def test_step_limit_counts_global_steps(steps: int, slow: tuple[int, int] | None, servers: int) -> None:
-    """Seven batches for two workers: worker 1 is not in rounds 4, 8 and so on, and the run may end in one of those."""
+    """Seven batches for two workers: worker 1 is not in steps 4, 8 and so on, and the run may end in one of those."""
     fast, other = run_job(train_epochs(9, lambda *_: 0.0, count=7, slow=slow), servers=servers, steps=steps)
     assert fast.rounds == list(range(1, steps + 1))
     assert other.rounds == [number for number in fast.rounds if number % 4]
@@ -299,8 +299,8 @@ def test_iteration_without_steps_is_no_epoch(before: str) -> None:
 
 
 def test_evaluation_during_steps_of_others_is_not_training() -> None:
-    """Worker 1 leaves pass 1 early and evaluates while worker 0 still trains. The rounds that pass meanwhile are not
-    worker 1's, so its passes over the second loader do not count as epochs."""
+    """Worker 1 leaves pass 1 early and evaluates while worker 0 still trains. The steps that pass meanwhile are not
+    worker 1's, so its epochs over the second loader do not count as epochs."""
     body = train_epochs(5, lambda *_: 0.0, evaluates=2, leaves=lambda rank, number, index: rank == 1 and index == 0)
     stayed, left_early = run_job(body, epochs=3)
     assert [len(steps) for steps in stayed.steps] == [4, 4, 4, 0, 0]
@@ -317,9 +317,9 @@ def test_evaluation_after_stop_is_complete(how: dict[str, int]) -> None:
 
 @pytest.mark.parametrize("servers", [0, 2])
 def test_workers_agree_on_contributors(servers: int) -> None:
-    """Worker 0 leaves its pass after round 1, and steps outside of it in round 2, with worker 1. Worker 2 is out of
-    data and waits for worker 1 to end the pass. Then it may push round 3 before worker 0 has read which workers were in
-    round 2."""
+    """Worker 0 leaves its epoch after round 1, and steps outside of it in step 2, with worker 1. Worker 2 is out of
+    data and waits for worker 1 to end the epoch. Then it may push round 3 before worker 0 has read which workers were
+    in round 2."""
 
     def body(run: Any) -> list[tuple[int, tuple[int, ...]]]:
         weight = Weight()

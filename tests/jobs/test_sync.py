@@ -97,7 +97,7 @@ def test_shard_count_does_not_change_result(name: str) -> None:
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("servers", [0, 2])
 def test_uneven_batches_are_weighted_by_samples(workers: int, servers: int) -> None:
-    """The last round has short batches, or workers without any; the plain mean must fail the same test."""
+    """The last step has short batches, or workers without any; the plain mean must fail the same test."""
     samples = BATCH * workers * 2 + BATCH + 3
     data, model, make = make_data(samples), make_model(), OPTIMIZERS["momentum"]
 

@@ -38,7 +38,7 @@ class Summing:
 def loop(
     passes: int, batch_size: int = 2, count: int = 22, leave: Callable[[int, int, int], bool] | None = None
 ) -> Any:
-    """A training loop of ``passes``; ``leave(rank, pass, batch)`` breaks out of a pass."""
+    """A training loop of ``passes``; ``leave(rank, pass, batch)`` breaks out of an epoch."""
 
     def body(run: Any) -> Seen:
         model = Summing()
@@ -79,13 +79,13 @@ def test_step_limit_stops_all_workers_in_same_step(workers: int, steps: int) -> 
 def test_epoch_after_stop_has_one_batch_and_no_updates() -> None:
     (result, _) = run_job(loop(6), workers=2, epochs=2)
     assert [len(drawn) for drawn in result["drawn"]] == [12, 12, 2, 2, 2, 2]
-    assert result["end"] == 12  # 11 batches for 2 workers are 6 rounds a pass
+    assert result["end"] == 12  # 11 batches for 2 workers are 6 rounds an epoch
 
 
 def test_until_loss_and_patience_end_all_workers_together() -> None:
     falling = run_job(loop(20), workers=3, until_loss=1e9)
-    assert {result["end"] for result in falling} == {4}  # the first look is at the end of the first pass
-    level = run_job(loop(20), workers=2, patience=3)  # the loss is the same in every pass
+    assert {result["end"] for result in falling} == {4}  # the first look is at the end of the first epoch
+    level = run_job(loop(20), workers=2, patience=3)  # the loss is the same in every epoch
     assert {result["end"] for result in level} == {6 * 4}
 
 
@@ -94,7 +94,7 @@ def test_early_break_does_not_block(servers: int) -> None:
     together = run_job(loop(3, leave=lambda rank, number, index: index == 1), workers=2, servers=servers)
     assert {result["end"] for result in together} == {6}
     alone = run_job(loop(3, leave=lambda rank, number, index: rank == 1 and index == 1), workers=3, servers=servers)
-    assert alone[0]["weight"] == alone[2]["weight"]  # worker 1 has left its last pass, and the run, before them
+    assert alone[0]["weight"] == alone[2]["weight"]  # worker 1 has left its last epoch, and the run, before them
 
 
 def test_training_continues_after_worker_exits_early() -> None:

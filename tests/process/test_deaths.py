@@ -11,7 +11,7 @@ import pytest
 from tests.support.processes import kills
 from tests.support.processes.runner import CommandResult, Runner, await_death, open_pids
 
-# Dies in a state that is told on its command line. Worker 1 has fewer batches than worker 0 in every pass.
+# Dies in a state that is told on its command line. Worker 1 has fewer batches than worker 0 in every epoch.
 DYING = """
 import ctypes
 import json
@@ -277,7 +277,7 @@ for (x,) in loader:
 
 @pytest.mark.slow
 def test_period_ends_in_step_where_worker_died(runner: Runner) -> None:
-    """Nobody else can close that round."""
+    """Nobody else can close that step."""
     options = ["--pace", "local:2", "--assign", "round_robin", "--restarts", "1"]
     ended = runner.run(DYING_IN_A_ROUND, *options)
     assert ended.code == 0, ended.err

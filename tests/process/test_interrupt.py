@@ -1,4 +1,4 @@
-"""Ctrl-C: the first lets the round finish and the script clean up, the second is obeyed at once."""
+"""Ctrl-C: the first lets the step finish and the script clean up, the second is obeyed at once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.processes import kills
 from tests.support.processes.endless_script import ENDLESS
 from tests.support.processes.runner import CommandResult, Runner, RunningCommand
 
-# Tells when the zygote has begun to import torch; nothing else could be seen of that from outside.
+# Tells when the fork server has begun to import torch; nothing else could be seen of that from outside.
 REPORTING = """
 import sys
 
@@ -44,7 +44,7 @@ def press_until_ended(running: RunningCommand) -> CommandResult:
 
 
 def start_until_forkserver(runner: Runner) -> RunningCommand:
-    """A run whose zygote has just begun."""
+    """A run whose fork server has just begun."""
     runner.write("sitecustomize.py", REPORTING)
     running = runner.start_run(ENDLESS, PYTHONPATH=f"{ROOT}:{runner.cwd}")
     running.wait_for_output("the zygote has begun")

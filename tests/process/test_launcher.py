@@ -42,7 +42,7 @@ def test_killed_launcher_leaves_no_process_and_run_resumes(options: str, runner:
     with pause_points.paused_at(runner, running, 20) as events:
         events.wait_for_output(" saved in ")
         others = open_pids(running.descendant_pids())
-        assert len(others) == 3 + ("--servers 1" in options)  # the zygote and two workers
+        assert len(others) == 3 + ("--servers 1" in options)  # the fork server and two workers
         running.signal(signal.SIGKILL)
         await_death(others)
     killed = running.end()
@@ -90,7 +90,7 @@ def test_workers_exit_with_launcher_despite_surviving_child(runner: Runner) -> N
     running.wait_for_output("\n")
     child = int(running.out.partition("the child is ")[2].split()[0])
     others = open_pids(pid for pid in running.descendant_pids() if pid != child)
-    assert len(others) == 3  # the zygote and two workers
+    assert len(others) == 3  # the fork server and two workers
     running.signal(signal.SIGKILL)
     await_death(others)
     os.kill(child, signal.SIGKILL)
@@ -128,7 +128,7 @@ def test_slow_watcher_does_not_block_and_watcher_error_propagates(tmp_path: Path
 
 @pytest.mark.slow
 def test_run_survives_file_size_limit_and_writes_backlog(runner: Runner) -> None:
-    """From the first round on, no file of the launcher may be larger than 10 KB, until it has said so."""
+    """From the first step on, no file of the launcher may be larger than 10 KB, until it has said so."""
     running = runner.start_run(ENDLESS)
     running.wait_for_output("round 1\n")
     limits = resource.prlimit(running.pid, resource.RLIMIT_FSIZE)

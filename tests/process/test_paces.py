@@ -63,7 +63,7 @@ def printed_json(text: str, word: str) -> Any:
 
 
 def assert_loss_falls(ended: CommandResult) -> None:
-    """Fails unless the loss of the last pass is well below that of the first."""
+    """Fails unless the loss of the last epoch is well below that of the first."""
     losses = [metric["loss"] for metric in ended.metrics]
     quarter = len(losses) // 4
     assert sum(losses[-quarter:]) < 0.8 * sum(losses[:quarter]), losses
@@ -76,7 +76,7 @@ LINES = {
     ("bounded:1", 1): BATCHES // WORKERS,
     ("async", 0): BATCHES // WORKERS,
     ("async", 1): BATCHES // WORKERS,
-    ("local:5", 1): PASSES * 3,  # 5, 5 and the 2 that are left in a pass of 12
+    ("local:5", 1): PASSES * 3,  # 5, 5 and the 2 that are left in an epoch of 12
     ("local:4:nesterov", 0): PASSES * 3,
 }
 

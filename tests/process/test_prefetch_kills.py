@@ -1,4 +1,4 @@
-"""Loaders with ``coming`` read one batch ahead. Each sample still counts once, through kills and resumes."""
+"""Loaders with ``prefetch_hook`` read one batch ahead. Each sample still counts once, through kills and resumes."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ def run_training(runner: Runner, *options: str, args: list[str]) -> CommandResul
 
 
 @pytest.mark.parametrize(
-    ("options", "stop_at"),  # in the first pass, or in the third
+    ("options", "stop_at"),  # in the first epoch, or in the third
     [
         ("--pace sync", 7),
         pytest.param("--pace local:3", 30, marks=pytest.mark.long),
@@ -32,7 +32,7 @@ def run_training(runner: Runner, *options: str, args: list[str]) -> CommandResul
     ],
 )
 def test_ctrl_c_and_resume_is_bit_exact(options: str, stop_at: int, runner: Runner) -> None:
-    """After Ctrl-C in the middle of a pass of 12 steps."""
+    """After Ctrl-C in the middle of an epoch of 12 steps."""
     whole = run_training(runner, *options.split(), args=["4", "0"])
     expected = final_values(whole)
     first = interrupt_run(runner, TRAINING, *options.split(), args=["4", str(stop_at)], place=stop_at)
@@ -191,7 +191,7 @@ def test_worker_0_end_of_epoch_code_runs_once(how: str, stop_at: int, runner: Ru
     assert (runner.cwd / "marks").read_text() == "0 1 2 3 4 5 "
 
 
-# Behind a pass of ten rounds, before the batches that are left of the next one.
+# Behind an epoch of ten rounds, before the batches that are left of the next one.
 ASKED_EARLY = """
 import os
 import signal

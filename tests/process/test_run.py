@@ -152,7 +152,7 @@ def test_run_records_metadata_and_saved_config_reruns(runner: Runner) -> None:
     assert all(set(process) == {"role", "rank", "pid", "host"} for process in info["processes"])
     assert len({process["host"] for process in info["processes"]}) == 1
 
-    # Worker 0's other values are kept; every sample is used once a pass.
+    # Worker 0's other values are kept; every sample is used once an epoch.
     batches = [printed_json(first.out, "batch"), printed_json(first.log(1), "batch")]
     assert [metric["step"] for metric in first.metrics] == [*range(1, rounds + 1)]
     assert [metric["values"] for metric in first.metrics] == [{"double": 2 * loss} for loss, _ in batches[0]]
@@ -294,7 +294,7 @@ def test_barriers_keep_no_files_open(ordinary: CommandResult) -> None:
 
 
 def _mean(ended: CommandResult, epoch: int) -> float:
-    """The loss by samples over one pass."""
+    """The loss by samples over one epoch."""
     metrics = [metric for metric in ended.metrics if metric["epoch"] == epoch]
     return float(sum(m["loss"] * m["samples"] for m in metrics) / sum(m["samples"] for m in metrics))
 

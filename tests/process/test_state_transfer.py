@@ -1,4 +1,4 @@
-"""What is stepped with every batch is right in a newcomer too, though its script has run a batch a pass."""
+"""What is stepped with every batch is right in a joining worker too, though its script has run a batch an epoch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.processes.runner import Runner
 
-# Each worker has 30 batches. A newcomer has the other worker's count, and its own schedule.
+# Each worker has 30 batches. A joining worker has the other worker's count, and its own schedule.
 SCRIPT = """
 import os
 import signal
@@ -66,7 +66,8 @@ def test_worker_0_replacement_continues_from_same_state(servers: str, runner: Ru
     assert ended.code == 0, ended.err + ended.log(0)
     assert (ended.cwd / "died").exists()
     steps = ended.summary["steps"]
-    assert steps >= 30  # rounds that the newcomer missed were the other's alone, and at the end of the pass its own
+    # Rounds that the joining worker missed were the other's alone, and at the end of the epoch its own.
+    assert steps >= 30
     last = ended.log(0).splitlines()[-1]
     assert last == f"worker 0 of {steps} steps has counted {steps}, scheduler 30"
 
@@ -81,7 +82,7 @@ def test_joining_worker_copies_peer_state_at_every_pace(pace: str, runner: Runne
     assert ended.code == 0, ended.err + ended.log(1)
     assert (ended.cwd / "died").exists()
     words = ended.log(1).splitlines()[-1].split()
-    # Ghosts alone would have left it with as many as there are batches after its death, and one more.
+    # dummy batches alone would have left it with as many as there are batches after its death, and one more.
     assert int(words[7].rstrip(",")) > 14
     assert int(words[9]) >= 30  # more at quorum:K, where batches come again whose gradients were too late
 

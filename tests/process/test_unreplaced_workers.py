@@ -98,7 +98,7 @@ def test_unreplaced_worker_loses_no_sample(options: str, second: str, runner: Ru
     ],
 )
 def test_resume_works_within_redistributed_data_shard(options: str, then: str, runner: Runner) -> None:
-    """As many workers as there were go on with their parts of it; to others it is dealt anew."""
+    """As many workers as there were go on with their parts of it; to others it is resharded."""
     runner.write("counting.py", COUNTING_MODULE)
     prepare(runner, [1])
     running = runner.start_run(SCRIPT, *OPTIONS, *options.split(), args=[str(SAMPLES), str(EPOCHS), "stands"])

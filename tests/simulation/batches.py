@@ -1,7 +1,7 @@
 """Plays the steps of ``--batches-per-step``: the real ``BatchGradients``, ``BatchClaims``, audit and
 ``RunState.wait_until``.
 
-A gradient is a number that tells its step, its batch and the buffers that it was computed with. The round that follows
+A gradient is a number that tells its step, its batch and the buffers that it was computed with. The step that follows
 a seal is simplified: the last member to push applies the step under the lock. ``world.py`` plays the real rounds.
 """
 
@@ -228,9 +228,11 @@ class _Worker:
             step=run.first,
             optimizer=None,
             memory=SimpleNamespace(batch_claims=self._claims, first_step=[0] * MAX_WORKERS, batch_slots=slots),
-            pusher=SimpleNamespace(write_for_norm=lambda: bool(self._gradient), write_batch_gradient=self._write_batch),
+            pusher=SimpleNamespace(
+                write_gradients_for_norm=lambda: bool(self._gradient), write_batch_gradient=self._write_batch
+            ),
             replica=SimpleNamespace(
-                check_parameters_not_moved=lambda: None, write_hyperparameters=lambda _: None, slot=slot
+                check_parameters_not_moved=lambda: None, write_hyperparameters=lambda _: None, worker_slot=slot
             ),
         )
         job = SimpleNamespace(

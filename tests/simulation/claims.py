@@ -33,7 +33,7 @@ _COMPUTING = 3  # turns
 
 
 class Invariants:
-    """``before``: the batches that count in the run that this one continues, ``number``: its last round, or version;
+    """``before``: the batches that count in the run that this one continues, ``number``: its last step, or version;
     ``loads``: how many checkpoints its scripts had loaded."""
 
     def __init__(self, host: Host, plan: Plan, before: Sequence[Batch] = (), number: int = 0, loads: int = 0) -> None:
@@ -53,10 +53,10 @@ class Invariants:
         self._with_killed: list[tuple[int, Batch]] = []  # workers, and what they had in hand
         self._in_periods: list[tuple[int, Batch]] = []  # and what they had taken local steps with
         self.given_up: set[int] = set()
-        # Where they are not leased: who has shared a pass, and been given up before or within it.
+        # Where they are not leased: who has shared an epoch, and been given up before or within it.
         self._shard_owners: dict[int, set[int]] = {}
         self._lost: dict[int, set[int]] = {}
-        self._leaving: set[int] = set()  # a pass is drained that they were in
+        self._leaving: set[int] = set()  # an epoch is drained that they were in
         self.stepping: set[str] = set()  # names of tasks
         self.on_step: Callable[[], None] = lambda: None
         self._loads = [loads] * plan.places  # that each worker's process has come back from
@@ -69,7 +69,7 @@ class Invariants:
         self.fallen_then: set[Batch] = set()
         self.kills = 0
         self._versions: dict[Task, int] = {}  # of the parameters of each process
-        self.saved: dict[int, list[Batch]] = {}  # what counted when the checkpoint of a round, or version, was made
+        self.saved: dict[int, list[Batch]] = {}  # what counted when the checkpoint of a step, or version, was made
         self.met: Counter[str] = Counter()  # what was there to be seen
         host.on_park, host.on_drain, host.on_leave = self._parks, self._drains, self._leaves
         host.on_draw = lambda rank, batch: self._drawn.setdefault(rank, []).append(batch)
@@ -189,24 +189,24 @@ class Invariants:
         assert rank not in self._computing, f"the copy of worker {rank} changes while it computes on it"
 
     def norm(self, rank: int, value: float) -> None:
-        """Worker ``rank`` has asked for a norm. All who do in a round are told the same, but who takes no part (1)."""
+        """Worker ``rank`` has asked for a norm. All who do in a step are told the same, but who takes no part (1)."""
         if value != 1.0:
             number = self._host.step_optimizer.raw("asked")[rank]
             norms = self._norms.setdefault(number, {})
             norms[rank] = value
-            again = self._plan.grouped or not known.NORMS_OF_THE_DEAD  # a round may come again
+            again = self._plan.grouped or not known.NORMS_OF_THE_DEAD  # a step may come again
             same = set(norms.values()) == {value} or (self.kills and again)
             assert same, f"norm {number} is told differently: {norms}"
 
     def _parks(self, rank: int, before: int, now: int) -> None:
-        """Nobody passes the end of a pass before all who are not gone for good have finished it; who had nothing to
+        """Nobody passes the end of an epoch before all who are not gone for good have finished it; who had nothing to
         read may where others evaluate, or where everybody stands. Nobody goes on at a tail for nothing."""
         assert rank not in self._leaving or self._task != f"worker {rank}", f"worker {rank} has not left"
         run_state = self._host.run_state
         if not before or now or self._task != f"worker {rank}" or loader_from_wait_state(before) >= LOADERS:
             return
         if run_state.raw("reconciled_deaths")[rank] < run_state.raw("num_deaths")[rank]:
-            return  # a newcomer draws the consequences of the death of its own predecessor
+            return  # a joining worker draws the consequences of the death of its own predecessor
         loader, workers = loader_from_wait_state(before), range(self._plan.places)
         passes, gone, parked = self._passes(loader), run_state.raw("worker_state"), run_state.raw("wait_state")
         if before & (AWAITS_LEASES | AWAITS_RESHARD):
@@ -232,7 +232,7 @@ class Invariants:
         assert not late, f"worker {rank} passes the end of pass {passes[rank]} over loader {loader} before {late}"
 
     def _drains(self, loader: int, before: int, now: int) -> None:
-        """A pass is drained when nothing has come back, and everybody is at its tail, has finished it, or leaves."""
+        """An epoch is drained when nothing has come back, and everybody is at its tail, has finished it, or leaves."""
         run_state, passes = self._host.run_state, self._passes(loader)
         assert not run_state.raw("returned_batches")[loader], f"pass {now} is drained while batches lie on the table"
         for worker, (gone, parked) in enumerate(
@@ -456,7 +456,7 @@ class Invariants:
         return all((share, shares, chunk) in chunks for share in range(shares) for chunk in (0, 1))
 
     def _due(self) -> list[Batch]:
-        """Every batch; where they are dealt by number not those of a pass of which everybody was given up."""
+        """Every batch; where they are dealt by number not those of an epoch of which everybody was given up."""
         due = []
         for number, count in enumerate(self._plan.batches):
             left = self._shard_owners.get(number, set()) - self._lost.get(number, set())

@@ -1,4 +1,4 @@
-"""Simulates the hands of a run with the real ``LeaderElection``: beats are delayed, cables cut and machines lost, at
+"""Simulates the agents of a run with the real ``LeaderElection``: beats are delayed, cables cut and machines lost, at
 any beat. ``python -m tests.simulation.machines N`` tries N random schedules."""
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Machines:
         self.trained.pop(machine, None)
 
     def boot(self, machine: int) -> None:
-        """Starts a new hand, which knows nothing. Its links are new as well."""
+        """Starts a new agent, which knows nothing. Its links are new as well."""
         if machine not in self.agents:
             self.agents[machine] = self._new(machine)
             for pair, wire in self._wires.items():

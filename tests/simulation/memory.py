@@ -1,4 +1,4 @@
-"""Shared memory of which every read and write is a turn, and paceline's own views of it: board, exchange, leases.
+"""Shared memory of which every read and write is a turn, and paceline's own views of it: run state, exchange, leases.
 
 What the classes here replace is only how memory is got and laid out. What is done with it is paceline's code:
 ``RunState``, ``UndoJournal``, ``UpdateLog``, ``WorkerSlot``, ``UndoBuffer``, ``LeaseTable`` and ``WorkerLeases`` are
@@ -27,8 +27,8 @@ from paceline.protocol.sync_steps import EXITED
 from tests.simulation.scheduler import Scheduler, Task
 
 _MOST = 64
-_ALARMS = (6, 9)  # the board's words that count alarms
-LOADERS = 2  # more columns of the board's are never looked at, and read as zeros
+_ALARMS = (6, 9)  # the run state's words that count alarms
+LOADERS = 2  # more columns of the run state's are never looked at, and read as zeros
 
 
 class Segment:
@@ -172,7 +172,7 @@ class Host:
 
 
 class SimulatedRunState(RunState):
-    """A process's view of the board."""
+    """A process's view of the run state."""
 
     def __init__(self, host: Host) -> None:
         assert host.scheduler.current is not None
@@ -208,7 +208,7 @@ class SimulatedRunState(RunState):
         deaths = host.run_state.raw("num_deaths")[: host.workers]
         servers = range(host.workers, self.max_workers_and_servers)
         if any(deaths) and task.name.startswith("worker") and task.asleep_on in map(self._event_of, servers):
-            return True  # it is parked and waits for a round, to settle a death in it; others free it in the meantime
+            return True  # it is parked and waits for a step, to settle a death in it; others free it in the meantime
         for worker, died in enumerate(deaths):
             own = task.name == f"worker {worker}" and any(deaths)
             if task.asleep_on == self._event_of(worker) and (died or own):
@@ -225,7 +225,7 @@ class SimulatedRunState(RunState):
 
 
 class Futexes:
-    """What the kernel does for ``core/memory/run_state.py``: sleeping on words of the board."""
+    """What the kernel does for ``core/memory/run_state.py``: sleeping on words of the run state."""
 
     def __init__(self, host: Host) -> None:
         self._scheduler, self._stored = host.scheduler, host.run_state.stored

@@ -16,12 +16,12 @@ GROUPS = "groups"  # rounds whose gradients stay on devices
 
 @dataclass(frozen=True)
 class Script:
-    """How one worker's script goes through its passes; the process that takes its place runs the same one."""
+    """How one worker's script goes through its epochs; the process that takes its place runs the same one."""
 
     breaks_after: tuple[int | None, ...]  # in pass p, leave after so many batches
     steps_after_break: tuple[bool, ...]  # step once more outside of the loader
     accumulate: tuple[int, ...]  # batches to a step
-    ends_in: int | None  # the script is over in this pass: after its break, or after its end
+    ends_in: int | None  # the script is over in this epoch: after its break, or after its end
     ahead: int  # batches that the loader draws ahead of the one in hand
 
 
@@ -33,11 +33,11 @@ class Plan:
     parts: int
     leased: bool
     streamed: bool  # batches come from a stream, which cannot go back
-    batches: tuple[int, ...]  # of each pass, of all workers
+    batches: tuple[int, ...]  # of each epoch, of all workers
     reducers: tuple[tuple[int, ...], ...]  # where they are not leased: whose batch is which
     scripts: tuple[Script, ...]
     evaluates: tuple[bool, ...]  # after pass p
-    evaluates_every: int | None  # and within a pass, after so many steps
+    evaluates_every: int | None  # and within an epoch, after so many steps
     evaluators: int  # how many workers evaluate; with 1 only worker 0 does
     to_evaluate: int  # batches, dealt in turn
     says_eval: bool  # does the script call model.eval()?
@@ -54,7 +54,7 @@ class Plan:
     naps: bool  # does who has just had a turn get none for a while, now and then?
     ring: int  # leases of one worker's that are not committed
     loads: tuple[bool, ...]  # before pass p, a checkpoint of the script's own
-    asks_length: bool  # does the script ask at every batch whether it is the last of its pass?
+    asks_length: bool  # does the script ask at every batch whether it is the last of its epoch?
     checkpoint_every: int | None  # steps
     stops_after: int  # turns, from the first checkpoint on: then the run is stopped, and another goes on from there
     resume_workers: int  # workers
@@ -71,8 +71,8 @@ class Plan:
 
     @property
     def trains_on_all(self) -> bool:
-        """Does every script read all that it is given, and take a step in its first pass, so that all know what it is?
-        What it reads behind the last step of a pass is part of the next pass's first."""
+        """Does every script read all that it is given, and take a step in its first epoch, so that all know what it is?
+        What it reads behind the last step of an epoch is part of the next epoch's first."""
         return all(self._trains_on_all(rank, script) for rank, script in enumerate(self.scripts))
 
     def _trains_on_all(self, rank: int, script: Script) -> bool:
@@ -82,7 +82,7 @@ class Plan:
         counts = [reducers.count(rank) for reducers in self.reducers]
         first = next((number for number, count in enumerate(counts) if count), None)
         if self.kill_every is not None and self.gives_up:
-            # Of what is dealt anew it may get less than a step's, before it has taken one.
+            # Of what is resharded it may get less than a step's, before it has taken one.
             return max(script.accumulate[: None if first is None else first + 1]) == 1
         return first is None or counts[first] >= script.accumulate[first]
 
@@ -160,8 +160,8 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
 
 
 def _with_rare_script_actions(plan: Plan, rare: random.Random) -> Plan:
-    """Some scripts load checkpoints of their own, or ask how long their pass is; some rings of the ledger are as short
-    as can be, where workers push for several batches at once."""
+    """Some scripts load checkpoints of their own, or ask how long their pass is; some rings of the lease table are as
+    short as can be, where workers push for several batches at once."""
     if rare.random() < 0.15:
         plan = replace(plan, loads=tuple(rare.random() < 0.6 for _ in plan.batches))
     if rare.random() < 0.15:

@@ -103,7 +103,7 @@ def test_regression_seeds_hold(world: str, seed: int) -> None:
 
 @pytest.mark.long
 def test_schedules_cover_rare_events() -> None:
-    """Kills in all states, several at once, of newcomers; workers given up; rounds without some; all paces."""
+    """Kills in all states, several at once, of joining workers; workers given up; rounds without some; all paces."""
     met: Counter[str] = Counter()
     for seed in range(SEEDS):
         world = run(WORLDS[seed % len(WORLDS)], seed)

@@ -98,7 +98,9 @@ class SimulatedWorkerProcess:
         # None of these scripts loads a checkpoint of its own.
         worker._duplicate_gradient_check = SimpleNamespace(before_step=lambda _: None)
         runtime.epoch_tracker._epoch_hashes = SimpleNamespace(
-            record_epoch=lambda *_: None, write_last_record=lambda: None, find_epoch=lambda _: None
+            record_parameter_hash=lambda *_: None,
+            rewrite_last_epoch_record=lambda: None,
+            find_epoch_by_param_hash=lambda _: None,
         )
         if plan.leased:
             for loader in range(LOADERS):
@@ -276,7 +278,7 @@ class Loader(WorkerLoader):
         return 1
 
     def length(self) -> int:
-        """Of the pass in progress, as the loader's ``len`` tells it."""
+        """Of the epoch in progress, as the loader's ``len`` tells it."""
         return super().__len__()
 
     def nominal_num_batches(self) -> int:
@@ -307,19 +309,19 @@ class Loader(WorkerLoader):
             yield from self._prefetched(named, leases)
 
     def _named(self) -> tuple[int, int, list[Batch]]:
-        """The pass in progress, the one that is planned for it, and its batches."""
+        """The epoch in progress, the one that is planned for it, and its batches."""
         plan, train, number = (
             self._plan,
             self._loader_id == TRAIN,
             self._worker.runtime.epoch_tracker.epoch(self._loader_id),
         )
-        # A script that passes oftener than planned, as a newcomer's may, finds the last pass again.
+        # A script that passes oftener than planned, as a joining worker's may, finds the last epoch again.
         planned = min(number, len(plan.batches) - 1)
         total = plan.batches[planned] if train else plan.to_evaluate
         return number, planned, [(number if train else -1, ordinal) for ordinal in range(total)]
 
     def _assigned_batches(self) -> tuple[int, ShardAssignment, list[Batch]]:
-        """The pass in progress, its deal, and what of it is this worker's part."""
+        """The epoch in progress, its deal, and what of it is this worker's part."""
         number, planned, named = self._named()
         sharding = self._worker.runtime.epoch_tracker.shard_assignment(self._loader_id)
         assert sharding is not None
@@ -604,7 +606,7 @@ class Resumed:
 
 
 class Snapshots:
-    """What newcomers are told, and what is in a checkpoint, has no tensors here."""
+    """What joining workers are told, and what is in a checkpoint, has no tensors here."""
 
     @staticmethod
     def model_and_optimizer_tensors(dist_optimizers: Any, models: Any) -> dict[str, Any]:
@@ -625,7 +627,7 @@ class Snapshots:
 
 
 class RecordingStepper(ShardUpdater):
-    """The real one; who steps a round tells with whom it thinks that it was closed."""
+    """The real one; who steps a step tells with whom it thinks that it was closed."""
 
     def __init__(self, claims: Invariants, shards: ShardCache, memory: Any, **how: Any) -> None:
         super().__init__(shards, memory, **how)

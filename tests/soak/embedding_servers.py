@@ -1,4 +1,4 @@
-"""Kills workers and row servers of ``dense_reference.py`` at random moments, at each pace, with checkpoints and
+"""Kills workers and embedding servers of ``dense_reference.py`` at random moments, at each pace, with checkpoints and
 resumes.
 
     python -m tests.soak.embedding_servers 40 --seed 3

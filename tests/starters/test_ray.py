@@ -67,7 +67,7 @@ def test_lost_and_added_nodes_count_each_sample_once(runner: Runner, cluster: An
     assert (ended.json_output["status"], ended.json_output["workers"]) == ("done", 3)
     assert "all is counted\n" in ended.out
     schedules = [json.loads((runner.cwd / f"schedule-{rank}.json").read_text()) for rank in range(3)]
-    # Passes of 6 steps and of 5; the newcomer's was another's when it joined, which may have been further.
+    # Passes of 6 steps and of 5; the joining worker's was another's when it joined, which may have been further.
     assert sum(steps in (15, 18) for steps in schedules) >= 2, schedules
 
 

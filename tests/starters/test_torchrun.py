@@ -210,7 +210,7 @@ def test_killed_worker_ends_run_with_exit_code_5(runner: Runner) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "bounded:2"])
 def test_survivors_continue_if_min_workers_remain(runner: Runner, pace: str) -> None:
-    """At sync batches are dealt by number: what the lost one had left of its part of the epoch is dealt anew."""
+    """At sync batches are dealt by number: what the lost one had left of its part of the epoch is resharded."""
     runner.write("counting.py", COUNTING_MODULE)
     runner.write("count.py", COUNT_SCRIPT)
     variables = {"PACELINE_MIN_WORKERS": "1", "PACELINE_PACE": pace, "PACELINE_RECONNECT_TIMEOUT": "1"}
@@ -276,7 +276,7 @@ def test_coordinator_rejection_ends_all_processes(runner: Runner) -> None:
 
 @pytest.mark.long
 def test_resume_is_bit_exact(runner: Runner) -> None:
-    """From the middle of a pass: random numbers, buffers and what the script keeps are those of either process."""
+    """From the middle of an epoch: random numbers, buffers and what the script keeps are those of either process."""
     pause_points.prepare(runner, [])
     runner.write("train.py", TRAINING)
     arguments = ("train.py", "3", "0")

@@ -47,7 +47,7 @@ def summary(job: Job, directory: Path, status: str = "done", steps: int = 20, ex
 class FakeEngine:
     """Plays ``steps`` rounds with the script's ``output``, and fails at the end if it is told to.
 
-    Remembers the jobs and programs that it was asked to run; ``speeds`` are samples a round of 0.1 s, by
+    Remembers the jobs and programs that it was asked to run; ``speeds`` are samples a step of 0.1 s, by
     the number of workers.
     """
 

@@ -20,8 +20,7 @@ from paceline.core.memory.atomics import atomic_view
 from paceline.core.memory.journal import JOURNAL_WORDS, JournaledArray, UndoJournal
 from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
 from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_shard_owner_words
-from paceline.core.memory.stop_stats import STOP_STATS_WORDS as ACCOUNTS_WORDS
-from paceline.core.memory.stop_stats import EarlyStoppingStats
+from paceline.core.memory.stop_stats import STOP_STATS_WORDS, EarlyStoppingStats
 from paceline.core.memory.worker_records import WorkerRecords, words_needed
 from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import EXITED, NEVER_STEP, NOT_WAITING, RESTARTING, Waiting
@@ -187,7 +186,7 @@ class RunState(TrackedRunState):
     _futex_counters = _shared_array_field(lambda workers, servers: (workers + servers + 1) * _CACHE_LINE_WORDS)
 
     _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
-    _early_stopping_words = _journaled_array_field(ACCOUNTS_WORDS)
+    _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)
     _journal_words = _shared_array_field(JOURNAL_WORDS)
 
     def __init__(self, memory: segment.MappedMemory) -> None:

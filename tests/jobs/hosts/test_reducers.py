@@ -64,7 +64,7 @@ def test_reducers_match_single_host(
 def test_gradients_are_averaged_within_host_first(places: tuple[str, ...], seen: TrafficCounts) -> None:
     multi_host, single_host = run_remote_and_local(lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), places)
     assert multi_host == pytest.approx(single_host, rel=1e-12, abs=1e-12)
-    # Of 12 batches five workers have two, and two of them a third, alone; nor is the round after that one.
+    # Of 12 batches five workers have two, and two of them a third, alone; nor is the step after that one.
     rounds = EPOCHS * (SAMPLES // 4 // len(places)) - (EPOCHS - 1 if len(places) == 5 else 0)
     assert (seen.aggregated_pushes, seen.left) == (rounds, 0)
 
@@ -114,7 +114,7 @@ def test_batch_norm_and_clipping_match_single_host(how: dict[str, bool], seen: T
     assert (seen.norms > 0, seen.left) == ("clip" in how, 0)
 
 
-# As scripts clip: is what all bring averaged in shares? An average has one factor, and is not made twice in a round.
+# As scripts clip: is what all bring averaged in shares? An average has one factor, and is not made twice in a step.
 AVERAGED = {"by norm": True, "by its own means": False, "in several calls": False, "one drops one after it": False}
 AVERAGED_TOO = dict.fromkeys(["seldom", "by the largest", "order 3"], True)
 AVERAGED_TOO |= dict.fromkeys(CLIPPING_STYLES.keys() - AVERAGED.keys() - AVERAGED_TOO.keys(), False)
@@ -234,7 +234,7 @@ def test_rows_of_earlier_step_do_not_count_again(places: tuple[str, ...]) -> Non
 def test_broken_link_falls_back_to_star(
     rank: int, kind: str, monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
-    """The link ends in the middle of a round, as something is sent over it: the coordinator may have the averages when
+    """The link ends in the middle of a step, as something is sent over it: the coordinator may have the averages when
     one host lacks them. From then on hosts exchange gradients through the coordinator."""
     send, sent = peers.PeerLinks.send, 0
 

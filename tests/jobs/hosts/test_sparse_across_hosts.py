@@ -274,7 +274,7 @@ def test_each_sample_counts_once(seen: TrafficCounts) -> None:
         return list(counts.weight.flatten().tolist())
 
     there = run_job(body, workers=3, elsewhere=True, hosts=PLACEMENTS["3"])
-    assert there[0] == pytest.approx([EPOCHS / 3] * SAMPLES)  # a round's gradient is the mean of three
+    assert there[0] == pytest.approx([EPOCHS / 3] * SAMPLES)  # a step's gradient is the mean of three
     assert seen.aggregated_pushes
 
 

@@ -73,7 +73,7 @@ def test_mirror_waiter_polls_coordinator_only_when_responsive(
     monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
     """All waits end at once. So the worker would ask whether the others are alive while the coordinator is still busy
-    with the round."""
+    with the step."""
     undecided = 0
 
     def follow(self: HostMirror, *args: Any) -> None:

@@ -1,4 +1,4 @@
-"""Claims about runs of real processes whose embeddings are on row servers."""
+"""Claims about runs of real processes whose embeddings are on embedding servers."""
 
 from __future__ import annotations
 

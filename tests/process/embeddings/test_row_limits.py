@@ -1,4 +1,4 @@
-"""Claims about runs whose row servers have little memory, or a full disk."""
+"""Claims about runs whose embedding servers have little memory, or a full disk."""
 
 from __future__ import annotations
 

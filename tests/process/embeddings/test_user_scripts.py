@@ -1,4 +1,4 @@
-"""Claims about what scripts and options may do with embeddings on row servers."""
+"""Claims about what scripts and options may do with embeddings on embedding servers."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tests.support.processes.runner import Runner, RunningCommand
 
 MASTER_PORT = "29515"
 
-# All samples an epoch, by number, in passes that are not equally long; the last batches are smaller than the others.
+# All samples an epoch, by number, in epochs that are not equally long; the last batches are smaller than the others.
 # Workers wait in step 3 for what the test does meanwhile.
 PAUSING_COUNT_SCRIPT = """
 import json

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-# Endless; every worker writes the rounds it has finished and how it was interrupted.
+# Endless; every worker writes the steps it has finished and how it was interrupted.
 ENDLESS = """
 import atexit
 import signal

@@ -7,7 +7,7 @@ import json
 from tests.support.processes.runner import CommandResult
 
 # Random numbers in the data set and in dropout, buffers, a scheduler by step, one by epoch, a thing of its own,
-# and an evaluation after every pass. Worker 0 leaves all of it as numbers.
+# and an evaluation after every epoch. Worker 0 leaves all of it as numbers.
 TRAINING = """
 import json
 import sys

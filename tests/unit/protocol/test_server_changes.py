@@ -1,4 +1,5 @@
-"""Claims about who serves: whatever is wished for and whoever dies, the crew is of those who are there and stay."""
+"""Claims about who serves: whatever is wished for and whoever dies, the server group is of those who are there and
+stay."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ def test_added_server_steps_after_joining() -> None:
         AddProcess(1, "server"),
         AddProcess(2, "server"),
     ]
-    assert actions(servers.on_server_ready(2)) == []  # the crew is the lowest so many
+    assert actions(servers.on_server_ready(2)) == []  # the server group is the lowest so many
     assert actions(servers.on_server_ready(1)) == [SetServerGroup(encode_server_group(1, 3), 3)]
     assert servers.on_server_ready(1) == []  # said by the next process of it
 

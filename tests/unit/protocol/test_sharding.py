@@ -1,4 +1,4 @@
-"""Law 8: who stands at the tail of a deal goes on when all stand, to another deal if somebody was given up."""
+"""Law 8: who stands at the tail of a sharding goes on when all stand, to another deal if somebody was given up."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.list_run_state import ListRunState, run_state
 
 
 def at_end_of_shard(gone: str = "000", *, empty: bool = False, sharding: int = 0) -> ListRunState:
-    """Worker 1 is at the tail of a deal of its first pass over loader 0, the others are in that pass."""
+    """Worker 1 is at the tail of a sharding of its first epoch over loader 0, the others are in that pass."""
     where = run_state(gone, "000", loader0="000")
     where.sharding_ids[0] = sharding
     where.wait_state[1] = end_of_shard_wait_state(0, sharding, is_empty=empty)
@@ -59,7 +59,7 @@ def test_end_of_older_sharding_does_not_count_for_latest() -> None:
 
 
 def test_end_of_shard_in_previous_epoch_stays_in_that_epoch() -> None:
-    # Worker 1 was let go on by law 4, and has come to the tail of the next pass, whose deal has the same number.
+    # Worker 1 was let go on by law 4, and has come to the tail of the next epoch, whose deal has the same number.
     where = at_end_of_shard("001")
     where.wait_state[0], where.finished[0] = end_of_shard_wait_state(0, 0, is_empty=False), [0, 1, 0]
     assert needs_reshard(0, 2, where) == Waiting(0, "worker 0 has not finished its part of the data")
@@ -109,7 +109,7 @@ def test_resharding_waits_for_interrupted_worker_at_barrier() -> None:
     assert check_resharded_batches(1, where) is False
     where.needs_reshard[0] = 1
     assert check_resharded_batches(1, where) == Waiting(9, "worker 0 has left the pass, and may be about to step")
-    where.wait_state[0] = AWAITS_FINAL_AVERAGE  # its last local steps are in the next round
+    where.wait_state[0] = AWAITS_FINAL_AVERAGE  # its last local steps are in the next step
     assert needs_reshard(0, 1, where) == Waiting(0, "worker 0 has left the pass, and may be about to step")
     where.wait_state[0] = 1
     assert check_resharded_batches(1, where) is True
@@ -147,7 +147,7 @@ def test_resharding_includes_empty_shard_worker() -> None:
 
 def test_sharding_history_follows_from_exclusions() -> None:
     # Deals 4 to 6. Worker 3 was lost in the first after two batches, worker 0 in the second after one; worker 5 had
-    # left the pass by then.
+    # left the epoch by then.
     history = ShardingHistory(4, 6, (0, 1, 3, 5), {3: (4, 2), 5: (4, ALL_BATCHES), 0: (5, 1)})
     assert history.owners_in_sharding(4) == (0, 1, 3, 5)
     assert history.owners_in_sharding(5) == (0, 1)

@@ -1,4 +1,4 @@
-"""Examples of when a round closes and when the end of a pass opens; tests/simulation has the laws."""
+"""Examples of when a step closes and when the end of an epoch opens; tests/simulation has the laws."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from paceline.protocol.sync_steps import (
 )
 from tests.support.list_run_state import ListRunState, run_state
 
-NONE = [0] * 4  # nobody has come later than the first round, or asked for a norm
+NONE = [0] * 4  # nobody has come later than the first step, or asked for a norm
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_empty_shard_worker_continues_when_all_are_blocked() -> None:
 
 
 def test_empty_shard_worker_at_training_loader_continues_last() -> None:
-    """Worker 1 evaluates within the pass at whose end worker 0 stands."""
+    """Worker 1 evaluates within the epoch at whose end worker 0 stands."""
     where = run_state("00", "12", loader0="10", loader1="01")
     where.wait_state = [place + GOT_NO_BATCH for place in where.wait_state]
     assert check_can_pass_barrier(0, where) is True
@@ -273,7 +273,7 @@ def test_dying_worker_holds_step_until_reconciled() -> None:
 
 
 def test_worker_dying_before_push_does_not_hold_step() -> None:
-    """It has asked for a norm there: the consequences of its death free nobody before that round is over. The next
+    """It has asked for a norm there: the consequences of its death free nobody before that step is over. The next
     round it holds open."""
     where, asked = run_state("00", "00"), [3 * NORM_IDS_PER_STEP + 1, 3 * NORM_IDS_PER_STEP + 1]
     assert find_contributors(3, [3, 2], where, parse_start_steps("0-"), asked) == WaitDone((0,))
@@ -287,7 +287,7 @@ def test_worker_dying_before_push_does_not_hold_step() -> None:
 
 
 def test_norm_only_step_of_dead_ends_before_batches_return() -> None:
-    """Worker 0 waits at the tail of its pass; worker 1 has its norm of round 3, alone, and dies."""
+    """Worker 0 waits at the tail of its epoch; worker 1 has its norm of step 3, alone, and dies."""
     where, asked = run_state("00", "00", loader0="00"), [0, 3 * NORM_IDS_PER_STEP + 1]
     where.wait_state[0] = 1 + AWAITS_LEASES
     assert check_step_applied(3, [2, 2], [2, 2], (), parse_start_steps("0-"), asked, where) == AbandonedStep(())
@@ -491,7 +491,7 @@ def test_staleness_bound_blocks_only_workers_too_far_ahead(clocks: list[int], st
 
 
 def at_end_of_shard(empty: bool) -> ListRunState:
-    """Worker 1 is at the tail of its first pass over loader 0, worker 0 is in that pass."""
+    """Worker 1 is at the tail of its first epoch over loader 0, worker 0 is in that pass."""
     where = run_state("00", "01", loader0="00")
     where.wait_state[1] += AWAITS_LEASES + (GOT_NO_BATCH if empty else 0)
     return where

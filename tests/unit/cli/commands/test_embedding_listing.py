@@ -1,4 +1,4 @@
-"""``paceline embeddings`` lists and exports what the row servers have saved in a checkpoint."""
+"""``paceline embeddings`` lists and exports what the embedding servers have saved in a checkpoint."""
 
 from __future__ import annotations
 

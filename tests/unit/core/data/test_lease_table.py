@@ -1,4 +1,4 @@
-"""The ledger: every batch of an epoch counts once, whatever the workers do and in whatever order."""
+"""The lease table: every batch of an epoch counts once, whatever the workers do and in whatever order."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ def test_dead_workers_uncommitted_leases_are_released() -> None:
 
 @given(st.integers(1, 4), st.integers(0, 30), st.integers(0, 3), st.integers(0, 10**6), st.integers(0, 40))
 def test_remaining_batches_can_be_resharded(workers: int, total: int, ahead: int, seed: int, turns: int) -> None:
-    """A ledger stopped in the middle, and another for more workers filled with what it had left."""
+    """A lease table stopped in the middle, and another for more workers filled with what it had left."""
     random_ = random.Random(seed)
     lease_table = make_lease_table(workers)
     all_workers = [SimulatedWorker(lease_table, rank, ahead, total) for rank in range(workers)]
@@ -277,7 +277,7 @@ def test_restored_leases_are_limited_by_capacity() -> None:
 
 
 def test_new_epoch_starts_empty() -> None:
-    """A script that goes through its loader twice at once: what the first pass had in hand is not the second's."""
+    """A script that goes through its loader twice at once: what the first epoch had in hand is not the second's."""
     lease_table = make_lease_table(1)
     lease_table.start_epoch(0, 0, [0])
     assert [lease_table.acquire(0, 3), lease_table.acquire(0, 3)] == [0, 1]

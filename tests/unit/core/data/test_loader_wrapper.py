@@ -197,7 +197,7 @@ def test_len_during_epoch_equals_batches_yielded(
         between = len(loader)
         lengths = [len(loader) for _ in loader]
         assert lengths == [len(lengths)] * len(lengths)
-        assert len(loader) == between or assign != "round_robin"  # the next pass may be dealt otherwise
+        assert len(loader) == between or assign != "round_robin"  # the next epoch may be dealt otherwise
 
 
 def test_len_is_nominal_after_break() -> None:
@@ -737,7 +737,7 @@ def test_iterator_supports_next() -> None:
         next(loader)
 
 
-# --- what a pass tells ---
+# --- what an epoch tells ---
 
 
 def test_epoch_reports_length_samples_and_end() -> None:

@@ -1,4 +1,4 @@
-"""Which workers share a pass is decided once, even if some are a pass ahead by law 4."""
+"""Which workers share an epoch is decided once, even if some are an epoch ahead by law 4."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WORKERS = 3
 
 @pytest.fixture
 def host() -> Iterator[tuple[RunState, list[EpochSharding]]]:
-    """Returns a board, and the deals of each worker of a job."""
+    """Returns a run state, and the deals of each worker of a job."""
     run_state_fd = RunState.create(WORKERS, 0)
     job = Job("test", WORKERS, assign="round_robin")
     worker_end, launcher_end = Channel.pair()
@@ -41,7 +41,7 @@ def host() -> Iterator[tuple[RunState, list[EpochSharding]]]:
 
 
 def test_epoch_keeps_sharding_of_first_worker(host: tuple[RunState, list[EpochSharding]]) -> None:
-    """Worker 2 had nothing to read in a pass, and may begin the next one. Then worker 1 is given up."""
+    """Worker 2 had nothing to read in an epoch, and may begin the next one. Then worker 1 is given up."""
     run_state, shardings = host
     shardings[2].assign_shard(0, 0, is_training=True)
     run_state.finished_epochs(0)[2] = 1

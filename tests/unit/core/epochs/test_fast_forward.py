@@ -56,8 +56,8 @@ def replay_epochs(fast_forward: FastForward, loader: int) -> None:
 def test_new_worker_joins_training_epoch_despite_nested_evaluations(
     context: ProcessContext, is_read_by_others: bool
 ) -> None:
-    """There were three evaluations within the second pass. The dead worker had nothing to read in them, and died at the
-    end of the third."""
+    """There were three evaluations within the second epoch. The dead worker had nothing to read in them, and died at
+    the end of the third."""
     run_state = context.run_state
     record_finished_epochs(run_state, TRAIN, 1, trained=True)
     run_state.finished_epochs(EVALUATE)[JOINER] = 3
@@ -66,7 +66,8 @@ def test_new_worker_joins_training_epoch_despite_nested_evaluations(
     assert fast_forward.has_epochs_to_replay
     assert fast_forward.recount_epochs_to_replay(TRAIN)
     fast_forward.start_replay(TRAIN, True)
-    assert fast_forward.recount_epochs_to_replay(EVALUATE)  # its script evaluates within the ghost of the first pass
+    # Its script evaluates within the dummy batch of the first epoch.
+    assert fast_forward.recount_epochs_to_replay(EVALUATE)
     replay_epochs(fast_forward, EVALUATE)
     fast_forward.end_replay(TRAIN)
     assert not fast_forward.recount_epochs_to_replay(TRAIN)
@@ -89,7 +90,7 @@ def test_new_worker_replays_training_before_joining_evaluation(
 
 
 def test_new_worker_replays_possible_training_epochs(context: ProcessContext) -> None:
-    """The first pass was empty for all workers. The dead worker had begun the next one, in which no worker has stepped
+    """The first epoch was empty for all workers. The dead worker had begun the next one, in which no worker has stepped
     yet."""
     record_finished_epochs(context.run_state, TRAIN, 1, trained=False)
     fast_forward = FastForward(context, [], is_joiner=True)

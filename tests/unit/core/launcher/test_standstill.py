@@ -20,7 +20,7 @@ WORKERS = [("worker", 0), ("worker", 1)]
 
 @pytest.fixture
 def run_state() -> Iterator[RunState]:
-    """Returns the board of two workers that wait."""
+    """Returns the run state of two workers that wait."""
     fd = RunState.create(2, 1)
     run_state = RunState(segment.attach(fd))
     run_state.wait_reasons[0] = run_state.wait_reasons[1] = AWAITS_PEERS

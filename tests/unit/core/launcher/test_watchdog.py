@@ -22,8 +22,8 @@ STUCK = "(pid 7) has done nothing for {} s while others wait for it"
 
 
 class FakeProcFs:
-    """A folder in place of /proc, with the processor ticks and the bytes read of every process; and the board of two
-    workers, of which worker 0 waits for worker 1 if that ``hangs``."""
+    """A folder in place of /proc, with the processor ticks and the bytes read of every process; and the run state of
+    two workers, of which worker 0 waits for worker 1 if that ``hangs``."""
 
     def __init__(self, proc: Path) -> None:
         self.proc = proc

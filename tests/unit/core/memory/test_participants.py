@@ -15,7 +15,7 @@ from paceline.system import segment
 
 @pytest.fixture
 def state_and_lock() -> Iterator[tuple[RunState, InterProcessLock]]:
-    """A board of three workers, with room for a fourth, and its lock."""
+    """A run state of three workers, with room for a fourth, and its lock."""
     fd = RunState.create(3, 0, capacity=(4, 0))
     run_state = RunState(segment.attach(fd))
     yield run_state, InterProcessLock(fd, run_state.journal)

@@ -1,4 +1,4 @@
-"""The board: cells apart from each other, sleepers that wake, and an abort that reaches everyone."""
+"""The run state: cells apart from each other, sleepers that wake, and an abort that reaches everyone."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def make_run_states(workers: int, servers: int, views: int = 1) -> list[RunState
 
 
 def columns(run_state: RunState) -> list[Any]:
-    """Every column of cells that is written through the board."""
+    """Every column of cells that is written through the run state."""
     some = (0, 1, MAX_LOADERS // 2, MAX_LOADERS - 1)
     epoch_stats = [run_state.epoch_loss_sums(loader, number, 0) for loader in some for number in (0, 1)]
     return [
@@ -140,7 +140,7 @@ def test_wait_returns_ready_result_immediately() -> None:
     (run_state,) = make_run_states(1, 0)
     assert run_state.wait_until(lambda: "now") == "now"
     run_state.set_abort()
-    # A round that is over is over, also in a run that is being stopped.
+    # A step that is over is over, also in a run that is being stopped.
     assert run_state.wait_until(lambda: "now") == "now"
 
 

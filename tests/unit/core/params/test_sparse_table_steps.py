@@ -110,7 +110,7 @@ def test_merged_blocks_step_bitwise_identically(
     cache, and there are more in a step than fit into an undo area; in one of the smaller there may be more than a block
     has."""
     row, parts = (80, 8) if size > 1000 else (3, 5)
-    shares_of = (1, 2, parts, 1)  # from one round to the next others contribute
+    shares_of = (1, 2, parts, 1)  # from one step to the next others contribute
     cut, expected = TableHarness(name, size, row, parts), TableHarness(name, size, row, parts)
     assert sum(block.param_index == cut.param for block in cut.blocks) > 1
     for number, shares in enumerate(shares_of, 1):

@@ -1,7 +1,7 @@
 """A restarted script has the variables of the interrupted one, or the failure of each is reported.
 
 Each case is a small script with a ``point()`` in a loop. Its first run saves after three rounds. The second run
-restores after one round with another number. Both then evaluate the same expression.
+restores after one step with another number. Both then evaluate the same expression.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ NOBODY = [0, 0, 0, 0]
 
 @dataclass
 class OptimizerWords:
-    """Of an exchange, by worker; the round before is over."""
+    """Of an exchange, by worker; the step before is over."""
 
     last_pushed_step: list[int]
     last_norm_request: list[int]
@@ -43,7 +43,7 @@ class OptimizerWords:
 
 @dataclass
 class SlotHeader:
-    """Of a slot: the round it is of, and where its gradient lies."""
+    """Of a slot: the step it is of, and where its gradient lies."""
 
     number: int = 0
     place: int | None = None
@@ -101,10 +101,10 @@ def test_local_root_push_counts_for_all_host_workers() -> None:
 
 
 def test_local_root_death_before_push_is_no_push() -> None:
-    # The next process in its place has pushed the round, with a gradient of its own.
+    # The next process in its place has pushed the step, with a gradient of its own.
     slots = [SlotHeader(ROUND), SlotHeader(ROUND), SlotHeader(ROUND, None), SlotHeader(ROUND, 2)]
     assert not is_in_pushed_average(3, ROUND, [ROUND, ROUND, ROUND, 0], slots)
-    # Nor is an offer that was taken back, or one of a round before.
+    # Nor is an offer that was taken back, or one of a step before.
     slots[2] = SlotHeader(ROUND, 2)
     assert (
         last_pushed_step(3, [0, 0, 0, unaggregated_status(ROUND)], [ROUND, ROUND, ROUND, ROUND - 1], slots) == ROUND - 1

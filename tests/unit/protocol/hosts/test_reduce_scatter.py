@@ -28,7 +28,7 @@ def test_reducer_shards_are_balanced(size: int, reducers: int) -> None:
 
 
 class World:
-    """Of one round: what each of three members has sent last, and what member 1 has averaged it to."""
+    """Of one step: what each of three members has sent last, and what member 1 has averaged it to."""
 
     def __init__(self, number: int) -> None:
         self.gathering = ReduceScatterTracker(1, range(3), SUB_BUCKETS)
@@ -173,7 +173,7 @@ def test_solo_push_to_next_step_does_not_cancel_current_step() -> None:
 
 
 def test_skipped_step_is_detected_from_later_messages() -> None:
-    """What it says is kept for that round, so that without it all would wait for its parts of this one."""
+    """What it says is kept for that step, so that without it all would wait for its parts of this one."""
     for deliver in (
         lambda gathering, number: gathering.on_gradient_shard(1, number, 0),
         lambda gathering, number: gathering.on_gradients_sent(1, number),
@@ -182,7 +182,7 @@ def test_skipped_step_is_detected_from_later_messages() -> None:
     ):
         gathering = ReduceScatterTracker(0, range(2), (0,))
         gathering.start_step(4)
-        for number in (4, 5, 4, 700):  # a round or a pass ahead
+        for number in (4, 5, 4, 700):  # a step or an epoch ahead
             deliver(gathering, number)
         deliver(gathering, 2**61)
         with pytest.raises(InvalidMessageError, match=f"worker 1 has spoken of step {2**61}, and now speaks of step 5"):

@@ -1,4 +1,4 @@
-"""Claims about one row server in this process, and about the steps that requests name."""
+"""Claims about one embedding server in this process, and about the steps that requests name."""
 
 from __future__ import annotations
 
