@@ -135,10 +135,10 @@ class WorkerCheckpointer:
             )
         except PacelineError as error:
             self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._last_saved_checkpoint_id)
-            if not (self._is_checkpoint_automatic and self._has_warned_of_failed_save):
+            if not (self._is_checkpoint_unrequested and self._has_warned_of_failed_save):
                 what = f"the checkpoint of step {self._due_checkpoint_step} was not saved: {error.what}"
                 self._context.channel.send(messages.UserNotice(format_warning(what, why=error.why, fix=error.fix)))
-            self._has_warned_of_failed_save = self._is_checkpoint_automatic
+            self._has_warned_of_failed_save = self._is_checkpoint_unrequested
         self._timer.restart_and_adapt_interval(time.monotonic() - start_s + self._embedding_save_time_s)
         self._due_checkpoint_id, self._should_save_shared_state = 0, False
 
@@ -149,7 +149,7 @@ class WorkerCheckpointer:
         return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: bytes_to_tensor(data)}} if data else {}
 
     @property
-    def _is_checkpoint_automatic(self) -> bool:
+    def _is_checkpoint_unrequested(self) -> bool:
         """True for a checkpoint that the user has not asked for, neither by an option nor by Ctrl-C."""
         return self._timer.is_interval_automatic and not self._run_state.is_interrupted
 
@@ -166,7 +166,7 @@ class WorkerCheckpointer:
             }
             run_state.request_checkpoint(checkpoint_id)
         groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self.script_state.models)
-        if self._is_checkpoint_automatic:
+        if self._is_checkpoint_unrequested:
             checkpoint_tensors.check_free_memory(groups)
 
         def send() -> None:

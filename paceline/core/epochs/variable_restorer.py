@@ -155,14 +155,14 @@ class VariableRestorer:
             self.num_batches_to_replay -= 1
             yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
         if not self.num_batches_to_replay:
-            self._end_replay()
+            self._unmute_and_report_changes()
         return is_dummy or self.rereads_batches
 
     def finish_restore_at_loop_end(self, *, exited_early: bool) -> None:
         """Called when the loop ends. ``exited_early``: by ``break`` or an exception."""
         if not self.is_restored:
             self.restore(can_read_loops=not exited_early)
-        self._end_replay()
+        self._unmute_and_report_changes()
         if self._values_before_dummy_batch is not None:
             changed = diff_variables(
                 self._values_before_dummy_batch,
@@ -178,7 +178,7 @@ class VariableRestorer:
                 changed_variable_names(self._snapshot.changes), OUTDATED_SNAPSHOT_REASON
             )
 
-    def _end_replay(self) -> None:
+    def _unmute_and_report_changes(self) -> None:
         if self._mute_context is None:
             return
         muted, self._mute_context = self._mute_context, None

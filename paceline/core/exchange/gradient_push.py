@@ -48,7 +48,7 @@ class GradientPusher:
     ) -> None:
         self._replica, self._memory, self._spec, self._run_state, self._rank = replica, memory, spec, run_state, rank
         # With --batches-per-step: batch index -> function that writes that batch's gradient to shared memory.
-        self._gradient_writer_by_batch: dict[int, Callable[[], bool]] = {}
+        self._write_gradient_fn_by_batch: dict[int, Callable[[], bool]] = {}
 
     def fetch_from_servers(self, *, parameters: bool, state: bool) -> None:
         """Copies values from parameter servers on other hosts to this host's memory. Call it under the run's lock,
@@ -76,9 +76,11 @@ class GradientPusher:
 
     def write_batch_gradient(self, batch: int) -> bool:
         """With ``--batches-per-step``, copies one batch's gradient to shared memory. Returns True if it is finite."""
-        if batch not in self._gradient_writer_by_batch:
-            self._gradient_writer_by_batch[batch] = self._replica.make_gradient_writer(self._memory.batch_slots[batch])
-        return self._gradient_writer_by_batch[batch]()
+        if batch not in self._write_gradient_fn_by_batch:
+            self._write_gradient_fn_by_batch[batch] = self._replica.make_gradient_writer(
+                self._memory.batch_slots[batch]
+            )
+        return self._write_gradient_fn_by_batch[batch]()
 
     def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
         """Called after gradient clipping. Subclasses store ``clip_coef``, to send it instead of the clipped

@@ -35,7 +35,7 @@ class PartyStateStore:
     def save_latest(self, step: int, state: Any) -> None:
         """Saves the state after optimizer step ``step``, over the older of the two alternating files. Raises
         HostError."""
-        _write_state_file(self._latest_state_paths[0], step, state)
+        _overwrite_state_file(self._latest_state_paths[0], step, state)
         self._latest_state_paths.reverse()
 
     def load_latest(self) -> tuple[int, Any] | None:
@@ -47,7 +47,7 @@ class PartyStateStore:
     def save_checkpoint(self, step: int, state: Any, max_checkpoints: int) -> None:
         """Saves ``state`` for the checkpoint of step ``step``. Keeps only the ``max_checkpoints`` latest checkpoint
         states."""
-        _write_state_file(self._directory / f"kept-{step}", step, state)
+        _overwrite_state_file(self._directory / f"kept-{step}", step, state)
         paths = sorted(self._directory.glob("kept-*"), key=lambda path: int(path.name.removeprefix("kept-")))
         for path in paths[:-max_checkpoints]:
             path.unlink()
@@ -57,7 +57,7 @@ class PartyStateStore:
         return None if loaded is None else loaded[1]
 
 
-def _write_state_file(path: Path, step: int, state: Any) -> None:
+def _overwrite_state_file(path: Path, step: int, state: Any) -> None:
     """Overwrites a file without waiting for the disk: if this process is killed, the kernel still writes the data."""
     tensors: TensorsByKey = {}
     document = pack(state, tensors, "")

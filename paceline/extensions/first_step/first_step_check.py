@@ -141,7 +141,7 @@ class FirstStepCheck:
         """
         if self._script_fork_instructions is not None:
             return self._gradient_recorder.feed_batches(
-                iter_selected_batches(sharder, self._compare_then_select_samples)
+                iter_selected_batches(sharder, self._fork_and_select_fork_samples)
             )
         is_recheck = self.has_compared_gradients
         if not (self._is_recheck_due(sharder) if is_recheck else self._attempts_remaining):
@@ -287,7 +287,7 @@ class FirstStepCheck:
                 uses_embedding_servers=uses_embedding_servers(self._worker),
             )
             clone_sparse_tables(self._worker, self._models)
-            batch_iterator = iter_selected_batches(sharder, self._compare_then_select_samples)
+            batch_iterator = iter_selected_batches(sharder, self._fork_and_select_fork_samples)
             first = next(batch_iterator)
         except StopIteration:
             exit_fork_with_reason("the loader gave a copy of the script no batch")
@@ -295,7 +295,7 @@ class FirstStepCheck:
             exit_fork_with_error(error)
         yield from self._gradient_recorder.feed_batches(chain([first], batch_iterator))
 
-    def _compare_then_select_samples(self, make_batch: MakeBatchFn) -> SampleSelection:
+    def _fork_and_select_fork_samples(self, make_batch: MakeBatchFn) -> SampleSelection:
         """Returns the part of the batch that the script gets in this forked copy.
 
         The first call runs the comparison, which forks the copies. It returns only in them; the comparing process

@@ -132,7 +132,7 @@ class GPipeSchedule:
                     [tensor.detach() for tensor in sent],
                 )
                 if previous_stages is not None and not micro_batch_index:
-                    expected = self._run_reference_micro_batch(
+                    expected = self._run_on_previous_stages(
                         previous_stages, replace(header, requires_grad_mask=needs_grad), values
                     )
                 first_stage.send(replace(header, microbatch=micro_batch_index, requires_grad_mask=needs_grad), values)
@@ -195,7 +195,7 @@ class GPipeSchedule:
             what = f"the model's layers read {changed}, which changes between batches"
             self._notify_user(format_warning(what, why=why, fix="pass it to the layers as an argument"))
 
-    def _run_reference_micro_batch(self, stages: Any, header: TensorHeader, tensors: list[Tensor]) -> Tensor | None:
+    def _run_on_previous_stages(self, stages: Any, header: TensorHeader, tensors: list[Tensor]) -> Tensor | None:
         """Runs one micro-batch through ``stages`` for comparison. Returns the output, or None if a stage fails.
         Restores the layers' buffers afterwards."""
         saved_buffers = [buffer.clone() for buffer in self._stages_handle.buffers]

@@ -145,7 +145,7 @@ class AggregatingPusher:
         with self._lock:
             if is_root and has_average and self._check_can_aggregate(step, norm_id) is True:
                 self._publish_average(step, norm_id)
-            if self._is_average_published(step, norm_id):
+            if self._is_in_pushed_average(step, norm_id):
                 return True
             self._memory.ready_for_aggregation[self._rank] = host_aggregation_rules.unaggregated_status(step, norm_id)
         self._run_state.notify(self._rank)
@@ -166,7 +166,7 @@ class AggregatingPusher:
 
     def _check_average_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
         result = self._check_all_gradients_ready(step, norm_id)
-        if result is True and self._rank != self._averaging_root_rank and not self._is_average_published(step, norm_id):
+        if result is True and self._rank != self._averaging_root_rank and not self._is_in_pushed_average(step, norm_id):
             return Waiting(
                 self._averaging_root_rank,
                 f"worker {self._averaging_root_rank} has not sent what its host brings to step {step}",
@@ -175,7 +175,7 @@ class AggregatingPusher:
 
     def _check_all_gradients_ready(self, step: int, norm_id: int | None) -> bool | Waiting:
         """Returns whether all workers' gradients can be averaged, or a ``Waiting`` object while that is unknown."""
-        if self._is_average_published(step, norm_id):
+        if self._is_in_pushed_average(step, norm_id):
             return True
         if norm_id is not None:
             for member in self._averaging_group_ranks:
@@ -199,7 +199,7 @@ class AggregatingPusher:
         counters, value = self._ready_column_and_value(step, norm_id)
         counters[root] = value
 
-    def _is_average_published(self, step: int, norm_id: int | None) -> bool:
+    def _is_in_pushed_average(self, step: int, norm_id: int | None) -> bool:
         counters, value = self._ready_column_and_value(step, norm_id)
         return host_aggregation_rules.is_in_pushed_average(self._rank, step, counters, self._memory.worker_slots, value)
 

@@ -229,7 +229,7 @@ def _connect_to_cluster(ray: Any, job: Job) -> None:
     cluster_address = job.ray_address or os.environ.get("RAY_ADDRESS")
     try:
         # Ray may find a cluster whose head node was killed, so this checks that the head node answers.
-        _check_address_reachable(cluster_address or ray._private.services.canonicalize_bootstrap_address("auto"))
+        _check_ray_address_listening(cluster_address or ray._private.services.canonicalize_bootstrap_address("auto"))
         ray.init(address=cluster_address or "auto", **quiet)
     except (OSError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
         # Searches the text: Ray 2.60 copies the AuthenticationError's traceback into the message of another error.
@@ -248,7 +248,7 @@ def _connect_to_cluster(ray: Any, job: Job) -> None:
         ray.init(address="local", num_cpus=cpus, **quiet)
 
 
-def _check_address_reachable(address: str) -> None:
+def _check_ray_address_listening(address: str) -> None:
     """Raises OSError if nothing listens at this address. Ray itself would try for ten minutes."""
     host, colon, port = address.removeprefix("ray://").rpartition(":")
     if colon and port.isdigit():

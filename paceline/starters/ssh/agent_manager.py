@@ -101,7 +101,7 @@ class AgentManager(threading.Thread):
         self._host_index_by_rank, self._worker_task_factory = host_by_rank, make_task
         # Rank of a worker that has not connected -> when to start it.
         self._start_due_time_s_by_rank = dict[int, float | None]()
-        self._ranks_ever_connected = set[int]()  # ranks of workers that have been connected
+        self._worker_ranks_ever_connected = set[int]()  # ranks of workers that have been connected
         # rank that is not in the run -> earliest time at which it may join
         self._rejoin_time_s_by_rank = dict.fromkeys(range(workers, len(host_by_rank)), 0.0)
         # Rank that the launcher must remove -> seconds until it may join again.
@@ -177,7 +177,7 @@ class AgentManager(threading.Thread):
         if status == STATE_WAITING:
             self._start_due_time_s_by_rank[rank] = 0.0
         elif status == STATE_CONNECTED:
-            self._ranks_ever_connected.add(rank)
+            self._worker_ranks_ever_connected.add(rank)
         elif status == STATE_LOST:
             self._rejoin_time_s_by_rank[rank] = time.monotonic() + _RESTART_DELAY_S
 
@@ -306,7 +306,7 @@ class AgentManager(threading.Thread):
     def _retry_or_fail_worker_start(self, rank: int, exited: WorkerExited) -> None:
         """Handles a worker process that has exited before it connected to the coordinator."""
         # the worker has connected before, or its machine did not answer: try again
-        if rank in self._ranks_ever_connected or exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
+        if rank in self._worker_ranks_ever_connected or exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
             self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
             self._start_due_time_s_by_rank[rank] = time.monotonic() + _RESTART_DELAY_S
             return
