@@ -70,7 +70,7 @@ def run_worker_proxy(forked: ForkArguments) -> None:
     send_descriptors = partial(send_run_descriptors, setup=forked.encoded_config, descriptors=forked.descriptors)
     try:
         serve_remote_worker(
-            context, endpoints, forked.payload_fd, key, partial(setattr, contexts, "worker"), send_descriptors
+            context, endpoints, forked.payload_fd, key, partial(setattr, contexts, "current_worker"), send_descriptors
         )
     except SystemExit as exit_request:  # ``serve_remote_worker`` raises it if the worker's script has failed
         report_script_error_exit(context, exit_request.code)
