@@ -28,9 +28,9 @@ from statistics import median
 from typing import Any, NamedTuple, Self
 
 from benchmarks import five_trainings
-from benchmarks.five_trainings import FOLDER, STAMP, TRAININGS
+from benchmarks.five_trainings import DIRECTORY, STAMP, TRAININGS
 from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
-from paceline.engine.process.activity import activity, descendants
+from paceline.system.process_stats import descendant_pids, measure_activity
 
 CORES = 2
 WAYS = {
@@ -81,15 +81,15 @@ class Regret(NamedTuple):
 class Training:
     """A command that trains, with all of its processes. Leaving the context ends them."""
 
-    def __init__(self, command: str, folder: Path) -> None:
-        self._log, self._stamps = folder / "log", folder / "stamps"
+    def __init__(self, command: str, directory: Path) -> None:
+        self._log, self._stamps = directory / "log", directory / "stamps"
         self._stamps.mkdir(parents=True)
         found = re.search(r"--workers (\d+)", command)
         self._workers = int(found[1]) if found else 1
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                ["env", f"{FOLDER}={self._stamps}", *shlex.split(command)],
-                cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0,
+                ["env", f"{DIRECTORY}={self._stamps}", *shlex.split(command)],
+                cwd=directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0,
             )  # fmt: skip
 
     def __enter__(self) -> Self:
@@ -135,7 +135,7 @@ class Training:
         """Stops the launcher before the workers, and wakes it after them, as it replaces workers that are stopped."""
         if self._process.poll() is not None:
             return
-        pids = [self._process.pid, *descendants(self._process.pid)]
+        pids = [self._process.pid, *descendant_pids(self._process.pid)]
         for pid in reversed(pids) if number == signal.SIGCONT else pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -161,7 +161,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         options.rounds, options.seconds = 1, 0.1
     missed = []
     for job in options.jobs:
-        print(f"\n{job}: {TRAININGS[job].told}, batch {TRAININGS[job].batch}", flush=True)
+        print(f"\n{job}: {TRAININGS[job].description}, batch {TRAININGS[job].batch}", flush=True)
         command, why = choose(job)
         print(f"  the plan takes: {command or 'nothing'}\n  as {why}", flush=True)
         own = {} if command in (None, *WAYS.values()) else {"the plan's choice": str(command)}
@@ -172,13 +172,13 @@ def main(argv: Sequence[str] | None = None) -> int:
             missed.append(f"{job}: nothing that works was chosen, as {why}")
             continue
         regret = Regret.of(way, rates)
-        told = str(regret)
+        summary = str(regret)
         if way not in STALE and regret.best in STALE:
             fresh = Regret.of(way, {name: row for name, row in rates.items() if name not in STALE})
-            told += f"; without stale gradients {fresh}"
-        print(f"  {told}", flush=True)
+            summary += f"; without stale gradients {fresh}"
+        print(f"  {summary}", flush=True)
         if regret.times > FARTHEST:
-            missed.append(f"{job}: {told}")
+            missed.append(f"{job}: {summary}")
     right = len(options.jobs) - len(missed)
     print(f"\nat most {FARTHEST} times as long as the best way: {right} of {len(options.jobs)}")
     for miss in missed:
@@ -188,9 +188,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def choose(job: str) -> tuple[str | None, str]:
     """Returns the command that ``paceline plan`` recommends, without the script, and the reason."""
-    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as folder:
+    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as directory:
         command = ["paceline", "plan", "--json", five_trainings.__file__, job]
-        planned = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, check=False)
+        planned = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=False)
     if planned.returncode:
         raise SystemExit("error: paceline plan has failed")
     answer = json.loads(planned.stdout.splitlines()[-1])
@@ -202,23 +202,23 @@ def measure(
 ) -> dict[str, list[float]]:
     """Returns the samples a second of each way that works, one a round."""
     trainings = dict[str, Training]()
-    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="chosen-plan-") as directory, ExitStack() as stack:
         for way, command in commands.items():
-            training = stack.enter_context(Training(command + _script(job), Path(folder, way)))
+            training = stack.enter_context(Training(command + _script(job), Path(directory, way)))
             try:
                 training.warm_up(TRAININGS[job].batch)
                 trainings[way] = training
             except TrainingError as error:
                 print(f"  {way} does not train: {error}", flush=True)
         rates: dict[str, list[float]] = {way: [] for way in trainings}
-        begun = (time.monotonic(), worked_s(cores), _ours_s())
+        begun = (time.monotonic(), worked_s(cores), _benchmark_cpu_s())
         for number in range(rounds):
             first = number % len(trainings)  # each round begins with another way
             for way in [*trainings][first:] + [*trainings][:first]:
                 rates[way].append(trainings[way].slice(seconds))
-        ended = (time.monotonic(), worked_s(cores), _ours_s())
-    took_s, busy_s, ours_s = (after - before for before, after in zip(begun, ended, strict=True))
-    if (others := (busy_s - ours_s) / (took_s * len(cores))) > QUIET:
+        ended = (time.monotonic(), worked_s(cores), _benchmark_cpu_s())
+    took_s, busy_s, benchmark_s = (after - before for before, after in zip(begun, ended, strict=True))
+    if (others := (busy_s - benchmark_s) / (took_s * len(cores))) > QUIET:
         print(f"  not to be trusted: other programs took {others:.0%} of the cores")
     return rates
 
@@ -234,8 +234,8 @@ def _script(job: str) -> str:
     return f" {shlex.quote(five_trainings.__file__)} {job}"
 
 
-def _ours_s() -> float:
-    return activity(Path("/proc"), os.getpid()).cpu_s
+def _benchmark_cpu_s() -> float:
+    return measure_activity(Path("/proc"), os.getpid()).cpu_s
 
 
 if __name__ == "__main__":

@@ -53,7 +53,9 @@ WAYS = {
         TableWay("one", "one process, all columns", "apart", workers=1, keeps=True),
         TableWay("threads", "the same with 2 threads", "apart", workers=1, keeps=True, threads=2),
         TableWay("workers", "paceline --workers 2, all columns", "paceline"),
-        TableWay("apart", "paceline --apart", "paceline", workers=1, options=("--apart", ",".join(PARTIES))),
+        TableWay(
+            "apart", "paceline --local-parties", "paceline", workers=1, options=("--local-parties", ",".join(PARTIES))
+        ),
         TableWay("tls", "paceline --party, over TLS", "paceline", workers=1, joins=True),
         TableWay("nvflare", "NVFLARE 2.9, as its example", "nvflare", workers=1, options=("example",)),
         TableWay("nvflare_best", "the same, 1 call a step", "nvflare", workers=1, options=("best",)),
@@ -66,7 +68,7 @@ class TableTeam(Team):
     """``nvflare``: the folder of its environment."""
 
     def __init__(self, way: TableWay, size: str, directory: Path, nvflare: Path) -> None:
-        self._its, self._nvflare = way, nvflare
+        self._table_way, self._nvflare = way, nvflare
         self._keys = {party: directory / f"{size}-{party}.key" for party in PARTIES}
         if way.joins:
             self._port = _free_ports(len(PARTIES))
@@ -83,7 +85,7 @@ class TableTeam(Team):
                     os.kill(int(entry.parent.name), signal.SIGKILL)
 
     def _command(self, job: str, rank: int) -> list[str]:
-        way, path = self._its, str(self._path)
+        way, path = self._table_way, str(self._path)
         if way.kind == "apart":
             return [sys.executable, "-m", "benchmarks.tables", job, path, str(way.threads)]
         if way.kind == "nvflare":
@@ -91,9 +93,9 @@ class TableTeam(Team):
         paceline = [sys.executable, "-m", "paceline"]
         if rank:
             party, script = PARTIES[rank - 1], f"{ROOT}/benchmarks/tables.py"
-            address, folder = f"{_LOOPBACK}:{self._port + rank - 1}", f"{path}.{party}"
+            address, directory = f"{_LOOPBACK}:{self._port + rank - 1}", f"{path}.{party}"
             key = str(self._keys[party])
-            return [*paceline, "join", address, "--key", key, "--run-dir", folder, script, job, party]
+            return [*paceline, "join", address, "--key", key, "--run-dir", directory, script, job, party]
         options = ["--workers", str(way.workers), "--threads", "1", "--json", "--run-dir", f"{path}.runs", *way.options]
         if way.joins:
             parties = ",".join(f"{party}={key}" for party, key in self._keys.items())
@@ -128,8 +130,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         if "nvflare" in options.ways:
             _install(options.nvflare)
         for size in options.sizes:
-            its = SIZES[size]
-            print(f"\n{size}: each table's net has layers of {its.fields}, {its.hidden} and {its.out}")
+            dimensions = SIZES[size]
+            print(
+                f"\n{size}: each table's net has layers of {dimensions.fields}, {dimensions.hidden} and "
+                f"{dimensions.out}"
+            )
             _measure(size, options.ways, options.rounds, options.seconds, cores, options.nvflare)
     except (TeamError, subprocess.CalledProcessError) as error:
         print(f"error: {error}", file=sys.stderr)
@@ -137,14 +142,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _install(folder: Path) -> None:
+def _install(directory: Path) -> None:
     """Makes the environment if it is not there."""
-    if (folder / "ready").exists():
+    if (directory / "ready").exists():
         return
-    print(f"installing {' and '.join(_PACKAGES)} in {folder}", file=sys.stderr)
-    subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
-    subprocess.run([folder / "bin/pip", "install", "-q", *_PACKAGES], check=True)
-    (folder / "ready").touch()
+    print(f"installing {' and '.join(_PACKAGES)} in {directory}", file=sys.stderr)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", directory], check=True)
+    subprocess.run([directory / "bin/pip", "install", "-q", *_PACKAGES], check=True)
+    (directory / "ready").touch()
 
 
 def _measure(size: str, ways: list[str], rounds: int, seconds: float, cores: list[int], nvflare: Path) -> None:
@@ -162,19 +167,19 @@ def _measure(size: str, ways: list[str], rounds: int, seconds: float, cores: lis
                 rate, others = take_slice(team, seconds, cores)
                 rates[team.way.name].append(rate)
                 disturbed += others > QUIET
-    found = {base: [rates[way] for way in its if way in rates] for base, its in _BASES.items()}
-    bases = {base: max(its, key=median) for base, its in found.items() if its}
+    found = {base: [rates[way] for way in group if way in rates] for base, group in _BASES.items()}
+    bases = {base: max(group, key=median) for base, group in found.items() if group}
     print(f"{'':47}{'steps/s':>25}" + "".join(f"{f'x {base}':>25}" for base in bases))
     for way, own in rates.items():
-        compared = "".join(f"{_told(ratios(own, its), 2):>25}" for its in bases.values())
-        print(f"{way:13}{WAYS[way].told:34}{_told(own, 1):>25}{compared}", flush=True)
+        compared = "".join(f"{_format_spread(ratios(own, group), 2):>25}" for group in bases.values())
+        print(f"{way:13}{WAYS[way].description:34}{_format_spread(own, 1):>25}{compared}", flush=True)
     if disturbed:
         print(f"other programs disturbed {disturbed} of {rounds * len(teams)} slices")
 
 
-def _told(values: list[float], digits: int) -> str:
-    its = spread(values)
-    return f"{its.median:.{digits}f} ({its.min:.{digits}f} to {its.max:.{digits}f})"
+def _format_spread(values: list[float], digits: int) -> str:
+    stats = spread(values)
+    return f"{stats.median:.{digits}f} ({stats.min:.{digits}f} to {stats.max:.{digits}f})"
 
 
 if __name__ == "__main__":

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import numpy as np
 
-from paceline.data.assign import cut, owners
+from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
 
 WIDTH, LINE = 440, 20  # pixels: the picture, the height of a line
-FOLDER = Path(__file__).parents[1] / "docs" / "images"
+DIRECTORY = Path(__file__).parents[1] / "docs" / "images"
 
 STYLE = """
 svg { --back: #f6f8fa; --text: #1f2328; --dim: #59636e; --line: #818b98; --box: #ffffff; --inner: #ddf4ff }
@@ -96,15 +96,15 @@ def processes() -> Diagram:
 def assignment() -> Diagram:
     """Which of three workers trains on which sample, computed by the code that decides it."""
     samples, size, workers = 24, 2, 3
-    bounds = cut(samples, size, workers)
-    of_batch = np.repeat(owners("round_robin", np.arange(len(bounds) - 1), None, workers, 0, 0), np.diff(bounds))
+    bounds = batch_bounds(samples, size, workers)
+    of_batch = np.repeat(owner_ranks("round_robin", np.arange(len(bounds) - 1), None, workers, 0, 0), np.diff(bounds))
     numbers = np.arange(samples)
     rows: dict[str, tuple[Sequence[int], str]] = {
         "round_robin": (of_batch.tolist(), "batches in turn (default)"),
         "lease": (_leased(samples // size, size), "the next batch when free; worker 2 is slow"),
-        "block": (owners("block", numbers, samples, workers, 0, 0).tolist(), "a range each"),
-        "hash": (owners("hash", numbers, samples, workers, 0, 0).tolist(), "the same samples in every epoch"),
-        "random": (owners("random", numbers, samples, workers, 0, 1).tolist(), "others in every epoch"),
+        "block": (owner_ranks("block", numbers, samples, workers, 0, 0).tolist(), "a range each"),
+        "hash": (owner_ranks("hash", numbers, samples, workers, 0, 0).tolist(), "the same samples in every epoch"),
+        "random": (owner_ranks("random", numbers, samples, workers, 0, 1).tolist(), "others in every epoch"),
     }
     picture = Diagram(
         "24 samples in batches of 2, and the worker that trains on each, for five values of --assign", 324
@@ -183,8 +183,8 @@ def networks() -> Diagram:
         corners = [(x, 34.0), (x - 44, 110.0), (x + 44, 110.0)]
         middle = (x, 78.0)
         pairs = [(corners[i], corners[(i + 1) % 3]) for i in range(3)] if not centre else [(c, middle) for c in corners]
-        for one, other in pairs:
-            picture.line(one, other)
+        for start, end in pairs:
+            picture.line(start, end)
         for cx, cy in corners:
             picture.rectangle(cx - 12, cy - 12, 24, 24, "box")
         if centre:
@@ -196,13 +196,13 @@ def networks() -> Diagram:
 
 
 def worker_states() -> Diagram:
-    """For whom a round, and the end of an epoch, wait: docs/design/rounds-and-log.md."""
-    picture = Diagram("States of a worker: trains, parked at the tail, parked, away, left", 300)
-    picture.box(8, 14, 198, ["parked at the tail", "no batch left, but others", "may still give some back"])
-    picture.box(234, 14, 198, ["parked", "waits until all others have", "finished the epoch"])
-    picture.box(120, 124, 200, ["trains", "each round waits for it"], "inner")
-    picture.box(8, 214, 198, ["away", "killed. Rounds do not wait,", "the end of an epoch does"])
-    picture.box(234, 214, 198, ["left", "its script has ended, or", "nobody replaces it"])
+    """For whom a step, and the end of an epoch, wait: docs/design/sync-steps-and-log.md."""
+    picture = Diagram("States of a worker: trains, end of shard, at barrier, restarting, exited", 300)
+    picture.box(8, 14, 198, ["end of shard", "no batch left, but others", "may still give some back"])
+    picture.box(234, 14, 198, ["at barrier", "waits until all others have", "finished the epoch"])
+    picture.box(120, 124, 200, ["trains", "each step waits for it"], "inner")
+    picture.box(8, 214, 198, ["restarting", "killed. Steps do not wait,", "the end of an epoch does"])
+    picture.box(234, 214, 198, ["exited", "its script has ended, or", "nobody replaces it"])
     picture.arrow((170, 122), (140, 88), both=True)
     picture.arrow((270, 122), (300, 88), both=True)
     picture.arrow((170, 178), (140, 212), both=True)
@@ -224,9 +224,9 @@ DIAGRAMS: dict[str, Callable[[], Diagram]] = {
 
 def main() -> None:
     for name, draw in DIAGRAMS.items():
-        path = FOLDER / f"{name}.svg"
+        path = DIRECTORY / f"{name}.svg"
         path.write_text("\n".join(draw().svg()) + "\n", encoding="utf-8")
-        print(path.relative_to(FOLDER.parents[1]))
+        print(path.relative_to(DIRECTORY.parents[1]))
 
 
 if __name__ == "__main__":

@@ -29,10 +29,9 @@ import msgspec
 from paceline.network import tls
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
-from paceline.network.link import Link
-from paceline.network.link_ends import LinkSettings, PeerConnected, Received
+from paceline.network.link import Link, LinkSettings, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
-from paceline.protocol.hosts.link_session import Peer
+from paceline.protocol.hosts.link_session import PeerIdentity
 
 KEY = JobKey(bytes(range(32)))  # of nothing but this benchmark
 SIZES_MB = (1.0, 4.0, 25.0, 100.0)
@@ -112,23 +111,23 @@ def measured(size_mb: float, secure: bool, link: Turn, bare: Turn, rounds: int) 
 
 @contextmanager
 def rivals(
-    secure: bool, most_bytes: int, piece_bytes: int, *, host: str = "127.0.0.1", namespace: str = ""
+    secure: bool, max_bytes: int, piece_bytes: int, *, host: str = "127.0.0.1", namespace: str = ""
 ) -> Iterator[tuple[Turn, Turn]]:
     """What pushes and pulls over a link, and what does it over a bare socket; the other process answers both, at
     ``host``, which is the address of a network namespace if that is given."""
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
-    arguments = (there, secure, most_bytes, piece_bytes, host, namespace)
+    arguments = (there, secure, max_bytes, piece_bytes, host, namespace)
     answering = context.Process(target=_answer, args=arguments, daemon=True)
     answering.start()
     link_port, bare_port = here.recv()
-    end, events = _end(1, secure, memoryview(bytearray(most_bytes)))
+    end, events = _end(1, secure, memoryview(bytearray(max_bytes)))
     link = connect(end, (host, link_port))
     assert isinstance(events.get(), PeerConnected)
     bare = socket.create_connection((host, bare_port))
     bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if secure:
-        bare = tls.Credentials.issue(KEY).client.wrap_socket(bare, server_hostname=tls.NAME)
+        bare = tls.TlsCredentials.issue(KEY).client_context.wrap_socket(bare, server_hostname=tls.SERVER_NAME)
 
     def by_link(vector: memoryview) -> None:
         _send(link, vector, piece_bytes)
@@ -152,23 +151,23 @@ def enter(namespace: str) -> None:
             raise OSError(ctypes.get_errno(), f"network namespace {namespace} cannot be entered")
 
 
-def _answer(there: Connection, secure: bool, most_bytes: int, piece_bytes: int, host: str, namespace: str) -> None:
+def _answer(there: Connection, secure: bool, max_bytes: int, piece_bytes: int, host: str, namespace: str) -> None:
     """The other process: two threads would share a core with the main one, so it answers one rival at a time."""
     import threading
 
     if namespace:
         enter(namespace)
-    vector = memoryview(bytearray(most_bytes))
+    vector = memoryview(bytearray(max_bytes))
     end, events = _end(0, secure, vector)
     listener = Listener(end, host)
-    door = socket.create_server((host, 0))
-    there.send((listener.port, door.getsockname()[1]))
+    endpoint = socket.create_server((host, 0))
+    there.send((listener.port, endpoint.getsockname()[1]))
 
     def by_socket() -> None:
-        bare, _ = door.accept()
+        bare, _ = endpoint.accept()
         bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if secure:
-            bare = tls.Credentials.issue(KEY).server.wrap_socket(bare, server_side=True)
+            bare = tls.TlsCredentials.issue(KEY).server_context.wrap_socket(bare, server_side=True)
         head = memoryview(bytearray(8))
         with bare:
             while _fill(bare, head):
@@ -189,13 +188,13 @@ def _end(host: int, secure: bool, vector: memoryview) -> tuple[LinkSettings, que
     def place(link: Link, piece: Any, size_bytes: int) -> memoryview:
         return vector[piece.start : piece.start + size_bytes]
 
-    credentials = tls.Credentials.issue(KEY) if secure else None
+    credentials = tls.TlsCredentials.issue(KEY) if secure else None
     end = LinkSettings(
-        me=Peer(host, "bench"),
-        job="bench",
-        messages=Piece,
-        sink=events.put,
-        place=place,
+        identity=PeerIdentity(host, "bench"),
+        job_name="bench",
+        message_types=Piece,
+        on_event=events.put,
+        get_buffer=place,
         credentials=credentials,
         insecure=not secure,
     )
@@ -212,7 +211,7 @@ def _collect(events: queue.SimpleQueue[Any], size_bytes: int | None) -> int | No
     taken = 0
     while size_bytes is None or taken < size_bytes:
         event = events.get()
-        if not isinstance(event, Received):
+        if not isinstance(event, PeerMessage):
             return None
         size_bytes = event.message.size_bytes
         taken += len(event.payload or b"")

@@ -2,7 +2,7 @@
 
     paceline run --workers 2 examples/cancelled.py        # alone: python examples/cancelled.py
 
-To answer "none" is right for 97 % of the flights, and useless. So the measure is not accuracy, but how many of the
+To answer "none" is correct for 97 % of the flights, and useless. So the measure is not accuracy, but how many of the
 cancelled flights have the highest scores; average precision sums that up. In training, a weighted sampler draws as many
 cancelled flights as others. Every fifth day is held out whole, since its flights share the weather. The baseline is
 logistic regression on the same columns, among them the share of flights cancelled two to four hours earlier.
@@ -60,8 +60,8 @@ loader = DataLoader(TensorDataset(x_train, y_train.float()), batch_size=128, sam
 run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-3, len(loader)))
-for inputs, wanted in loader:
-    loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), wanted)
+for inputs, targets in loader:
+    loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), targets)
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
@@ -70,9 +70,9 @@ for inputs, wanted in loader:
 
 
 def tell(what: str, scores: Tensor) -> None:
-    found = y_test[scores.argsort(descending=True)[: len(scores) // 20]].sum() / y_test.sum()
+    recall = y_test[scores.argsort(descending=True)[: len(scores) // 20]].sum() / y_test.sum()
     precision = average_precision_score(y_test, scores)
-    print(f"{what}: average precision {precision:.3f}; {found:.0%} are among the 5 % with the highest scores")
+    print(f"{what}: average precision {precision:.3f}; {recall:.0%} are among the 5 % with the highest scores")
 
 
 if run.is_main:

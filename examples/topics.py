@@ -6,7 +6,7 @@
 The sentences say what functions of Python's standard library do, and the topics are its packages. A BERT of 22 million
 parameters learns from 500 sentences and sorts 500 others. --model takes another one by its name on
 Hugging Face. The baseline is logistic regression on the words.
-It sorts 81 % right, the baseline 72 %. The model is a download of 90 MB.
+Its accuracy is 81 %, the baseline's 72 %. The model is a download of 90 MB.
 
 The text comes with Python (PSF licence). The model is all-MiniLM-L6-v2 of Sentence Transformers (Apache 2.0).
 """
@@ -70,8 +70,8 @@ run = paceline.init()
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-4, args.epochs * len(loader)))
 for _ in range(args.epochs):
-    for ids, mask, wanted in loader:
-        loss = F.cross_entropy(model(ids, mask), wanted)
+    for ids, mask, targets in loader:
+        loss = F.cross_entropy(model(ids, mask), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -80,10 +80,10 @@ for _ in range(args.epochs):
 
 if run.is_main:
     model.eval()
-    ids, mask, wanted = data[test]
+    ids, mask, targets = data[test]
     with torch.no_grad():
-        named = model(ids, mask).argmax(1)
+        predicted = model(ids, mask).argmax(1)
     words = TfidfVectorizer().fit_transform(sentences).toarray()
     linear = LogisticRegression(C=10, max_iter=1000).fit(words[train], topics[train])
-    print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} sorted right")
-    print(f"the fine-tuned model: {(named == wanted).float().mean():.1%}")
+    print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} accuracy")
+    print(f"the fine-tuned model: {(predicted == targets).float().mean():.1%}")

@@ -1,7 +1,8 @@
-"""Shared memory of which every read and write is a turn, and paceline's own views of it: board, exchange, leases.
+"""Shared memory of which every read and write is a turn, and paceline's own views of it: run state, exchange, leases.
 
 What the classes here replace is only how memory is got and laid out. What is done with it is paceline's code:
-``Board``, ``Journal``, ``Log``, ``Slot``, ``Undo``, ``Ledger`` and ``Leases`` are the real ones.
+``RunState``, ``UndoJournal``, ``UpdateLog``, ``WorkerSlot``, ``UndoBuffer``, ``LeaseTable`` and ``WorkerLeases`` are
+the real ones.
 """
 
 from __future__ import annotations
@@ -10,24 +11,24 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any
 
-from paceline.data import ledger
-from paceline.data.ledger import _BEGUN, _END, _EPOCH, Ledger
-from paceline.data.ledger import words_needed as ledger_words
-from paceline.engine.epochs.leases import Leases
-from paceline.memory.board import COLLECTIVES, Board, layout
-from paceline.memory.deal_shares import PASSES, Shares
-from paceline.memory.journal import Journal
-from paceline.memory.ordered import FixedWords
-from paceline.memory.slots import ExchangeMemory
-from paceline.memory.worker_slot import Slot
-from paceline.params.undo import HEADER_WORDS, Undo
-from paceline.protocol import log
-from paceline.protocol.rounds import LEFT
+from paceline.core.data import lease_table
+from paceline.core.data.lease_table import _EPOCH, _FIRST_UNSTARTED, _RING_END, LeaseTable
+from paceline.core.data.lease_table import words_needed as lease_table_words
+from paceline.core.epochs.leases import WorkerLeases
+from paceline.core.memory.atomics import FixedLengthWords
+from paceline.core.memory.journal import UndoJournal
+from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunState, array_layout
+from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState
+from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
+from paceline.protocol import update_log
+from paceline.protocol.sync_steps import EXITED
 from tests.simulation.scheduler import Scheduler, Task
 
 _MOST = 64
-_ALARMS = (6, 9)  # the board's words that count alarms
-LOADERS = 2  # more columns of the board's are never looked at, and read as zeros
+_ALARMS = (6, 9)  # the run state's words that count alarms
+LOADERS = 2  # more columns of the run state's are never looked at, and read as zeros
 
 
 class Segment:
@@ -62,7 +63,7 @@ class Segment:
         return str(place)
 
 
-class Cells(FixedWords):
+class Cells(FixedLengthWords):
     """A range of a segment; ``alone`` as the segment's, or for these cells only."""
 
     def __init__(self, segment: Segment, start: int, stop: int, *, alone: bool = False) -> None:
@@ -90,7 +91,7 @@ class Cells(FixedWords):
         self._scheduler.turn(alone=self._alone)
         value = self._stored.get(self._start + index, 0)
         if self._scheduler.trace is not None and not self._alone:
-            self._tell("reads", index, value)
+            self._trace_access("reads", index, value)
         return value
 
     def __setitem__(self, index: Any, value: Any) -> None:
@@ -101,9 +102,9 @@ class Cells(FixedWords):
             self.on_write(index, self._stored.get(self._start + index, 0), value)
         self._stored[self._start + index] = value
         if self._scheduler.trace is not None and not self._alone:
-            self._tell("writes", index, value)
+            self._trace_access("writes", index, value)
 
-    def _tell(self, verb: str, index: int, value: object) -> None:
+    def _trace_access(self, verb: str, index: int, value: object) -> None:
         scheduler = self._scheduler
         assert scheduler.trace is not None
         where = self._segment.label(self._start + index)
@@ -118,20 +119,20 @@ class Host:
     ) -> None:
         """``begin`` workers, with places for ``workers``; servers likewise."""
         self.scheduler, self.workers, self.servers, self.parts = scheduler, workers, servers, parts
-        places = layout(workers, servers)
+        places = array_layout(workers, servers)
         starts = [place.start for place in places.values()]
         stops = [*starts[1:], max(place.stop for place in places.values())]
         columns = {"header": starts[0]}
         columns |= {name: stop - place.start for (name, place), stop in zip(places.items(), stops, strict=True)}
-        self.board = Segment(scheduler, columns)
+        self.run_state = Segment(scheduler, columns)
         self.over = False  # has the launcher told the servers so?
         self.resumed: Any = None  # the checkpoint that the run goes on from
-        self.board.stored |= {13: begin, 10: begin, 12: begin_servers, 14: begin_servers}
-        self.board.stored |= {places["gone"].start + place: LEFT for place in range(begin, workers)}
-        self.board.stored |= {places["out"].start + place: 1 for place in range(begin, workers)}
-        self.board_floats = Segment(scheduler, columns)
-        members, seats = workers + servers, parts or servers or workers
-        self.exchange = Segment(
+        self.run_state.stored |= {13: begin, 10: begin, 12: begin_servers, 14: begin_servers}
+        self.run_state.stored |= {places["worker_state"].start + place: EXITED for place in range(begin, workers)}
+        self.run_state.stored |= {places["excluded"].start + place: 1 for place in range(begin, workers)}
+        self.run_state_floats = Segment(scheduler, columns)
+        members, runtimes = workers + servers, parts or servers or workers
+        self.step_optimizer = Segment(
             scheduler,
             {
                 "pushed": workers,
@@ -148,13 +149,13 @@ class Host:
                 "versions": 3,
                 "applied": parts,
                 "clocks": workers,
-                "undo": seats * HEADER_WORDS,
-                "log": log.words_needed(workers) if parts else 0,
+                "undo": runtimes * HEADER_WORDS,
+                "log": update_log.update_log_num_words(workers) if parts else 0,
             },
         )
         self.slots = [SimulatedSlot(Segment(scheduler, {f"slot {worker}": 32})) for worker in range(workers)]
         # Told of what is written there: the place in the column, the value before, the value now.
-        self.boards: dict[Task, SimulatedBoard] = {}
+        self.boards: dict[Task, SimulatedRunState] = {}
         self.on_park: Callable[[int, int, int], None] | None = None
         self.on_drain: Callable[[int, int, int], None] | None = None
         self.on_leave: Callable[[int, int, int], None] | None = None
@@ -162,7 +163,7 @@ class Host:
         self.on_draw: Callable[[int, tuple[int, int]], None] | None = None
         self.groups: dict[str, Any] = {}  # process groups, and what a worker has stored of its parameters
         self.stored_steps: dict[int, Any] = {}
-        self.ledgers = [Segment(scheduler, {"ledger": ledger_words(workers)}, alone=True) for _ in range(LOADERS)]
+        self.ledgers = [Segment(scheduler, {"ledger": lease_table_words(workers)}, alone=True) for _ in range(LOADERS)]
 
     def break_groups(self) -> None:
         """Has all who wait in a collective look whether a member has died."""
@@ -170,39 +171,44 @@ class Host:
             self.scheduler.wake(group)
 
 
-class SimulatedBoard(Board):
-    """A process's view of the board."""
+class SimulatedRunState(RunState):
+    """A process's view of the run state."""
 
     def __init__(self, host: Host) -> None:
         assert host.scheduler.current is not None
         host.boards[host.scheduler.current] = self
-        words: Any = host.board.words
-        self._journal = host.board.column("_journal").private()  # type: ignore[assignment]
-        self._view(words, host.board_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
-        self.cores = 0
-        start = self.layout["deals"].start
-        self.deals = self.journal.watch(0, start, start + LOADERS * PASSES)
-        self.shares = Shares(self.deals, self.lost, self._shares, self._outs, host.workers)
+        words: Any = host.run_state.words
+        self._journal_words = host.run_state.column("_journal_words").private()  # type: ignore[assignment]
+        self._bind_memory(words, host.run_state_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
+        self.usable_cores = 0
+        start = self.layout["sharding_ids"].start
+        self.sharding_ids = self.journal.journaled_view(0, start, start + LOADERS * NUM_STORED_EPOCHS)
+        self.sharding_state = ShardingState(
+            self.sharding_ids, self.needs_reshard, self._shard_owners, self._lost_worker_progress, host.workers
+        )
         # For the launcher's watch alone, which is not played; when they are written depends on a clock.
-        self.in_hand, self.longest_ns = [0] * host.workers, [0] * host.workers
-        self.parked.on_write = host.on_park  # type: ignore[attr-defined]
-        self.out.on_write = host.on_leave  # type: ignore[attr-defined]
-        self.drained._memory.on_write = host.on_drain  # type: ignore[attr-defined]
-        self._known = {loader: super(SimulatedBoard, self).passes(loader) for loader in (*range(LOADERS), COLLECTIVES)}
+        self.current_batch, self.longest_step_ns = [0] * host.workers, [0] * host.workers
+        self.wait_state.on_write = host.on_park  # type: ignore[attr-defined]
+        self.excluded.on_write = host.on_leave  # type: ignore[attr-defined]
+        self.drained_epochs._memory.on_write = host.on_drain  # type: ignore[attr-defined]
+        self._known = {
+            loader: super(SimulatedRunState, self).finished_epochs(loader)
+            for loader in (*range(LOADERS), COLLECTIVES_LOADER_ID)
+        }
         self._unknown: Any = (0,) * host.workers
 
     def may_sleep_through(self, host: Host, task: Task) -> bool:
         """A sleeper looks again within half a second. Does it have to? For the simulation: no turn."""
-        if sum(host.board.stored.get(place, 0) for place in _ALARMS) != self._heard:
+        if sum(host.run_state.stored.get(place, 0) for place in _ALARMS) != self._num_handled_wakeups:
             return True  # the launcher's call came between its last look and its sleep
         if host.over:
             return True  # the launcher's message to a server came then
-        if task.name.startswith("server") and host.board.stored[14] <= int(task.name.split()[1]):
+        if task.name.startswith("server") and host.run_state.stored[14] <= int(task.name.split()[1]):
             return True  # so did the word that it is to leave
-        deaths = host.board.raw("deaths")[: host.workers]
-        servers = range(host.workers, self.members)
+        deaths = host.run_state.raw("num_deaths")[: host.workers]
+        servers = range(host.workers, self.max_workers_and_servers)
         if any(deaths) and task.name.startswith("worker") and task.asleep_on in map(self._event_of, servers):
-            return True  # it is parked and waits for a round, to settle a death in it; others free it in the meantime
+            return True  # it is parked and waits for a step, to settle a death in it; others free it in the meantime
         for worker, died in enumerate(deaths):
             own = task.name == f"worker {worker}" and any(deaths)
             if task.asleep_on == self._event_of(worker) and (died or own):
@@ -211,18 +217,18 @@ class SimulatedBoard(Board):
 
     def _event_of(self, member: int) -> int:
         """The address that who waits for this member sleeps on."""
-        return (self._events + member * 8) * 8
+        return (self._futex_counters_start + member * 8) * 8
 
-    def passes(self, loader: int) -> Any:
+    def finished_epochs(self, loader: int) -> Any:
         assert loader >= 0, "who is not parked waits at no loader's end"
         return self._known.get(loader, self._unknown)
 
 
 class Futexes:
-    """What the kernel does for ``memory/board.py``: sleeping on words of the board."""
+    """What the kernel does for ``core/memory/run_state.py``: sleeping on words of the run state."""
 
     def __init__(self, host: Host) -> None:
-        self._scheduler, self._stored = host.scheduler, host.board.stored
+        self._scheduler, self._stored = host.scheduler, host.run_state.stored
 
     def wait(self, address: int, seen: int, timeout_s: float) -> None:
         self._scheduler.turn()
@@ -235,14 +241,14 @@ class Futexes:
 
 
 class SimulatedLock:
-    """The run's lock, as memory/lock.py uses the journal around what the kernel does."""
+    """The run's lock, as core/memory/process_lock.py uses the journal around what the kernel does."""
 
-    def __init__(self, scheduler: Scheduler, journal: Journal) -> None:
+    def __init__(self, scheduler: Scheduler, journal: UndoJournal) -> None:
         self._scheduler, self.journal = scheduler, journal
 
     def __enter__(self) -> None:
         self._scheduler.take_lock()
-        while not self.journal.is_known:
+        while not self.journal.can_roll_back:
             self._scheduler.give_lock()
             self._scheduler.sleep("mended")
             self._scheduler.take_lock()
@@ -256,90 +262,99 @@ class SimulatedLock:
         self.journal.commit()
         self._scheduler.give_lock()
 
-    def try_to_mend(self) -> None:
+    def try_recover(self) -> None:
         self._scheduler.take_lock()  # the launcher tries again and again
         self.journal.roll_back()
         self._scheduler.give_lock()
         self._scheduler.wake("mended")
 
 
-class SimulatedSlot(Slot):
+class SimulatedSlot(WorkerSlot):
     """``gradient`` is the batches that it was computed on; None while it is being written."""
 
     def __init__(self, header: Segment) -> None:
         self._words = self._floats = header.words  # no word of it is read both as an integer and as a float
-        self.mask, self.chosen = memoryview(bytearray(1)), memoryview(bytearray(1))
-        self.rows = {}
+        self.gradient_mask, self.norm_mask = memoryview(bytearray(1)), memoryview(bytearray(1))
+        self.sparse_indices = {}
         self.gradient: Any = ()
-        self.copy: Any = {}  # part -> the version that it is of
-        self.edits = self.edits_at_end = None  # type: ignore[assignment]
+        self.param_copy: Any = {}  # part -> the version that it is of
+        self.manual_param_edits = self.epoch_end_param_edits = None  # type: ignore[assignment]
 
     @property
-    def settings_version(self) -> int:
+    def hyperparameters_version(self) -> int:
         return 0
 
-    def lies_in(self, number: int) -> None:
+    def aggregator_rank(self, step: int) -> None:
         """All is here."""
 
 
 class SimulatedMemory:
-    """A process's view of an exchange's segment, as memory/slots.py's ``ExchangeMemory``."""
+    """A process's view of an exchange's segment, as core/memory/optimizer_memory.py's ``OptimizerMemory``."""
 
-    data_position, losses, requests = ExchangeMemory.data_position, ExchangeMemory.losses, ExchangeMemory.requests
+    data_position, worker_losses, requested_action = (
+        OptimizerMemory.data_position,
+        OptimizerMemory.worker_losses,
+        OptimizerMemory.requested_action,
+    )
 
     def __init__(self, host: Host) -> None:
-        segment = self._segment = host.exchange
-        self.pushed, self.stepped = segment.column("pushed"), segment.column("stepped")
-        self.asked, self.answered = segment.column("asked"), segment.column("answered")
-        self.loads: Any = segment.column("loads")
-        self.since, self.attached = segment.column("since"), segment.column("attached")
-        self.crew = segment.column("crew")
-        self.stages, self.held = segment.column("stages"), segment.column("held")
-        self.early = segment.column("early")
-        self.versions = segment.column("versions")
-        self.applied, self.clocks = segment.column("applied"), segment.column("clocks")
+        segment = self._segment = host.step_optimizer
+        self.last_pushed_step, self.last_applied_step = segment.column("pushed"), segment.column("stepped")
+        self.last_norm_request, self.last_norm_response = segment.column("asked"), segment.column("answered")
+        self.num_checkpoint_loads: Any = segment.column("loads")
+        self.first_step, self.attached_incarnation = segment.column("since"), segment.column("attached")
+        self.last_server_group = segment.column("crew")
+        self.all_reduce_status, self.replica_versions = segment.column("stages"), segment.column("held")
+        self.overlap_status = segment.column("early")
+        self.device_sync_counters = segment.column("versions")
+        self.last_applied_entry, self.worker_clocks = segment.column("applied"), segment.column("clocks")
         undo = segment.column("undo")
-        self.undo = [
-            Undo(undo[start : start + HEADER_WORDS], None)  # type: ignore[arg-type]  # nothing is torn, nothing saved
+        self.undo_buffers = [
+            UndoBuffer(undo[start : start + HEADER_WORDS], None)  # type: ignore[arg-type]  # nothing is torn, nothing saved
             for start in range(0, len(undo), HEADER_WORDS)
         ]
-        self.log = log.Log(segment.column("log"), host.workers)
-        self.slots = host.slots
+        self.update_log = update_log.UpdateLog(segment.column("log"), host.workers)
+        self.worker_slots = host.slots
         self.batch_slots = ()  # batches.py plays --batches-per-step
-        self.offered = [0] * host.workers  # nobody is on another host
+        self.ready_for_aggregation = [0] * host.workers  # nobody is on another host
 
-    def keep_journal(self, journal: Journal, number: int) -> None:
-        journal.map(number, self._segment.words)
-        self.loads = journal.watch(number, *self._segment.place("loads"))
-        kept = journal.watch(number, *self._segment.place("log"))
-        self.log = log.Log(self.log.words, len(self.slots), kept)
+    def attach_journal(self, journal: UndoJournal, number: int) -> None:
+        journal.register_segment(number, self._segment.words)
+        self.num_checkpoint_loads = journal.journaled_view(number, *self._segment.place("loads"))
+        kept = journal.journaled_view(number, *self._segment.place("log"))
+        self.update_log = update_log.UpdateLog(self.update_log.words, len(self.worker_slots), kept)
 
 
-class WatchedLedger(Ledger):
+class WatchedLeaseTable(LeaseTable):
     """The real one, which tells who has drawn which batch."""
 
     on_draw: Callable[[int, tuple[int, int]], None] | None
 
-    def _append(self, worker: int, lease: int) -> None:
-        super()._append(worker, lease)
+    def _append_lease(self, worker: int, lease: int) -> None:
+        super()._append_lease(worker, lease)
         if self.on_draw is not None:
             self.on_draw(worker, (self._words[_EPOCH] - 1, lease >> 2))
 
 
-class SimulatedLeases(Leases):
+class SimulatedLeases(WorkerLeases):
     def __init__(
-        self, host: Host, loader: int, journal: Journal, lock: Any, rank: int, tell: Callable[[int], None]
+        self, host: Host, loader: int, journal: UndoJournal, lock: Any, rank: int, tell: Callable[[int], None]
     ) -> None:
         segment, words = 100 + loader, host.ledgers[loader].words
-        journal.map(segment, words)
-        self.ledger = WatchedLedger(journal.watch(segment, 0, len(words)), host.workers)
-        self.ledger.on_draw = host.on_draw if loader == 0 else None
-        self._lock, self._rank, self._workers, self._tell = lock, rank, host.workers, tell
-        self._begun, self._total, self._secured, self._is_exhausted = 0, None, None, False
+        journal.register_segment(segment, words)
+        self.lease_table = WatchedLeaseTable(journal.journaled_view(segment, 0, len(words)), host.workers)
+        self.lease_table.on_draw = host.on_draw if loader == 0 else None
+        self._lock, self._rank, self._max_workers, self._publish_returned_count = lock, rank, host.workers, tell
+        self._num_batches_read_in_epoch, self._num_batches_in_epoch, self._reserved_batch_index, self._is_exhausted = (
+            0,
+            None,
+            None,
+            False,
+        )
         self._stored = host.ledgers[loader].stored
 
-    def draw(self, total: int | None, at_least: int = 0) -> int | None:
-        drawn = super().draw(total, at_least)
+    def acquire(self, total: int | None, min_index: int = 0) -> int | None:
+        drawn = super().acquire(total, min_index)
         if drawn is None and total is not None:
             waiting = [lease >> 2 for lease in self._unbegun() if not lease & 3]
             assert not waiting, f"worker {self._rank} has nothing to draw while others have not begun {waiting}"
@@ -347,7 +362,7 @@ class SimulatedLeases(Leases):
 
     def _unbegun(self) -> Iterator[int]:
         """What others have drawn and not begun: no turn."""
-        for other in set(range(self._workers)) - {self._rank}:
-            start = self.ledger._start(other)
-            for place in range(self._stored.get(start + _BEGUN, 0), self._stored.get(start + _END, 0)):
-                yield self._stored.get(start + 4 + place % ledger.RING, 0)
+        for other in set(range(self._max_workers)) - {self._rank}:
+            start = self.lease_table._worker_offset(other)
+            for place in range(self._stored.get(start + _FIRST_UNSTARTED, 0), self._stored.get(start + _RING_END, 0)):
+                yield self._stored.get(start + 4 + place % lease_table.RING_SIZE, 0)

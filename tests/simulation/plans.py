@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from paceline.data.ledger import RING
+from paceline.core.data.lease_table import RING_SIZE
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
 from tests.simulation import known
 
@@ -16,12 +16,12 @@ GROUPS = "groups"  # rounds whose gradients stay on devices
 
 @dataclass(frozen=True)
 class Script:
-    """How one worker's script goes through its passes; the process that takes its place runs the same one."""
+    """How one worker's script goes through its epochs; the process that takes its place runs the same one."""
 
     breaks_after: tuple[int | None, ...]  # in pass p, leave after so many batches
     steps_after_break: tuple[bool, ...]  # step once more outside of the loader
     accumulate: tuple[int, ...]  # batches to a step
-    ends_in: int | None  # the script is over in this pass: after its break, or after its end
+    ends_in: int | None  # the script is over in this epoch: after its break, or after its end
     ahead: int  # batches that the loader draws ahead of the one in hand
 
 
@@ -33,31 +33,31 @@ class Plan:
     parts: int
     leased: bool
     streamed: bool  # batches come from a stream, which cannot go back
-    batches: tuple[int, ...]  # of each pass, of all workers
+    batches: tuple[int, ...]  # of each epoch, of all workers
     reducers: tuple[tuple[int, ...], ...]  # where they are not leased: whose batch is which
     scripts: tuple[Script, ...]
     evaluates: tuple[bool, ...]  # after pass p
-    evaluates_every: int | None  # and within a pass, after so many steps
+    evaluates_every: int | None  # and within an epoch, after so many steps
     evaluators: int  # how many workers evaluate; with 1 only worker 0 does
     to_evaluate: int  # batches, dealt in turn
     says_eval: bool  # does the script call model.eval()?
     clips: int  # norms that are asked for with each step
     kill_every: float | None  # turns between kills, on average
-    most_kills: int
+    max_kills: int
     gives_up: float  # how often nobody takes the place of one that has died
     weights: tuple[int, ...]  # how fast each worker is
     places: int  # how many workers there may be
-    wishes: tuple[tuple[int, int], ...]  # turns to wait, then so many workers are wished for
+    worker_scalings: tuple[tuple[int, int], ...]  # turns to wait, then so many workers are wished for
     server_places: int  # how many servers there may be
-    server_wishes: tuple[tuple[int, int], ...]  # as ``wishes``
+    server_scalings: tuple[tuple[int, int], ...]  # as ``worker_scalings``
     kills_servers: bool
     naps: bool  # does who has just had a turn get none for a while, now and then?
     ring: int  # leases of one worker's that are not committed
     loads: tuple[bool, ...]  # before pass p, a checkpoint of the script's own
-    asks_length: bool  # does the script ask at every batch whether it is the last of its pass?
+    asks_length: bool  # does the script ask at every batch whether it is the last of its epoch?
     checkpoint_every: int | None  # steps
     stops_after: int  # turns, from the first checkpoint on: then the run is stopped, and another goes on from there
-    goes_on_with: int  # workers
+    resume_workers: int  # workers
     grouped: bool = False  # each worker steps its own parameters
     mirrored: tuple[int, ...] = ()  # workers whose hosts step by themselves what all share
 
@@ -66,13 +66,13 @@ class Plan:
 
     def resumed(self) -> Plan:
         """Of the run that goes on. Nobody is wished for there, who was in the other."""
-        workers = self.goes_on_with
-        return replace(self, workers=workers, places=workers, wishes=(), checkpoint_every=None)
+        workers = self.resume_workers
+        return replace(self, workers=workers, places=workers, worker_scalings=(), checkpoint_every=None)
 
     @property
     def trains_on_all(self) -> bool:
-        """Does every script read all that it is given, and take a step in its first pass, so that all know what it is?
-        What it reads behind the last step of a pass is part of the next pass's first."""
+        """Does every script read all that it is given, and take a step in its first epoch, so that all know what it is?
+        What it reads behind the last step of an epoch is part of the next epoch's first."""
         return all(self._trains_on_all(rank, script) for rank, script in enumerate(self.scripts))
 
     def _trains_on_all(self, rank: int, script: Script) -> bool:
@@ -82,7 +82,7 @@ class Plan:
         counts = [reducers.count(rank) for reducers in self.reducers]
         first = next((number for number, count in enumerate(counts) if count), None)
         if self.kill_every is not None and self.gives_up:
-            # Of what is dealt anew it may get less than a step's, before it has taken one.
+            # Of what is resharded it may get less than a step's, before it has taken one.
             return max(script.accumulate[: None if first is None else first + 1]) == 1
         return first is None or counts[first] >= script.accumulate[first]
 
@@ -132,41 +132,41 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
         says_eval=random_.random() < 0.5,
         clips=_norms(random_) if isinstance(pace, Sync) else 0,
         kill_every=random_.choice((None, None, 100.0, 300.0, 1000.0)),
-        most_kills=random_.choice((1, 2, 6)),
+        max_kills=random_.choice((1, 2, 6)),
         gives_up=random_.choice((0.0, 0.0, 0.5)),
         weights=tuple(random_.choice((1, 1, 1, 20)) for _ in range(workers)),
         places=workers,
-        wishes=(),
+        worker_scalings=(),
         server_places=servers,
-        server_wishes=(),
+        server_scalings=(),
         kills_servers=False,
         naps=False,
-        ring=RING,
+        ring=RING_SIZE,
         loads=(False,) * passes,
         asks_length=False,
         checkpoint_every=None,
         stops_after=0,
-        goes_on_with=workers,
+        resume_workers=workers,
     )
-    plan = _with_server_wishes(_with_wishes(plan, random_), random_)
-    plan = _with_rarities(_with_steps_outside(_with_more(plan, more), more), rare)
+    plan = _with_server_scaling(_with_worker_scaling(plan, random_), random_)
+    plan = _with_rare_script_actions(_with_steps_outside(_with_more(plan, more), more), rare)
     if world == GROUPS:
         loads = (False,) * passes
         plan = replace(
-            plan, grouped=True, pace=Sync(), servers=0, server_places=0, server_wishes=(), mirrored=(), loads=loads
+            plan, grouped=True, pace=Sync(), servers=0, server_places=0, server_scalings=(), mirrored=(), loads=loads
         )
         plan = replace(plan, kills_servers=False, clips=plan.clips or _norms(rare))
-    return _without_what_is_known(plan)
+    return _without_known_failures(plan)
 
 
-def _with_rarities(plan: Plan, rare: random.Random) -> Plan:
-    """Some scripts load checkpoints of their own, or ask how long their pass is; some rings of the ledger are as short
-    as can be, where workers push for several batches at once."""
+def _with_rare_script_actions(plan: Plan, rare: random.Random) -> Plan:
+    """Some scripts load checkpoints of their own, or ask how long their pass is; some rings of the lease table are as
+    short as can be, where workers push for several batches at once."""
     if rare.random() < 0.15:
         plan = replace(plan, loads=tuple(rare.random() < 0.6 for _ in plan.batches))
     if rare.random() < 0.15:
         plan = replace(plan, asks_length=True)
-    others = plan.checkpoint_every is not None and plan.goes_on_with < plan.places  # whose rings do not hold it all
+    others = plan.checkpoint_every is not None and plan.resume_workers < plan.places  # whose rings do not hold it all
     often = 0.15 if plan.checkpoint_every is None else 0.5 if plan.workers > 1 else 0.9
     if plan.leased and not others and rare.random() < often:
         every, ahead = rare.randint(2, 4), max(script.ahead for script in plan.scripts)
@@ -241,62 +241,64 @@ def _with_more(plan: Plan, more: random.Random) -> Plan:
             scripts=scripts,
             checkpoint_every=more.randint(1, 3),
             stops_after=int(more.expovariate(1 / 200)),
-            goes_on_with=more.randint(least, max(least, 4)) if with_others else plan.workers,
-            wishes=plan.wishes if plan.leased else (),
+            resume_workers=more.randint(least, max(least, 4)) if with_others else plan.workers,
+            worker_scalings=plan.worker_scalings if plan.leased else (),
         )
     return plan
 
 
-def _with_wishes(plan: Plan, random_: random.Random) -> Plan:
+def _with_worker_scaling(plan: Plan, random_: random.Random) -> Plan:
     """In a third of the plans workers are added and leave; nothing else differs from what the seed had drawn."""
     if random_.random() < 2 / 3:
         return plan
     places = plan.workers + random_.randint(0, 2)
     least = plan.pace.count if isinstance(plan.pace, Quorum) else 1
-    wishes = tuple(
+    scalings = tuple(
         (int(random_.expovariate(1 / 150)), random_.randint(least, places)) for _ in range(random_.randint(1, 4))
     )
     # A gradient that waits for its step when a worker leaves is gone with it.
     scripts = tuple(replace(script, accumulate=(1,) * len(plan.batches)) for script in plan.scripts)
-    return replace(plan, places=places, wishes=wishes, scripts=scripts)
+    return replace(plan, places=places, worker_scalings=scalings, scripts=scripts)
 
 
-def _with_server_wishes(plan: Plan, random_: random.Random) -> Plan:
+def _with_server_scaling(plan: Plan, random_: random.Random) -> Plan:
     """In half of the plans with servers these come and leave, too, and are killed where workers are."""
     if not plan.servers or random_.random() < 1 / 2:
         return plan
     places = plan.servers + random_.randint(0, 2)
-    wishes = tuple(
+    scalings = tuple(
         (int(random_.expovariate(1 / 150)), random_.randint(1, places)) for _ in range(random_.randint(1, 5))
     )
     parts = plan.parts and max(plan.parts, places)
-    return replace(plan, server_places=places, parts=parts, server_wishes=wishes, kills_servers=random_.random() < 0.7)
+    return replace(
+        plan, server_places=places, parts=parts, server_scalings=scalings, kills_servers=random_.random() < 0.7
+    )
 
 
-def _without_what_is_known(plan: Plan) -> Plan:
+def _without_known_failures(plan: Plan) -> Plan:
     if plan.streamed and not (plan.leased and known.STREAMS_ARE_LEASED):
         plan = replace(plan, streamed=False)
     if isinstance(plan.pace, Quorum) and not known.QUORUMS_EVALUATE_WITHIN_PASSES:
         plan = replace(plan, evaluates_every=None)
-    if plan.kill_every is not None or plan.wishes or plan.checkpoint_every is not None:
-        plan = _without_what_newcomers_cannot(plan)
+    if plan.kill_every is not None or plan.worker_scalings or plan.checkpoint_every is not None:
+        plan = _without_known_join_failures(plan)
     if plan.leased and not known.FEWER_LEASES_THAN_WORKERS:
         reducers = tuple(one if len(one) >= plan.places else tuple(range(plan.places)) for one in plan.reducers)
         plan = replace(plan, batches=tuple(map(len, reducers)), reducers=reducers, to_evaluate=plan.places)
     return plan
 
 
-def _without_what_newcomers_cannot(plan: Plan) -> Plan:
-    looks_like_training = not plan.says_eval or plan.to_evaluate < plan.workers
-    if looks_like_training and not known.NEWCOMERS_EVALUATE_WITHIN_PASSES:
+def _without_known_join_failures(plan: Plan) -> Plan:
+    resembles_training = not plan.says_eval or plan.to_evaluate < plan.workers
+    if resembles_training and not known.JOINERS_EVALUATE_WITHIN_PASSES:
         plan = replace(plan, evaluates_every=None)
-    if not known.NEWCOMERS_EVALUATE_IN_TRAINING_MODE:
+    if not known.JOINERS_EVALUATE_IN_TRAINING_MODE:
         plan = replace(plan, says_eval=True)
-    if not known.NEWCOMERS_EVALUATE_WITH_A_GRADIENT and any(max(one.accumulate) > 1 for one in plan.scripts):
+    if not known.JOINERS_EVALUATE_WITH_A_GRADIENT and any(max(one.accumulate) > 1 for one in plan.scripts):
         plan = replace(plan, says_eval=True)
-    if not known.NEWCOMERS_EVALUATE_NOTHING:
+    if not known.JOINERS_EVALUATE_NOTHING:
         plan = replace(plan, to_evaluate=plan.workers)
-    if not known.NEWCOMERS_STEP_AFTER_BREAKS:
+    if not known.JOINERS_STEP_AFTER_BREAKS:
         scripts = (replace(script, steps_after_break=(False,) * len(plan.batches)) for script in plan.scripts)
         plan = replace(plan, scripts=tuple(scripts))
     if plan.servers and not known.SERVERS_SEE_EMPTY_ROUNDS:

@@ -11,15 +11,15 @@ import msgspec
 from paceline.events import Metric
 
 
-def size(path: Path) -> tuple[int, int]:
+def png_size(path: Path) -> tuple[int, int]:
     header = path.read_bytes()[:24]
     assert header.startswith(b"\x89PNG")
     width, height = struct.unpack(">II", header[16:])
     return width, height
 
 
-def written(folder: Path, losses: Sequence[float | None]) -> Path:
-    path = folder / "metrics.jsonl"
+def write_metrics(directory: Path, losses: Sequence[float | None]) -> Path:
+    path = directory / "metrics.jsonl"
     lines = [
         msgspec.json.encode(Metric(step, 1, float(step), loss, 8, 0.08, 0.015, 0.005))
         for step, loss in enumerate(losses, start=1)

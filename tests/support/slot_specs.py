@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import torch
 
-from paceline.memory.slots import Spec
-from paceline.params.optimizers import StateItem
-from paceline.params.table import ParameterEntry, TensorTable
-from paceline.protocol.partition import padded
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.params.flat_layout import FlatLayout, ParameterEntry
+from paceline.core.params.optimizers import OptimizerStateItem
+from paceline.protocol.partition import padded_size
 
 
-def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> TensorTable:
+def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool = False) -> FlatLayout:
     """``with_rows``: gradients of all that is two-dimensional come as sparse rows."""
     entries: list[ParameterEntry] = []
     sizes: dict[str, int] = {}
@@ -21,19 +21,21 @@ def make_table(parameters: list[tuple[tuple[int, ...], str]], *, with_rows: bool
         entry = ParameterEntry(
             f"p{number}", shape, stride, dtype, 0, 0, size, shape[1] if with_rows and size and len(shape) == 2 else 0
         )
-        entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector, 0)))
-        sizes[entry.vector] = entries[-1].offset + padded(size)
-    return TensorTable(tuple(entries), sizes)
+        entries.append(msgspec.structs.replace(entry, offset=sizes.get(entry.vector_name, 0)))
+        sizes[entry.vector_name] = entries[-1].offset + padded_size(size)
+    return FlatLayout(tuple(entries), sizes)
 
 
 def make_spec(
-    table: TensorTable,
-    items: list[StateItem],
+    table: FlatLayout,
+    items: list[OptimizerStateItem],
     workers: int,
     servers: int,
     settings_bytes: int,
     parts: int = 0,
     *,
     whole: bool = False,
-) -> Spec:
-    return Spec(table, "torch.optim.sgd:SGD", whole, b"", settings_bytes, tuple(items), workers, servers, parts)
+) -> OptimizerSpec:
+    return OptimizerSpec(
+        table, "torch.optim.sgd:SGD", whole, b"", settings_bytes, tuple(items), workers, servers, parts
+    )

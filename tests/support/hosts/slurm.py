@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.hosts.machines import COUNTS, Machines
+from tests.support.hosts.machines import COUNTING_SCRIPT, Machines
 from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner
@@ -42,29 +42,31 @@ _ON_NODE = (
 )
 
 
-class Nodes(Machines):
+class SlurmNodes(Machines):
     """Machines without SSH, named node0, node1 and so on. ``names``: the file that resolves their names."""
 
-    def __init__(self, hosts: Sequence[Host], folder: Path) -> None:
-        disks = [folder / f"disk-{node}" for node in range(len(hosts))]
-        super().__init__(hosts, folder, Runner(folder / "work"), disks)
-        self.folder, self.names = folder, folder / "hosts"
+    def __init__(self, hosts: Sequence[Host], directory: Path) -> None:
+        disks = [directory / f"disk-{node}" for node in range(len(hosts))]
+        super().__init__(hosts, directory, Runner(directory / "work"), disks)
+        self.directory, self.names = directory, directory / "hosts"
         self._started: list[subprocess.Popen[bytes]] = []
         self._environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
-            "SLURM_CONF": str(folder / "slurm.conf"),
+            "SLURM_CONF": str(directory / "slurm.conf"),
         }
 
     def command(self, node: int, *words: str) -> str:
         """Runs a command on a node, and returns its output."""
-        return subprocess.check_output(self._on(node, words), env=self._environment, text=True)
+        return subprocess.check_output(self._node_command(node, words), env=self._environment, text=True)
 
     def start(self, node: int, *words: str, **variables: str) -> subprocess.Popen[bytes]:
         """Starts a command on a node. Its output is appended to a file on the node's disk."""
         with (self.disks[node] / "daemons.log").open("ab") as log:
             environment = self._environment | variables
-            self._started.append(subprocess.Popen(self._on(node, words), env=environment, stdout=log, stderr=log))
+            self._started.append(
+                subprocess.Popen(self._node_command(node, words), env=environment, stdout=log, stderr=log)
+            )
         return self._started[-1]
 
     def logs(self, node: int) -> str:
@@ -80,46 +82,48 @@ class Nodes(Machines):
         for node in range(len(self.hosts)):
             self.kill(node)
 
-    def _on(self, node: int, words: Sequence[str]) -> list[str]:
-        place = (f"node{node}", str(self.folder), str(self.disks[node]))
-        return [*self.hosts[node].inside, "unshare", "--uts", "sh", "-c", _ON_NODE, *place, *words]
+    def _node_command(self, node: int, words: Sequence[str]) -> list[str]:
+        place = (f"node{node}", str(self.directory), str(self.disks[node]))
+        return [*self.hosts[node].exec_prefix, "unshare", "--uts", "sh", "-c", _ON_NODE, *place, *words]
 
 
 @contextmanager
-def some_nodes(count: int, folder: Path) -> Iterator[Nodes]:
+def make_slurm_nodes(count: int, directory: Path) -> Iterator[SlurmNodes]:
     """Each node has ``train.py`` at the same path, on its own disk."""
     for name in ("work", "board"):
-        (folder / name).mkdir()
+        (directory / name).mkdir()
     with some_hosts(count) as hosts, ExitStack() as opened:
-        nodes = Nodes(hosts, folder)
+        nodes = SlurmNodes(hosts, directory)
         opened.callback(nodes.close)
         lines = [f"{host.address} node{node}\n" for node, host in enumerate(hosts)]
         nodes.names.write_text("".join(["127.0.0.1 localhost\n", *lines]))
         for node, disk in enumerate(nodes.disks):
             disk.mkdir()
-            (disk / "train.py").write_text(COUNTS)
+            (disk / "train.py").write_text(COUNTING_SCRIPT)
             (disk / "machine").write_text(str(node))
         yield nodes
 
 
-def missing() -> str:
+def slurm_unavailable_reason() -> str:
     """Returns why SLURM cannot run here, or an empty string."""
     return next((f"{program} is not installed" for program in PROGRAMS if shutil.which(program) is None), "")
 
 
-def start_slurm(nodes: Nodes, *, silence_s: int = 20) -> None:
+def start_slurm(nodes: SlurmNodes, *, silence_s: int = 20) -> None:
     """Starts the controller on the last node and slurmd on the others, and waits until these are idle.
 
     ``silence_s``: SLURM marks a node as down after this time without an answer (300 s by default).
     """
-    folder, last = nodes.folder, len(nodes.hosts) - 1
-    (folder / "slurm.conf").write_text(_CONFIG.format(folder=folder, last=last, workers=last - 1, silence_s=silence_s))
-    (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused; version 2 would need systemd
-    (folder / "munge.key").touch(0o600)
-    (folder / "munge.key").write_bytes(os.urandom(128))
-    files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
-    nodes.start(last, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
-    nodes.wait((folder / "munge.socket").exists, "munged")
+    directory, last = nodes.directory, len(nodes.hosts) - 1
+    (directory / "slurm.conf").write_text(
+        _CONFIG.format(folder=directory, last=last, workers=last - 1, silence_s=silence_s)
+    )
+    (directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused; version 2 would need systemd
+    (directory / "munge.key").touch(0o600)
+    (directory / "munge.key").write_bytes(os.urandom(128))
+    files = [f"--{name}-file={directory}/munge.{name}" for name in ("key", "pid", "seed")]
+    nodes.start(last, "munged", "--foreground", "--force", f"--socket={directory}/munge.socket", *files)
+    nodes.wait((directory / "munge.socket").exists, "munged")
     nodes.start(last, "slurmctld", "-D")
     for node in range(last):
         nodes.start(node, "slurmd", "-D")

@@ -20,86 +20,101 @@ mount -t tmpfs none /run && mkdir /run/sshd && mkdir -p "$2" &&
 if [ -z "$4" ]; then mount -t tmpfs none "$2"; else mount --bind "$4" "$2"; fi &&
 { [ -z "$3" ] || mount --bind "$3" /etc/passwd; } && exec "$0" -D -e -f "$1"
 """
-FRIEND = "friend"  # a user whom only the second host has
-_FRIEND_ID = 4242
+REMOTE_USER = "friend"  # a user whom only the second host has
+_REMOTE_USER_ID = 4242
 
 
 @contextmanager
-def home_of_friend() -> Iterator[Path]:
+def remote_user_home() -> Iterator[Path]:
     """Yields a home that belongs to the second host's own user, who cannot read the files of this one."""
     with tempfile.TemporaryDirectory(prefix="home of a friend, ") as name:
-        os.chown(name, _FRIEND_ID, _FRIEND_ID)
+        os.chown(name, _REMOTE_USER_ID, _REMOTE_USER_ID)
         yield Path(name)
 
 
 @contextmanager
 def ssh_server(
-    host: Host, folder: Path, own: Path, home: Path | None = None, settings: str = "", disk: Path | None = None
+    host: Host,
+    directory: Path,
+    private_directory: Path,
+    home: Path | None = None,
+    settings: str = "",
+    disk: Path | None = None,
 ) -> Iterator[str]:
     """Yields a PATH whose ``ssh`` has a key for ``host``, and knows only the host keys in ``folder/known_hosts``, which
-    is empty at first. ``own``: a folder that ``host`` does not share with this machine, and that is empty there.
-    ``home``: the home of the user FRIEND, who then is the only one to log in. ``settings``: lines of sshd_config.
-    ``disk``: a folder that ``host`` has in place of ``own``."""
+    is empty at first. ``private_directory``: a folder that ``host`` does not share with this machine, and that is empty
+    there. ``home``: the home of REMOTE_USER, who then is the only one to log in. ``settings``: lines of sshd_config.
+    ``disk``: a folder that ``host`` has in place of ``private_directory``."""
     assert SERVER is not None
     for name in ("host", "user"):
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / name], check=True)
-    (folder / "known_hosts").touch()
-    keys, users = folder / "user.pub", ""
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / name], check=True)
+    (directory / "known_hosts").touch()
+    keys, users = directory / "user.pub", ""
     if home is not None:
-        keys, users = home / "keys", str(folder / "passwd")
-        shutil.copy(folder / "user.pub", keys)
-        friend = f"{FRIEND}:*:{_FRIEND_ID}:{_FRIEND_ID}::{home}:/bin/sh\n"
-        Path(users).write_text(Path("/etc/passwd").read_text() + friend)
-    (folder / "sshd_config").write_text(f"""\
+        keys, users = home / "keys", str(directory / "passwd")
+        shutil.copy(directory / "user.pub", keys)
+        passwd_line = f"{REMOTE_USER}:*:{_REMOTE_USER_ID}:{_REMOTE_USER_ID}::{home}:/bin/sh\n"
+        Path(users).write_text(Path("/etc/passwd").read_text() + passwd_line)
+    (directory / "sshd_config").write_text(f"""\
 ListenAddress {host.address}
-HostKey {folder}/host
+HostKey {directory}/host
 AuthorizedKeysFile "{keys}"
 PidFile none
 StrictModes no
 UsePAM no
 PasswordAuthentication no
 ClientAliveInterval 5
-SetEnv "XDG_CACHE_HOME={folder if home is None else home}/cache"
+SetEnv "XDG_CACHE_HOME={directory if home is None else home}/cache"
 {settings}
 """)
-    (folder / "ssh_config").write_text(f"""\
-IdentityFile {folder}/user
+    (directory / "ssh_config").write_text(f"""\
+IdentityFile {directory}/user
 IdentitiesOnly yes
 IdentityAgent none
-UserKnownHostsFile {folder}/known_hosts
+UserKnownHostsFile {directory}/known_hosts
 GlobalKnownHostsFile none
 """)
-    (folder / "bin").mkdir()
-    client = folder / "bin" / "ssh"
-    client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh_config "$@"\n')
+    (directory / "bin").mkdir()
+    client = directory / "bin" / "ssh"
+    client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
     client.chmod(0o755)
-    command = [*host.inside, "sh", "-c", _START, SERVER, str(folder / "sshd_config"), str(own), users, str(disk or "")]
+    command = [
+        *host.exec_prefix,
+        "sh",
+        "-c",
+        _START,
+        SERVER,
+        str(directory / "sshd_config"),
+        str(private_directory),
+        users,
+        str(disk or ""),
+    ]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         try:
-            told = ""
-            while "Server listening" not in told:
+            output = ""
+            while "Server listening" not in output:
                 line = server.stderr.readline()
-                assert line, told
-                told += line
-            yield f"{folder}/bin:{os.environ['PATH']}"
+                assert line, output
+                output += line
+            yield f"{directory}/bin:{os.environ['PATH']}"
         finally:
             server.terminate()
 
 
-def trust(host: Host, folder: Path) -> None:
+def trust(host: Host, directory: Path) -> None:
     """Does what a user does who has compared the host's key."""
-    key = (folder / "host.pub").read_text()
-    (folder / "known_hosts").write_text(f"{host.address} {key}")
+    key = (directory / "host.pub").read_text()
+    (directory / "known_hosts").write_text(f"{host.address} {key}")
 
 
 def processes_on(host: Host) -> list[str]:
     """Returns the command lines of all processes on a host."""
     pids = subprocess.run(["ip", "netns", "pids", host.namespace], check=True, capture_output=True, text=True).stdout
-    found = []
+    command_lines = []
     for pid in pids.split():
         try:
-            found.append(Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode())
+            command_lines.append(Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode())
         except OSError:
             continue
-    return found
+    return command_lines

@@ -1,0 +1,65 @@
+"""``paceline join``: adds this machine to a vertical federated learning run that another data owner has started. This
+machine's data table is never sent."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import NoReturn
+
+from paceline.cli.parsing.options import Flags, runs_root_directory
+from paceline.errors import UsageError
+
+_CONNECT_TIMEOUT_S = 60.0  # how long to try to connect to the other data owner's run
+
+
+def join_run(arguments: Sequence[str], flags: Flags) -> NoReturn:
+    """Runs ``paceline join``. The script's call of ``run.columns`` trains until the other data owner's run ends, and
+    then this process exits."""
+    (address, script, *args), directory = arguments, runs_root_directory(flags)
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 2**16:
+        raise UsageError(
+            f"{address!r} is not HOST:PORT",
+            why="the other data owner's run prints the whole paceline join command, with the address",
+            fix="paceline join airline.example:29800 --key weather.key SCRIPT",
+        )
+    if not Path(script).exists():
+        raise UsageError(f"script {script!r} does not exist")
+    from paceline.core.data.seeds import seed_all
+    from paceline.core.launcher.forked_process import run_exit_handlers
+    from paceline.core.process import main_module
+    from paceline.extensions.columns.columns_module import print_message
+    from paceline.extensions.columns.owner_secret import load_or_create_secret
+    from paceline.extensions.columns.party_channels import EncryptedTransport
+    from paceline.extensions.columns.run_columns import PartyRuntime
+    from paceline.network.job_key import read_job_key
+    from paceline.run.initialization import create_run_for_role
+
+    secret = load_or_create_secret(directory / "joined")
+    runtime = PartyRuntime(
+        name="",
+        transport=EncryptedTransport(read_job_key(flags["key"])),
+        first_worker_address=(host.strip("[]"), int(port)),
+        state_directory=directory / "joined",
+        seed=int.from_bytes(sha256(b"seed" + secret).digest()[:4], "little"),  # numpy's seeds have 32 bits
+        connect_timeout_s=_CONNECT_TIMEOUT_S,
+        owner_secret=secret,
+        notify_user=print_message,
+    )
+    create_run_for_role(runtime)
+    seed_all(runtime.seed)  # the other data owner cannot guess this seed, and so cannot compute our initial weights
+    try:
+        main_module.run_as_main(script, tuple(args))
+    except SystemExit as script_exit:
+        if script_exit.code not in (None, 0):
+            raise
+        run_exit_handlers()
+        with suppress(OSError):  # the program that read stdout has exited
+            sys.stdout.flush()
+        os._exit(0)  # skips Python's cleanup of torch and pandas, which can take seconds
+    raise UsageError(f"{script} has no run.columns", fix='run.columns("weather", build), after paceline.init()')

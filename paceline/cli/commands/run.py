@@ -1,0 +1,300 @@
+"""``paceline run``: builds the job, runs it, and prints the result."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+from typing import Protocol
+
+from paceline.cli.commands.dry_run import dry_run
+from paceline.cli.commands.run_monitor import follow_run_with_interrupts
+from paceline.cli.commands.runs import resume_command, run_name_for_command_line
+from paceline.cli.parsing.options import (
+    Flags,
+    OutputFlags,
+    RunOptions,
+    option_to_flag,
+    resolve_options,
+    resolve_output_flags,
+    unknown_env_var_warnings,
+)
+from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_script
+from paceline.cli.parsing.script_inspection import literals_and_names_by_file
+from paceline.cli.terminal import formatting
+from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
+from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
+from paceline.cli.terminal.progress import RunProgress
+from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
+from paceline.config import Job
+from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.file_snapshot import take_file_snapshot
+from paceline.errors import Interrupted, PacelineError, UsageError
+from paceline.events import Metric, Notice, Record, Summary, Wrapped
+from paceline.report.plots import plot_gradient_norms, plot_loss
+from paceline.report.trackers import wrap_callback_with_trackers
+from paceline.run.local_launch import launch_locally
+from paceline.system.host_limits import usable_cores
+from paceline.system.signals import handle_signals
+
+MULTI_HOST_OPTIONS = ("ray_address", "gpus", "interface", "port", "standby", "insecure", "codec", "return_timeout")
+
+BENCHMARK_TIMEOUT_S = 120.0  # time limit of a speed measurement, in seconds
+
+
+class TrainingEngine(Protocol):
+    """A function that trains: starts the processes, calls ``watch`` with each event, and blocks until the run ends."""
+
+    def __call__(
+        self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]
+    ) -> Summary: ...
+
+
+class _TimeLimitError(Exception):
+    """Stops the training in ``run_timed_speed_trial`` when its time is over."""
+
+
+def run_timed_speed_trial(
+    job: Job, program: Script, engine: TrainingEngine, limit_s: Callable[[RunProgress], float]
+) -> RunProgress:
+    """Measures a script's speed: trains for ``limit_s(progress)`` seconds after the first step, and returns the
+    progress, which has the mean speed.
+
+    Stops after MEASURED_S in any case, since a script may never take a step. Must be called in the main thread.
+    """
+    progress = RunProgress(job)
+
+    def on_alarm(signum: int, frame: FrameType | None) -> None:
+        raise _TimeLimitError
+
+    def watch(record: Record) -> None:
+        if isinstance(record, Metric):
+            progress.add_metric(record)
+            if progress.elapsed_s > limit_s(progress):
+                raise _TimeLimitError
+        elif isinstance(record, Wrapped):
+            progress.num_parameters += record.parameters
+
+    with suppress(_TimeLimitError), handle_signals([signal.SIGALRM], on_alarm):
+        signal.setitimer(signal.ITIMER_REAL, BENCHMARK_TIMEOUT_S)
+        try:
+            engine(job, program, watch=watch, argv=sys.argv)
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    return progress
+
+
+@dataclass(frozen=True)
+class ExtraResultOutput:
+    """Extra output for the end of a run.
+
+    ``line_items``: items to add to the printed result line. ``json_fields``: entries to add to the output of
+    ``--json``. ``slowdown_reason``: a line that explains why training was slow; "" prints no such line, and None
+    derives it from the run's summary.
+    """
+
+    line_items: tuple[str, ...] = ()
+    json_fields: Mapping[str, object] = field(default_factory=dict)
+    slowdown_reason: str | None = None
+
+
+def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
+    """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script.
+    ``flags`` has no ``auto`` left (``cli/run_command.py``)."""
+    show, settings = resolve_output_flags(flags, os.environ), resolve_options(flags, os.environ)
+    program = resolve_script(arguments, settings)
+    job = settings.to_job(program.name)
+    _reject_flags_unused_by_engine(job, program, settings)
+    if show.dry_run:
+        return dry_run(job, program, settings, show)
+    if job.engine != "local":
+        return train_via_ray_or_ssh(job, program, show)
+    return train_and_report(job, program, show, engine)
+
+
+def require_local_engine(job: Job, command: str) -> None:
+    """Raises UsageError if Ray or torchrun would start the workers."""
+    if job.engine != "local":
+        options = {"hosts": None} if job.hosts else {"engine": "local"}
+        raise UsageError(f"engine is {job.engine!r}; {command} trains on this machine", options=options)
+
+
+def torchrun_command(job: Job, program: Script) -> str:
+    words = [word.replace("$", "$$") for word in (str(program.path), *program.args)]  # torchrun turns $$ into $
+    return shlex.join(["torchrun", "--nproc-per-node", str(job.processes), *words])
+
+
+def train_via_ray_or_ssh(
+    job: Job,
+    program: Script,
+    show: OutputFlags,
+    resume: LoadedCheckpoint | None = None,
+    *,
+    before_training: Callable[[Console], None] = lambda console: None,
+) -> int:
+    """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
+    from."""
+    from paceline.starters.ray.ray import RayClusterRunner
+    from paceline.starters.ssh.ssh import SshClusterRunner
+    from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
+
+    cluster: RayClusterRunner | SshClusterRunner = RayClusterRunner(job, resume)
+    if job.engine == "ssh":
+        words = literals_and_names_by_file(program)
+        named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
+        named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
+        data = [*map(os.path.abspath, sorted(named_paths))]
+        cluster = SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
+
+    def open_cluster(console: Console) -> None:
+        before_training(console)
+        cluster.open(console.log)
+
+    def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
+        try:
+            return cluster.run(job, program, watch=watch, argv=argv)
+        except CoordinatorSteppedDownError as stepped_down:
+            watch(Notice(0.0, "machine", stepped_down.what))
+            return follow_run_with_interrupts(stepped_down.run_directory, watch)
+
+    try:
+        return train_and_report(job, program, show, engine, before_training=open_cluster)
+    finally:
+        cluster.close()
+
+
+def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:
+    """Raises UsageError for command-line flags that have no effect in this run. The same options are tolerated in
+    environment variables, which may be set for other runs."""
+    if job.engine == "torchrun":
+        raise UsageError(
+            "paceline run cannot start torchrun: start the script with torchrun instead",
+            why="under torchrun, set options by environment variables, such as PACELINE_PACE=bounded:4",
+            fix=torchrun_command(job, program),
+        )
+    for option in ("workers", "max_workers", "ray_address", "gpus") if job.engine == "ssh" else ():
+        if settings.sources[option] == option_to_flag(option):
+            why = "HOST:N in --hosts starts N workers on a machine" if "workers" in option else ""
+            raise UsageError(f"{option_to_flag(option)} has no effect with --hosts", why=why, options={option: None})
+    if job.engine == "ray" and settings.sources["hosts"] == option_to_flag("hosts"):
+        raise UsageError("--hosts starts workers over SSH, and engine is 'ray'", options={"engine": None})
+    party_options = ("interface", "port", "return_timeout") if job.parties else ()
+    for option in MULTI_HOST_OPTIONS if job.engine == "local" else ():
+        if settings.sources[option] != option_to_flag(option) or option in party_options:
+            continue
+        if option == "gpus":
+            why = "without Ray, start one worker for each GPU, and move the model there in the script: model.cuda()"
+            is_count = job.gpus >= 1 and settings.sources["workers"] != option_to_flag("workers")
+            workers = {"workers": int(job.gpus)} if is_count else {}
+            raise UsageError("--gpus is for runs that Ray starts", why=why, options={"gpus": None, **workers})
+        what = f"{option_to_flag(option)} is for runs on several machines; this run uses one machine"
+        raise UsageError(what, options={"engine": "ray"})
+
+
+def create_console(job: Job, show: OutputFlags) -> Console:
+    screen = create_screen(is_stderr=show.json)
+    is_static = bool(os.environ.get("CI")) or screen.is_dumb_terminal
+    return Console(job, screen, sys.stdout, live=screen.file.isatty() and not is_static, quiet=show.quiet)
+
+
+def train_and_report(
+    job: Job,
+    program: Script,
+    show: OutputFlags,
+    engine: TrainingEngine,
+    *,
+    before_training: Callable[[Console], None] = lambda console: None,
+    after_training: Callable[[Console], ExtraResultOutput] = lambda console: ExtraResultOutput(),
+    next_command: str = "",
+) -> int:
+    """Trains, prints the progress and the result, and returns the exit code. Calls ``before_training`` ahead of the
+    training and ``after_training`` after it, if there was no error. ``next_command``: the command to suggest to the
+    user at the end."""
+    console = create_console(job, show)
+    console.log(format_run_header(job))
+    console.log(*misplaced_option_warnings(program), *unknown_env_var_warnings(os.environ))
+    failure: PacelineError | None = None
+    extras = ExtraResultOutput()
+    try:
+        watch = wrap_callback_with_trackers(job, console, sys.argv)
+        before_training(console)
+        if job.engine != "torchrun":
+            console.log(f"loading PyTorch and starting {formatting.count_with_plural_noun(job.workers, 'worker')} ...")
+        engine(job, program, watch=watch, argv=sys.argv)
+        extras = after_training(console)
+    except PacelineError as error:
+        failure = add_error_hints(error, program)
+    finally:
+        console.clear_progress_line()
+    with handle_signals([signal.SIGINT], signal.SIG_IGN):  # ignore Ctrl-C while the result is printed
+        is_stopped = isinstance(failure, Interrupted)
+        tokens = sys.argv[1:] if job.engine != "torchrun" else ()
+        if failure is not None and not is_stopped:
+            console.end_partial_script_output_line()
+            print_error(failure, sys.stderr, tokens)
+        plot = _print_result(console, extras, next_command, job)
+        if show.json:
+            console.end_partial_script_output_line()
+            print_json(build_json_result(job, console.summary, failure, {"plot": plot, **extras.json_fields}))
+        if failure is not None and is_stopped:
+            console.end_partial_script_output_line()
+            print_error(_interrupted_error_with_resume(failure, console, job), sys.stderr)
+    return failure.exit_code if failure is not None else 0
+
+
+def _print_result(console: Console, extras: ExtraResultOutput, next_command: str, job: Job) -> str | None:
+    """Prints the result, the path of the loss plot and a suggested command. Returns the path of the plot."""
+    summary = console.summary
+    if summary is None or console.run_directory is None:
+        return None
+    directory = Path(console.run_directory)
+    image = plot_loss(directory)
+    plot = formatting.format_path_relative_to_cwd(image) if image is not None else None
+    if summary.steps or summary.status == "done":
+        console.log(format_result_line(summary, *extras.line_items))
+    why = (
+        explain_waiting(job, summary, usable_cores(), has_lost_worker=console.has_lost_process)
+        if extras.slowdown_reason is None
+        else extras.slowdown_reason
+    )
+    if why and summary.status == "done":
+        console.log(f"  why     {why}")
+    if summary.energy_j is not None:
+        console.log(f"  energy  {format_energy_and_cpu_line(summary)}")
+    if plot is not None:
+        console.log(f"  plot    {plot}")
+    elif summary.steps and summary.loss is None:
+        console.log("  tip     run.log(loss=loss) in the training loop gives a loss curve")
+    if job.watch_gradients and (gradient_image := plot_gradient_norms(directory)):
+        console.log(f"  plot    {formatting.format_path_relative_to_cwd(gradient_image)}")
+    if (trace := directory / TRACE_FILE_NAME).exists():
+        console.log(f"  trace   {formatting.format_path_relative_to_cwd(trace)}: open it at https://ui.perfetto.dev")
+    elif job.profile and summary.status == "done":
+        console.log("  trace   none: --profile leaves out the first 3 steps, and the run had no more")
+    if summary.status == "failed":
+        console.log(f"  logs    {formatting.format_path_relative_to_cwd(directory / 'logs')}")
+    if summary.status == "done":
+        console.log(f"  next    {next_command or f'paceline runs show {run_name_for_command_line(directory)}'}")
+    elif summary.status == "failed" and (command := resume_command(directory, job.engine)):
+        console.log(f"  next    {command}")
+    return plot
+
+
+def _interrupted_error_with_resume(failure: PacelineError, console: Console, job: Job) -> Interrupted:
+    """Returns the last message after a Ctrl-C or signal, with the command that continues the run."""
+    cause = failure.what.removeprefix("stopped").removesuffix(" by Ctrl-C")
+    if console.run_directory is None:
+        return Interrupted(f"Stopped{cause}.")
+    if command := resume_command(Path(console.run_directory), job.engine):
+        return Interrupted(f"Stopped{cause}. Continue with: {command}")
+    has_trained = console.summary is not None and console.summary.steps > 0
+    why = failure.why if has_trained else "no step was finished"
+    return Interrupted(f"Stopped{cause}. No checkpoint was saved{f': {why}' if why else ''}.")

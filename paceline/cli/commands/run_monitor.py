@@ -1,0 +1,117 @@
+"""Watches a run that another process coordinates, by polling the files in its directory. Can also ask it to stop."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from codecs import getincrementaldecoder
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from paceline.cli.commands.runs import run_name_for_command_line
+from paceline.core.launcher.control_socket import send_control_request
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.errors import HostError, Interrupted, PacelineError, UsageError
+from paceline.events import Epoch, Metric, Notice, Output, Record, Summary, Wrapped
+from paceline.protocol import messages
+from paceline.report.run_directories import is_running, read_run_directory
+from paceline.run_lock import agent_directories
+from paceline.system.signals import handle_signals
+
+_POLL_INTERVAL_S = 0.2
+_EVENT_DECODER = msgspec.json.Decoder[Notice | Epoch | Wrapped](Notice | Epoch | Wrapped)
+_METRIC_DECODER = msgspec.json.Decoder(Metric)
+
+
+def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
+    """Calls ``watch`` with each new event or metric of the run. Blocks until the run ends, and returns its summary.
+    Raises HostError if the run ends on this machine without writing a summary."""
+    metrics, output = _FileTailer(directory / "metrics.jsonl"), _FileTailer(directory / "logs" / "worker-0.log")
+    output.read_new_bytes()
+    decoder, seen_lines, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
+    while True:
+        is_last = not is_running(directory)
+        records = list[Notice | Epoch | Wrapped | Metric]()
+        # Reads the whole file each time: a new coordinator may have rewritten lines after a failover
+        for line in _FileTailer(directory / "events.jsonl").read_new_lines():
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                records += [_EVENT_DECODER.decode(line)] if line not in seen_lines else []
+                seen_lines.add(line)
+        for line in metrics.read_new_lines():
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                records.append(_METRIC_DECODER.decode(line))
+        for record in sorted(records, key=lambda record: record.time_s):
+            # Skips records written before we attached, except epochs and metrics, which the progress line needs
+            if not is_first or isinstance(record, Epoch | Metric):
+                watch(record)
+        if printed := decoder.decode(output.read_new_bytes()):
+            watch(Output(printed))
+        if is_last:
+            break
+        is_first = False
+        time.sleep(_POLL_INTERVAL_S)
+    summary = read_run_directory(directory).summary
+    if summary is None:
+        why = "its coordinator was killed, or no other machine of the run has answered"
+        raise HostError(
+            f"run {directory.name!r} is lost", why=why, fix=f"paceline resume {run_name_for_command_line(directory)}"
+        )
+    watch(summary)
+    return summary
+
+
+def follow_run_with_interrupts(directory: Path, watch: Callable[[Record], None]) -> Summary:
+    """Watches a run until it ends. ``paceline run`` calls this after another machine has taken over as coordinator.
+
+    Unlike in ``follow_run``, Ctrl-C stops the run, and a failed or stopped run raises an error.
+    """
+    interrupts = InterruptCounter()
+
+    def on_signal(signum: int, frame: object) -> None:
+        if not interrupts.record_stop_signal(signum):
+            return
+        if interrupts.num_stop_requests > 1:
+            raise KeyboardInterrupt  # a second Ctrl-C only ends this process
+        with suppress(PacelineError):
+            request_stop(directory)
+
+    with handle_signals([signal.SIGINT, signal.SIGTERM], on_signal):
+        summary = follow_run(directory, watch)
+    if summary.status == "done":
+        return summary
+    error = Interrupted("stopped") if summary.status == "interrupted" else PacelineError(summary.reason)
+    error.exit_code = summary.exit_code
+    raise error
+
+
+def request_stop(directory: Path) -> None:
+    """Asks a run to stop, as Ctrl-C does. Sends the request to the run's launcher or, with ``--hosts``, to the agent
+    process that starts this machine's workers. Raises UsageError if the run is over; may also raise HostError."""
+    for agent_directory in agent_directories(directory):
+        with suppress(UsageError):  # on a shared file system, this may be the directory of another machine's agent
+            send_control_request(agent_directory, messages.Interrupt(1))
+            return
+    send_control_request(directory, messages.Interrupt(1))
+
+
+class _FileTailer:
+    """Reads what was added to a file since the last call."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._offset, self._partial_line = path, 0, b""
+
+    def read_new_bytes(self) -> bytes:
+        with suppress(OSError), self._path.open("rb") as file:
+            # After a failover, the new coordinator may have truncated the file
+            file.seek(min(self._offset, os.fstat(file.fileno()).st_size))
+            data, self._offset = file.read(), file.tell()
+            return data
+        return b""
+
+    def read_new_lines(self) -> list[bytes]:
+        *lines, self._partial_line = (self._partial_line + self.read_new_bytes()).split(b"\n")
+        return lines

@@ -1,0 +1,57 @@
+"""Searches a script's source code for command-line options. Does not run the script."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.script_source import files_run_by_import, find_script_file, parse_source
+
+_ARG_PARSER_PATTERN = re.compile(
+    rb"\bargv\b|argparse|Parser\b|parse_args|"
+    rb"\b(?:absl|click|docopt|draccus|fire|getopt|gin|hydra|lightning|plac|sacred|simple_parsing|typer|tyro)\b"
+)
+
+
+def possible_option_names(program: Script) -> set[str]:
+    """Returns all words in the script that could be names of its command-line options, such as "batch-size".
+
+    These are the strings (``"--lr"``), parameters and annotated names (``lr: float``) in the script, and in the modules
+    that it imports from its own directory.
+    """
+    return {
+        word.strip("-").replace("_", "-") for words in literals_and_names_by_file(program).values() for word in words
+    }
+
+
+def literals_and_names_by_file(program: Script) -> dict[Path, set[str]]:
+    """Maps the script's file, and each module that it imports from its own directory, to the string constants,
+    parameter names and annotated names in that file."""
+    main = find_script_file(program)
+    if main is None:
+        return {}
+    directory = Path.cwd() if str(program.path) == MODULE_FLAG else main.parent
+    file_words: dict[Path, set[str]] = {}
+    files = [main]
+    while files:
+        file = files.pop()
+        if file in file_words:
+            continue
+        file_words[file] = set()
+        with suppress(OSError):
+            source = parse_source(file, file.read_bytes())
+            file_words[file] = source.string_literals | source.declared_names
+            files += [
+                *source.relative_import_files,
+                *(module_file for name in source.imports for module_file in files_run_by_import(directory, name)),
+            ]
+    return file_words
+
+
+def script_reads_arguments(program: Script) -> bool:
+    """Returns False if the script ignores its command line: neither it nor the modules that it imports from its own
+    directory use ``sys.argv`` or a parser."""
+    files = literals_and_names_by_file(program)
+    return not files or any(_ARG_PARSER_PATTERN.search(file.read_bytes()) for file in files)

@@ -1,0 +1,335 @@
+"""Prints what happens in a run: a header, the progress, the script's output, and a last line with the result.
+
+On a terminal, the progress line is redrawn in place, at most ten times a second. In a file or pipe, a new line is
+printed every ten seconds.
+
+The progress line is hidden while the script's last line is unfinished, such as a tqdm bar or the prompt of ``input()``.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TextIO
+
+from rich.console import Console as Screen
+from rich.text import Text
+
+import paceline
+from paceline.cli.terminal import formatting
+from paceline.cli.terminal.host_info import describe_cores_and_gpus
+from paceline.cli.terminal.output import create_screen as new_screen
+from paceline.cli.terminal.progress import ProgressLineData, RunProgress
+from paceline.config import Job
+from paceline.errors import format_names
+from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Started, Summary, Wrapped
+
+REDRAW_INTERVAL_S = 0.1
+PLAIN_LINE_INTERVAL_S = 10.0
+HIDE_AFTER_TQDM_S = 1.0  # seconds to hide the progress line after a script's tqdm bar ends, in case another bar follows
+BAR_WIDTH = 20
+MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
+ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
+# Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
+SILENT_NOTICE_KINDS = {"join", "leave", "resume", "failed", "died"}
+ALWAYS_SHOWN_PREFIXES = ("warning: ", "first step not compared: ")  # lines that begin so are printed even with --quiet
+
+
+class Console:
+    """Prints paceline's own lines to ``screen`` and the script's output to ``output``, possibly the same stream.
+
+    ``live``: redraw the progress line in place. ``quiet``: print only warnings and the script's output.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        screen: Screen,
+        output: TextIO,
+        *,
+        live: bool,
+        quiet: bool = False,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._job, self._screen, self._script_output_stream, self._is_quiet, self._clock = (
+            job,
+            screen,
+            output,
+            quiet,
+            now,
+        )
+        self._is_live_redraw_enabled = live and not quiet
+        self._shares_output_stream = screen.file is output or (screen.file.isatty() and output.isatty())
+        self.progress = RunProgress(job)
+        self._next_redraw_time_s = now() + (REDRAW_INTERVAL_S if live else PLAIN_LINE_INTERVAL_S)
+        self._drawn_progress_line = ""  # the progress line on the screen
+        self._unfinished_script_output_line = ""  # the last line of the script's output, while it has no newline
+        self._last_script_output_time_s = 0.0  # time of the script's last output
+        self._needs_redraw = False  # True if steps have finished since the progress line was last drawn
+        self._current_long_wait: LongWait | None = None  # shown instead of speed and ETA while workers wait long
+        # Messages of workers' exceptions, held back until it is known whether the run continues
+        self._pending_exception_messages = list[str]()
+        self.summary: Summary | None = None
+        self.run_directory: str | None = None
+        self.has_lost_process = False  # True if a process died during the run
+
+    def __call__(self, record: Record) -> None:
+        match record:
+            case Metric():
+                self.progress.add_metric(record)
+                self._needs_redraw = True
+                self._draw_progress_if_due()
+            case Output():
+                self._print_script_output(record.text)
+                if self._is_live_redraw_enabled and self._needs_redraw:
+                    # Catches up on steps that were not drawn because redraws are rate-limited.
+                    self._draw_progress_if_due()
+            case LongWait() if self._is_live_redraw_enabled:
+                self._current_long_wait = record if record.whom else None
+                # No further record may come to redraw the line.
+                self._next_redraw_time_s = self._next_redraw_time_s if record.whom else 0.0
+                self._draw_progress_if_due()
+            case Epoch():
+                self.progress.reset_epoch_progress(record)
+            case Started():
+                self.progress, self._current_long_wait = RunProgress(self._job), None  # the run may have restarted
+                if record.directory != self.run_directory:
+                    self.log(f"run {formatting.format_path_relative_to_cwd(Path(record.directory))}")
+                self.run_directory = record.directory
+            case Wrapped():
+                line = (
+                    f"{self._job.name} · {formatting.format_abbreviated_count(record.parameters)} parameters · "
+                    f"{record.optimizer}"
+                )
+                if record.groups or record.reason:
+                    line += f" · gradients by {record.groups or 'shared memory'}"
+                self.log(f"{line} ({record.reason})" if record.reason else line)
+            case Notice():
+                self.has_lost_process |= record.kind == "died"
+                # A worker's exception: printed later if the worker is replaced, else reported as the run's final error
+                if record.kind == "raised":
+                    self._pending_exception_messages.append(with_timestamp(record.text))
+                elif self._is_quiet and record.kind == "warning":
+                    new_screen(is_stderr=True).print(record.text, soft_wrap=True)
+                elif record.text.startswith("warning: ") or record.kind == "compared":
+                    self.log(record.text)
+                # Print a process's death only if training continues. Otherwise the run's final error reports it.
+                elif record.kind not in SILENT_NOTICE_KINDS or (record.kind == "died" and not record.ends_run):
+                    self.log(*self._pending_exception_messages)
+                    self._pending_exception_messages.clear()
+                    self.log(with_timestamp(record.text))
+            case Summary():
+                self.summary = record
+                self.clear_progress_line()
+
+    def log(self, *lines: str | Text) -> None:
+        """Prints paceline's own lines above the progress line. With --quiet, prints only warnings, to stderr."""
+        if self._is_quiet:
+            for line in lines:
+                if str(line).startswith(ALWAYS_SHOWN_PREFIXES):
+                    new_screen(is_stderr=True).print(line, soft_wrap=True)
+            return
+        self._write_if_progress_drawn(ERASE_LINE)
+        if self._shares_output_stream:
+            self.end_partial_script_output_line()
+        for line in lines:
+            self._screen.print(line, soft_wrap=True)
+        self._write_if_progress_drawn(self._drawn_progress_line)
+
+    def clear_progress_line(self) -> None:
+        """Erases the progress line, and stops drawing it."""
+        self._write_if_progress_drawn(ERASE_LINE)
+        self._drawn_progress_line, self._is_live_redraw_enabled = "", False
+
+    def end_partial_script_output_line(self) -> None:
+        if self._unfinished_script_output_line:
+            self._print_script_output("\n")
+
+    def _draw_progress_if_due(self) -> None:
+        now = self._clock()
+        if now < self._next_redraw_time_s or self._is_quiet:
+            return
+        if self._unfinished_script_output_line and self._shares_output_stream:
+            if not self._is_live_redraw_enabled or now < self._last_script_output_time_s + PLAIN_LINE_INTERVAL_S:
+                return
+            self.end_partial_script_output_line()  # ends the script's unfinished line, to print the progress below
+        self._needs_redraw = False
+        if self._is_live_redraw_enabled:
+            self._next_redraw_time_s = now + REDRAW_INTERVAL_S
+            progress, width = self.progress.compute_progress_line_data(), self._screen.width - 1
+            line = (
+                format_waiting_progress(progress, self._current_long_wait, width)
+                if self._current_long_wait
+                else format_live_progress(progress, width)
+            )
+            with self._screen.capture() as capture:
+                self._screen.print(line, end="")
+            self._drawn_progress_line = capture.get()
+            self._write_if_progress_drawn(ERASE_LINE + self._drawn_progress_line)
+        else:
+            self._next_redraw_time_s = now + PLAIN_LINE_INTERVAL_S
+            self._screen.print(format_plain_progress(self.progress.compute_progress_line_data()), soft_wrap=True)
+
+    def _print_script_output(self, text: str) -> None:
+        self._write_if_progress_drawn(ERASE_LINE)
+        self._script_output_stream.write(text)
+        self._script_output_stream.flush()
+        was_open, self._unfinished_script_output_line = (
+            self._unfinished_script_output_line,
+            re.split("[\r\n]", self._unfinished_script_output_line + text)[-1],
+        )
+        self._last_script_output_time_s = self._clock()
+        if self._shares_output_stream and (was_open or self._unfinished_script_output_line):
+            self._drawn_progress_line, self._next_redraw_time_s = (
+                "",
+                max(self._next_redraw_time_s, self._last_script_output_time_s + HIDE_AFTER_TQDM_S),
+            )
+        self._write_if_progress_drawn(self._drawn_progress_line)
+
+    def _write_if_progress_drawn(self, text: str) -> None:
+        if self._drawn_progress_line:
+            self._screen.file.write(text)
+            self._screen.file.flush()
+
+
+def with_timestamp(text: str) -> str:
+    """Prefixes the text with the current time: ``14:03:09 text``."""
+    return f"{time.strftime('%H:%M:%S')} {text}"
+
+
+_LABEL_BY_ENGINE = {"ray": "Ray", "ssh": "SSH"}
+
+
+def format_run_header(job: Job) -> str:
+    version = paceline.__version__.removesuffix(".0")
+    workers = formatting.count_with_plural_noun(job.workers, "worker")
+    servers = formatting.count_with_plural_noun(job.servers, "server") if job.servers else ""
+    if job.engine == "local":
+        processes = f"{workers} and {servers} on" if servers else f"{workers} on"
+    else:
+        processes = f"{workers} started by {_LABEL_BY_ENGINE.get(job.engine, job.engine)}, "
+        if job.server_hosts != 1:  # several hosts, or 0 if Ray has not chosen the hosts yet
+            server_hosts = f" on {job.server_hosts} machines" * job.servers_apart
+            processes += f"{servers}{server_hosts}, coordinator on"
+        else:
+            processes += f"{servers} and coordinator {'alone ' * job.servers_apart}on" if servers else "coordinator on"
+    codec = "" if job.codec == "none" or job.engine == "local" else f" · codec {job.codec}"
+    layout = "" if job.layout == "none" else f" · layout {job.layout}"
+    parties = f" · parties {', '.join(job.parties)}" if job.parties else ""
+    steps = f" · {format_batches_per_step_and_audit(job.batches_per_step, job.audit)}" if job.batches_per_step else ""
+    settings = f"pace {job.pace}{steps}{layout}{codec}{parties}"
+    return f"paceline {version} · {processes} this machine ({describe_cores_and_gpus()}) · {settings}"
+
+
+def format_batches_per_step_and_audit(batches: int, audit: float) -> str:
+    """Describes ``--batches-per-step`` and ``--audit`` (the fraction of steps in which a second worker recomputes a
+    batch): ``4 batches per step, 1 % of the steps audited``."""
+    audited = f", {100 * audit:g} % of the steps audited" if audit else ""
+    return f"{formatting.count_with_plural_noun(batches, 'batch', 'es')} per step{audited}"
+
+
+def format_live_progress(progress: ProgressLineData, width: int) -> Text:
+    """Returns the progress line, at most ``width`` characters wide. A narrow line has fewer values and no bar."""
+    fullest, shorter, shortest = (
+        "  ".join(_progress_line_fields(progress, *switches)) for switches in ((True, True), (False, True), ())
+    )
+    line = Text(progress.label, style="bold", no_wrap=True)
+    free_width = width - len(progress.label) - 2
+    for items in (fullest, shorter):
+        bar_width = min(BAR_WIDTH, free_width - 1 - len(items))
+        if progress.fraction_done is not None and bar_width >= BAR_WIDTH // 2:
+            halves = round(progress.fraction_done * bar_width * 2)
+            full = "━" * (halves // 2) + "╸" * (halves % 2)
+            # The unfinished part of the bar is drawn thinner, so that the two parts differ even without colours
+            rest = "─" * (bar_width - len(full))
+            line.append(f" {full}", style="not bold cyan").append(rest, style="not bold bright_black")
+            break
+    else:
+        items = next((items for items in (fullest, shorter) if len(items) <= free_width), shortest)
+    line.append(f"  {items}", style="not bold")
+    line.truncate(max(width, 1), overflow="ellipsis")
+    return line
+
+
+def format_waiting_progress(progress: ProgressLineData, waiting: LongWait, width: int) -> Text:
+    """Returns the progress line during a long wait: ``epoch 2   45 %  waiting for worker 1 (0:07)``."""
+    wait = f"waiting for {format_names(waiting.whom)} ({formatting.format_duration_as_h_mm_ss(waiting.seconds)})"
+    line = Text.assemble(
+        (progress.label, "bold"), f"  {_progress_line_fields(progress)[0]}  ", (wait, "yellow"), no_wrap=True
+    )
+    line.truncate(max(width, 1), overflow="ellipsis")
+    return line
+
+
+def format_plain_progress(progress: ProgressLineData) -> str:
+    return "  ".join([progress.label, *_progress_line_fields(progress, with_logged=True, with_bytes_sent=True)])
+
+
+def _progress_line_fields(
+    progress: ProgressLineData, with_logged: bool = False, with_bytes_sent: bool = False
+) -> list[str]:
+    """Returns the items of the progress line, such as loss, speed and ETA. ``with_logged``: include the values from
+    ``run.log``. ``with_bytes_sent``: include the bytes sent."""
+    fraction = progress.fraction_done
+    items = [f"{formatting.format_percent(fraction):>5}" if fraction is not None else f"step {progress.steps_done:,}"]
+    if progress.loss is not None:
+        items.append(f"loss {formatting.format_loss(progress.loss)}")
+    if with_logged:
+        items += format_logged_values(progress.logged_values)
+    if progress.samples_per_s > 0:
+        items.append(f"{formatting.format_rate(progress.samples_per_s)} samples/s")
+    if with_bytes_sent and progress.bytes_sent:
+        items.append(f"sent {formatting.format_bytes(progress.bytes_sent)}")
+    if progress.eta_s is not None:
+        items.append(f"{'epoch ' * progress.is_epoch_eta}ETA {formatting.format_duration_as_h_mm_ss(progress.eta_s)}")
+    return items
+
+
+def format_logged_values(values: Mapping[str, float | None]) -> list[str]:
+    return [f"{name} {formatting.format_logged_value(value)}" for name, value in [*values.items()][-MAX_LOGGED_VALUES:]]
+
+
+def format_result_line(summary: Summary, *extra_items: str) -> str:
+    """Returns ``done in 0:58 · loss 1.98 · waited 4 % of the time``, with ``extra_items`` after the loss."""
+    seconds = formatting.format_duration(summary.seconds)  # excludes start-up time, as the printed speed does
+    parts = [f"done in {seconds}" if summary.status == "done" else f"{summary.status} after {seconds} of training"]
+    if not summary.steps:
+        parts = [summary.status]  # without steps, the time of training is unknown
+    if summary.loss is not None:
+        parts.append(f"loss {formatting.format_loss(summary.loss)}")
+    parts += [*format_logged_values(summary.values), *extra_items]
+    if summary.steps:
+        if summary.samples or not summary.seconds:
+            parts.append(f"{formatting.format_rate(summary.samples_per_s)} samples/s")
+        else:  # the number of samples is unknown if the script has not wrapped its DataLoader
+            parts.append(f"{formatting.format_rate(summary.steps / summary.seconds)} steps/s")
+        parts.append(f"waited {formatting.format_percent(summary.waiting)} of the time")
+        if summary.staleness >= 0.05:
+            parts.append(f"staleness {summary.staleness:.1f}")
+        if summary.dropped:
+            parts.append(f"{summary.dropped:,} gradients came too late")
+    else:
+        parts.append("no step was recorded")
+    return " · ".join(parts)
+
+
+def format_energy_and_cpu_line(summary: Summary) -> str:
+    """Returns a line with the energy, if known, and the CPU time that a run used, in total and per 1,000 samples.
+    Returns "" if the CPU time was not measured."""
+    if summary.cpu_s is None:
+        return ""
+    cpu = f"{formatting.format_rate(summary.cpu_s)} CPU seconds"
+    if summary.cpu_s_per_1000 is not None:
+        cpu += f", {formatting.format_rate(summary.cpu_s_per_1000)} for 1,000 samples"
+    if summary.energy_j is None:
+        return cpu
+    energy_per_1000 = summary.energy_j_per_1000
+    per_1000_text = (
+        f", {formatting.format_energy(energy_per_1000)} for 1,000 samples" if energy_per_1000 is not None else ""
+    )
+    return (
+        f"{formatting.format_energy(summary.energy_j)} by {summary.energy_from}, other programs "
+        f"included{per_1000_text}; {cpu}"
+    )

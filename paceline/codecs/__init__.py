@@ -1,1 +1,0 @@
-"""Codecs that compress gradients before they are sent to another host. codec.py lists them."""

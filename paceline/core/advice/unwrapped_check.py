@@ -1,0 +1,346 @@
+"""Warns of models, optimizers and loaders not passed to ``run.wrap``, and of evaluations not summed over workers.
+
+Warns only if the mistake is beyond doubt. A script that reads its rank may shard the data itself, and one that reads
+the number of workers may adjust its schedules to it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from torch import nn
+
+from paceline.core.advice.lr_schedule_check import LrScheduleLengthCheck
+from paceline.core.advice.unwrapped_optimizers import UnwrappedOptimizerFinder
+from paceline.core.checkpoint import schedulers
+from paceline.core.epochs.epoch_hashes import params_fingerprint
+from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.worker_progress import ShardEvaluationRecord, WorkerProgress
+from paceline.errors import format_warning
+
+_FIRST_CHECK_STEP = 10  # the script is checked after this many steps, or batches if it has no optimizer
+_UNSUMMED_EVAL_WARNING = format_warning(
+    "each worker evaluated only its own part of the data, and the results were not added up",
+    why="the data loader of the evaluation is wrapped, so its batches are divided among the workers",
+    fix="correct, seen = run.sum(correct, seen); for F1 or AUROC: scores, targets = run.gather(scores, targets)",
+)
+_READER_THREAD_WARNING = format_warning(
+    "a thread reads the wrapped data loader while another trains, so some steps may miss this worker's gradient",
+    why="the other workers do not wait for a worker whose loader has no more batches",
+    fix="wrap what the training loop iterates over: loader = run.wrap(Prefetcher(DataLoader(...)))",
+)
+
+
+def _unwrapped_optimizer_warning(trained: str) -> str:
+    return format_warning(
+        f"an optimizer is not wrapped, so each worker trained its own copy of {trained}",
+        fix="model, optimizer, loader = run.wrap(model, optimizer, loader), also for those created later",
+    )
+
+
+def _shard_only_loop_warning(line: str) -> str:
+    return format_warning(
+        f"the loop at {line} does not train, and gives each worker only its own part of the "
+        "data: a mean, count or vocabulary from it differs from that of one process",
+        why="the loader is wrapped, so its batches are divided among the workers, and no run.sum follows the loop",
+        fix="read all data there: for batch in DataLoader(dataset, batch_size=256); or add up the parts: "
+        "total, count = run.sum(total, count)",
+    )
+
+
+def _is_epoch_summed(epoch: ShardEvaluationRecord, epochs: Sequence[ShardEvaluationRecord], summed_at: int) -> bool:
+    """True if a ``run.sum`` may have added up the results of an epoch. A sum after an evaluation of other data, such as
+    a baseline accuracy, is not for an earlier epoch in training mode."""
+    later = (
+        candidate
+        for candidate in epochs
+        if candidate.start_batch > epoch.start_batch
+        and candidate.loader != epoch.loader
+        and not candidate.in_training_mode
+    )
+    evaluation = next(later, None) if epoch.in_training_mode else None
+    return epoch.start_batch < (summed_at if evaluation is None else evaluation.last_reduce_batch)
+
+
+def _local_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
+    """Returns the named parameters whose values are in this process.
+
+    With ``--local-parties``, the other parameters are in a process that may be waiting for this one, so reading them
+    could deadlock.
+    """
+    return [
+        (name, parameter)
+        for name, parameter in model.named_parameters()
+        if not (is_remote(parameter) or is_active_rows_weight(parameter))
+    ]
+
+
+class UnwrappedCheck:
+    """Warns about models, optimizers and loaders that a script has not passed to ``run.wrap``.
+
+    ``context`` is None if this process cannot see which loaders were used for evaluation. ``has_script_read_rank``: the
+    script has read its rank. ``has_called_run_store``: it has called ``run.store``, which can also sum results over
+    workers. ``remote_warnings``: warnings that were found on another host.
+    """
+
+    def __init__(
+        self,
+        context: ProcessContext | None = None,
+        *,
+        script_read_rank: bool = False,
+        has_store: bool = False,
+        remote_warnings: Sequence[str] = (),
+    ) -> None:
+        self._context, self.has_script_read_rank, self._remote_warnings = context, script_read_rank, remote_warnings
+        self.has_script_read_num_workers = script_read_rank  # True if the script has read the number of workers
+        self._has_per_worker_data = context is not None and context.job.data == "own"
+        self.has_called_run_store = has_store
+        # (model, hashes of its parameters when wrapped).
+        self._models_with_param_hashes: list[tuple[nn.Module, list[int]]] = []
+        sees_steps = context is not None and context.rank == 0 and context.job.workers > 1
+        self._unwrapped_optimizer_finder = UnwrappedOptimizerFinder() if sees_steps else None
+        self._has_wrapped_loader = False  # True once the script has wrapped a loader
+        # ``id`` of each scheduler that was created before the first loader was wrapped.
+        self._pre_wrap_scheduler_ids: set[int] = set()
+        self.lr_schedule_check = LrScheduleLengthCheck()
+        self._steps_at_last_lr_check = 0  # ``progress.num_worker_steps`` at the last check
+        self._has_overlong_lr_schedule = False  # True once the rates have shown a schedule that is too long
+        # True once an optimizer was found that the script steps but has not wrapped.
+        self._has_unwrapped_optimizer = False
+        self._has_unsummed_eval = False  # True once an evaluation was found whose results were not added up
+        # True once the user was warned of a loop that reads a part of the training data.
+        self.has_warned_of_shard_only_loop = False
+        # Parameters that a wrapped optimizer trained before the script changed its parameter list.
+        self.formerly_wrapped_params: list[nn.Parameter] = []
+        self._steps_at_last_shard_loop_check = 0  # the worker's number of steps when such loops were last looked for
+        self._shard_only_loop_start_batch = -1  # batch count at the start of the last such loop
+        self._issued_warnings: set[str] = set()  # beginnings of the warnings that were already given
+
+    def record_initial_param_hashes(self, model: nn.Module) -> None:
+        self._models_with_param_hashes.append(
+            (model, [params_fingerprint([parameter]) for _, parameter in _local_parameters(model)])
+        )
+
+    def record_pre_wrap_schedulers(self, dist_optimizers: Sequence[Any]) -> None:
+        """Notes which schedulers exist before the first loader is wrapped."""
+        if not self._has_wrapped_loader:
+            self._pre_wrap_scheduler_ids = set(map(id, schedulers.find_schedulers(dist_optimizers)))
+        self._has_wrapped_loader = True
+
+    def find_new_warnings(
+        self,
+        dist_optimizers: Sequence[Any],
+        num_loaders: int,
+        progress: WorkerProgress,
+        *,
+        at_end: bool,
+        is_stopped: bool = False,
+        reader_thread_id: int | None = None,
+        active_loaders: Collection[int] = (),
+    ) -> list[str]:
+        """Returns new warnings about what the script has not wrapped. Call it after each step, before each batch, and
+        ``at_end`` of the script. ``num_loaders``: number of wrapped loaders. ``reader_thread_id``: the thread that
+        reads them. ``active_loaders``: the loaders that the script is iterating over. ``is_stopped``: a stop rule or
+        Ctrl-C has ended training."""
+        has_reader_thread = reader_thread_id not in (None, threading.get_ident())
+        warnings = [_READER_THREAD_WARNING] * has_reader_thread
+        if (
+            at_end
+            or self.is_check_due
+            or (progress.num_worker_steps if dist_optimizers else progress.num_batches_read) == _FIRST_CHECK_STEP
+        ):
+            warnings = [
+                *self._remote_warnings,
+                *self.unwrapped_optimizer_warnings(dist_optimizers),
+                *self._unwrapped_loader_warnings(num_loaders, progress),
+            ]
+            warnings += self._pre_wrap_scheduler_warnings(dist_optimizers, progress)
+        if not is_stopped:
+            warnings += self._overlong_lr_schedule_warnings(dist_optimizers, progress, at_end=at_end)
+        if progress.num_worker_steps > self._steps_at_last_shard_loop_check and not (has_reader_thread or at_end):
+            warnings += self._shard_only_loop_warnings(progress, active_loaders)
+        is_not_summed = self._is_evaluation_unsummed(num_loaders, progress, at_end=at_end)
+        if is_not_summed and not (
+            has_reader_thread
+            or self._remote_warnings
+            or self.unwrapped_optimizer_warnings(dist_optimizers)
+            or self._has_unwrapped_optimizer
+        ):
+            warnings.append(_UNSUMMED_EVAL_WARNING)
+        new_warnings = [text for text in warnings if text.partition(",")[0] not in self._issued_warnings]
+        self._issued_warnings |= {text.partition(",")[0] for text in new_warnings}
+        return new_warnings
+
+    @property
+    def is_check_due(self) -> bool:
+        """True if another optimizer, perhaps unwrapped, has taken enough steps that the check should run again."""
+        return self._unwrapped_optimizer_finder is not None and self._unwrapped_optimizer_finder.has_new_candidate
+
+    def _shard_only_loop_warnings(self, progress: WorkerProgress, active_loaders: Collection[int]) -> list[str]:
+        """Returns a warning if the script has read training data without training before this step, and has not added
+        up the workers' results."""
+        epochs, progress.shard_evaluations = progress.shard_evaluations, []
+        is_first_step, self._steps_at_last_shard_loop_check = (
+            not self._steps_at_last_shard_loop_check,
+            progress.num_worker_steps,
+        )
+        epochs = [epoch for epoch in epochs if not _is_epoch_summed(epoch, epochs, progress.batch_count_at_last_sum)]
+        epochs = [
+            epoch for epoch in epochs if epoch.loader in active_loaders or (is_first_step and epoch.in_training_mode)
+        ]
+        if not epochs or self.has_called_run_store or self._has_per_worker_data:
+            return []
+        has_warned, self.has_warned_of_shard_only_loop, self._shard_only_loop_start_batch = (
+            self.has_warned_of_shard_only_loop,
+            True,
+            epochs[-1].start_batch,
+        )
+        return [] if has_warned else [_shard_only_loop_warning(epochs[0].call_site)]
+
+    def _is_evaluation_unsummed(self, num_loaders: int, progress: WorkerProgress, *, at_end: bool) -> bool:
+        if self.has_called_run_store or self.has_script_read_rank or self._context is None or self._has_per_worker_data:
+            return False
+        # No evaluation since the last run.sum or run.mean.
+        if progress.last_eval_start_batch < max(progress.batch_count_at_last_sum, 0):
+            return False
+        if progress.last_eval_start_batch == self._shard_only_loop_start_batch:
+            return False
+        evaluated, trained = self._context.run_state.loader_evaluated, self._context.run_state.loader_trained
+        if at_end:
+            return 1 in evaluated[:num_loaders]
+        if self._has_unsummed_eval:  # the user was warned already
+            return False
+        # The script trains again after an evaluation. Warn if it has not added up the results over the workers.
+        self._has_unsummed_eval = any(evaluated[loader] == 1 and not trained[loader] for loader in range(num_loaders))
+        return self._has_unsummed_eval
+
+    def _fewer_steps_reason(self) -> str:
+        """Says why an epoch has fewer steps than in one process. Returns "" if it has not, or if the script may have
+        allowed for that."""
+        job = None if self._context is None else self._context.job
+        batches = None if job is None else job.batches_per_step
+        if (
+            self.has_script_read_rank
+            or self.has_script_read_num_workers
+            or batches == 1
+            or (job is not None and job.split_batches)
+        ):
+            return ""
+        return f"a step has {batches} batches" if batches else "each worker gets a part of the batches"
+
+    def _overlong_lr_schedule_warnings(
+        self, dist_optimizers: Sequence[Any], progress: WorkerProgress, *, at_end: bool
+    ) -> list[str]:
+        """Returns a warning if the learning rates show a schedule that was counted from the undivided data."""
+        cause = self._fewer_steps_reason()
+        if (
+            not (cause and dist_optimizers)
+            or self._has_per_worker_data
+            or self._context is None
+            or self._context.job.steps
+        ):
+            return []
+        if progress.num_worker_steps != self._steps_at_last_lr_check:
+            self._steps_at_last_lr_check, lr = (
+                progress.num_worker_steps,
+                dist_optimizers[0].optimizer.param_groups[0].get("lr"),
+            )
+            self.lr_schedule_check.record_lr(lr, batch=progress.num_batches_read, step=progress.step_number)
+        what = self.lr_schedule_check.describe_overlong_schedule(epochs=progress.num_finished_epochs, has_ended=at_end)
+        if not what or self._has_overlong_lr_schedule or self._pre_wrap_scheduler_warnings(dist_optimizers, progress):
+            return []
+        self._has_overlong_lr_schedule = True
+        return [
+            format_warning(
+                what,
+                why=f"{cause}, so an epoch has fewer steps than in one process, and a schedule that is counted by "
+                "samples, or by len(loader) before run.wrap, does not reach its end",
+                fix="if it is counted so: paceline run --split-batches, which keeps the number of steps; or count "
+                "after run.wrap: steps = epochs * len(loader)",
+            )
+        ]
+
+    def _pre_wrap_scheduler_warnings(self, dist_optimizers: Sequence[Any], progress: WorkerProgress) -> list[str]:
+        """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
+        if not (cause := self._fewer_steps_reason()):
+            return []
+        steps = progress.num_worker_steps
+        # Only the latest scheduler, the last in this list, is named: with nesting (SequentialLR), it is the outer one.
+        early = [
+            scheduler
+            for scheduler in schedulers.find_schedulers(dist_optimizers)
+            if id(scheduler) in self._pre_wrap_scheduler_ids
+        ]
+        names = [
+            type(scheduler).__name__
+            for scheduler in early
+            if scheduler.last_epoch >= steps - 1 > progress.num_finished_epochs
+        ]
+        return [
+            format_warning(
+                f"the {name} was created before run.wrap, and the script steps it after every batch",
+                why=f"{cause}, so len(loader) is smaller after run.wrap, and a schedule "
+                "of the length before does not reach its end",
+                fix="if its length comes from len(loader): paceline run --split-batches, which keeps len(loader); or "
+                f"create it later: model, optimizer, loader = run.wrap(model, optimizer, loader); "
+                f"scheduler = run.wrap({name}(...))",
+            )
+            for name in names[-1:]
+        ]
+
+    def unwrapped_optimizer_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
+        """Returns warnings about models whose parameters were trained without a wrapped optimizer."""
+        warnings = []
+        wrapped_ids = {id(p) for dist_optimizer in dist_optimizers for p in dist_optimizer.parameters} | set(
+            map(id, self.formerly_wrapped_params)
+        )
+        for model, fingerprints in self._models_with_param_hashes:
+            changed_names = [
+                name
+                for (name, p), fingerprint in zip(_local_parameters(model), fingerprints, strict=False)
+                # Skip a parameter without a gradient: the script may only have assigned to it. But do not skip it if no
+                # optimizer is wrapped, since some scripts clear gradients after each step.
+                if p.requires_grad and not (p.grad is None and dist_optimizers)
+                if id(p) not in wrapped_ids and params_fingerprint([p]) != fingerprint
+            ]
+            if changed_names:
+                more = (
+                    f" and {len(changed_names) - 1} more parameter{'s' * (len(changed_names) > 2)}"
+                    if len(changed_names) > 1
+                    else ""
+                )
+                warnings.append(_unwrapped_optimizer_warning(f"{changed_names[0]}{more}"))
+        if self._unwrapped_optimizer_finder is not None and not warnings:
+            names = self._unwrapped_optimizer_finder.find_unwrapped_class_names(
+                [dist_optimizer.optimizer for dist_optimizer in dist_optimizers]
+            )
+            warnings += [_unwrapped_optimizer_warning(f"what {name} steps") for name in names]
+        self._has_unwrapped_optimizer |= bool(warnings)
+        return warnings
+
+    def _unwrapped_loader_warnings(self, num_loaders: int, progress: WorkerProgress) -> list[str]:
+        if progress.num_worker_steps and num_loaders and not progress.num_batches_read:
+            return [
+                format_warning(
+                    "the script did not read the wrapped data loader, so each worker reads all of the data",
+                    fix="iterate over what run.wrap returns: loader = run.wrap(loader)",
+                )
+            ]
+        if (
+            progress.num_worker_steps
+            and not num_loaders
+            and not (self.has_script_read_rank or self._has_per_worker_data)
+        ):
+            return [
+                format_warning(
+                    "no data loader is wrapped, so the data is not divided: each worker trains on all that it reads",
+                    why="only a wrapped loader is divided; that is fine if each worker draws other batches at random",
+                    fix="loader = run.wrap(loader); without one: "
+                    "for rows in run.wrap(DataLoader(range(len(x)), batch_size=32, shuffle=True)); "
+                    "if each worker makes its own data, as in reinforcement learning: --data own",
+                )
+            ]
+        return []

@@ -1,0 +1,182 @@
+"""Collects the workers' parts of a checkpoint in the launcher, and writes them while training continues.
+
+Each part is in its own shared memory, which no process changes any more. Needs no torch.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointCleanupError, CheckpointStore
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
+from paceline.core.checkpoint.safetensors import DTYPES, RawTensor, StreamedFileContent
+from paceline.errors import PacelineError, format_warning
+from paceline.protocol import messages
+
+NotifyUser = Callable[[str, str], None]  # sends a message to the user; arguments: kind of message, text
+
+
+@dataclass
+class _PendingCheckpoint:
+    checkpoint_id: int
+    missing_ranks: set[int]
+    has_model_and_optimizer: bool = False
+    step: int = 0
+    tensors: dict[str, dict[str, RawTensor]] = field(default_factory=dict)
+    json_documents: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def has_script_state(self) -> bool:
+        """True if some worker has contributed up-to-date schedulers and buffers to this checkpoint."""
+        worker_documents = [text for name, text in self.json_documents.items() if name.startswith("worker-")]
+        return any(not msgspec.json.decode(text).get("is_behind") for text in worker_documents)
+
+
+class AsyncCheckpointWriter:
+    """Writes checkpoints in a background thread.
+
+    ``notify_user``: reports to the user whether a checkpoint was saved; called only from ``poll`` and ``close``.
+    ``first_save_notice``: the message for the first automatic checkpoint, or "" if the user has asked for checkpoints.
+    Later automatic checkpoints are not reported, and of several failures in a row only the first is.
+    """
+
+    def __init__(
+        self, checkpoints: CheckpointStore, workers: int, notify_user: NotifyUser, first_save_notice: str = ""
+    ) -> None:
+        self._checkpoint_store, self._notify_user = checkpoints, notify_user
+        self._first_save_notice, self.are_checkpoints_automatic = first_save_notice, bool(first_save_notice)
+        self._has_last_save_failed = False  # True if the last automatic checkpoint could not be saved
+        self._has_cleanup_failed = False  # True if old checkpoints could not be deleted after the last one
+        self._active_ranks = set(range(workers))
+        self._incomplete_checkpoints: dict[int, _PendingCheckpoint] = {}
+        self._last_complete_id = 0
+        self._queued_checkpoint: _PendingCheckpoint | None = None
+        self._thread: threading.Thread | None = None
+        # Connection to the embedding servers, if the run has any.
+        self.embedding_servers: EmbeddingServerHandle | None = None
+        self.launcher_json_documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
+        self._pending_notices: list[tuple[str, str]] = []
+
+    def add_worker_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
+        """Adds a worker's part to its checkpoint. ``fd``: the shared memory with the part's tensors; closed here."""
+        try:
+            if part.checkpoint_id <= self._last_complete_id:
+                return
+            pending = self._incomplete_checkpoints.setdefault(
+                part.checkpoint_id, _PendingCheckpoint(part.checkpoint_id, set(self._active_ranks))
+            )
+            memory = memoryview(mmap.mmap(fd, os.fstat(fd).st_size, prot=mmap.PROT_READ))
+        finally:
+            os.close(fd)
+        layout, documents = msgspec.msgpack.decode(part.layout)
+        for stem, group in layout.items():
+            pending.tensors[stem] = {name: _tensor_view(memory, *location) for name, location in group.items()}
+        pending.json_documents |= documents
+        if "state" in documents:
+            pending.has_model_and_optimizer, pending.step = True, part.step
+        if f"worker-{rank}" in documents:
+            pending.missing_ranks.discard(rank)
+        self._queue_complete_checkpoint()
+
+    def expect_parts_from_worker(self, rank: int) -> None:
+        """Called when a worker was added. Only checkpoints that begin later wait for its part."""
+        self._active_ranks.add(rank)
+
+    def stop_waiting_for_worker(self, rank: int, *, finished: bool = False) -> None:
+        """Called when a worker has died or finished. Checkpoints no longer wait for its part."""
+        if finished:
+            self._active_ranks.discard(rank)
+        for pending in self._incomplete_checkpoints.values():
+            pending.missing_ranks.discard(rank)
+        self._queue_complete_checkpoint()
+
+    def poll(self, *, is_diverging: bool = False) -> None:
+        """Tells the user which checkpoints were saved. Begins to write the next one if none is being written.
+        ``is_diverging``: the loss is not finite, so an automatic checkpoint must not replace an earlier one."""
+        if is_diverging and self.are_checkpoints_automatic:
+            self._queued_checkpoint = None
+        if self._thread is not None and not self._thread.is_alive():
+            self._thread.join()
+            self._thread = None
+        notices, self._pending_notices = self._pending_notices, []
+        for kind, text in notices:
+            self._notify_user(kind, text)
+        if self._thread is None and self._queued_checkpoint is not None:
+            self._thread = threading.Thread(target=self._write, args=(self._queued_checkpoint,))
+            self._queued_checkpoint = None
+            self._thread.start()
+
+    def close(self, *, keep_only_last: bool = False) -> None:
+        """Blocks until all complete checkpoints are written. ``keep_only_last``: then deletes all but the last one."""
+        while self._thread is not None or self._queued_checkpoint is not None:
+            if self._thread is not None:
+                self._thread.join()
+            self.poll()
+        self.poll()
+        if keep_only_last:
+            self._checkpoint_store.delete_all_but_last()
+
+    def _queue_complete_checkpoint(self) -> None:
+        complete_ids = [
+            checkpoint_id
+            for checkpoint_id, pending in self._incomplete_checkpoints.items()
+            if pending.has_model_and_optimizer and not pending.missing_ranks
+        ]
+        if complete_ids:
+            self._last_complete_id = max(complete_ids)
+            if self._incomplete_checkpoints[self._last_complete_id].has_script_state:
+                # Replaces an older checkpoint that is not being written yet.
+                self._queued_checkpoint = self._incomplete_checkpoints[self._last_complete_id]
+            self._incomplete_checkpoints = {
+                checkpoint_id: pending
+                for checkpoint_id, pending in self._incomplete_checkpoints.items()
+                if checkpoint_id > self._last_complete_id
+            }
+
+    def _write(self, pending: _PendingCheckpoint) -> None:
+        is_optional = self.are_checkpoints_automatic
+        try:
+            with self._embedding_files(pending) as embedding_files:
+                contents = pending.step, pending.tensors, pending.json_documents | self.launcher_json_documents
+                path = self._checkpoint_store.write(*contents, is_optional=is_optional, streamed=embedding_files)
+        except CheckpointCleanupError as error:
+            if not (is_optional and self._has_cleanup_failed):
+                self._pending_notices.append(("alarm", format_warning(error.what, fix=error.fix)))
+            self._has_last_save_failed, self._has_cleanup_failed = False, True
+            return
+        except PacelineError as error:
+            if not (is_optional and self._has_last_save_failed):
+                self._pending_notices.append(("alarm", format_warning(error.what, why=error.why, fix=error.fix)))
+            self._has_last_save_failed = is_optional
+            return
+        self._has_last_save_failed = self._has_cleanup_failed = False
+        if not is_optional:
+            self._pending_notices.append(("checkpoint", f"checkpoint of step {pending.step} saved in {path}"))
+        elif self._first_save_notice:
+            self._pending_notices.append(("checkpoint", self._first_save_notice))
+            self._first_save_notice = ""
+
+    def _embedding_files(
+        self, pending: _PendingCheckpoint
+    ) -> AbstractContextManager[Mapping[str, StreamedFileContent]]:
+        if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in pending.json_documents:
+            return nullcontext({})
+        return self.embedding_servers.stream_checkpoint_files(
+            pending.checkpoint_id,
+            msgspec.json.decode(pending.json_documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest),
+        )
+
+
+def _tensor_view(memory: memoryview, dtype: str, shape: list[int], offset: int) -> RawTensor:
+    size = DTYPES[dtype][1] if dtype in DTYPES else 1
+    for length in shape:
+        size *= length
+    return RawTensor(dtype, tuple(shape), memory[offset : offset + size])

@@ -1,0 +1,165 @@
+"""Saves and restores the learning-rate schedulers of wrapped optimizers, also those that the script has not wrapped.
+
+A scheduler refers to its optimizer, but torch has no list of an optimizer's schedulers. So this module records each
+scheduler that is created. Importing it before the script runs is enough.
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import wraps
+from itertools import count
+from typing import Any, Protocol
+from weakref import WeakValueDictionary
+
+from torch import optim
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
+from paceline.core.params.packing import TensorsByKey, pack, unpack
+from paceline.errors import ConfigError
+
+
+class HasOptimizer(Protocol):
+    """Any object with an ``optimizer``, such as the gradient synchronizer of a wrapped optimizer."""
+
+    @property
+    def optimizer(self) -> optim.Optimizer: ...
+
+
+_creation_counter = count()
+# All live schedulers, in the order of their creation.
+_live_schedulers: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
+
+
+def _create_and_register_scheduler(scheduler_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
+    scheduler: LRScheduler = object.__new__(scheduler_class)
+    _live_schedulers[next(_creation_counter)] = scheduler
+    return scheduler
+
+
+LRScheduler.__new__ = _create_and_register_scheduler  # type: ignore[method-assign, assignment]
+
+
+def register_existing_schedulers() -> None:
+    """Registers the schedulers that were created before this module was imported, as can happen under torchrun."""
+    registered_ids = set(map(id, _live_schedulers.values()))
+    for item in gc.get_objects():
+        if issubclass(type(item), LRScheduler) and id(item) not in registered_ids:
+            _live_schedulers[next(_creation_counter)] = item
+
+
+def find_schedulers(dist_optimizers: Sequence[HasOptimizer], extra: Sequence[Any] = ()) -> list[LRScheduler]:
+    """Returns the schedulers of these wrapped optimizers, and those in ``extra``, in the order of their creation."""
+    wrapped, extra_ids = {id(dist_optimizer.optimizer) for dist_optimizer in dist_optimizers}, set(map(id, extra))
+    created = [scheduler for reference in _live_schedulers.valuerefs() if (scheduler := reference()) is not None]
+    return [
+        candidate
+        for candidate in created
+        if id(candidate) in extra_ids or not wrapped.isdisjoint(_optimizer_ids(candidate))
+    ]
+
+
+def _optimizer_ids(scheduler: LRScheduler) -> set[int]:
+    optimizer = getattr(scheduler, "optimizer", None)  # not set yet while the scheduler is being created
+    return set(map(id, inner_optimizers(optimizer))) if isinstance(optimizer, optim.Optimizer) else set()
+
+
+def pack_scheduler_states(schedulers: Sequence[LRScheduler], tensors: TensorsByKey) -> list[tuple[str, Any]]:
+    """Returns the class and the state of each scheduler, and adds the tensors in it to ``tensors``. The state is None
+    if a checkpoint cannot hold it."""
+    return [
+        (type(scheduler).__qualname__, _pack_scheduler(scheduler, tensors, f"schedulers.{i}"))
+        for i, scheduler in enumerate(schedulers)
+    ]
+
+
+def _pack_scheduler(scheduler: LRScheduler, tensors: TensorsByKey, key_prefix: str) -> Any:
+    new_tensors: TensorsByKey = {}
+    try:
+        packed = pack(scheduler.state_dict(), new_tensors, key_prefix)
+    except ConfigError:
+        return None
+    tensors.update(new_tensors)
+    return packed
+
+
+def load_scheduler_states(
+    schedulers: Sequence[LRScheduler], saved: Sequence[tuple[str, Any]], tensors: TensorsByKey
+) -> None:
+    """Restores the schedulers from their ``saved`` states. Skips a scheduler whose class differs from the saved one."""
+    # Match from the latest scheduler backwards: either list may begin with old ones that the script has discarded.
+    for scheduler, (name, packed_state) in zip(reversed(schedulers), reversed(saved), strict=False):
+        if packed_state is not None and name == type(scheduler).__qualname__:
+            scheduler.load_state_dict(unpack(packed_state, tensors))
+
+
+@contextmanager
+def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
+    """Makes ``step()`` of these schedulers do nothing during the block."""
+    original_steps = [vars(scheduler).get("step") for scheduler in schedulers]
+    for scheduler in schedulers:
+        # ``can_step_without_metric`` reads the signature.
+        vars(scheduler)["step"] = wraps(scheduler.step)(lambda *_, **__: None)
+    try:
+        yield
+    finally:
+        for scheduler, step in zip(schedulers, original_steps, strict=True):
+            vars(scheduler).update(step=step) if step is not None else vars(scheduler).pop("step")
+
+
+_SCHEDULED_HYPERPARAMETERS = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change
+
+
+def replayable_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
+    """Returns the top-level schedulers whose learning rate depends only on their step count. Leaves out those nested in
+    another scheduler, such as ``SequentialLR``.
+    """
+    inner = {id(nested) for scheduler in schedulers for nested in getattr(scheduler, "_schedulers", ())}
+    top_level = [scheduler for scheduler in schedulers if id(scheduler) not in inner]
+    return [
+        scheduler
+        for scheduler in top_level
+        if isinstance(getattr(scheduler, "last_epoch", None), int) and can_step_without_metric(scheduler)
+    ]
+
+
+def can_step_without_metric(scheduler: LRScheduler) -> bool:
+    """True if the scheduler's ``step`` takes no argument, so that its rate depends only on the number of steps."""
+    try:
+        inspect.signature(scheduler.step).bind()
+    except TypeError:  # such as ReduceLROnPlateau, whose ``step`` takes the loss
+        return False
+    return True
+
+
+class SchedulerReplayer:
+    """Sets a scheduler to a given step count: restores a snapshot taken in ``__init__``, then steps it forward."""
+
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self._scheduler, self._initial_state, self._initial_step = (
+            scheduler,
+            dict(scheduler.state_dict()),
+            scheduler.last_epoch,
+        )
+        groups = get_hyperparameters(scheduler.optimizer)
+        self._initial_param_group_values = [
+            lists_to_tuples({key: group[key] for key in _SCHEDULED_HYPERPARAMETERS if key in group}) for group in groups
+        ]
+
+    def seek_to_step(self, steps: int) -> None:
+        """Rewinds or advances the scheduler to step ``steps``. Cannot rewind past the snapshot taken in
+        ``__init__``.
+        """
+        steps = max(steps, self._initial_step)
+        if self._scheduler.last_epoch == steps:
+            return
+        self._scheduler.load_state_dict(self._initial_state)
+        load_hyperparameters(self._scheduler.optimizer, self._initial_param_group_values)
+        # Avoids torch's warning that the scheduler steps before the optimizer.
+        self._scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+        for _ in range(steps - self._initial_step):
+            self._scheduler.step()

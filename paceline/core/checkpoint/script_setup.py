@@ -1,0 +1,436 @@
+"""Compares the optimizers and data that a restarted script has set up with those that the run has trained with.
+
+Edited hyper-parameters take effect (``hyper_parameters.py``), and other data is reported. Another split of the data is
+refused, and so are other settings of an optimizer that has finished training.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from weakref import ref
+
+import msgspec
+from torch import optim
+from torch.utils.data import DataLoader
+
+from paceline.config import Job
+from paceline.core.checkpoint import hyper_parameters as hyper
+from paceline.core.checkpoint import schedulers
+from paceline.core.data.batch_sharder import loader_batch_size
+from paceline.core.data.data_summary import summarize_loader
+from paceline.core.data.loader_iterator import length_or_none
+from paceline.core.params.optimizers import parameter_set
+from paceline.errors import ConfigError, format_warning
+from paceline.protocol.data_changes import DataSummary, compare_data_summaries
+
+_HPARAM_SEARCH_REASON_TEXT = (
+    "a restarted script runs from its top, so a search for hyper-parameters may draw other trials"
+)
+_HPARAM_SEARCH_FIX_TEXT = "make the script repeat the same trials, with a seeded sampler and no storage"
+_DATA_LEAK_REASON_TEXT = "if the data was split again, the test set has samples that the model was trained on"
+
+
+class SetupRecord(msgspec.Struct):
+    """What a checkpoint has of a worker's setup. In the lists, None stands for what is not to be compared."""
+
+    rank: int = 0
+    num_workers: int = msgspec.field(default=0, name="workers")
+    source_hash: int = msgspec.field(default=0, name="source")  # hash of the script's text and arguments
+    optimizers: list[hyper.InitialHyperparameters | None] = []
+    loaders: list[DataSummary | None] = []
+    # Loaders whose changes are never refused: evaluations, and those wrapped during training, which may depend on it.
+    lenient_loaders: list[int] = msgspec.field(default=[], name="lenient")
+    # The numbers that decide how many steps an epoch has.
+    epoch_length_factors: list[int] = msgspec.field(default=[], name="epoch_shape")
+
+
+@dataclass
+class _TrackedOptimizer:
+    optimizer: optim.Optimizer
+    param_groups_at_wrap: list[hyper.PackedHyperparameters]
+    has_loaded_hyperparameters: bool  # True if the script has loaded its hyper-parameters from a state dict
+    shares_already_trained_params: bool  # True if an earlier optimizer has trained some of its parameters
+    num_training_events_at_wrap: int
+    initial_hyperparameters: hyper.InitialHyperparameters | None = None
+    scheduler_refs: list[ref[Any]] = field(default_factory=list)  # those that ``initial_hyperparameters`` describes
+    has_trained: bool = False
+    # Before a checkpoint was first loaded: the groups' values, and the step count of each scheduler.
+    settings_before_restore: tuple[list[hyper.PackedHyperparameters], list[int]] | None = None
+    # The groups' restored values, and a warning to show if the script sets no others before its next step.
+    deferred_warning: tuple[list[hyper.PackedHyperparameters], str] | None = None
+
+    def detect_hyperparameter_load(self, optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
+        self.has_loaded_hyperparameters = self.has_loaded_hyperparameters or hyper.would_change_on_load(
+            optimizer, state_dict
+        )
+
+
+class ResumeSetupChecker:
+    """Records the setup of one worker's script, and compares it with ``saved``: the result of ``state_dict()`` in the
+    checkpoint from which the run resumes, or None. Methods raise ConfigError if the resume is refused.
+
+    ``notify_user`` shows a message. ``kept_objects``: the objects in ``run.keep``. ``has_evaluated(loader)``: True if
+    the script's last loop over the loader was an evaluation.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        rank: int,
+        saved: Any,
+        *,
+        run_name: str,
+        notify_user: Callable[[str], None],
+        kept_objects: Sequence[Any],
+        has_evaluated: Callable[[int], bool],
+    ) -> None:
+        self._job, self._rank, self._notify_user, self._kept_objects, self._was_loader_evaluated = (
+            job,
+            rank,
+            notify_user,
+            kept_objects,
+            has_evaluated,
+        )
+        self._saved_setup_record = _decode_setup_record(saved)
+        is_torchrun = job.engine == "torchrun"
+        self._allow_changes_hint = (
+            "PACELINE_ALLOW_CHANGES=1" if is_torchrun else f"paceline resume --allow-changes {run_name}"
+        )
+        self._tracked_optimizers: list[_TrackedOptimizer] = []
+        self._loader_summaries: list[Any] = []  # each loader's DataSummary, in plain types, or None
+        self._num_loaders_before_training = 0  # how many loaders were wrapped before training began
+        self._num_training_events = 0  # grows with each sign of training
+        self._num_events_at_last_loader = 0  # its value when the script last wrapped a loader
+        self._script_source_hash = _hash_script_and_args()
+        self._epoch_length_factors = [job.batches_per_step or (1 if job.split_batches else job.workers)]
+        # The earlier shape, if the schedulers' arguments are still those for it.
+        self._old_epoch_length_factors: list[int] = []
+        self._has_hyperparameter_edits = False  # True once an optimizer's values have differed from the checkpoint's
+        self._resume_refusal_error: ConfigError | None = None
+        self._shown_messages: set[str] = set()
+        self.has_read_run_step = False  # True once the script has read ``run.step``, from which it may compute a rate
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns a ``SetupRecord`` in plain types."""
+        loaders = range(len(self._loader_summaries))
+        lenient = [
+            loader
+            for loader in loaders
+            if loader >= self._num_loaders_before_training or self._was_loader_evaluated(loader)
+        ]
+        initial = [tracked.initial_hyperparameters for tracked in self._tracked_optimizers]
+        shape = self._old_epoch_length_factors or self._epoch_length_factors
+        record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
+        return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
+
+    # --- what the script does ---
+
+    def add_optimizer(self, optimizer: optim.Optimizer) -> None:
+        """Registers an optimizer. Call it before the optimizer's state is moved to shared memory."""
+        self._detect_training_start()
+        trained = [
+            tracked
+            for tracked in self._tracked_optimizers
+            if tracked.has_trained and tracked.initial_hyperparameters is not None
+        ]
+        for tracked in trained:
+            assert tracked.initial_hyperparameters is not None
+            tracked.initial_hyperparameters.has_finished_training = True
+        parameters = parameter_set(optimizer)
+        continues = any(not parameters.isdisjoint(parameter_set(tracked.optimizer)) for tracked in trained)
+        groups, is_loaded = hyper.param_group_values(optimizer), hyper.has_loaded_state_dict(optimizer)
+        self._tracked_optimizers.append(
+            added := _TrackedOptimizer(optimizer, groups, is_loaded, continues, self._num_training_events)
+        )
+        optimizer.register_load_state_dict_pre_hook(added.detect_hyperparameter_load)
+
+    def add_loader(self, loader: Any) -> None:
+        """Registers a loader, and compares its data with the checkpoint's."""
+        self._detect_training_start()
+        index, summary = len(self._loader_summaries), summarize_loader(loader)
+        if not any(tracked.has_trained for tracked in self._tracked_optimizers):
+            self._num_loaders_before_training = index + 1
+            size = loader_batch_size(loader) if isinstance(loader, DataLoader) else length_or_none(loader)
+            self._epoch_length_factors += [size or 0, summary.samples or 0]
+        # The loaders of earlier folds or epochs no longer matter.
+        elif self._num_training_events > self._num_events_at_last_loader:
+            self._loader_summaries[self._num_loaders_before_training :] = [None] * (
+                index - self._num_loaders_before_training
+            )
+        self._num_events_at_last_loader = self._num_training_events
+        self._loader_summaries.append(msgspec.to_builtins(summary, str_keys=True))
+        self._compare_loader_to_checkpoint(index, summary)
+
+    def record_hyperparams_before_loop(self) -> None:
+        """Notes the values of optimizers that were wrapped since the last step. Called before each loop."""
+        self._detect_training_start()
+        for tracked in self._tracked_optimizers:
+            if (
+                tracked.initial_hyperparameters is None
+                or tracked.num_training_events_at_wrap == self._num_training_events
+            ):
+                self._record_initial_hyperparams(tracked, trusts_groups=not self.has_read_run_step)
+
+    def before_step(self, index: int) -> None:
+        """Called for each ``step()`` of optimizer ``index``, also in epochs that the script only repeats."""
+        tracked, self._num_training_events = self._tracked_optimizers[index], self._num_training_events + 1
+        if not tracked.has_trained:
+            self._mark_trained_and_check_edits(index)
+        assert tracked.initial_hyperparameters is not None
+        tracked.initial_hyperparameters.has_finished_training = False
+        if tracked.deferred_warning is not None:
+            (restored, text), tracked.deferred_warning = tracked.deferred_warning, None
+            if restored == hyper.param_group_values(tracked.optimizer):
+                self._notify_once(text)
+
+    def _detect_training_start(self) -> None:
+        """Finds optimizers that train without a step yet: with gradient accumulation, a repeated epoch has none."""
+        if self._resume_refusal_error is not None:  # the script has caught it, as a study does with a trial's error
+            raise self._resume_refusal_error
+        for index, tracked in enumerate(self._tracked_optimizers):
+            is_open = tracked.initial_hyperparameters is not None and not tracked.has_trained
+            if is_open and any(parameter.grad is not None for parameter in parameter_set(tracked.optimizer)):
+                self._mark_trained_and_check_edits(index)
+
+    def _mark_trained_and_check_edits(self, index: int) -> None:
+        tracked = self._tracked_optimizers[index]
+        if tracked.initial_hyperparameters is None:
+            self._record_initial_hyperparams(tracked, trusts_groups=False)
+        tracked.has_trained, self._num_training_events = True, self._num_training_events + 1
+        old = self._saved_setup_record.optimizers[index] if index < len(self._saved_setup_record.optimizers) else None
+        if old is None:
+            return
+        if old.has_finished_training and (
+            edits := self._effective_hyperparam_edits(index, old, self._saved_setup_record)
+        ):
+            what = (
+                f"{self._optimizer_label(index)} has finished training, and now has other settings: {', '.join(edits)}"
+            )
+            why = (
+                f"its epochs are not trained again, so their results belong to the old settings; "
+                f"{_HPARAM_SEARCH_REASON_TEXT}"
+            )
+            self._refuse_resume(what, why=why, fix=f"restore the old settings, or {_HPARAM_SEARCH_FIX_TEXT}")
+        elif not self._loader_summaries and (
+            edits := self._effective_hyperparam_edits(index, old, self._saved_setup_record)
+        ):
+            # Without a loader, nothing is restored over the script's values.
+            self._notify_once(
+                f"note: {self._optimizer_label(index)} has changed since the checkpoint: {', '.join(edits)}"
+            )
+
+    def _record_initial_hyperparams(self, tracked: _TrackedOptimizer, *, trusts_groups: bool) -> None:
+        """``trusts_groups``: False if the script may have set values for the step at which it continues."""
+        all_schedulers = self._find_schedulers(tracked)
+        tracked.initial_hyperparameters = hyper.capture_initial_hyperparams(
+            tracked.optimizer,
+            all_schedulers,
+            tracked.param_groups_at_wrap,
+            is_loaded=tracked.has_loaded_hyperparameters,
+        )
+        if not trusts_groups:
+            tracked.initial_hyperparameters.assigned_groups = None
+        tracked.scheduler_refs = [*map(ref, all_schedulers)]
+
+    def _find_schedulers(self, tracked: _TrackedOptimizer) -> list[Any]:
+        """Returns the optimizer's schedulers: torch's, then those of other libraries in ``run.keep``."""
+        all_schedulers = schedulers.find_schedulers([tracked])
+        kept_objects = [item for item in self._kept_objects if getattr(item, "optimizer", None) is tracked.optimizer]
+        return [
+            *all_schedulers,
+            *(item for item in kept_objects if not any(item is scheduler for scheduler in all_schedulers)),
+        ]
+
+    # --- comparing ---
+
+    def _compare_loader_to_checkpoint(self, index: int, summary: DataSummary) -> None:
+        saved, job = self._saved_setup_record, self._job
+        old = saved.loaders[index] if index < len(saved.loaders) else None
+        is_shared = job.data == "shared"
+        # An added worker has no record of its own, and leaves shared data to worker 0.
+        is_same_shard = saved.rank == self._rank and (is_shared or saved.num_workers == job.workers)
+        if old is None or not (is_same_shard or (is_shared and self._rank == 0)):
+            return
+        if (change := compare_data_summaries(old, summary)) is None:
+            return
+        worker_suffix = "" if is_shared else f" of worker {self._rank}"
+        what = f"the data is not that of the checkpoint: loader {index}{worker_suffix} {change.description}"
+        if change.split_changed and index not in saved.lenient_loaders:
+            self._refuse_resume(
+                what,
+                why=_DATA_LEAK_REASON_TEXT,
+                fix="restore the data and its split, or start a new run",
+                from_any_rank=not is_shared,
+            )
+        else:
+            why = f"the interrupted epoch may repeat or leave out samples; {_DATA_LEAK_REASON_TEXT}"
+            fix = "if this is not intended, press Ctrl-C and start a new run"
+            self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=not is_shared)
+
+    def _effective_hyperparam_edits(
+        self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord
+    ) -> list[str]:
+        """Returns the edits that count for an optimizer. Warns of differences that may be no edits."""
+        tracked, is_edited = self._tracked_optimizers[index], saved.source_hash != self._script_source_hash
+        new = tracked.initial_hyperparameters
+        assert new is not None
+        if not hyper.are_comparable(old, new) or not (
+            is_edited or len(old.scheduler_states) == len(new.scheduler_states)
+        ):
+            return []
+        # A schedule's length that comes from ``len(loader)`` does not fit the checkpoint's count of its steps.
+        steps_by_epoch = tracked.settings_before_restore is not None and tracked.settings_before_restore[
+            1
+        ] == self._scheduler_step_counts(tracked)
+        if saved.epoch_length_factors != self._epoch_length_factors and not steps_by_epoch:
+            undone = hyper.revert_scheduler_arguments(old, new)
+            self._old_epoch_length_factors = saved.epoch_length_factors if undone else self._old_epoch_length_factors
+            if undone and is_edited and not old.has_finished_training:
+                what = (
+                    f"{self._optimizer_label(index)} keeps the checkpoint's schedule, and ignores: {', '.join(undone)}"
+                )
+                why = "an epoch has another number of steps now, so the schedule's step count would not fit"
+                self._notify_once(
+                    format_warning(what, why=why, fix="resume with the workers and the batch size of the checkpoint")
+                )
+        edits = hyper.describe_edits(old, new)
+        if (
+            edits
+            and tracked.shares_already_trained_params
+            and not (is_edited or self._has_hyperparameter_edits or self._job.allow_changes)
+        ):
+            what = f"{self._optimizer_label(index)} keeps the checkpoint's settings, and ignores: {', '.join(edits)}"
+            why = "the script is unchanged, and may have computed them from the epochs that it has only repeated"
+            self._notify_once(format_warning(what, why=why, fix=f"to use them: {self._allow_changes_hint}"))
+            tracked.initial_hyperparameters = msgspec.structs.replace(
+                old, has_finished_training=new.has_finished_training
+            )
+            return []
+        self._has_hyperparameter_edits |= bool(edits)
+        return edits
+
+    # --- when the script's state is restored ---
+
+    def record_state_before_restore(self) -> None:
+        """Called before optimizers and schedulers get the state of a checkpoint or of another worker."""
+        for index, tracked in enumerate(self._tracked_optimizers):
+            if not tracked.has_trained:
+                self._mark_trained_and_check_edits(index)
+            tracked.settings_before_restore = tracked.settings_before_restore or (
+                hyper.param_group_values(tracked.optimizer),
+                self._scheduler_step_counts(tracked),
+            )
+
+    def apply_edits_after_restore(self, saved: Any, *, is_checkpoint: bool) -> None:
+        """Applies edited hyper-parameters to the restored state. ``saved``: the result of ``state_dict()`` that came
+        with it; None in checkpoints of earlier versions."""
+        record = _decode_setup_record(saved)
+        pairs = [
+            (index, old)
+            for index, old in enumerate(record.optimizers[: len(self._tracked_optimizers)])
+            if old is not None
+        ]
+        for index, old in pairs:
+            if not is_checkpoint:
+                self._adopt_peer_hyperparameters(index, old)
+            elif not old.has_finished_training:
+                self._apply_hyperparameter_edits(index, old, record)
+            initial = self._tracked_optimizers[index].initial_hyperparameters
+            assert initial is not None
+            initial.has_finished_training = old.has_finished_training
+        if pairs and not is_checkpoint:
+            self._old_epoch_length_factors = record.epoch_length_factors
+
+    def _adopt_peer_hyperparameters(self, index: int, other: hyper.InitialHyperparameters) -> None:
+        """Takes over another worker's initial values, whose current ones this worker's optimizer now has."""
+        tracked = self._tracked_optimizers[index]
+        assert tracked.initial_hyperparameters is not None
+        edits = hyper.describe_group_edits(*hyper.param_groups_to_compare(other, tracked.initial_hyperparameters))
+        if edits and hyper.are_comparable(other, tracked.initial_hyperparameters):
+            name = self._optimizer_label(index)
+            what = f"worker {self._rank} has other settings in {name} than the run: {', '.join(edits)}"
+            why = f"it trains with those of the run; {_HPARAM_SEARCH_REASON_TEXT}"
+            self._notify_once(format_warning(what, why=why, fix=_HPARAM_SEARCH_FIX_TEXT), from_any_rank=True)
+        if len(other.scheduler_states) == len(tracked.scheduler_refs):
+            tracked.initial_hyperparameters = other
+
+    def _apply_hyperparameter_edits(self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord) -> None:
+        tracked, name = self._tracked_optimizers[index], self._optimizer_label(index)
+        edits, all_schedulers = self._effective_hyperparam_edits(index, old, saved), self._find_schedulers(tracked)
+        assert tracked.initial_hyperparameters is not None
+        assert tracked.settings_before_restore is not None
+        if edits:
+            initial_schedulers = [scheduler() for scheduler in tracked.scheduler_refs]
+            hyper.apply_edits(
+                tracked.optimizer,
+                old,
+                tracked.initial_hyperparameters,
+                initial_schedulers=initial_schedulers,
+                schedulers=all_schedulers,
+                script_groups=tracked.settings_before_restore[0],
+            )
+            what = f"{name} has changed since the checkpoint: {', '.join(edits)}"
+            self._notify_once(f"note: {what}; it continues with lr {hyper.format_learning_rates(tracked.optimizer)}")
+            return
+        may_be_edited = saved.source_hash != self._script_source_hash and (
+            tracked.initial_hyperparameters.is_from_state_dict or not all_schedulers
+        )
+        if may_be_edited and (
+            unused := hyper.describe_ignored_values(tracked.optimizer, tracked.settings_before_restore[0])
+        ):
+            what = f"{name} keeps the checkpoint's settings, and ignores: {', '.join(unused)}"
+            why = "the script has loaded these, or has set them in epochs that it only repeats"
+            fix = "if you have edited them, set them before each step"
+            tracked.deferred_warning = (
+                hyper.param_group_values(tracked.optimizer),
+                format_warning(what, why=why, fix=fix),
+            )
+
+    def _scheduler_step_counts(self, tracked: _TrackedOptimizer) -> list[int]:
+        return [getattr(scheduler, "last_epoch", 0) for scheduler in self._find_schedulers(tracked)]
+
+    # --- messages ---
+
+    def _optimizer_label(self, index: int) -> str:
+        kind = type(self._tracked_optimizers[index].optimizer).__name__
+        return (
+            f"optimizer {index} ({kind})"
+            if max(len(self._tracked_optimizers), len(self._saved_setup_record.optimizers)) > 1
+            else kind
+        )
+
+    def _refuse_resume(self, what: str, *, why: str, fix: str, from_any_rank: bool = False) -> None:
+        if self._job.allow_changes:
+            self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=from_any_rank)
+            return
+        self._resume_refusal_error = ConfigError(
+            what, why=why, fix=f"{fix}; to continue anyway: {self._allow_changes_hint}"
+        )
+        raise self._resume_refusal_error
+
+    def _notify_once(self, text: str, *, from_any_rank: bool = False) -> None:
+        """Shows a message once. ``from_any_rank``: False if worker 0 has the same message, and only it shows it."""
+        if (from_any_rank or self._rank == 0) and text not in self._shown_messages:
+            self._shown_messages.add(text)
+            self._notify_user(text)
+
+
+def _decode_setup_record(saved: Any) -> SetupRecord:
+    try:
+        return msgspec.convert(saved or {}, SetupRecord, str_keys=True)
+    except msgspec.ValidationError as error:
+        what = f"the checkpoint's record of optimizers and data is invalid: {error}"
+        raise ConfigError(what, fix="resume with the version of paceline that saved it") from None
+
+
+def _hash_script_and_args() -> int:
+    text = b""
+    with suppress(AttributeError, OSError, TypeError):  # a function that ``paceline.launch`` runs may have no file
+        text = Path(sys.modules["__main__"].__file__).read_bytes()  # type: ignore[arg-type]
+    return zlib.crc32(ascii(sys.argv[1:]).encode(), zlib.crc32(text))

@@ -1,0 +1,241 @@
+"""Collects and restores a worker's own state, for checkpoints and replacements of workers (core/params/packing.py).
+
+This is the state of random generators, schedulers and objects in ``run.keep``, hyper-parameters, buffers, and at
+``--pace local`` the state of the worker's optimizer.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
+from paceline.core.checkpoint.kept_values import KeptValues, Values
+from paceline.core.checkpoint.script_setup import ResumeSetupChecker
+from paceline.core.exchange.average_buffers import ModelBuffers
+from paceline.core.params.packing import TensorsByKey, bytes_to_tensor, pack, unpack
+from paceline.core.process import table_scalings
+from paceline.errors import ConfigError
+from paceline.protocol.applied_steps import RecentSteps
+
+# Makes the embedding servers snapshot their rows. Arguments: the checkpoint's number, and for each optimizer the recent
+# steps that the snapshot must include.
+SnapshotEmbeddingsFn = Callable[[int, dict[int, RecentSteps]], EmbeddingManifest]
+# In a worker's state: the key of their snapshot, and of the loader in whose loop it was taken.
+VARIABLES_KEY = "variables"
+
+
+class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
+    """A worker's own hyper-parameters and state of one wrapped optimizer. The worker may be on another host."""
+
+    @property
+    def hyperparameters(self) -> Any: ...
+
+    def local_state(self) -> dict[int, dict[str, Any]]: ...
+
+    def load_hyperparameters(self, groups: Any) -> None: ...
+
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None: ...
+
+
+class ScriptState:
+    """Saves and restores a worker's own state, including all objects that the script has passed to ``run.keep``."""
+
+    is_script_on_this_host = True  # False if the script runs on another host
+
+    def __init__(self) -> None:
+        self._kept_objects: list[Any] = []
+        self.kept_values = KeptValues()
+        self.model_buffers: list[ModelBuffers] = []
+        self.models: list[nn.Module] = []  # the wrapped models
+        # A callback that restores hyper-parameters and model buffers. Set if a state was loaded before the script
+        # wrapped its optimizers; call it once they are wrapped.
+        self.deferred_load_callback: Callable[[], None] | None = None
+        # Takes a snapshot on the embedding servers, if the script uses any.
+        self.snapshot_embeddings: SnapshotEmbeddingsFn | None = None
+        # Applies edited hyper-parameters; None in a remote worker's proxy.
+        self.setup_checker: ResumeSetupChecker | None = None
+        self.before_checkpoint_callback: Callable[[], None] = lambda: None
+        # True if a replacement gets its state from its snapshot (``single_worker_state.py``).
+        self.is_saved_in_variable_snapshot = False
+        self.take_variable_snapshot: Callable[[], tuple[int, bytes] | None] = lambda: None
+
+    @property
+    def kept_objects(self) -> Sequence[Any]:
+        return self._kept_objects
+
+    def keep_object(self, item: Any) -> None:
+        """Saves ``item`` in every checkpoint. Raises ConfigError if it has no ``state_dict`` or ``load_state_dict``."""
+        if not (callable(getattr(item, "state_dict", None)) and callable(getattr(item, "load_state_dict", None))):
+            raise ConfigError(
+                f"run.keep cannot save a {type(item).__name__}: it has no state_dict() and load_state_dict()",
+                fix="add state_dict() and load_state_dict() to its class; save numbers, text, lists, dicts or tensors",
+            )
+        pack(item.state_dict(), {}, type(item).__name__)
+        if not self.is_kept(item):
+            self._kept_objects.append(item)
+
+    def keep(self, objects: Iterable[Any], values: dict[str, Any]) -> Values:
+        """Implements ``run.keep``: registers objects and named values, so that checkpoints save them."""
+        for item in objects:
+            self.keep_object(item)
+        namespace = Values(**values)
+        self.kept_values.add(namespace)
+        return namespace
+
+    def is_kept(self, item: Any) -> bool:
+        return any(item is kept_item for kept_item in (*self._kept_objects, *self.kept_values))
+
+    def register_model_buffers(self, buffers: ModelBuffers) -> None:
+        self.model_buffers.append(buffers)
+
+    def pack_state(
+        self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
+    ) -> dict[str, Any]:
+        """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
+        the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
+        Raises ConfigError."""
+        if with_rng:
+            self.before_checkpoint_callback()
+        states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
+        if with_rng and (variables := self.take_variable_snapshot()) is not None:
+            states[VARIABLES_KEY], tensors[VARIABLES_KEY] = variables[0], bytes_to_tensor(variables[1])
+        buffers = [buffer for model in self.model_buffers for _, buffer in model]
+        objects = self._non_scheduler_objects()
+        return states | {
+            "objects": [pack(o.state_dict(), tensors, f"kept.{i}") for i, o in enumerate(objects)],
+            "kinds": [type(item).__qualname__ for item in objects],
+            "values": pack(self.kept_values.state_dict(), tensors, "values"),
+            "schedulers": schedulers.pack_scheduler_states(self.find_schedulers(dist_optimizers), tensors),
+            "settings": [
+                pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
+                for i, dist_optimizer in enumerate(dist_optimizers)
+            ],
+            "own": [
+                pack(dist_optimizer.local_state(), tensors, f"own.{i}")
+                for i, dist_optimizer in enumerate(dist_optimizers)
+            ],
+            "setup": None if self.setup_checker is None else self.setup_checker.state_dict(),
+            "scalings": table_scalings.fitted_scalings,
+            "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
+        }
+
+    def load_state(
+        self,
+        document: dict[str, Any],
+        tensors: TensorsByKey,
+        dist_optimizers: Sequence[LocalOptimizerState],
+        *,
+        with_rng: bool = False,
+    ) -> None:
+        """Restores a worker's state from the result of ``state()``. ``with_rng``: also restores the random generators.
+
+        Raises ConfigError if the script now passes other objects to ``run.keep``.
+        """
+        # Checkpoints of version 0.1.0 store only wrapped schedulers, and list them under "objects".
+        objects = self._non_scheduler_objects() if "schedulers" in document else self._kept_objects
+        class_names = [type(item).__qualname__ for item in objects]
+        if document["kinds"] != class_names:
+            raise ConfigError(
+                f"the checkpoint does not fit the script: it has the state of "
+                f"{_format_class_names(document['kinds'])}, the script "
+                f"now has {_format_class_names(class_names)}",
+                why="a resumed script must pass the same objects to run.keep",
+                fix="resume with the unchanged script, or start a new run: paceline run",
+            )
+        if self.setup_checker is not None:
+            self.setup_checker.record_state_before_restore()
+        for item, state in zip(objects, document["objects"], strict=True):
+            item.load_state_dict(unpack(state, tensors))
+        self.kept_values.load_state_dict(unpack(document.get("values", {}), tensors))
+        if document["settings"] and not dist_optimizers:
+            self.deferred_load_callback = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
+        else:
+            self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
+        if with_rng:
+            load_random_states(unpack(document["random"], tensors))
+
+    def _load_optimizers_and_buffers(
+        self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
+    ) -> None:
+        self.deferred_load_callback = None
+        if self.setup_checker is not None:
+            # Again, for optimizers that were wrapped after ``load_state``.
+            self.setup_checker.record_state_before_restore()
+        schedulers.load_scheduler_states(self.find_schedulers(dist_optimizers), document.get("schedulers", ()), tensors)
+        for dist_optimizer, settings, local_state in zip(
+            dist_optimizers, document["settings"], document["own"], strict=True
+        ):
+            dist_optimizer.load_hyperparameters(unpack(settings, tensors))
+            dist_optimizer.load_local_state(unpack(local_state, tensors))
+        if self.setup_checker is not None:
+            self.setup_checker.apply_edits_after_restore(document.get("setup"), is_checkpoint="random" in document)
+        positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
+        for (model, index), value in zip(positions, document["buffers"], strict=True):
+            model.assign(index, unpack(value, tensors))
+
+    @contextmanager
+    def restore_state_on_exit(
+        self, dist_optimizers: Sequence[LocalOptimizerState], *, with_rng: bool
+    ) -> Iterator[Callable[[], None]]:
+        """Freezes the schedulers during the block, and restores the worker's state after it. ``with_rng``: also the
+        global random generators. Yields a function that restores the state at once. Raises ConfigError."""
+        tensors: TensorsByKey = {}
+        document, states = self.pack_state(dist_optimizers, tensors), get_random_states()
+        tensors = {key: tensor.clone() for key, tensor in tensors.items()}
+        try:
+            with schedulers.freeze_schedulers(self.find_schedulers(dist_optimizers)):
+                yield partial(self.load_state, document, tensors, dist_optimizers)
+        finally:
+            self.load_state(document, tensors, dist_optimizers)
+            if with_rng:
+                load_random_states(states)
+
+    def find_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[LRScheduler]:
+        """Returns the script's learning-rate schedulers, in the order of their creation."""
+        return schedulers.find_schedulers(dist_optimizers, self._kept_objects)
+
+    def stateful_class_names(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[str]:
+        """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step
+        count, such as ``ReduceLROnPlateau``.
+        """
+        return [type(item).__name__ for item in self.stateful_objects(dist_optimizers)]
+
+    def stateful_objects(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[Any]:
+        stateful_schedulers = [
+            item for item in self.find_schedulers(dist_optimizers) if not schedulers.can_step_without_metric(item)
+        ]
+        return [*self._non_scheduler_objects(), *stateful_schedulers]
+
+    def _non_scheduler_objects(self) -> list[Any]:
+        return [item for item in self._kept_objects if not isinstance(item, LRScheduler)]
+
+
+def load_random_states(states: dict[str, Any]) -> None:
+    random.setstate(states["python"])
+    name, keys, position, has_gauss, gauss = states["numpy"]
+    np.random.set_state((name, keys.astype(np.uint32), position, has_gauss, gauss))
+    torch.set_rng_state(states["torch"])
+    if states["cuda"] and torch.cuda.is_available():
+        for device, state in enumerate(states["cuda"][: torch.cuda.device_count()]):  # this host may have fewer GPUs
+            torch.cuda.set_rng_state(state, device)
+
+
+def get_random_states() -> dict[str, Any]:
+    cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_available() and torch.cuda.is_initialized() else []
+    name, keys, *rest = np.random.get_state()
+    numpy = (name, np.asarray(keys, dtype=np.int64), *rest)
+    return {"python": random.getstate(), "numpy": numpy, "torch": torch.get_rng_state(), "cuda": cuda}
+
+
+def _format_class_names(class_names: Sequence[str]) -> str:
+    return ", ".join(class_names) or "nothing"

@@ -1,0 +1,253 @@
+"""Divides a loader's batches among the workers.
+
+``StreamSharder`` is for data that can only be read from beginning to end, such as a stream or a generator. Every worker
+reads all batches in the same order, and gives its script only its own.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any, TypeAlias, TypeVar
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from paceline.core.data.batch_copies import may_reuse_buffers
+from paceline.core.data.data_shard import DataShard
+from paceline.core.data.fingerprint import fingerprint_of_batch
+from paceline.core.data.indexed_batches import StepBatchReader, StreamStepReader, iter_claimed_batches
+from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, WorkerLoader, length_or_none
+from paceline.core.data.sample_count import count_samples
+from paceline.core.data.seeds import iter_with_isolated_rng
+from paceline.core.data.split_batches import split_collated_batches
+
+T = TypeVar("T")
+CountSamplesFn: TypeAlias = "Callable[[Any], int]"
+
+
+class BatchSharder(WorkerLoader):
+    """Divides a loader's batches among workers. ``sample_counter``: the script's own function to count a batch's
+    samples."""
+
+    def __init__(
+        self, loader_id: int, data_shard: DataShard, epoch_tracker: LoaderHooks, sample_counter: CountSamplesFn | None
+    ) -> None:
+        super().__init__(loader_id, epoch_tracker)
+        self._data_shard, self.sample_counter = data_shard, sample_counter
+        # The RNG that seeds the DataLoader's worker processes; None: torch's global RNG.
+        self.worker_seed_generator: torch.Generator | None = None
+        # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
+        self.original_loader: Any = None
+        self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader
+        # Index of the latest loop over this loader that used ``--batches-per-step``.
+        self._last_batches_per_step_loop = -1
+
+    def _current_epoch_and_shard(self) -> tuple[int, DataShard]:
+        return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.with_assignment(
+            self._epoch_tracker.shard_assignment(self._loader_id)
+        )
+
+    @abstractmethod
+    def num_batches_in_shard(self, data_shard: DataShard) -> int:
+        """Returns how many batches the shard ``data_shard`` of an epoch has; with ``round_robin``, the maximum over
+        workers.
+        """
+
+    def nominal_num_batches(self) -> int:
+        """Returns this worker's number of batches per epoch. With ``--batches-per-step``, returns the number of steps
+        instead, unless the loader was last used for evaluation.
+        """
+        is_stepwise = self._data_shard.batches_per_step and not self._epoch_tracker.was_last_loop_evaluation(
+            self._loader_id
+        )
+        return self.num_batches_in_shard(
+            self._data_shard.batches_per_step_shard if is_stepwise else self._current_epoch_and_shard()[1]
+        )
+
+    def __len__(self) -> int:
+        """Returns the number of batches. With ``--batches-per-step``, returns the number of steps before and during an
+        epoch, for LR schedules; afterwards, the batches that the script received, for ``total / len(loader)``.
+        """
+        if self._last_batches_per_step_loop != self._num_loops_started or self._is_dummy_loop:
+            return super().__len__()
+        return (
+            self.nominal_num_batches()
+            if self._is_iterating or not self._epoch_tracker.stepped_in_last_loop(self._loader_id)
+            else self._num_yielded_across_restarts
+        )
+
+    @abstractmethod
+    def make_step_reader(self) -> StepBatchReader:
+        """Returns a reader that fetches the current epoch's batches by step and index. Raises ConfigError."""
+
+    def _training_batches(self) -> Iterator[CountedBatch]:
+        loader_id, epoch_tracker = self._loader_id, self._epoch_tracker
+        claimer = epoch_tracker.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
+        if claimer is None:
+            yield from super()._training_batches()
+            return
+        epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
+        epoch_tracker.before_first_fetch()
+        self._last_batches_per_step_loop = self._num_loops_started
+        yield from iter_claimed_batches(
+            self.make_step_reader(),
+            claimer,
+            epoch_tracker.num_batches_to_skip(loader_id),
+            lambda: epoch_tracker.on_batch_fetched(loader_id),
+        )
+        epoch_tracker.wait_for_more_batches(loader_id)
+
+
+class StreamSharder(BatchSharder):
+    def __init__(
+        self,
+        source: Iterable[Any],
+        loader_id: int,
+        data_shard: DataShard,
+        epoch_tracker: LoaderHooks,
+        sample_counter: CountSamplesFn | None,
+    ) -> None:
+        super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
+        self._source = source
+        self._may_prefetch, self._source_may_reuse_buffers = never_overwrites_batches(source), may_reuse_buffers(source)
+        self._has_reported_fingerprint = False  # True once the first batch's hash was reported
+
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
+        epoch, data_shard = self._current_epoch_and_shard()
+        self._epoch_tracker.before_first_fetch()
+        all_batches, total, batch_size, sample_counter = self._open_unsharded_batches(epoch, data_shard)
+        remaining = data_shard.remaining_batches(self._loader_id, epoch, all_batches, total, batch_size)
+        sharding_id = data_shard.num_reshards(self._loader_id, epoch)
+        return islice(
+            shard_stream_with_sample_counts(remaining, data_shard, epoch, total, sample_counter, leases, sharding_id),
+            skip,
+            None,
+        )
+
+    def make_step_reader(self) -> StepBatchReader:
+        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.batches_per_step_shard
+        all_batches, _, _, sample_counter = self._open_unsharded_batches(epoch, data_shard)
+        return StreamStepReader(
+            iter(all_batches),
+            sample_counter,
+            data_shard.batches_per_step,
+            data_shard.shuffle_seed(self._loader_id, epoch),
+        )
+
+    def _open_unsharded_batches(
+        self, epoch: int, data_shard: DataShard
+    ) -> tuple[Iterable[Any], int | None, int, CountSamplesFn]:
+        """Returns the batches of all workers, their number and size if known, and a function that counts samples."""
+        total = self._num_batches_or_none()
+        all_batches: Iterable[Any] = self._source
+        if not isinstance(all_batches, list | tuple):  # iterating over anything else may draw random numbers
+            all_batches = iter_with_isolated_rng(
+                lambda: iter(self._source), data_shard.shuffle_seed(self._loader_id, epoch)
+            )
+            if epoch == 0 and not self._has_reported_fingerprint:
+                all_batches = self._iter_and_report_first_hash(all_batches)
+        batch_size, dummy_slices = loader_batch_size(self._source), list[Any]()
+        if (num_slices := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
+            all_batches, total, batch_size = (
+                split_collated_batches(all_batches, num_slices, dummy_slices),
+                total and total * num_slices,
+                0,
+            )
+
+        def sample_counter(batch: Any) -> int:
+            return 0 if any(batch is dummy for dummy in dummy_slices) else (self.sample_counter or count_samples)(batch)
+
+        return all_batches, total, batch_size, sample_counter
+
+    def _iter_and_report_first_hash(self, batches: Iterable[T]) -> Iterator[T]:
+        for batch in batches:
+            if not self._has_reported_fingerprint:
+                self._has_reported_fingerprint = True
+                self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint_of_batch(batch))
+            yield batch
+
+    def num_batches_in_shard(self, data_shard: DataShard) -> int:
+        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        batches = len(self._source) * data_shard.slices_per_batch(self._loader_id, epoch)  # type: ignore[arg-type]
+        return _round_robin_if_unsized(data_shard, self._num_batches_or_none()).nominal_length(batches, epoch)
+
+    def exact_num_batches(self) -> int:
+        epoch, data_shard = self._current_epoch_and_shard()
+        num_slices = data_shard.slices_per_batch(self._loader_id, epoch)
+        batches, total = len(self._source) * num_slices, self._num_batches_or_none()  # type: ignore[arg-type]
+        total = total and total * num_slices
+        if not data_shard.trained_batch_records(self._loader_id, epoch):
+            return _round_robin_if_unsized(data_shard, total).exact_length(batches, epoch)
+        sharding_id, batch_size = data_shard.num_reshards(self._loader_id, epoch), loader_batch_size(self._source)
+        remaining = data_shard.remaining_batches(self._loader_id, epoch, range(batches), total, batch_size)
+        return sum(
+            data_shard.owns_batch(batch_index, total, epoch, sharding_id) for batch_index, _ in enumerate(remaining)
+        )
+
+    def _num_batches_or_none(self) -> int | None:
+        """Returns the number of batches; None for a DataLoader over a stream, whose length is only an estimate."""
+        return None if isinstance(self._source, DataLoader) else length_or_none(self._source)
+
+
+def loader_batch_size(loader: Any) -> int:
+    sampler = getattr(loader, "batch_sampler", None) if isinstance(loader, DataLoader) else None
+    return int(sampler.batch_size) if type(sampler) is BatchSampler else 0
+
+
+def never_overwrites_batches(loader: Any) -> bool:
+    """True if reading a batch cannot overwrite the previous one. A custom ``__iter__`` may reuse its buffers."""
+    if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
+        return type(loader) in (list, tuple)
+    is_copied = loader.batch_sampler is not None or loader.num_workers > 0
+    return is_copied or not isinstance(loader.dataset, IterableDataset)
+
+
+def _round_robin_if_unsized(data_shard: DataShard, total: int | None) -> DataShard:
+    """Replaces ``--assign block`` by ``round_robin`` if the number of batches is unknown."""
+    return (
+        replace(data_shard, assign_mode="round_robin")
+        if data_shard.assign_mode == "block" and total is None
+        else data_shard
+    )
+
+
+def shard_stream_with_sample_counts(
+    batches: Iterable[Any],
+    data_shard: DataShard,
+    epoch: int,
+    total: int | None,
+    sample_counter: CountSamplesFn,
+    leases: LeaseSource | None,
+    sharding_id: int = 0,
+) -> Iterator[CountedBatch]:
+    """Yields this worker's batches, each with its number of samples. ``total``: the length of ``batches``, if known."""
+    for batch in shard_stream(batches, data_shard, epoch, total, leases, sharding_id):
+        if leases is not None:
+            leases.start_lease()
+        yield batch, sample_counter(batch)
+
+
+def shard_stream(
+    batches: Iterable[T],
+    data_shard: DataShard,
+    epoch: int,
+    total: int | None,
+    leases: LeaseSource | None,
+    sharding_id: int = 0,
+) -> Iterator[T]:
+    """Yields this worker's batches out of all workers' ``batches``. With ``leases``, the worker reserves them one by
+    one, and the caller must call ``start_lease`` for each.
+    """
+    leased_index = leases.acquire(None) if leases is not None else None
+    for batch_index, batch in enumerate(batches):
+        if leases is None:
+            if data_shard.owns_batch(batch_index, total, epoch, sharding_id):
+                yield batch
+        elif batch_index == leased_index:
+            yield batch
+            leased_index = leases.acquire(None, batch_index + 1)
+    if leases is not None and leased_index is not None:
+        leases.cancel_last_lease()

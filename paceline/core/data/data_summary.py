@@ -1,0 +1,166 @@
+"""Describes a loader's data by a few numbers, so that a resumed run can tell whether the data has changed.
+
+No sample is read: ``__getitem__`` may be slow, and may draw random numbers. The summary covers some rows of the
+tensors, arrays, tables and lists that the data set has as attributes.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Dataset, IterableDataset
+
+from paceline.core.data.epoch_plan import nested_samplers
+from paceline.core.data.loader_wrapper import is_data_loader
+from paceline.core.data.sample_count import iter_leaves
+from paceline.protocol.data_changes import INDICES_COLUMN, DataSummary, RowChecksums
+
+_NUM_SPACED_ROWS = 32  # how many evenly spaced rows of a column are covered
+# Covered at any length, to compare grown data.
+_FIXED_ROW_INDICES = sorted({int(1.4**power) - 1 for power in range(80)})
+_MAX_VALUES_PER_ROW = 64  # of a row
+_MAX_COLUMNS = 16  # columns of a data set; items of a tuple or dict
+_MAX_DEPTH = 5  # of attributes within attributes
+_SEQUENCE_TYPES = (torch.Tensor, np.ndarray, list, tuple, range)
+
+
+def summarize_loader(loader: Any) -> DataSummary:
+    """Returns a summary of a loader's data that does not depend on the batch size or on random transforms."""
+    if isinstance(loader, list | tuple):  # of batches: the first one has the same first rows with any batch size
+        return DataSummary(
+            columns=column_checksums(
+                _add_shape_to_names(_walk_columns(loader[0] if loader else None, "batch", None, _MAX_DEPTH))
+            )
+        )
+    # An object such as a prefetcher, or accelerate's loader, has the DataLoader as an attribute.
+    data_loaders = [
+        candidate for candidate in (loader, *getattr(loader, "__dict__", {}).values()) if is_data_loader(candidate)
+    ]
+    if not data_loaders:
+        return DataSummary(
+            columns=column_checksums(
+                _add_shape_to_names(_find_columns_in_attributes(loader, "loader", None, _MAX_DEPTH))
+            )
+        )
+    loader = data_loaders[0]
+    if isinstance(loader.dataset, IterableDataset):  # a stream's length is an estimate, often in batches
+        return DataSummary(
+            columns=column_checksums(
+                _add_shape_to_names(_find_columns_in_attributes(loader.dataset, "dataset", None, _MAX_DEPTH))
+            )
+        )
+    samples, sampler = _len_or_none(loader.dataset), nested_samplers(loader)[-1]
+    sequences = _walk_columns(loader.dataset, "dataset", samples, _MAX_DEPTH)
+    columns = column_checksums(_add_shape_to_names(sequences) if loader.batch_sampler is None else sequences)
+    if isinstance(indices := getattr(sampler, INDICES_COLUMN, None), _SEQUENCE_TYPES):
+        columns, samples = columns | column_checksums([(f"sampler.{INDICES_COLUMN}", indices)]), _len_or_none(indices)
+    return DataSummary(samples, type(sampler).__name__, columns)
+
+
+def find_dataset_columns(data: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Yields the sequences in a data set or another iterable that may have a row for each sample, with their names."""
+    return _walk_columns(data, name, None, _MAX_DEPTH)
+
+
+def _walk_columns(data: Any, name: str, min_length: int | None, depth: int) -> Iterator[tuple[str, Any]]:
+    """Yields the sequences in ``data`` that may have a row for each sample, with their names.
+
+    ``min_length``: the number of samples; shorter sequences are settings, such as an image's size. None if unknown.
+    """
+    if not depth:
+        return
+    if isinstance(data, Dataset):
+        yield from _find_columns_in_attributes(
+            data, name, None if isinstance(data, IterableDataset) else _len_or_none(data), depth
+        )
+    elif isinstance(data, Mapping):
+        for key, value in data.items() if len(data) <= _MAX_COLUMNS else ():
+            yield from _walk_columns(value, f"{name}.{key}", min_length, depth - 1)
+    elif isinstance(data, list | tuple) and len(data) <= _MAX_COLUMNS and data and all(map(_is_dataset_or_array, data)):
+        for index, value in enumerate(data):
+            yield from _walk_columns(value, f"{name}.{index}", min_length, depth - 1)
+    elif isinstance(data, _SEQUENCE_TYPES) or hasattr(type(data), "iloc"):
+        length = _len_or_none(data) or 0
+        if (
+            length >= min_length
+            if min_length
+            else length > _MAX_COLUMNS or _is_dataset_or_array(data) or _is_list_of_paths(data)
+        ):
+            yield name, data
+    elif depth == _MAX_DEPTH:  # a data set or a batch of the user's own class
+        yield from _find_columns_in_attributes(data, name, min_length, depth)
+
+
+def _find_columns_in_attributes(data: Any, name: str, min_length: int | None, depth: int) -> Iterator[tuple[str, Any]]:
+    for key, value in list(getattr(data, "__dict__", {}).items()):
+        yield from _walk_columns(value, f"{name}.{key}", min_length, depth - 1)
+
+
+def _add_shape_to_names(columns: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
+    """Adds the shape of a row to each name. Rows may be batches, and those of different sizes are not compared."""
+    for name, data in columns:
+        shape: tuple[int, ...] = ()
+        with suppress(Exception):  # as in ``column_checksums``
+            parts = [*iter_leaves(getattr(data, "iloc", data)[0], depth=2)]
+            shape = (len(parts),) * (len(parts) > 1) + tuple(getattr(parts[0], "shape", ()))
+        yield f"{name}{list(shape) or ''}", data
+
+
+def _is_dataset_or_array(value: Any) -> bool:
+    return isinstance(value, Dataset) or (isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0)
+
+
+def _is_list_of_paths(values: Any) -> bool:
+    """True for a list of texts or paths, such as a stream's files."""
+    return isinstance(values, list) and all(isinstance(value, str) or hasattr(value, "__fspath__") for value in values)
+
+
+def _len_or_none(data: Any) -> int | None:
+    with suppress(Exception):  # a data set's own ``__len__`` may raise anything
+        return len(data)
+    return None
+
+
+def column_checksums(columns: Iterable[tuple[str, Any]]) -> dict[str, RowChecksums]:
+    """Returns the checksums of some rows of each column."""
+    result = {}
+    for name, data in islice(columns, _MAX_COLUMNS):
+        length, by_position = _len_or_none(data) or 0, getattr(data, "iloc", data)
+        spaced = {(length - 1) * part // _NUM_SPACED_ROWS for part in range(_NUM_SPACED_ROWS + 1)}
+        rows = sorted(row for row in {*_FIXED_ROW_INDICES, *spaced} if 0 <= row < length)
+        with suppress(Exception):  # a column that cannot be read so, such as a sparse tensor, is not compared
+            result[name] = {row: checksum_of_row(by_position[row]) for row in rows}
+    return result
+
+
+def checksum_of_row(row: Any) -> int | float:
+    """Returns a weighted sum of a row's values. It is a float only if the row has floats, and then changes little if
+    they do."""
+    return _position_weighted_checksum(
+        islice(iter_leaves(row.tolist() if hasattr(type(row), "iloc") else row, depth=2), _MAX_VALUES_PER_ROW)
+    )
+
+
+def _position_weighted_checksum(values: Iterable[Any]) -> int | float:
+    return sum(weight * _to_checksum_term(value) for weight, value in enumerate(values, 1))
+
+
+def _to_checksum_term(value: Any) -> int | float:
+    if isinstance(value, float):
+        return float(value) if abs(value) < 1e100 else 0.0  # JSON has no NaN or infinity
+    if isinstance(value, int):
+        return int(value) % 2**32
+    if hasattr(value, "__fspath__") or isinstance(value, str):  # the directory of a file may differ between machines
+        return zlib.crc32(str(value).rpartition("/")[2].encode(errors="replace"))
+    if isinstance(value, torch.Tensor | np.ndarray | np.generic):
+        flat = value.reshape(-1)
+        return _position_weighted_checksum(
+            flat[:: max(1, len(flat) // _MAX_VALUES_PER_ROW)][:_MAX_VALUES_PER_ROW].tolist()
+        )
+    return 0

@@ -1,0 +1,280 @@
+"""Divides each global batch among the workers by their speeds, so that all finish at the same time (``--balance``).
+
+A *global batch* is a run of consecutive batches of the epoch, one for each worker. Only the boundaries within a global
+batch move. So every step trains on the same samples as without ``--balance``, and each worker keeps its number of
+batches. The first worker that reads a global batch decides for all workers how it is divided.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, MutableSequence, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:  # the launcher imports this module, and does not load numpy
+    import numpy as np
+    from numpy.typing import NDArray
+
+WorkerBatchSizes: TypeAlias = tuple[int, ...]  # each worker's batch size within one global batch
+BatchSizesFn: TypeAlias = Callable[[int], WorkerBatchSizes]  # index of a global batch -> each worker's batch size
+# The changes of batch sizes in an epoch: (index of the first global batch, each worker's size). Before the first
+# change, all sizes are equal.
+BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
+
+# A worker's speed is measured as the median of at least MIN_STEPS step times (MIN_STEPS_AT_START in the first
+# measurement) that span at least MIN_MEASUREMENT_S seconds. So one slow step, or a brief load from another program,
+# does not affect it.
+MIN_STEPS_AT_START, MIN_STEPS = 10, 20
+MIN_MEASUREMENT_S = 1.0
+SMOOTHING = 0.3  # smoothing factor of the exponential moving average of step times
+RESET_RATIO = 1.25  # the moving average of step times is reset if a measurement differs by this factor
+MIN_SIZE_DIFFERENCE = 0.3  # minimum relative difference of two batch sizes for fitting step time against batch size
+MIN_VARIABLE_FRACTION = 0.25  # at least this fraction of a batch's time is assumed to grow with its size
+MIN_SPEEDUP = 1.1  # batch sizes change only if that speeds up a step by more than this factor
+# Batch sizes are chosen once per this many global batches, since choosing takes a lock and maybe a network round trip.
+REBALANCE_INTERVAL = 8
+MAX_CHANGES_PER_EPOCH = 8  # limit on the changes of batch sizes in one epoch
+
+
+class BatchCostModel(NamedTuple):
+    """A linear model of a worker's compute time for a batch: ``fixed_s`` plus ``per_sample_s`` per sample."""
+
+    fixed_s: float
+    per_sample_s: float
+
+    def time_s(self, samples: int) -> float:
+        return self.fixed_s + self.per_sample_s * samples
+
+
+class BatchCostEstimator:
+    """Fits a linear model of one worker's compute time per batch. Until two batch sizes have been measured, assumes
+    that the time is proportional to the size.
+    """
+
+    def __init__(self) -> None:
+        # Batch size -> seconds of each step since the last measurement.
+        self._step_times_by_size: dict[int, list[float]] = {}
+        self._measurement_start_s = 0.0  # when the first step of the current measurement ended
+        self._mean_time_by_size: dict[int, float] = {}  # batch size -> seconds; at most two sizes, the latest is last
+        self._cost_model = BatchCostModel(0.0, 0.0)
+
+    def add_step_time(self, busy_s: float, size: int, now_s: float) -> BatchCostModel | None:
+        """Records the compute time of a step with this batch size. Returns a new estimate of the worker's speed once
+        enough steps are recorded, otherwise None.
+        """
+        if not self._step_times_by_size:
+            self._measurement_start_s = now_s
+        steps = self._step_times_by_size.setdefault(size, [])
+        steps.append(busy_s)
+        if (
+            len(steps) < (MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START)
+            or now_s < self._measurement_start_s + MIN_MEASUREMENT_S
+        ):
+            return None
+        self._step_times_by_size = {}
+        time_s = max(sorted(steps)[len(steps) // 2], 1e-9)
+        other_sizes = [
+            (other, other_s)
+            for other, other_s in self._mean_time_by_size.items()
+            if abs(other - size) > MIN_SIZE_DIFFERENCE * max(other, size)
+        ]
+        can_expect = len(other_sizes) < len(self._mean_time_by_size) or len(other_sizes) == 2
+        expected_s = self._cost_model.time_s(size) if can_expect else time_s
+        if 1 / RESET_RATIO < time_s / expected_s < RESET_RATIO:
+            time_s = SMOOTHING * time_s + (1 - SMOOTHING) * expected_s
+        # If the worker's speed has changed, scale the time stored for the other batch size by the same factor.
+        self._mean_time_by_size = {other: other_s * time_s / expected_s for other, other_s in other_sizes[-1:]} | {
+            size: time_s
+        }
+        self._cost_model = self._fit_line(size, time_s)
+        return self._cost_model
+
+    def _fit_line(self, size: int, time_s: float) -> BatchCostModel:
+        """Fits a line through the times of the two measured batch sizes. The slope is clamped, since times are
+        noisy.
+        """
+        (other, other_s), *_ = self._mean_time_by_size.items()
+        per_sample_s = time_s / size
+        if other != size:
+            largest = max(other, size)
+            min_slope_s = MIN_VARIABLE_FRACTION * self._mean_time_by_size[largest] / largest
+            per_sample_s = min(max((time_s - other_s) / (size - other), min_slope_s), per_sample_s)
+        return BatchCostModel(time_s - per_sample_s * size, per_sample_s)
+
+
+def balance_batch_sizes(total: int, costs: Sequence[BatchCostModel]) -> WorkerBatchSizes:
+    """Returns how many of ``total`` samples each worker gets, so that the last worker is done as early as possible."""
+    min_size = 2 if total >= 2 * len(costs) else 1  # BatchNorm refuses a single sample
+
+    def sizes_within(time_s: float) -> list[int]:
+        return [max(min_size, int((time_s - cost.fixed_s) / cost.per_sample_s)) for cost in costs]
+
+    low, high = 0.0, max(cost.time_s(total) for cost in costs)
+    for _ in range(50):
+        middle = (low + high) / 2
+        low, high = (middle, high) if sum(sizes_within(middle)) <= total else (low, middle)
+    sizes = sizes_within(low)
+    while sum(sizes) < total:
+        sizes[min(range(len(costs)), key=lambda worker: costs[worker].time_s(sizes[worker] + 1))] += 1
+    return tuple(sizes)
+
+
+def cache_per_rebalance_interval(choose_sizes: BatchSizesFn) -> BatchSizesFn:
+    """Wraps ``choose_sizes`` so that it is called once per REBALANCE_INTERVAL global batches, which all get the same
+    batch sizes. All workers must use this wrapper, so that they ask about the same global batches.
+    """
+    cached: tuple[int, WorkerBatchSizes] | None = None
+
+    def cached_sizes(global_batch: int) -> WorkerBatchSizes:
+        nonlocal cached
+        first = global_batch - global_batch % REBALANCE_INTERVAL
+        if cached is None or cached[0] != first:
+            cached = first, choose_sizes(first)
+        return cached[1]
+
+    return cached_sizes
+
+
+def predicted_step_time_s(sizes: Sequence[int], costs: Sequence[BatchCostModel]) -> float:
+    return max(cost.time_s(size) for size, cost in zip(sizes, costs, strict=True))
+
+
+def resplit_global_batch(bounds: NDArray[np.int64], global_batch: int, sizes: WorkerBatchSizes) -> None:
+    """Changes ``bounds``, the epoch's batch boundaries, so that global batch ``global_batch`` is split into ``sizes``.
+    Leaves an incomplete last global batch unchanged.
+    """
+    first, stop = global_batch * len(sizes), (global_batch + 1) * len(sizes)
+    if stop < len(bounds) and bounds[stop] - bounds[first] == sum(sizes):
+        bounds[first + 1 : stop] = [bounds[first] + before for before in accumulate(sizes[:-1])]
+
+
+def apply_batch_size_changes(bounds: NDArray[np.int64], changes: BatchSizeChanges) -> None:
+    """Changes an epoch's batch boundaries by ``changes``, its recorded changes of per-worker batch sizes."""
+    ends = [*(first for first, _ in changes), len(bounds)][1:]
+    for (first, sizes), end in zip(changes, ends, strict=True):
+        for global_batch in range(first, min(end, len(bounds) // len(sizes))):
+            resplit_global_batch(bounds, global_batch, sizes)
+
+
+_EPOCH_ID, _GLOBAL_BATCH, _NUM_ENTRIES, _NUM_CHANGES, _MEASUREMENTS_USED, _HEADER_WORDS = 0, 1, 2, 3, 4, 8
+_FIXED_PS, _PER_SAMPLE_PS, _NUM_MEASUREMENTS, _BATCHES_PER_STEP, _WORDS_PER_WORKER = 0, 1, 2, 3, 4
+
+
+class BatchSizeTable:
+    """The workers' measured speeds and the batch sizes chosen for them, in shared memory (``words``, initially zero).
+
+    The methods' ``epoch_id`` is a nonzero ID of the epoch, which changes when the epoch is resharded. Hold the run's
+    lock for each call.
+    """
+
+    def __init__(self, words: MutableSequence[int], max_workers: int) -> None:
+        self._words, self._max_workers = words, max_workers
+        # Capacity of the log of batch size changes, for two epochs. Beyond MAX_CHANGES_PER_EPOCH, an epoch may need one
+        # entry per lost worker, and one for going back to equal sizes.
+        self._change_log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
+
+    @staticmethod
+    def words_needed(max_workers: int) -> int:
+        return (
+            _HEADER_WORDS
+            + max_workers * _WORDS_PER_WORKER
+            + 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers) * (3 + max_workers)
+        )
+
+    def record_cost_model(self, worker: int, cost: BatchCostModel, batches: int) -> None:
+        """Stores a worker's measured compute time. ``batches``: how many batches it reads per step."""
+        start = _HEADER_WORDS + worker * _WORDS_PER_WORKER
+        self._words[start + _FIXED_PS] = int(cost.fixed_s * 1e12)
+        self._words[start + _PER_SAMPLE_PS] = max(int(cost.per_sample_s * 1e12), 1)
+        self._words[start + _NUM_MEASUREMENTS] += 1
+        self._words[start + _BATCHES_PER_STEP] = batches
+
+    def mark_variable_batches_per_step(self, worker: int) -> None:
+        """Records that the worker's number of batches per step varies, which stops the rebalancing of batch sizes."""
+        self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] = 0
+
+    def worker_cost_models(self, workers: Sequence[int]) -> list[BatchCostModel] | None:
+        """Returns each worker's model of compute time per batch; None if any worker has not been measured yet."""
+        starts = [_HEADER_WORDS + worker * _WORDS_PER_WORKER for worker in workers]
+        if not all(self._words[start + _NUM_MEASUREMENTS] for start in starts):
+            return None
+        return [
+            BatchCostModel(self._words[start + _FIXED_PS] / 1e12, self._words[start + _PER_SAMPLE_PS] / 1e12)
+            for start in starts
+        ]
+
+    def choose_batch_sizes(
+        self, epoch_id: int, global_batch: int, workers: Sequence[int], size: int, *, may_differ: bool
+    ) -> WorkerBatchSizes:
+        """Returns each worker's batch size in global batch ``global_batch``. ``size``: the script's batch size. If
+        ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them.
+        """
+        words, equal, changes = self._words, (size,) * len(workers), self.batch_size_changes(epoch_id)
+        sizes = next((sizes for first, sizes in reversed(changes) if first <= global_batch), equal)
+        if not changes:
+            latest = self._read_size_change(words[_NUM_ENTRIES] - 1)[1] if words[_NUM_ENTRIES] else ()
+            sizes = latest if may_differ and len(latest) == len(equal) and sum(latest) == sum(equal) else equal
+            self._append_size_change(epoch_id, global_batch, sizes)
+        elif epoch_id != words[_EPOCH_ID] or global_batch <= words[_GLOBAL_BATCH]:
+            return sizes
+        words[_EPOCH_ID], words[_GLOBAL_BATCH] = epoch_id, global_batch
+        if not may_differ and sizes != equal:
+            self._append_size_change(epoch_id, global_batch, equal)
+            words[_NUM_CHANGES] += 1
+            return equal
+        if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and self._is_step_start(global_batch, workers):
+            costs, num_measurements = (
+                self.worker_cost_models(workers),
+                sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers),
+            )
+            if costs is not None and num_measurements != words[_MEASUREMENTS_USED]:
+                words[_MEASUREMENTS_USED] = num_measurements
+                better = balance_batch_sizes(sum(equal), costs)
+                if predicted_step_time_s(sizes, costs) > MIN_SPEEDUP * predicted_step_time_s(better, costs):
+                    self._append_size_change(epoch_id, global_batch, better)
+                    words[_NUM_CHANGES] += 1
+                    return better
+        return sizes
+
+    def _is_step_start(self, global_batch: int, workers: Sequence[int]) -> bool:
+        """True if an optimizer step begins with global batch ``global_batch``. Sizes may change only there: batches
+        whose gradients are accumulated must have one size, or their samples would get unequal weights.
+        """
+        batches = {self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] for worker in workers}
+        return len(batches) == 1 and 0 not in batches and global_batch % batches.pop() == 0
+
+    @property
+    def num_size_changes(self) -> int:
+        """How often the sizes have changed since the run began."""
+        return self._words[_NUM_CHANGES]
+
+    def batch_size_changes(self, epoch_id: int) -> BatchSizeChanges:
+        """Returns an epoch's changes of batch sizes so far, as (index of the first global batch, each worker's
+        size).
+        """
+        count = self._words[_NUM_ENTRIES]
+        stored = range(max(0, count - self._change_log_capacity), count)
+        return tuple(
+            self._read_size_change(entry_index)
+            for entry_index in stored
+            if self._words[self._change_log_offset(entry_index)] == epoch_id
+        )
+
+    def _change_log_offset(self, entry_index: int) -> int:
+        return (
+            _HEADER_WORDS
+            + self._max_workers * _WORDS_PER_WORKER
+            + entry_index % self._change_log_capacity * (3 + self._max_workers)
+        )
+
+    def _read_size_change(self, entry_index: int) -> tuple[int, WorkerBatchSizes]:
+        _, global_batch, workers, *sizes = (
+            self._words[self._change_log_offset(entry_index) + word] for word in range(3 + self._max_workers)
+        )
+        return global_batch, tuple(sizes[:workers])
+
+    def _append_size_change(self, epoch_id: int, global_batch: int, sizes: WorkerBatchSizes) -> None:
+        start = self._change_log_offset(self._words[_NUM_ENTRIES])
+        for word, value in enumerate((epoch_id, global_batch, len(sizes), *sizes)):
+            self._words[start + word] = value
+        self._words[_NUM_ENTRIES] += 1

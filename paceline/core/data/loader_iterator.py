@@ -1,0 +1,455 @@
+"""Yields a worker's batches of one loader, and tells the worker when an epoch or evaluation begins and ends."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sized
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+
+from paceline.core.data.batch_copies import try_copy_batch
+from paceline.core.data.indexed_batches import BatchClaimSource
+from paceline.core.data.indexed_batches import CountedBatch as CountedBatch
+from paceline.core.data.prefetch_tracker import PrefetchTracker
+from paceline.errors import ConfigError
+from paceline.protocol.sharding import ShardAssignment
+
+
+class LoaderHooks(Protocol):
+    """The interface through which a wrapped loader talks to its worker. ``loader`` is always the loader's index."""
+
+    prefetch_tracker: PrefetchTracker
+
+    @property
+    def finished(self) -> bool:
+        """True once training is over. The script's loop then ends after its current batch."""
+
+    def start_loop(self, loader: int, length: int | None) -> bool:
+        """Called when the script begins to iterate over a loader of this ``length``. Returns False if the loop gets
+        only one dummy batch: training is over, or a restarted script is skipping finished epochs.
+        """
+
+    def current_epoch(self, loader: int) -> int:
+        """Returns the number of finished epochs, the same for all workers at the same line of the script."""
+
+    def num_batches_to_skip(self, loader: int) -> int:
+        """Returns how many batches to skip, because this worker trained on them before it was restarted."""
+
+    def shard_assignment(self, loader: int) -> ShardAssignment | None:
+        """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
+
+    def variable_restorer(self, loader: int) -> LoopRestorer | None:
+        """Returns what restores a restarted script's variables, if they were saved in this loop."""
+
+    def before_first_fetch(self) -> None:
+        """Called before the first batch is read. Restores the RNG states if a restarted script is fast-forwarding."""
+
+    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
+        """Reports a hash (``fingerprint``) of a stream's first batch or of an epoch's sample order, to check that all
+        workers read the same data.
+        """
+
+    def on_batch_fetched(self, loader: int) -> None:
+        """Called for each new batch that this worker reads; not for a batch repeated after a dropped gradient."""
+
+    def on_batch_started(self, loader: int, samples: int) -> None:
+        """Called when the script begins to train on a batch. ``samples``: the number of samples in this batch."""
+
+    def on_step_boundary(self, loader: int) -> None:
+        """Called when the script asks for the next batch, so between two optimizer steps."""
+
+    def needs_dummy_batch(self, loader: int) -> bool:
+        """Called when this worker has no batch left. True if the script's loop must still get one dummy batch."""
+
+    def needs_full_dummy_epoch(self, loader: int, num_yielded: int) -> bool:
+        """True if the script takes its batches with ``next``, and would fail if a loop ended after one dummy batch.
+        ``num_yielded``: how many it has got in this loop."""
+
+    def lease_client(self, loader: int) -> LeaseSource | None:
+        """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
+
+    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
+        """Returns the object that picks this worker's batches in each step (``--batches-per-step``), otherwise None."""
+
+    def stepped_in_last_loop(self, loader: int) -> bool:
+        """True if the script has called ``optimizer.step()`` during its last iteration over this loader."""
+
+    def was_last_loop_evaluation(self, loader: int) -> bool:
+        """True if the script began its last iteration over this loader in evaluation mode, or without gradients."""
+
+    def wait_for_more_batches(self, loader: int) -> bool:
+        """Called when this worker has read all its batches. Blocks until it is given batches of other workers (returns
+        True), or until the epoch is over (returns False).
+        """
+
+    def pop_was_gradient_applied(self, loader: int) -> bool | None:
+        """Returns True if this worker's latest gradient was applied, False if it was dropped, and None if the worker
+        has sent no gradient since the last call.
+        """
+
+    def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
+        """Returns the batches to train on again if the next gradient is dropped; None if none is ever dropped."""
+
+    def end_loop(self, loader: int) -> None:
+        """Called at the end of an epoch or evaluation. After an epoch, blocks until all workers have finished it."""
+
+    def on_loop_break(self, loader: int) -> None:
+        """Called when the script leaves its loop over the loader early, for example with ``break``. Does not block."""
+
+
+class LoopRestorer(Protocol):
+    """Restores a restarted script's variables before its first batch of a loop."""
+
+    num_batches_before_restart: int  # how many batches the script got before the restart, as far as its variables show
+
+    def restore_variables(self) -> None:
+        """May be called once the epoch's order is drawn, so that the data set reads with its restored state."""
+
+    def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
+        """Yields the batches that the script must replay before it gets ``batch``. Returns True if that was one of
+        them."""
+
+
+class LeaseSource(Protocol):
+    """Reserves batches of an epoch one by one, so that a faster worker gets more (``--assign lease``)."""
+
+    def acquire(self, total: int | None, min_index: int = 0) -> int | None:
+        """Reserves a batch with index >= ``min_index`` and returns the index; None if no batch is left."""
+
+    def cancel_last_lease(self) -> None:
+        """Cancels the latest reservation, since the data ended before that batch."""
+
+    def start_lease(self) -> bool:
+        """Marks the oldest reserved batch as passed to the script. Returns False if another worker has stolen it."""
+
+    def try_reserve_next_batch(self) -> bool | None:
+        """Returns whether this worker gets another batch, and reserves that batch; None if this process cannot know."""
+
+    def enable_prefetch(self) -> None:
+        """Announces that the loader prefetches, and so reserves batches early. Called before the first reservation."""
+
+
+class _DeferredStartLeases:
+    """Wraps the batch reservations of a loader that prefetches one batch, and makes ``start_lease`` a no-op.
+
+    The real ``start_lease`` is called when the script gets the batch. Until then another worker may steal it.
+    """
+
+    def __init__(self, leases: LeaseSource) -> None:
+        leases.enable_prefetch()
+        self._leases = leases
+
+    def acquire(self, total: int | None, min_index: int = 0) -> int | None:
+        return self._leases.acquire(total, min_index)
+
+    def cancel_last_lease(self) -> None:
+        self._leases.cancel_last_lease()
+
+    def start_lease(self) -> bool:
+        return True
+
+    def try_reserve_next_batch(self) -> bool | None:
+        return self._leases.try_reserve_next_batch()
+
+    def enable_prefetch(self) -> None: ...
+
+
+class BatchRetryBuffer:
+    """Batches that the script has read since this worker last sent a gradient. If the next gradient comes too late to
+    be applied, the script gets these batches again, maybe in the next epoch."""
+
+    def __init__(self) -> None:
+        self._batches_since_last_gradient: list[CountedBatch] = []
+        # How many of the stored batches are left from earlier epochs; None once a gradient was sent in this epoch.
+        self._num_carried_over: int | None = 0
+
+    def start_epoch(self) -> None:
+        self._num_carried_over = len(self._batches_since_last_gradient)
+
+    def add(self, item: CountedBatch) -> None:
+        self._batches_since_last_gradient.append(item)
+
+    def pop_batches_to_retry(self, *, applied: bool) -> list[CountedBatch]:
+        """Called after a gradient was sent. ``applied``: True if it was applied. Returns the batches to repeat."""
+        to_retry = [] if applied else self._batches_since_last_gradient
+        self._batches_since_last_gradient, self._num_carried_over = [], None
+        return to_retry
+
+    def drop_if_untrained(self) -> None:
+        """Drops the current iteration's batches if no gradient was sent, as the script did not train on them."""
+        if self._num_carried_over is not None:
+            del self._batches_since_last_gradient[self._num_carried_over :]
+
+
+class WorkerLoader(ABC):
+    """Yields one worker's batches of a loader. Each iteration is an epoch or an evaluation."""
+
+    # Optional hook that may replace each batch before the script gets it.
+    batch_hook: Callable[[Any], Any] | None = None
+    # Prefetch hook, called with each batch; if possible, one iteration before the script gets that batch. The
+    # script may never get that batch: after a ``break``, or if another worker steals it.
+    prefetch_hook: Callable[[Any], None] | None = None
+    # True if the loader may be read one batch ahead, to call the prefetch hook early. This never applies to dummy or
+    # repeated batches, to batches that worker 0 reads for other workers, or with ``--batches-per-step``.
+    _may_prefetch = False
+    # True if reading a batch may overwrite the previous one, which must then be copied.
+    _source_may_reuse_buffers = False
+    # Hook called before each loop over the loader. It returns None, except in a forked copy of the script, where it
+    # returns batches that replace the loader's.
+    loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
+    before_epoch: Callable[[], None] | None = None  # hook called before each loop that may compute gradients
+
+    def __init__(self, loader_id: int, epoch_tracker: LoaderHooks) -> None:
+        self._loader_id, self._epoch_tracker = loader_id, epoch_tracker
+        self._num_loops_started = 0  # number of loops that the script has begun over this loader
+        self._is_iterating = False  # True while the script iterates over this loader
+        self._is_dummy_loop = False  # True if the script gets only one dummy batch
+        self._num_dummy_batches = 1  # how often the script may get that batch
+        self._num_yielded = 0  # number of batches that this process has given the script in this iteration
+        self._variable_restorer: LoopRestorer | None = None
+        self._num_fetched = 0  # number of batches read or skipped in this worker's current shard of the epoch
+        self._lease_source: LeaseSource | None = None
+        self._batches_to_retry: Sized = ()  # batches to repeat, since their gradient was not applied
+        self._was_prefetch_hook_called = False  # True if ``prefetch_hook`` was already called with the next batch
+
+    @abstractmethod
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
+        """Yields this worker's batches, without the first ``skip``. With ``leases``, reserves each batch first."""
+
+    @abstractmethod
+    def nominal_num_batches(self) -> int:
+        """Returns how many batches this worker has in an epoch; with ``round_robin``, the maximum over workers."""
+
+    @abstractmethod
+    def exact_num_batches(self) -> int:
+        """Returns how many batches this worker's current shard of the epoch has."""
+
+    @property
+    def _num_yielded_across_restarts(self) -> int:
+        """How many batches the script got in this iteration, also before a restart."""
+        return self._num_yielded + (
+            0 if self._variable_restorer is None else self._variable_restorer.num_batches_before_restart
+        )
+
+    def __len__(self) -> int:
+        """Returns how many batches the script gets in an epoch. Before an epoch, this is ``nominal_num_batches()``.
+
+        During an epoch the number is exact, so that ``i + 1 == len(loader)`` at the last batch. With ``--assign
+        lease``, a batch is the last one if no other can be reserved now. Raises TypeError if the loader has no length.
+        """
+        if not self._is_iterating:
+            return self.nominal_num_batches()
+        if self._is_dummy_loop:
+            return self._num_dummy_batches
+        if self._lease_source is None:
+            return (
+                self._num_yielded_across_restarts
+                + len(self._batches_to_retry)
+                + max(self.exact_num_batches() - self._num_fetched, 0)
+            )
+        has_more = self._lease_source.try_reserve_next_batch()
+        if has_more is None:
+            return max(self.nominal_num_batches(), self._num_yielded_across_restarts)
+        return (
+            max(self.nominal_num_batches(), self._num_yielded_across_restarts + 1)
+            if has_more or len(self._batches_to_retry)
+            else self._num_yielded_across_restarts
+        )
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = (
+            self.iter_epoch() if self.prefetch_hook is None else map(self._call_prefetch_hook_once, self.iter_epoch())
+        )
+        return batches if self.batch_hook is None else map(self.batch_hook, batches)
+
+    def _call_prefetch_hook_once(self, batch: Any) -> Any:
+        """Calls ``prefetch_hook`` with the batch that the script gets now, unless that was done earlier."""
+        was_called, self._was_prefetch_hook_called = self._was_prefetch_hook_called, False
+        if self.prefetch_hook is not None and not was_called:
+            self.prefetch_hook(batch)
+        return batch
+
+    def iter_epoch(self) -> Iterator[Any]:
+        """Yields this worker's batches of one epoch or evaluation. Tells the worker when it ends, also by a
+        ``break``. Raises ConfigError if the script continues an epoch with leases after it has begun a newer loop.
+        """
+        if self.loop_override_hook is not None and (batches := self.loop_override_hook(self)) is not None:
+            yield from batches
+            return
+        loader_id, epoch_tracker, prefetch_tracker = (
+            self._loader_id,
+            self._epoch_tracker,
+            self._epoch_tracker.prefetch_tracker,
+        )
+        self._is_iterating = False
+        self._num_loops_started = loop_id = self._num_loops_started + 1
+        prefetch_tracker.end_deferred_epochs()
+        training = epoch_tracker.start_loop(loader_id, length_or_none(self))
+        if self.before_epoch is not None and training and torch.is_grad_enabled():
+            self.before_epoch()
+        # If training has ended, this loop is an evaluation or gets one dummy batch.
+        was_finished = epoch_tracker.finished
+        has_ended = False
+        leases = epoch_tracker.lease_client(loader_id) if training else None
+        self._reset_loop_state(leases, is_dummy_loop=not training)
+        restorer = self._variable_restorer = epoch_tracker.variable_restorer(loader_id)
+        items = self._training_batches() if training else self.iter_shard(None)
+        if training and (pending := epoch_tracker.batch_retry_buffer(loader_id)) is not None:
+            items = self._iter_with_retries(items, pending)
+        elif training:  # detect prefetching, unless batches are kept for retries, which would look the same
+            prefetch_tracker.start_prefetch_detection(loader_id)
+        try:
+            for batch, samples in items:
+                if restorer is not None and (yield from restorer.replay_batches(batch, is_dummy=not training)):
+                    if training:
+                        continue
+                    break
+                if training:
+                    epoch_tracker.on_batch_started(loader_id, prefetch_tracker.record_batch(loader_id, batch, samples))
+                else:
+                    yield from self._iter_dummy_batches(batch)
+                    break
+                self._num_yielded += 1
+                yield batch
+                epoch_tracker.on_step_boundary(loader_id)
+                if epoch_tracker.finished and not was_finished:
+                    break
+                if leases is not None and self._num_loops_started != loop_id:
+                    raise _nested_loop_error(loader_id)
+            if training and epoch_tracker.needs_dummy_batch(loader_id):
+                self._reset_loop_state(None, is_dummy_loop=True)
+                for batch, _ in self.iter_shard(None):
+                    if restorer is None or not (yield from restorer.replay_batches(batch, is_dummy=True)):
+                        yield from self._iter_dummy_batches(batch)
+                    break
+            has_ended = True
+        finally:
+            is_latest = self._num_loops_started == loop_id  # False if the script has begun a newer iteration since
+            if has_ended or is_latest:
+                self._is_iterating = False
+            if is_latest and not has_ended:
+                epoch_tracker.on_loop_break(loader_id)
+        if training and prefetch_tracker.num_prefetched(loader_id) and not epoch_tracker.finished:
+            prefetch_tracker.defer_epoch_end(
+                loader_id,
+                partial(epoch_tracker.on_batch_started, loader_id),
+                partial(epoch_tracker.end_loop, loader_id),
+            )
+        else:
+            epoch_tracker.end_loop(loader_id)
+
+    def _iter_dummy_batches(self, batch: Any) -> Iterator[Any]:
+        """Yields a dummy batch: once, or for an epoch's usual length if the script counts on that."""
+        while self._num_yielded < self._num_dummy_batches - 1 and self._epoch_tracker.needs_full_dummy_epoch(
+            self._loader_id, self._num_yielded
+        ):
+            self._num_yielded += 1
+            yield batch if (copied := try_copy_batch(batch)) is None else copied
+        self._num_yielded += 1
+        yield batch
+
+    def _reset_loop_state(self, leases: LeaseSource | None, *, is_dummy_loop: bool) -> None:
+        self._is_iterating = False
+        self._num_dummy_batches = (
+            (length_or_none(self) or 1)
+            if is_dummy_loop and self._epoch_tracker.needs_full_dummy_epoch(self._loader_id, 0)
+            else 1
+        )
+        self._is_iterating, self._is_dummy_loop, self._lease_source = True, is_dummy_loop, leases
+        self._num_yielded = self._num_fetched = 0
+        self._batches_to_retry = ()
+
+    def _training_batches(self) -> Iterator[CountedBatch]:
+        """Yields this worker's batches, and then any that are reassigned to it from other workers during the epoch."""
+        loader_id, epoch_tracker, leases = self._loader_id, self._epoch_tracker, self._lease_source
+        has_more = True
+        while has_more:
+            skipped = self._num_fetched = 0 if leases is not None else epoch_tracker.num_batches_to_skip(loader_id)
+            prefetch_hook = self.prefetch_hook if self._may_prefetch else None
+            for item in (
+                self.iter_shard(leases, skipped)
+                if prefetch_hook is None
+                else self._iter_with_prefetch(leases, skipped, prefetch_hook)
+            ):
+                epoch_tracker.on_batch_fetched(loader_id)
+                self._num_fetched += 1
+                yield item
+            script_keeps_batches = epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
+            # Do not wait for more batches while the script still has one to train on: other workers may be waiting for
+            # that step.
+            may_wait = not script_keeps_batches and (
+                leases is not None or not epoch_tracker.prefetch_tracker.num_prefetched(loader_id)
+            )
+            has_more = may_wait and epoch_tracker.wait_for_more_batches(loader_id)
+
+    def _iter_with_prefetch(
+        self, leases: LeaseSource | None, skip: int, prefetch_hook: Callable[[Any], None]
+    ) -> Iterator[CountedBatch]:
+        """Yields this worker's batches, reading one ahead and passing it to ``prefetch_hook``. Holds no
+        reference to older batches, since ``prefetch_tracker.py`` must see when the script drops one.
+        """
+        items = self.iter_shard(None if leases is None else _DeferredStartLeases(leases), skip)
+        prefetched = deque[CountedBatch]()
+
+        def yield_oldest() -> Iterator[CountedBatch]:
+            if leases is None or leases.start_lease():
+                self._was_prefetch_hook_called = True
+                yield prefetched.popleft()
+            else:
+                prefetched.popleft()
+
+        while True:
+            try:
+                prefetched.append(next(items))
+            except StopIteration:
+                break
+            except Exception:  # the script gets the error when it asks for the batch that could not be read
+                if prefetched:
+                    yield from yield_oldest()
+                raise
+            is_safe = not self._source_may_reuse_buffers or _try_copy_last_batch(prefetched)
+            prefetch_hook(prefetched[-1][0])
+            while len(prefetched) > is_safe:
+                yield from yield_oldest()
+        if prefetched:
+            yield from yield_oldest()
+
+    def _iter_with_retries(self, batches: Iterator[CountedBatch], pending: BatchRetryBuffer) -> Iterator[CountedBatch]:
+        """Yields the batches, and repeats those whose gradient was not applied."""
+        pending.start_epoch()
+        self._batches_to_retry = to_retry = deque[CountedBatch]()
+        while True:
+            applied = self._epoch_tracker.pop_was_gradient_applied(self._loader_id)
+            if applied is not None:
+                to_retry.extend(pending.pop_batches_to_retry(applied=applied))
+            item = to_retry.popleft() if to_retry else next(batches, None)
+            if item is None:
+                return
+            pending.add(item)
+            yield item
+
+
+def _nested_loop_error(loader: int) -> ConfigError:
+    return ConfigError(
+        f"the script iterates over data loader {loader} again inside that loader's own epoch",
+        why="with --assign lease, the default at bounded and async, a worker reserves batches for one loop at a time",
+        fix="give the inner loop a loader of its own: second = run.wrap(DataLoader(dataset, batch_size=32))",
+    )
+
+
+def _try_copy_last_batch(items: deque[CountedBatch]) -> bool:
+    """Replaces the last batch by a copy. Returns False if it cannot be copied."""
+    if (copy := try_copy_batch(items[-1][0])) is not None:
+        items[-1] = copy, items[-1][1]
+    return copy is not None
+
+
+def length_or_none(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    # AttributeError: a subclass has not called DataLoader.__init__.
+    except (TypeError, NotImplementedError, AttributeError):
+        return None

@@ -1,0 +1,149 @@
+"""Measures how fast this worker trains, and divides the global batches by the speeds of all workers (``--balance``)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from torch import nn
+
+from paceline.core.data.load_balancing import BatchCostEstimator, BatchSizeChanges, BatchSizesFn, BatchSizeTable
+from paceline.core.data.load_balancing import WorkerBatchSizes as BatchSizes
+from paceline.core.epochs.data_position import loader_from_epoch_id, make_epoch_id
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import format_warning
+from paceline.protocol import messages
+
+_TWO_LOADERS_NOTICE = (
+    "balance: the script now trains on two data loaders at once, so batches are equal again; the steps just before "
+    "weighted samples unequally"
+)
+
+
+def have_batch_norm(models: Sequence[nn.Module]) -> bool:
+    return any(isinstance(module, nn.modules.batchnorm._BatchNorm) for model in models for module in model.modules())
+
+
+class BatchSizeBalancer:
+    """Chooses each worker's batch size by its speed (implements ``data_shard.BalancedBatchSizes``).
+
+    ``is_training(loader)``: True if the loader's current epoch is for training. ``allows_unequal(loader)``: True if
+    workers may get batches of unequal size now. ``get_batch_size(loader)``: the loader's batch size.
+    """
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        *,
+        is_training: Callable[[int], bool],
+        allows_unequal: Callable[[int], bool],
+        get_batch_size: Callable[[int], int],
+    ) -> None:
+        self._run_state, self._lock, self._rank, self._channel = (
+            context.run_state,
+            context.lock,
+            context.rank,
+            context.channel,
+        )
+        self._batch_size_table = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
+        self._batch_cost_estimator = BatchCostEstimator()
+        self._is_loader_training, self._allows_unequal_sizes, self._get_batch_size = (
+            is_training,
+            allows_unequal,
+            get_batch_size,
+        )
+        # Loaders with batch sizes chosen by speed, or with a warning why not.
+        self._balanced_or_warned_loaders: set[int] = set()
+        self._last_data_position = (0, 0)  # ID of the epoch, and number of batches read, at the last step
+        self._total_compute_at_last_step_s = 0.0  # total computing time up to the last step, in seconds
+        self._batches_per_step: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
+
+    def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+        history = self._run_state.sharding_state.sharding_history(loader_id, epoch)
+        self._balanced_or_warned_loaders.add(loader_id)
+        if history is None or not self._is_loader_training(loader_id):
+            return None
+        workers, epoch_id, size = (
+            history.owners_in_sharding(history.first_sharding_id + sharding_id),
+            make_epoch_id(loader_id, epoch, sharding_id),
+            self._get_batch_size(loader_id),
+        )
+
+        def split_global_batch(global_batch: int) -> BatchSizes:
+            global_batches, allows_unequal = self._batch_size_table, self._allows_unequal_sizes(loader_id)
+            with self._lock:
+                before = global_batches.num_size_changes
+                sizes = global_batches.choose_batch_sizes(
+                    epoch_id, global_batch, workers, size, may_differ=allows_unequal
+                )
+                after = global_batches.num_size_changes
+            if after > before and not allows_unequal:
+                self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))
+            elif after > before == 0:
+                self._announce_new_sizes(workers, sizes, size)
+            return sizes
+
+        return split_global_batch
+
+    def batch_size_changes(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizeChanges:
+        return self._batch_size_table.batch_size_changes(make_epoch_id(loader_id, epoch, sharding_id))
+
+    def measure_step_speed(self, position: tuple[int, int], computed_s: float, samples: int) -> None:
+        """Measures this worker's speed after each step. ``position``: (ID of the epoch, number of batches read).
+        ``computed_s``: total computing time so far. ``samples``: number of this worker's samples in the step.
+        """
+        (epoch_id, num_read), (previous_epoch_id, previous_num_read) = position, self._last_data_position
+        elapsed_s, self._last_data_position, self._total_compute_at_last_step_s = (
+            computed_s - self._total_compute_at_last_step_s,
+            position,
+            computed_s,
+        )
+        if epoch_id and loader_from_epoch_id(epoch_id) not in self._balanced_or_warned_loaders:
+            self._balanced_or_warned_loaders.add(loader_from_epoch_id(epoch_id))
+            self._notify_user(
+                f"--balance leaves the batches of data loader {loader_from_epoch_id(epoch_id)} equal: it is not a "
+                f"DataLoader "
+                f"that cuts "
+                "batches of batch_size from numbered samples"
+            )
+        batches = num_read - (previous_num_read if epoch_id == previous_epoch_id else 0)
+        if batches <= 0 or not previous_epoch_id:  # no earlier step to compare with, as after a restart within an epoch
+            return
+        self._batches_per_step = batches if self._batches_per_step is None else self._batches_per_step
+        if self._batches_per_step and (
+            previous_num_read % self._batches_per_step
+            if epoch_id == previous_epoch_id
+            else batches != self._batches_per_step
+        ):
+            self._batches_per_step = 0  # only the last step of an epoch may have fewer batches
+            with self._lock:
+                self._batch_size_table.mark_variable_batches_per_step(self._rank)
+        if batches != self._batches_per_step or samples < batches:
+            return
+        cost = self._batch_cost_estimator.add_step_time(elapsed_s, samples // batches, time.monotonic())
+        if cost is not None:
+            with self._lock:
+                self._batch_size_table.record_cost_model(self._rank, cost, batches)
+
+    # --- messages to the user ---
+
+    def warn_of_batch_norm(self) -> None:
+        self._notify_user(
+            format_warning(
+                "the model has batch norm, and --balance gives workers batches of unequal size",
+                why="each worker normalizes by its own batch, so the result then depends on the workers' speeds",
+                fix="use GroupNorm or LayerNorm, or train without --balance",
+            )
+        )
+
+    def _announce_new_sizes(self, workers: Sequence[int], sizes: BatchSizes, size: int) -> None:
+        costs = self._batch_size_table.worker_cost_models(workers) or []
+        times_s = [cost.time_s(size) for cost in costs]
+        slowest = max(range(len(times_s)), key=times_s.__getitem__)
+        text = f"worker {workers[slowest]} is {times_s[slowest] / min(times_s):.1f} times slower than the fastest"
+        batches = " + ".join(map(str, sizes))
+        self._channel.send(messages.UserNotice(f"balance: {text}; batches of {batches} samples instead of {size} each"))
+
+    def _notify_user(self, text: str) -> None:
+        if self._rank == 0:
+            self._channel.send(messages.UserNotice(text))

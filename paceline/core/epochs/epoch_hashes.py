@@ -1,0 +1,65 @@
+"""Finds out after which epoch a script saved the checkpoint that it now loads, by comparing parameters.
+
+A script may load its own checkpoint and skip the epochs before that. If a restarted worker's script does so in a
+running job, it must not replay the skipped epochs (``fast_forward.py``).
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from paceline.core.data.fingerprint import fingerprint_of_batch
+from paceline.core.epochs import reduce_history
+
+FILE_NAME = "passes"
+# Hash of the parameters, number of the loader, size of the file of ``run.sum`` results.
+_RECORD_STRUCT = struct.Struct("=QQQ")
+
+
+class EpochParameterHashes:
+    """A file in the run's ``directory`` with a hash of the parameters after each epoch. Worker 0 writes it."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._last_record: tuple[int, int, int] | None = None
+
+    def record_parameter_hash(self, epoch: int, loader: int, parameters: Sequence[torch.Tensor]) -> None:
+        """Records that epoch ``epoch`` of the run (from 1) ended with these parameters."""
+        self._last_record = epoch, params_fingerprint(parameters), loader
+        self.rewrite_last_epoch_record()
+
+    def rewrite_last_epoch_record(self) -> None:
+        """Records that all ``run.sum`` results so far belong to the last epoch, not to the one that now begins."""
+        if self._last_record is None:
+            return
+        epoch, fingerprint, loader = self._last_record
+        history_path = self._directory / reduce_history.FILE_NAME
+        row = _RECORD_STRUCT.pack(fingerprint, loader, history_path.stat().st_size if history_path.exists() else 0)
+        with suppress(OSError):  # if the disk is full, the script's checkpoint of this epoch is not recognized later
+            file = os.open(self._directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            try:
+                os.pwrite(file, row, (epoch - 1) * _RECORD_STRUCT.size)
+            finally:
+                os.close(file)
+
+    def find_epoch_by_param_hash(self, fingerprint: int) -> tuple[list[int], int] | None:
+        """Finds the epoch that ended with parameters whose hash is ``fingerprint``; None if there is no such epoch.
+
+        Returns the loader of each epoch up to that one, and the size in bytes of the stored ``run.sum`` results then.
+        """
+        path = self._directory / FILE_NAME
+        data = path.read_bytes() if path.exists() else b""
+        rows = list(_RECORD_STRUCT.iter_unpack(data[: len(data) // _RECORD_STRUCT.size * _RECORD_STRUCT.size]))
+        last = max((epoch for epoch, row in enumerate(rows) if row[0] == fingerprint), default=None)
+        return None if last is None else ([loader for _, loader, _ in rows[: last + 1]], rows[last][2])
+
+
+def params_fingerprint(parameters: Sequence[torch.Tensor]) -> int:
+    """Returns a hash of some values of each parameter."""
+    return fingerprint_of_batch([parameter.detach() for parameter in parameters])

@@ -1,0 +1,131 @@
+"""Divides the batches of an epoch among workers, unless workers reserve batches one by one (``--assign lease``).
+
+The first worker that begins the epoch decides which workers take part, so the division does not depend on speed.
+Workers join and leave only between epochs. If a worker dies and is not replaced, the batches that it has not trained on
+are divided again among the other workers (docs/design/data.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from paceline.core.epochs.data_position import make_epoch_id
+from paceline.core.process.process_context import ProcessContext
+from paceline.protocol.sharding import ShardAssignment, ShardingHistory, can_shard_epoch
+from paceline.protocol.sync_steps import EXITED
+
+
+class EpochSharding:
+    """Knows this worker's shard of each epoch. ``leased``: loaders without shards, as with ``--assign lease``."""
+
+    def __init__(self, context: ProcessContext, leased: Container[int]) -> None:
+        self._run_state, self._lock, self._rank = context.run_state, context.lock, context.rank
+        self.is_data_shared = context.job.data == "shared"
+        self._leased_loaders, self._uses_batches_per_step = leased, context.job.batches_per_step is not None
+        # Loader -> this worker's shard of the current epoch.
+        self._shard_assignment_by_loader: dict[int, ShardAssignment | None] = {}
+        # Loader -> (epoch, number of times it was resharded).
+        self._epoch_and_sharding_ids: dict[int, tuple[int, int]] = {}
+
+    def current_assignment(self, loader: int) -> ShardAssignment | None:
+        """Returns this worker's shard of the current epoch, or of an epoch that would begin now. Returns None unless
+        all workers read the same data set (``--data shared``)."""
+        return (
+            self._shard_assignment_by_loader[loader]
+            if loader in self._shard_assignment_by_loader
+            else self._default_assignment()
+        )
+
+    def num_reshards(self, loader: int) -> int | None:
+        """Returns how often the epoch had been resharded when this worker got its shard; None without shards."""
+        return self._epoch_and_sharding_ids[loader][1] if loader in self._epoch_and_sharding_ids else None
+
+    def assign_shard(self, loader: int, epoch: int, *, is_training: bool) -> bool:
+        """Finds this worker's shard of epoch ``epoch``. Returns False if the worker has none. ``is_training``: True for
+        training, where workers agree on the shards; in an evaluation, each worker computes its shard alone."""
+        self.forget_sharding(loader)
+        history = (
+            self._get_or_create_shard_history(loader, epoch)
+            if is_training and self.must_finish_shard_to_leave(loader)
+            else None
+        )
+        if history is None:
+            self._shard_assignment_by_loader[loader] = self._default_assignment()
+            return True
+        sharding = self._first_sharding_id(loader, epoch, history)
+        self._epoch_and_sharding_ids[loader] = epoch, sharding
+        assignment = self._shard_assignment_by_loader[loader] = history.shard_assignment(self._rank, sharding)
+        return assignment.shard_index >= 0
+
+    def _get_or_create_shard_history(self, loader: int, epoch: int) -> ShardingHistory | None:
+        shardings = self._run_state.sharding_state
+        with self._lock:
+            if shardings.sharding_history(loader, epoch) is None and can_shard_epoch(loader, epoch, self._run_state):
+                shardings.assign_epoch_to_workers(
+                    loader,
+                    epoch,
+                    self._ranks_sharing_epoch(include_leaving=False) or self._ranks_sharing_epoch(include_leaving=True),
+                )
+            return shardings.sharding_history(loader, epoch)
+
+    def advance_to_next_shard(self, loader: int) -> bool:
+        """Finds this worker's new shard after batches were divided again. Returns False if the epoch is over."""
+        epoch, sharding = self._epoch_and_sharding_ids[loader]
+        with self._lock:
+            history = self._run_state.sharding_state.sharding_history(loader, epoch)
+        if history is None:
+            return False
+        self._epoch_and_sharding_ids[loader] = epoch, sharding + 1
+        self._shard_assignment_by_loader[loader] = history.shard_assignment(self._rank, sharding + 1)
+        return True
+
+    def assign_shard_for_dummy_batch(self, loader: int) -> None:
+        """Lets this worker read a dummy batch from any shard, as its own shard may be empty."""
+        if self.is_data_shared:
+            self._shard_assignment_by_loader[loader] = ShardAssignment(0, 1)
+
+    def forget_sharding(self, loader: int) -> None:
+        self._shard_assignment_by_loader.pop(loader, None)
+        self._epoch_and_sharding_ids.pop(loader, None)
+
+    def must_finish_shard_to_leave(self, loader: int) -> bool:
+        """True if a worker must finish its shard of an epoch over this loader before it may leave the run."""
+        return self.is_data_shared and loader not in self._leased_loaders and not self._uses_batches_per_step
+
+    def _first_sharding_id(self, loader: int, epoch: int, history: ShardingHistory) -> int:
+        """Returns the index of the first sharding of this epoch that this worker reads.
+
+        An epoch is resharded whenever a worker is lost. A restarted worker continues with the sharding that its dead
+        predecessor had reached.
+        """
+        epoch_id = self._run_state.data_positions[2 * self._rank]
+        for sharding in range(history.latest_sharding_id, history.first_sharding_id, -1):
+            if epoch_id == make_epoch_id(loader, epoch, sharding):
+                return sharding
+        return history.first_sharding_id if history.has_shard(self._rank) else history.latest_sharding_id
+
+    def _ranks_sharing_epoch(self, *, include_leaving: bool) -> tuple[int, ...]:
+        """Returns the workers that share a new epoch. ``include_leaving``: include workers that were asked to leave the
+        run.
+
+        A worker whose script has ended still gets a shard, which nobody reads. Without this, the division would depend
+        on which script ends first.
+        """
+        run_state = self._run_state
+        return tuple(
+            worker
+            for worker in range(run_state.rank_limit)
+            if (worker == self._rank and include_leaving)
+            or (
+                not (run_state.joining[worker] or run_state.permanently_lost[worker])
+                and (not run_state.leaving[worker] or (include_leaving and run_state.worker_state[worker] != EXITED))
+            )
+        )
+
+    def _default_assignment(self) -> ShardAssignment | None:
+        """Computes this worker's shard without asking the other workers, as for an evaluation."""
+        return (
+            ShardingHistory(0, 0, self._ranks_sharing_epoch(include_leaving=True), {}).shard_assignment(self._rank, 0)
+            if self.is_data_shared
+            else None
+        )

@@ -1,0 +1,86 @@
+"""Uses the snapshots of other workers' variables: for a worker that is new, and in place of workers that are gone."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from paceline.core.epochs.stored_variables import VariableSnapshotCalls
+from paceline.core.epochs.variable_saver import OutermostLoaderLoop
+from paceline.core.variables import value_nodes
+from paceline.core.variables.loop_positions import (
+    find_per_epoch_variables,
+    for_loop_target_variables,
+    restore_loop_positions,
+)
+from paceline.core.variables.restore_report import ALL_VARIABLES_LABEL, RestoreReport, changed_variable_names
+from paceline.core.variables.saved_variables import SavedVariables
+from paceline.core.variables.stack_frames import user_scopes_on_stack
+from paceline.core.variables.variable_changes import VariableTracker
+from paceline.errors import format_names
+
+
+def load_snapshot(calls: VariableSnapshotCalls, rank: int) -> SavedVariables | None:
+    with suppress(msgspec.DecodeError, RecursionError):
+        return msgspec.msgpack.decode(calls.load_variables(rank), type=SavedVariables)
+    return None
+
+
+class PeerVariables:
+    """Call each method while the script waits for a batch."""
+
+    def __init__(self, calls: VariableSnapshotCalls, variables: VariableTracker, report: RestoreReport) -> None:
+        self._variable_calls, self._variable_tracker, self._restore_report = calls, variables, report
+
+    def copy_from_peer(self, loader: int) -> str:
+        """Gives this worker the values of another one, without its generators and the sums of its epoch. Returns what
+        was copied from whom; "" if nothing."""
+        peer = self._variable_calls.wait_for_peer_snapshot(loader)
+        if peer is None or (saved := load_snapshot(self._variable_calls, peer)) is None:
+            self._restore_report.add_unrestored(
+                [ALL_VARIABLES_LABEL], "no snapshot of them was saved", suggests_keep=False
+            )
+            return ""
+        scopes = user_scopes_on_stack()
+        epoch_paths, positions = (
+            find_per_epoch_variables(scopes, saved.loop_positions)
+            if saved.num_batches
+            else (set(), saved.loop_positions)
+        )
+        changes = [change for change in saved.changes if change.path[:2] not in epoch_paths]
+        changes = [change for change in changes if not value_nodes.contains_kind(change.value, value_nodes.RNG)]
+        self._restore_report.add_failures(self._variable_tracker.apply_changes(changes, reset_other_changes=False))
+        restore_loop_positions(scopes, positions, is_within_epoch=False)
+        return f"{format_names(changed_variable_names(changes))} from worker {peer}" if changes else ""
+
+    def report_lost_accumulators(self, loop: OutermostLoaderLoop, first_rank: int) -> None:
+        """Names what the workers from ``first_rank`` on, which a resumed run lacks, had added up in this epoch."""
+        rank, scopes = first_rank, user_scopes_on_stack()
+        while (saved := load_snapshot(self._variable_calls, rank)) is not None:
+            if saved.loop_id == loop.key and saved.num_batches:
+                epoch_paths, targets = (
+                    find_per_epoch_variables(scopes, saved.loop_positions)[0],
+                    for_loop_target_variables(scopes),
+                )
+                epoch_changes = [
+                    change for change in saved.changes if change.path[:2] in epoch_paths or not epoch_paths
+                ]
+                names = changed_variable_names(change for change in epoch_changes if change.path[:2] not in targets)
+                self._restore_report.add_unrestored(
+                    names, "the workers that are gone had values of their own", suggests_keep=False
+                )
+            rank += 1
+
+    def inherit_from_worker_0(self) -> None:
+        """Copies what only the lost worker 0 had, since it was changed under ``if run.is_main:``."""
+        if (saved := load_snapshot(self._variable_calls, 0)) is not None:
+            local_paths = {
+                change.path[:2]
+                for change in self._variable_tracker.collect_changes(self._variable_tracker.current_view(), 0)
+            }
+            epoch_paths, _ = find_per_epoch_variables(user_scopes_on_stack(), saved.loop_positions)
+            changes = [change for change in saved.changes if change.path[:2] not in local_paths | epoch_paths]
+            self._restore_report.add_failures(self._variable_tracker.apply_changes(changes, reset_other_changes=False))
+            reason = "copied from the last snapshot of worker 0, which is lost"
+            self._restore_report.add_unrestored(changed_variable_names(changes), reason, suggests_keep=False)

@@ -1,0 +1,269 @@
+"""Records a script's counters before each training batch, so that a restarted worker can restore them.
+
+A restarted script runs each finished epoch with only one batch, so everything that it counts per batch is too low. The
+record restores the step counts of learning-rate schedulers and the numbers given to ``run.keep``. The script's other
+variables have snapshots of their own (``script_variables.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from weakref import ref
+
+import msgspec
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.core.checkpoint.schedulers import SchedulerReplayer, replayable_schedulers
+from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.epochs.data_position import num_trained_batches
+from paceline.core.epochs.fast_forward import FastForward
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.memory.run_state import RunState
+from paceline.core.memory.worker_records import MAX_RECORD_BYTES
+from paceline.core.params import optimizers
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.worker_progress import WorkerProgress
+
+CounterValue = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss
+
+
+class CounterRecord(msgspec.Struct, array_like=True):
+    num_finished_epochs: int = -1  # number of epochs that the run had finished
+    data_position: tuple[int, int] = (0, 0)  # (ID of the epoch, number of batches read, including the upcoming one)
+    scheduler_steps: list[int] = []  # number of steps that each learning-rate scheduler has taken
+    scheduler_step_rates: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
+    user_values: dict[str, CounterValue] = {}
+    # Only in checkpoints of version 0.2.0: the name of a script's variable -> (its first value, its current value).
+    legacy_variables: dict[str, tuple[CounterValue, CounterValue]] = {}
+
+
+def epochs_finished_at_last_batch(run_state: RunState, worker: int) -> int:
+    """Returns how many epochs the run had finished when ``worker`` got its last batch; -1 before its first."""
+    encoded = run_state.worker_records.read(worker)
+    return msgspec.msgpack.decode(encoded, type=CounterRecord).num_finished_epochs if encoded else -1
+
+
+class ScriptCounters:
+    def __init__(
+        self,
+        context: ProcessContext,
+        dist_optimizers: Sequence[DistOptimizer],
+        progress: WorkerProgress,
+        fast_forward: FastForward,
+        script_state: ScriptState,
+    ) -> None:
+        self._context, self._dist_optimizers, self._progress, self._script_state = (
+            context,
+            dist_optimizers,
+            progress,
+            script_state,
+        )
+        # The replaced process's last record; None once this process trains.
+        self._replaced_process_record: CounterRecord | None = None
+        is_replacement = (
+            not fast_forward.has_joined and not fast_forward.is_added_worker and fast_forward.resume_checkpoint is None
+        )
+        if is_replacement and (encoded := context.run_state.worker_records.read(context.rank)):
+            self._replaced_process_record = msgspec.msgpack.decode(encoded, type=CounterRecord)
+            fast_forward.last_started_epoch_id = self._replaced_process_record.data_position[0]
+        self._fast_forward = fast_forward
+        self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
+        self._scheduler_replayers: list[SchedulerReplayer] | None = None
+        self._scheduler_refs: list[ref[LRScheduler]] = []
+        # (finished epochs, number of optimizers) at the last search for the script's schedulers
+        self._scheduler_cache_key: tuple[int, int] | None = None
+        self._scheduler_steps_per_step: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
+        # At the last optimizer step: (this worker's steps, finished epochs, step count of each scheduler).
+        self._counts_at_last_step = 0, -1, list[int]()
+
+    def load_legacy_record(self, saved: str) -> None:
+        """Restores the variables that the user has moved into ``run.keep`` since version 0.2.0 saved this record in a
+        checkpoint."""
+        record = msgspec.msgpack.decode(bytes.fromhex(saved), type=CounterRecord)
+        new = {name.rpartition(".")[2]: now for name, (_, now) in record.legacy_variables.items()}
+        self._script_state.kept_values.load_state_dict(
+            {name: now for name, now in new.items() if name not in record.user_values}
+        )
+
+    # --- while the script trains ---
+
+    def write_counter_record(self, position: tuple[int, int] = (0, 0)) -> None:
+        """Writes the script's counters to shared memory, before each training batch and when no batch is left.
+        ``position``: (ID of the epoch, number of batches read).
+        """
+        user_values = {
+            name: value for name, value in self._script_state.kept_values.state_dict().items() if _is_recordable(value)
+        }
+        record, self._replaced_process_record = (
+            CounterRecord(
+                self._progress.num_finished_epochs,
+                position,
+                self._count_scheduler_steps(),
+                self._scheduler_steps_per_step,
+                user_values,
+            ),
+            None,
+        )
+        encoded = msgspec.msgpack.encode(record)
+        if len(encoded) > MAX_RECORD_BYTES:  # only if the script has hundreds of variables or schedulers
+            shorter = (
+                CounterRecord(
+                    record.num_finished_epochs, position, record.scheduler_steps, record.scheduler_step_rates
+                ),
+                CounterRecord(record.num_finished_epochs, position),
+            )
+            encoded = next(
+                candidate for candidate in map(msgspec.msgpack.encode, shorter) if len(candidate) <= MAX_RECORD_BYTES
+            )
+        self._context.run_state.worker_records.write(self._context.rank, encoded)
+
+    def _count_scheduler_steps(self) -> list[int]:
+        counts = [scheduler.last_epoch for scheduler in self._top_level_schedulers()]
+        steps, epochs, previous_counts = self._counts_at_last_step
+        if len(self._scheduler_steps_per_step) != len(counts):  # the script has created or dropped a scheduler
+            self._scheduler_steps_per_step = []
+        if self._progress.num_worker_steps > steps:
+            # Measure only within one epoch, since some schedulers also step at the end of each epoch.
+            if epochs == self._progress.num_finished_epochs and len(previous_counts) == len(counts):
+                self._scheduler_steps_per_step = [now - then for now, then in zip(counts, previous_counts, strict=True)]
+            self._counts_at_last_step = self._progress.num_worker_steps, self._progress.num_finished_epochs, counts
+        elif epochs != self._progress.num_finished_epochs:
+            self._counts_at_last_step = steps, self._progress.num_finished_epochs, counts
+        return counts
+
+    def _top_level_schedulers(self) -> list[LRScheduler]:
+        cache_key = self._progress.num_finished_epochs, len(self._dist_optimizers)
+        if cache_key != self._scheduler_cache_key:
+            self._scheduler_cache_key = cache_key
+            self._scheduler_refs = [
+                ref(scheduler)
+                for scheduler in replayable_schedulers(self._script_state.find_schedulers(self._dist_optimizers))
+            ]
+        return [scheduler for reference in self._scheduler_refs if (scheduler := reference()) is not None]
+
+    # --- after a restart ---
+
+    def save_hyperparams_after_replay(self) -> None:
+        self._hyperparams_after_replay = self._current_hyperparameters()
+
+    def _current_hyperparameters(self) -> object:
+        return [dist_optimizer.hyperparameters for dist_optimizer in self._dist_optimizers]
+
+    def restore(self, load: Callable[[], None] | None) -> None:
+        """Restores the script's state after a restart.
+
+        Calls ``load``, which copies another worker's state. Then resets the per-batch counters to the values of the
+        replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
+        died at once.
+        """
+        record = self._replaced_process_record
+        if record is None:
+            (load or self._load_last_hyperparameters)()
+            return
+        # Only on the first call: by later calls, a dummy batch has changed the schedulers.
+        if self._scheduler_replayers is None:
+            self._scheduler_replayers = [
+                SchedulerReplayer(scheduler)
+                for scheduler in replayable_schedulers(self._script_state.find_schedulers(self._dist_optimizers))
+            ]
+        (load or self._load_last_hyperparameters)()
+        # With ``--batches-per-step``, schedulers follow the run's step count instead; ``advance_to_run_step`` sets
+        # them.
+        counts = [] if self._context.job.batches_per_step else self._target_scheduler_steps(record)
+        for replay, steps in zip(reversed(self._scheduler_replayers), reversed(counts), strict=False):
+            replay.seek_to_step(steps)
+        # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
+        # than its own. Then restore only those that still have their initial value.
+        is_latest, values = (
+            load is None or record.num_finished_epochs == self._progress.num_finished_epochs,
+            self._script_state.kept_values,
+        )
+        values.load_state_dict(
+            {name: value for name, value in record.user_values.items() if is_latest or values.has_initial_value(name)}
+        )
+
+    def advance_to_run_step(self, position: tuple[int, int], load: Callable[[], None] | None) -> bool:
+        """With ``--batches-per-step``, brings the script's state up to the run's step at data position ``position``.
+
+        ``load`` copies the state from another worker. If ``load`` is None, advances the schedulers to the step counts
+        that the workers have recorded. Returns False if these records are not enough to restore the schedulers.
+        """
+        run_state, schedulers, values = (
+            self._context.run_state,
+            self._top_level_schedulers(),
+            self._script_state.kept_values,
+        )
+        encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
+        records = [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
+        records = [record for record in records if len(record.scheduler_steps) == len(schedulers)]
+        self._scheduler_steps_per_step = next(
+            (record.scheduler_step_rates for record in records if record.scheduler_step_rates), []
+        )
+        if load is not None:
+            local_values = values.state_dict()
+            load()
+            values.load_state_dict(
+                {name: value for name, value in local_values.items() if values.has_initial_value(name)}
+            )
+            return True
+        if not self._progress.step_number:
+            return True
+        if not schedulers and position[1] > 1:  # at an epoch's start, the script may have set newer hyper-parameters
+            self._load_worker_hyperparameters(
+                max(range(run_state.rank_limit), key=self._dist_optimizers[0].memory.last_pushed_step.__getitem__)
+            )
+        for index, scheduler in enumerate(schedulers):
+            rate = self._scheduler_steps_per_step[index] if self._scheduler_steps_per_step else 0
+            counts = [
+                record.scheduler_steps[index] + rate * (record.data_position not in (position, (0, 0)))
+                for record in records
+            ]
+            # Suppresses torch's warning that ``scheduler.step()`` was called before ``optimizer.step()``.
+            scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+            for _ in range(max(counts, default=0) - scheduler.last_epoch):
+                scheduler.step()
+        is_known = bool(self._scheduler_steps_per_step) or any(record.data_position == position for record in records)
+        return self._script_state.is_script_on_this_host and (is_known or not schedulers)
+
+    def _target_scheduler_steps(self, record: CounterRecord) -> list[int]:
+        """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
+        counts as trained on, because the record was written before the batch.
+        """
+        rank, (epoch, batches) = self._context.rank, record.data_position
+        is_trained = epoch != 0 and num_trained_batches(self._context.run_state.data_positions, rank, epoch) >= batches
+        return [
+            steps + rate * is_trained
+            for steps, rate in zip(
+                record.scheduler_steps, record.scheduler_step_rates or [0] * len(record.scheduler_steps), strict=True
+            )
+        ]
+
+    def _load_last_hyperparameters(self) -> None:
+        """Restores the hyper-parameters of this worker's last step, unless the script has just set newer ones for an
+        epoch that has had no step yet.
+        """
+        is_set = (
+            self._hyperparams_after_replay not in (None, self._current_hyperparameters())
+            and not self._fast_forward.had_stepped_in_next_epoch
+        )
+        # With that option, ``advance_to_run_step`` restores them.
+        if not is_set and not self._context.job.batches_per_step:
+            self._load_worker_hyperparameters(self._context.rank)
+
+    def _load_worker_hyperparameters(self, worker: int) -> None:
+        """Loads the hyper-parameters of ``worker``'s last step from shared memory into this script's optimizers."""
+        for dist_optimizer in self._dist_optimizers:
+            data = (
+                dist_optimizer.memory.worker_slots[worker].hyperparameters
+                if dist_optimizer.global_optimizer is dist_optimizer.optimizer
+                else b""
+            )
+            groups = optimizers.decode_hyperparameters(data) if data else []
+            if len(groups) == len(dist_optimizer.optimizer.param_groups):
+                dist_optimizer.load_hyperparameters(groups)
+
+
+def _is_recordable(value: object) -> bool:
+    """True for values that can be recorded: None, a bool, a 64-bit int, or a float other than NaN."""
+    kind = type(value)
+    return value == value if kind is float else value is None or (kind in (bool, int) and abs(value) < 2**63)  # type: ignore[arg-type]

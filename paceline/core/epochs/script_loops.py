@@ -1,0 +1,360 @@
+"""Follows a script's loops over its wrapped loaders, and does the work that needs the script's models and gradients.
+
+    script --> core/data/loader_iterator.py --> ScriptLoops --> EpochTracker: which batches the worker reads, and where
+    it waits
+
+``EpochTracker`` (``epoch_tracker.py``) is in the same process. For a worker on another host it is in the worker's
+proxy, and gets the same calls as messages.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import torch
+from torch import nn
+
+from paceline.core.data.indexed_batches import BatchClaimSource
+from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, LoopRestorer
+from paceline.core.data.prefetch_tracker import PrefetchTracker
+from paceline.core.epochs.script_variables import ScriptVariables
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.process.script_signals import call_deferred_handlers
+from paceline.core.steps.sample_weights import gradient_versions
+from paceline.core.variables.stack_frames import is_in_next_without_stop_handler
+from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.sharding import ShardAssignment
+
+
+class LoopState(Protocol):
+    """The run's state that controls a worker's loops. A remote worker sees the values of its latest reply."""
+
+    @property
+    def finished(self) -> bool: ...
+
+    @property
+    def is_checkpoint_due(self) -> bool:
+        """True if the worker must save its part of a checkpoint before its next step."""
+
+    @property
+    def needs_restore(self) -> bool:
+        """True if the state of the script's schedulers must be restored before the next batch."""
+
+    @property
+    def may_drop_gradients(self) -> bool:
+        """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
+
+    def epoch(self, loader: int) -> int: ...
+
+    def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
+
+    def was_gradient_applied(self, loader: int) -> bool | None: ...
+
+    def leases(self, loader: int) -> LeaseSource | None: ...
+
+
+class EpochBatchClaims(BatchClaimSource, Protocol):
+    """Gives a loop the batches that this worker claims with ``--batches-per-step``. ``StepBatchClaims``
+    (``core/worker/step_claims.py``) documents the methods.
+    """
+
+    stepped: bool
+
+    def start_epoch(self) -> None: ...
+
+    def end_epoch(self) -> None: ...
+
+
+class ScriptLoopTracker:
+    """Receives the wrapped loaders' calls in the script's process (``LoaderHooks`` of
+    ``core/data/loader_iterator.py``).
+
+    ``dist_optimizers``: the wrapped optimizers. ``batch_claim_source``: claims batches with ``--batches-per-step``,
+    otherwise None. ``before_batch``: called before the script gets a batch.
+    """
+
+    def __init__(
+        self,
+        loop_calls: LoopCalls,
+        loop_state: LoopState,
+        dist_optimizers: Sequence[DistOptimizerBase],
+        step_claims: EpochBatchClaims | None,
+        before_batch: Callable[[], None],
+    ) -> None:
+        self._loop_calls, self._loop_state, self._dist_optimizers = loop_calls, loop_state, dist_optimizers
+        self._step_claims, self._before_batch_callback = step_claims, before_batch
+        self._in_training_mode_by_loader: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
+        self.models: list[nn.Module] = []
+        self.script_variables: ScriptVariables | None = None  # None if the script's variables are not saved
+        # Called when a restarted script may have done so.
+        self.after_fast_forward_callback: Callable[[], object] = lambda: None
+        self.before_loop_callback: Callable[[], None] = lambda: None
+        self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
+        self.prefetch_tracker = PrefetchTracker(
+            self._gradient_change_count, loop_calls.report_prefetched_samples, self._is_nested_loop
+        )
+        self.has_iterated_loader = False  # True once the script has iterated over a wrapped loader
+        self.num_batches_yielded = 0  # how many batches the script has got, of all loaders
+        self.has_dummy_batch = False  # True while the script computes on a dummy batch
+        self._active_loaders: set[int] = set()  # loaders that the script is iterating over
+        self._loaders_with_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
+        self._loaders_stepped_in_last_loop: set[int] = set()  # loaders in whose last loop the script has stepped
+        # The loader that gave the last batch, and whether that batch was real.
+        self._last_loader, self._last_batch_is_real = -1, True
+        # The optimizers whose next step is on a dummy batch that the script has prefetched from a loop that is over.
+        self._optimizers_on_dummy_batch = set[int]()
+        # Loaders of which the script has taken two dummy batches before it used one.
+        self._prefetching_loaders = set[int]()
+        self._batches_to_skip_by_loader: dict[int, int] = {}
+        self._is_leased_by_loader: dict[int, bool] = {}
+        self._unapplied_batches_by_loader: defaultdict[int, BatchRetryBuffer] = defaultdict(BatchRetryBuffer)
+        self._num_prefetched_by_loader: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
+        # Loader -> version counter of the gradients when its loop began.
+        self._grad_version_at_loop_start: dict[int, int] = {}
+        # (version counter of the gradients, their last fingerprint).
+        self._grad_version_cache: tuple[int, object] = (0, None)
+
+    @property
+    def finished(self) -> bool:
+        return self._loop_state.finished
+
+    @property
+    def is_on_dummy_batch(self) -> bool:
+        """True while the script computes on a dummy batch, including in a finished epoch that it only replays."""
+        return self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader in self._active_loaders)
+
+    @property
+    def is_replaying_batches(self) -> bool:
+        """True while a restarted script replays the batches after its snapshot, up to an evaluation after the last."""
+        return self.script_variables is not None and self.script_variables.is_replay_output_muted
+
+    def current_epoch(self, loader: int) -> int:
+        return self._loop_state.epoch(loader)
+
+    def shard_assignment(self, loader: int) -> ShardAssignment | None:
+        return self._loop_state.shard_assignment(loader)
+
+    def pop_was_gradient_applied(self, loader: int) -> bool | None:
+        return self._loop_state.was_gradient_applied(loader)
+
+    def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
+        return self._unapplied_batches_by_loader[loader] if self._loop_state.may_drop_gradients else None
+
+    def start_loop(self, loader: int, length: int | None) -> bool:
+        self.has_iterated_loader = True
+        self.before_loop_callback()
+        self._optimizers_on_dummy_batch = set()
+        is_training = torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
+        version = self._grad_version_at_loop_start[loader] = self._gradient_change_count()
+        if self.script_variables is not None:
+            self.script_variables.record_starting_loop(loader, self.current_epoch)
+        is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
+        is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
+            self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version)
+        )
+        # If this worker has just joined the run, it has cleared a dummy batch's gradients.
+        self._ignore_gradient_change()
+        self._in_training_mode_by_loader[loader] = is_training
+        if self._step_claims is not None and self._is_leased_by_loader[loader]:
+            self._step_claims.start_epoch()
+        self._loaders_with_batch.discard(loader)
+        self._loaders_stepped_in_last_loop.discard(loader)
+        self._last_loader, self._last_batch_is_real = loader, is_real
+        self._active_loaders.add(loader)
+        if self.script_variables is not None:
+            if not self.has_trained:
+                self.script_variables.reset_initial_values()  # what the script sets before it trains, it sets again
+            rereads = not (self._is_leased_by_loader[loader] or self._loop_state.may_drop_gradients)
+            self._batches_to_skip_by_loader[loader] = self.script_variables.begin_loop(
+                loader,
+                self.current_epoch(loader),
+                self._batches_to_skip_by_loader[loader],
+                is_real=is_real,
+                is_training=is_training,
+                rereads=rereads,
+            )
+        self.after_fast_forward_callback()
+        return is_real
+
+    def variable_restorer(self, loader: int) -> LoopRestorer | None:
+        return (
+            self.script_variables.restorer
+            if self.script_variables is not None and self.script_variables.is_outer_loader(loader)
+            else None
+        )
+
+    def num_batches_to_skip(self, loader: int) -> int:
+        return self._batches_to_skip_by_loader[loader]
+
+    def lease_client(self, loader: int) -> LeaseSource | None:
+        return (
+            self._loop_state.leases(loader) if self._is_leased_by_loader[loader] and self._step_claims is None else None
+        )
+
+    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
+        return self._step_claims if self._is_leased_by_loader[loader] else None
+
+    def stepped_in_last_loop(self, loader: int) -> bool:
+        return loader in self._loaders_stepped_in_last_loop
+
+    def was_last_loop_evaluation(self, loader: int) -> bool:
+        return not self._in_training_mode_by_loader.get(loader, True)
+
+    def before_first_fetch(self) -> None:
+        if self._loop_state.needs_restore:
+            self._loop_calls.before_first_fetch()
+
+    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
+        self._loop_calls.report_data_fingerprint(loader, fingerprint)
+
+    def on_batch_fetched(self, loader: int) -> None:
+        self._loaders_with_batch.add(loader)
+        if self.script_variables is None or not self.script_variables.is_rereading_for_replay(loader):
+            self._loop_calls.on_batch_fetched(loader)
+
+    def on_batch_started(self, loader: int, samples: int) -> None:
+        self._before_batch_callback()
+        if self.script_variables is not None:
+            self.script_variables.record_batch_start(loader)
+        self.after_fast_forward_callback()
+        self._last_loader, self._last_batch_is_real = loader, True
+        self.num_batches_yielded += 1
+        self._loop_calls.on_batch(loader, samples)
+
+    def on_step_boundary(self, loader: int) -> None:
+        call_deferred_handlers()
+        if self.script_variables is not None and (self._step_claims is None or self._step_claims.stepped):
+            self.script_variables.save_snapshot_if_due(loader)
+        # A checkpoint within an evaluation would have the script's variables of an earlier batch.
+        is_within = self.script_variables is not None and self.script_variables.is_loop_within_training_batch(loader)
+        self._loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
+
+    def needs_dummy_batch(self, loader: int) -> bool:
+        self.has_dummy_batch = loader not in self._loaders_with_batch and self._loop_calls.needs_dummy_batch(loader)
+        return self.has_dummy_batch
+
+    def needs_full_dummy_epoch(self, loader: int, num_yielded: int) -> bool:
+        if num_yielded == 1 and self._has_no_gradient_yet(loader):
+            self._prefetching_loaders.add(loader)
+        return not self.finished and is_in_next_without_stop_handler()
+
+    def wait_for_more_batches(self, loader: int) -> bool:
+        has_more = self._loop_calls.wait_for_more_batches(loader)
+        self._batches_to_skip_by_loader[loader] = 0  # batches taken over from other workers are never skipped
+        return has_more
+
+    def end_loop(self, loader: int) -> None:
+        self.has_trained |= self._in_training_mode_by_loader[loader]
+        self._report_loop_end(loader, self._loop_calls.end_loop, exited_early=False)
+
+    def on_loop_break(self, loader: int) -> None:
+        self._report_loop_end(loader, self._loop_calls.on_loop_break, exited_early=True)
+
+    def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, exited_early: bool) -> None:
+        if self.script_variables is not None:
+            self.script_variables.end_loop(loader, exited_early=exited_early)
+        try:
+            report(loader, self._close_loop(loader, exited_early=exited_early))
+        finally:
+            if self.script_variables is not None:
+                self.script_variables.forget_finished_loop(loader)
+        self.after_fast_forward_callback()
+
+    def _has_no_gradient_yet(self, loader: int) -> bool:
+        """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
+        is_untouched = (
+            loader not in self._loaders_stepped_in_last_loop
+            and self._gradient_change_count() == self._grad_version_at_loop_start[loader]
+        )
+        return is_untouched and self._in_training_mode_by_loader[loader]
+
+    def _close_loop(self, loader: int, *, exited_early: bool) -> int:
+        """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
+        gradient, its batches are not queued to be read again.
+        """
+        self._active_loaders.discard(loader)
+        had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
+        if (
+            had_dummy
+            and not exited_early
+            and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader))
+        ):
+            self._optimizers_on_dummy_batch = set(range(len(self._dist_optimizers)))
+        if (
+            self._step_claims is not None
+            and self._in_training_mode_by_loader[loader]
+            and not self._active_loaders & self._loaders_stepped_in_last_loop
+        ):
+            self._step_claims.end_epoch()
+        if self.has_dummy_batch:
+            self.has_dummy_batch = False
+            self.discard_gradients()
+        version = self._gradient_change_count()
+        if version == self._grad_version_at_loop_start[loader]:
+            self._unapplied_batches_by_loader[loader].drop_if_untrained()
+        return version
+
+    # --- outside of loops ---
+
+    def before_step(self) -> None:
+        """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
+        call_deferred_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
+        self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
+        if not self._last_batch_is_real:
+            self._gradient_change_count()  # notices a dummy batch's gradients before the script clears them
+        self.prefetch_tracker.detect_prefetch()
+        for loader in self._grad_version_at_loop_start:
+            if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != self._num_prefetched_by_loader.get(
+                loader, 0
+            ):
+                self._num_prefetched_by_loader[loader] = num_prefetched
+                self._loop_calls.report_prefetched_batches(loader, num_prefetched)
+        if self.script_variables is not None:
+            self.script_variables.before_step(prefetches=any(self._num_prefetched_by_loader.values()))
+        if not self.has_trained:
+            self.has_trained = True
+            self.after_fast_forward_callback()
+
+    def should_skip_step(self, index: int, *, consume: bool = False) -> bool:
+        """True if the next step of optimizer ``index`` is on a replayed batch, or on a prefetched dummy batch."""
+        is_dummy = index in self._optimizers_on_dummy_batch and not self.finished
+        if is_dummy and consume:
+            self._optimizers_on_dummy_batch.remove(index)
+            self._dist_optimizers[index].clear_gradients()
+        return is_dummy or (self.script_variables is not None and self.script_variables.is_replaying)
+
+    def end_open_loops(self) -> None:
+        """Ends the loops that are still open. Called when the script has ended."""
+        self.prefetch_tracker.end_deferred_epochs()
+        if self.script_variables is not None:
+            self.script_variables.finish()
+        self._loop_calls.on_script_end(self._gradient_change_count())
+
+    def discard_gradients(self) -> None:
+        """Clears gradients that must not be applied: those of a dummy batch, or of outdated parameters."""
+        for dist_optimizer in self._dist_optimizers:
+            dist_optimizer.clear_gradients()
+        self._ignore_gradient_change()
+
+    def _ignore_gradient_change(self) -> None:
+        """Keeps the gradients' version counter unchanged after paceline itself has cleared gradients. Otherwise an
+        evaluation would look like training.
+        """
+        self._grad_version_cache = (self._grad_version_cache[0], self._gradient_ids_and_versions())
+
+    def _is_nested_loop(self, loader: int) -> bool:
+        return bool(self._active_loaders - {loader})
+
+    def _gradient_change_count(self) -> int:
+        """Returns a number that changes whenever ``backward()`` has added to a gradient."""
+        versions = self._gradient_ids_and_versions()
+        if versions != self._grad_version_cache[1]:
+            self._grad_version_cache = (self._grad_version_cache[0] + 1, versions)
+        return self._grad_version_cache[0]
+
+    def _gradient_ids_and_versions(self) -> object:
+        return gradient_versions(
+            [p for dist_optimizer in self._dist_optimizers for p in dist_optimizer.params_and_embedding_rows]
+        )

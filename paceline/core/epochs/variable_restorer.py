@@ -1,0 +1,209 @@
+"""Gives a restarted script its variables back, in the loop in which they were saved.
+
+The script then replays the batches that it had trained on after the snapshot, with steps that have no effect. So what
+it counts with each batch is exact. docs/design/variables.md has the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import ExitStack
+from itertools import zip_longest
+from typing import Any
+
+from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.checkpoint.single_worker_state import SingleWorkerState
+from paceline.core.data.batch_copies import try_copy_batch
+from paceline.core.epochs.variable_saver import OutermostLoaderLoop
+from paceline.core.variables import value_nodes
+from paceline.core.variables.loop_positions import library_name_running_loop, restore_loop_positions
+from paceline.core.variables.restore_report import RestoreReport, changed_variable_names, format_variable_path
+from paceline.core.variables.rng_states import global_rngs, set_rng_state
+from paceline.core.variables.saved_variables import SavedVariables, source_checksum
+from paceline.core.variables.stack_frames import user_scopes_on_stack
+from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
+
+OUTDATED_SNAPSHOT_REASON = "restored from another batch than the one at which training continues"
+
+
+class VariableRestorer:
+    """Restores ``saved`` in ``loop``. Implements ``LoopRestorer`` (``core/data/loader_iterator.py``).
+
+    ``missed``: how many batches to replay. ``rereads_batches``: True if the loader begins with just these; otherwise
+    its first batch is repeated. ``muted()`` returns a context in which the script's steps have no effect.
+    """
+
+    def __init__(
+        self,
+        saved: SavedVariables,
+        loop: OutermostLoaderLoop,
+        variables: VariableTracker,
+        script_state: ScriptState,
+        report: RestoreReport,
+        *,
+        missed: int,
+        rereads: bool,
+        muted: Callable[[], ExitStack],
+    ) -> None:
+        self._snapshot, self._loop, self._variable_tracker, self._script_state = saved, loop, variables, script_state
+        self._restore_report, self._num_batches_since_snapshot, self.rereads_batches, self._enter_muted_replay = (
+            report,
+            missed,
+            rereads,
+            muted,
+        )
+        self.num_batches_to_replay = missed
+        self.num_batches_before_restart = 0  # how many batches of this loop the script's variables have seen
+        # The global generators' states before training; empty if they must stay as they are.
+        self.initial_rng_states: list[bytes] = []
+        self.kept_state: SingleWorkerState | None = None  # set if that state comes from the snapshot, too
+        self._are_values_restored = self.is_restored = False
+        self._values_before_loader_read: DescribedVariables | None = None
+        self._values_before_replay: DescribedVariables = {}
+        # Set if the script gets a dummy batch with its restored values.
+        self._values_before_dummy_batch: DescribedVariables | None = None
+        self._mute_context: ExitStack | None = None
+
+    def restore_or_record_at_start(self) -> None:
+        """Called before the loader reads anything."""
+        if self._snapshot.num_batches:
+            self._values_before_loader_read = self._variable_tracker.current_view().describe_live_variables()
+        else:
+            self.restore()
+
+    def restore_variables(self) -> None:
+        if self._are_values_restored:
+            return
+        self._are_values_restored, variables, spared = True, self._variable_tracker, list[VariablePath]()
+        # The loader has begun its epoch anew, as a sampler that shuffles does.
+        if self._values_before_loader_read is not None:
+            spared = [
+                path
+                for path, _, _ in diff_variables(
+                    self._values_before_loader_read, variables.current_view().describe_live_variables()
+                )
+            ]
+        self._values_before_loader_read = None
+        self._restore_report.add_failures(
+            variables.apply_changes(self._applicable_changes(), reset_other_changes=True, spared=spared)
+        )
+        if self.initial_rng_states:
+            states = zip_longest(self._snapshot.rng_states, self.initial_rng_states)
+            for generator, (state, initial) in zip(global_rngs(), states, strict=False):
+                set_rng_state(generator, state or initial)
+
+    def _applicable_changes(self) -> list[VariableChange]:
+        """Leaves out the changes that the user has overruled by editing the script."""
+        saved, scopes = self._snapshot, user_scopes_on_stack()
+        if saved.source_checksum == source_checksum(scopes.values()):
+            return saved.changes
+        applicable, new_in_keep = [], self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}
+        for change in saved.changes:
+            initial = self._variable_tracker.initial_value(change.path)
+            if change.path[-1] in new_in_keep and not isinstance(change.value, ValueNode):
+                self._script_state.kept_values.load_state_dict({str(change.path[-1]): change.value})
+            if (
+                isinstance(change.initial, ValueNode)
+                or isinstance(initial, ValueNode)
+                or value_nodes.are_equal(initial, change.initial)
+            ):
+                applicable.append(change)
+            else:
+                reason = f"begins with {initial!r:.40} in the edited script, so its saved value is not used"
+                self._restore_report.add_unrestored([format_variable_path(change.path)], reason, suggests_keep=False)
+        return applicable
+
+    def restore(self, *, can_read_loops: bool = True) -> None:
+        self.restore_variables()
+        self.is_restored = True
+        if self.kept_state is not None:
+            lost = self.kept_state.load(
+                self._snapshot.kept_state or {}, with_settings=not self._num_batches_since_snapshot
+            )
+            self._restore_report.add_unrestored(lost, "not in the snapshot, and no other worker is left to copy from")
+        self.num_batches_before_restart = self._loop.num_batches = self._snapshot.num_batches
+        if can_read_loops:
+            scopes, is_within = (
+                user_scopes_on_stack(),
+                self._loop.is_real_training and self.num_batches_before_restart > 0,
+            )
+            loops = restore_loop_positions(scopes, self._snapshot.loop_positions, is_within_epoch=is_within)
+            self._restore_report.add_unrestored(loops, "has other numbers", suggests_keep=False)
+            if library := library_name_running_loop(scopes):
+                self._restore_report.add_unrestored(
+                    [f"what {library} counts"], "only the script's own variables are restored", suggests_keep=False
+                )
+
+    def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
+        if not self.is_restored:
+            if is_dummy and not self.num_batches_to_replay:
+                # ``finish_restore_at_loop_end`` restores them after the dummy batch.
+                self._are_values_restored, self._values_before_loader_read = False, None
+                return False
+            self.restore()
+        if not self.num_batches_to_replay:
+            self._values_before_dummy_batch = (
+                self._variable_tracker.current_view().describe_live_variables(in_body=True) if is_dummy else None
+            )
+            return False
+        if self._mute_context is None:
+            self._values_before_replay = self._variable_tracker.current_view().describe_live_variables(in_body=True)
+            self._mute_context = self._enter_muted_replay()
+        for _ in range(1 if self.rereads_batches else self.num_batches_to_replay):
+            self.num_batches_before_restart = self._loop.num_batches = self.num_batches_before_restart + 1
+            self.num_batches_to_replay -= 1
+            yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
+        if not self.num_batches_to_replay:
+            self._unmute_and_report_changes()
+        return is_dummy or self.rereads_batches
+
+    def finish_restore_at_loop_end(self, *, exited_early: bool) -> None:
+        """Called when the loop ends. ``exited_early``: by ``break`` or an exception."""
+        if not self.is_restored:
+            self.restore(can_read_loops=not exited_early)
+        self._unmute_and_report_changes()
+        if self._values_before_dummy_batch is not None:
+            changed = diff_variables(
+                self._values_before_dummy_batch,
+                self._variable_tracker.current_view().describe_live_variables(in_body=True),
+            )
+            reason = "changed by a dummy batch, as the other workers had trained on the whole epoch"
+            self._restore_report.add_unrestored(
+                [format_variable_path(path) for path, _, _ in changed], reason, suggests_keep=False
+            )
+        if self.num_batches_to_replay:
+            self.num_batches_to_replay = 0
+            self._restore_report.add_unrestored(
+                changed_variable_names(self._snapshot.changes), OUTDATED_SNAPSHOT_REASON
+            )
+
+    def _unmute_and_report_changes(self) -> None:
+        if self._mute_context is None:
+            return
+        muted, self._mute_context = self._mute_context, None
+        replayed = {} if self.kept_state is None else self.kept_state.encode_components()
+        muted.close()
+        count = self._num_batches_since_snapshot - self.num_batches_to_replay
+        changed = diff_variables(
+            self._values_before_replay, self._variable_tracker.current_view().describe_live_variables(in_body=True)
+        )
+        names = [
+            format_variable_path(path) for path, old, new in changed if not self._is_weight_independent(old, new, count)
+        ]
+        if self.kept_state is not None:
+            names += self.kept_state.changed_component_names(self.kept_state.encode_components(), replayed)
+            self.kept_state.load(replayed, with_settings=False)
+        cause = "newer weights" if self.rereads_batches else "newer weights and other data"
+        self._restore_report.add_unrestored(
+            names, f"the last batches before the interruption were computed again, with {cause}"
+        )
+        self._values_before_replay = {}
+
+    def _is_weight_independent(self, old: DescribedValue, new: DescribedValue, count: int) -> bool:
+        """True for a change that cannot depend on the weights: that of a counter of batches, or of a generator."""
+        if isinstance(new, ValueNode):
+            return new.kind == value_nodes.IGNORED or (
+                self.rereads_batches and new.kind in (value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
+            )
+        return self.rereads_batches and type(old) is int and type(new) is int and abs(new - old) == count

@@ -1,0 +1,104 @@
+"""The part of a wrapped optimizer that is the same for workers on the coordinator's host and on others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import nn, optim
+from torch.utils.hooks import RemovableHandle
+
+from paceline.config import Job
+from paceline.core.exchange.local_sgd import InnerOptimizer
+from paceline.core.exchange.optimizer_spec import build_optimizer_spec
+from paceline.core.exchange.replica import ParameterReplica
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
+from paceline.paces import Pace
+
+
+class DistOptimizerBase:
+    """Base class of a wrapped optimizer, with its parameters, hyper-parameters and local steps.
+
+    Subclasses send gradients and receive parameters: ``DistOptimizer`` through shared memory, ``RemoteOptimizer`` over
+    the network, for a worker on another host.
+    """
+
+    replica: ParameterReplica
+
+    def __init__(
+        self,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        sparse_param_ids: set[int],
+        job: Job,
+        pace: Pace,
+        *,
+        backend: str = "",
+    ) -> None:
+        """Describes the optimizer for the other workers. Raises ConfigError if it is not supported.
+
+        ``names`` maps ``id(parameter)`` to its name. ``sparse_param_ids`` has the ids of parameters with sparse
+        gradients. ``backend`` is "nccl" or "gloo" if a process group averages the gradients.
+        """
+        self.optimizer = optimizer
+        self.parameters: list[nn.Parameter] = [parameter for _, parameter in trainable_parameters(optimizer)]
+        active_rows = [p for group in optimizer.param_groups for p in group["params"] if is_active_rows_weight(p)]
+        # The parameters, plus the local stand-ins for embedding tables that are kept on servers.
+        self.params_and_embedding_rows = self.parameters + active_rows
+        self.spec, self.global_optimizer = build_optimizer_spec(
+            optimizer, names, sparse_param_ids, job, pace, backend=backend
+        )
+        # Takes local optimizer steps; None if every gradient is sent at once.
+        self.inner_optimizer: InnerOptimizer | None = None
+        self._state_dict_hook_handle: RemovableHandle | None = None
+
+    @property
+    def original_step_caller(self) -> Any:
+        """The object that calls the original ``optimizer.step`` on this worker's own parameters. None if the optimizer
+        updates only the parameters in shared memory."""
+        return self.inner_optimizer
+
+    @property
+    def has_shared_optimizer_state(self) -> bool:
+        """False at ``--pace local``, where each worker's optimizer has a state of its own."""
+        return self.global_optimizer is self.optimizer
+
+    def remove_hooks(self) -> None:
+        """Removes the ``state_dict`` hook. Called when the optimizer is wrapped again because it has more
+        parameters."""
+        if self._state_dict_hook_handle is not None:
+            self._state_dict_hook_handle.remove()
+
+    def _install_state_dict_hook(self, copy_state: Callable[[], None]) -> None:
+        """From now on, all workers share the optimizer's state. ``copy_state`` copies it to ``optimizer.state`` before
+        the script reads ``optimizer.state_dict()``. Does nothing if the worker takes local steps."""
+        if self.has_shared_optimizer_state and self.inner_optimizer is None:
+            self.optimizer.state.clear()
+            self._state_dict_hook_handle = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
+
+    def clear_gradients(self) -> None:
+        for parameter in self.params_and_embedding_rows:
+            parameter.grad = None
+
+    # --- for checkpoints ---
+
+    @property
+    def hyperparameters(self) -> list[optimizers.ParamGroup]:
+        return optimizers.get_hyperparameters(self.optimizer)
+
+    def load_hyperparameters(self, groups: Sequence[optimizers.ParamGroup]) -> None:
+        optimizers.load_hyperparameters(self.optimizer, groups)
+
+    def local_state(self) -> dict[int, dict[str, Any]]:
+        """Returns the state of this worker's own optimizer, by parameter index. Empty without local steps."""
+        if self.inner_optimizer is None:
+            return {}
+        state = self.optimizer.state
+        return {index: dict(state[p]) for index, p in enumerate(self.parameters) if p in state}
+
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
+        if self.inner_optimizer is not None:
+            optimizers.load_optimizer_state(
+                self.optimizer, ((self.parameters[index], param_state) for index, param_state in state.items())
+            )

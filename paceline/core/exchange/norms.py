@@ -1,0 +1,41 @@
+"""Norms of gradients and parameters, also of sparse ones, and whether their values are finite."""
+
+from __future__ import annotations
+
+import cmath
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+
+def dense_or_sparse_values(gradient: Any) -> torch.Tensor:
+    values: torch.Tensor = gradient._values() if gradient.is_sparse else gradient
+    return values.detach()
+
+
+def per_tensor_norms(tensors: Sequence[torch.Tensor], norm_type: float) -> torch.Tensor:
+    """Returns each tensor's norm. The tensors may have several dtypes and devices."""
+    with torch.no_grad():
+        norms: Sequence[torch.Tensor] = torch._foreach_norm(list(tensors), norm_type)
+    if len({(norm.device, norm.dtype) for norm in norms}) > 1:
+        norms = [norm.to(norms[0].device, torch.float64) for norm in norms]
+    return torch.stack(list(norms)).to(torch.float64)
+
+
+def total_norm(tensors: Sequence[torch.Tensor], norm_type: float) -> float:
+    """Returns the norm of all values. Waits for the device."""
+    nonempty = [tensor for tensor in tensors if tensor.numel()]  # an empty tensor has no largest value
+    return float(torch.linalg.vector_norm(per_tensor_norms(nonempty, norm_type), norm_type)) if nonempty else 0.0
+
+
+def is_finite(values: torch.Tensor) -> bool:
+    """True if all values are finite. Computes their sum first, since a finite sum is enough."""
+    if not (values.is_floating_point() or values.is_complex()):
+        return True
+    sum_dtype = torch.float32 if values.dtype in (torch.float16, torch.bfloat16) else None
+    return cmath.isfinite(values.sum(dtype=sum_dtype).item()) or bool(torch.isfinite(values).all())
+
+
+def densify(value: Any) -> Any:
+    return value.to_dense() if isinstance(value, torch.Tensor) and value.is_sparse else value

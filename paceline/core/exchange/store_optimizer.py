@@ -1,0 +1,21 @@
+"""Shares the tensors of a ``run.store``, which the script reads and updates when it wants."""
+
+from __future__ import annotations
+
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+
+
+class StoreOptimizer(DistOptimizer):
+    """The tensors of a ``run.store``, kept in the run's shared memory. Implements the protocol ``SharedTensors``."""
+
+    def push(self) -> None:
+        self.wait_until_applied()
+        self.replica.write_gradients()
+        self.replica.write_hyperparameters(self.global_optimizer)
+        self._async_synchronizer.push_nowait()
+
+    def pull(self, index: int) -> None:
+        self.refresh_parameters()  # copies all tensors of the store, not only the requested one
+
+    def wait_until_applied(self) -> None:
+        self._async_synchronizer.await_last_push_applied()

@@ -1,0 +1,73 @@
+"""Connects the launcher to the servers that hold a run's embedding rows, once a worker has started them."""
+
+from __future__ import annotations
+
+import importlib
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from queue import SimpleQueue
+
+from paceline.config import Job
+from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
+from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.embedding_manifest import EmbeddingServerHandle
+from paceline.core.process.entrypoint import EMBEDDINGS_DIRECTORY, EMBEDDINGS_SAVED_FILE
+from paceline.errors import format_warning
+from paceline.protocol import messages
+
+# Imported by name, to avoid a circular import.
+_SERVER_MANAGER_MODULE = "paceline.extensions.embeddings.servers.embedding_hosts"
+
+
+class EmbeddingServerMonitor:
+    """Collects warnings and failures from the servers that hold embedding rows. ``resume_path``: path of the checkpoint
+    that the run continues from, or "".
+    """
+
+    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
+        self._checkpoint_writer, self._resume_checkpoint_path = (
+            checkpoint_writer,
+            Path(resume_path) if resume_path else None,
+        )
+        self._server_manager: EmbeddingServerHandle | None = None
+        self._pending_warnings_and_failures = SimpleQueue[messages.UserNotice | messages.ProcessFailed]()
+
+    def register_embedding_tables(self, payload: bytes) -> None:
+        if self._server_manager is None:
+            self._server_manager = self._checkpoint_writer.embedding_servers = importlib.import_module(
+                _SERVER_MANAGER_MODULE
+            ).EmbeddingHostMonitor(self._resume_checkpoint_path, self._pending_warnings_and_failures.put)
+        self._server_manager.register_tables(payload)
+
+    def __iter__(self) -> Iterator[messages.UserNotice | messages.ProcessFailed]:
+        """Yields the embedding servers' warnings and fatal errors that have arrived since the last call."""
+        while not self._pending_warnings_and_failures.empty():
+            yield self._pending_warnings_and_failures.get()
+
+    def close(self) -> None:
+        if self._server_manager is not None:
+            self._server_manager.close()
+
+
+def unsaved_embeddings_warning(job: Job, directory: Path, trained_s: float) -> str:
+    """Returns a warning if a run that is done has trained rows on embedding servers, and nothing has saved them.
+    Returns "" otherwise, and for a run that was too short for a checkpoint."""
+    has_unsaved = (directory / EMBEDDINGS_DIRECTORY).is_dir() and not (
+        directory / EMBEDDINGS_DIRECTORY / EMBEDDINGS_SAVED_FILE
+    ).exists()
+    if not has_unsaved or job.leave is not None or job.keeps_checkpoints:
+        return ""
+    what, call = "the script has not saved the rows of its paceline.Embedding", "paceline.export_model(model, path)"
+    if CheckpointStore(directory).list_checkpoint_paths():
+        return format_warning(
+            f"{what}, so the run keeps its last checkpoint",
+            why=f"the rows of later steps are lost; to have them, end the script with {call}",
+            fix=shlex.join(["paceline", "embeddings", str(directory), "--output", "model.safetensors"]),
+        )
+    return (
+        format_warning(f"{what}, so they are lost", fix=f"end the script with {call}")
+        if trained_s >= FIRST_SAVE_DELAY_S
+        else ""
+    )

@@ -1,0 +1,318 @@
+"""Runs a forked process: a worker, a parameter server, or a process of another data owner (a "party")."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import errno
+import importlib
+import io
+import multiprocessing.process
+import multiprocessing.spawn
+import multiprocessing.util
+import os
+import signal
+import socket
+import sys
+import threading
+import traceback
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
+import torch
+
+from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
+from paceline.core.data.seeds import seed_all
+from paceline.core.exchange.parameter_server import run_parameter_server
+from paceline.core.launcher.emergency_checkpoint import checkpoint_after_error
+from paceline.core.memory.channel import Channel, ChannelClosedError
+from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.process import main_module, table_scalings
+from paceline.core.process import process_context as contexts
+from paceline.core.process.gpu_assignment import assign_gpu
+from paceline.core.process.loader_processes import shield_loaders_from_sigterm
+from paceline.core.process.process_config import ProcessConfig
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.script_signals import SigtermHandler, patch_signal_to_defer_handlers
+from paceline.core.process.snapshot_reads import install_snapshot_reads
+from paceline.core.process.user_traceback import format_user_traceback
+from paceline.core.variables.script_files import install_file_tracker
+from paceline.core.worker.file_write_tracker import install_file_write_guards
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.script_errors import explain_failure
+from paceline.core.worker.worker import Worker
+from paceline.errors import PacelineError
+from paceline.protocol import messages
+from paceline.system.prctl import die_with_parent, set_process_name
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+    from paceline.core.process.standard_input import SharedStdin  # imports fcntl, which Windows lacks
+
+
+@dataclass(frozen=True)
+class ForkArguments:
+    """The arguments of a forked process.
+
+    ``encoded_config``: ``config``, encoded as msgpack. ``descriptors``: file descriptors of the socket to the launcher,
+    the shared run state and the log. ``payload_fd``: file descriptor of the pickled function to run, or of the pipe
+    that reports which remote processes connect.
+    """
+
+    context: ProcessContext
+    config: ProcessConfig
+    encoded_config: bytes
+    descriptors: tuple[int, ...]
+    payload_fd: int | None
+
+
+def main(
+    role: str, rank: int, encoded_config: bytes, descriptors: tuple[int, ...], parent_pid: int, stdin: SharedStdin
+) -> NoReturn:
+    """Runs a forked worker or server, then exits. ``descriptors``: the files that ``ForkArguments`` lists."""
+    status, original_exit = 1, os._exit
+    try:
+        die_with_parent(parent_pid)
+        _redirect_output_to_log(descriptors[2])
+        config = msgspec.msgpack.decode(encoded_config, type=ProcessConfig)
+        set_process_name(f"paceline:{role[0]}{rank}", config.command)
+        torch.set_num_threads(config.num_threads)
+        context = ProcessContext.from_config(
+            config, role, rank, Channel(socket.socket(fileno=descriptors[0])), descriptors[1]
+        )
+        run_state = context.run_state
+        if role == "worker" and role not in config.role_overrides:
+            # Undoes SIG_IGN, inherited by the fork.
+            signal.signal(signal.SIGTERM, SigtermHandler(lambda: run_state.is_interrupted))
+        if role != "party":
+            run_state.register_process(rank if role == "worker" else run_state.max_workers + rank)
+        contexts.current_context = context
+        table_scalings.set_saved_scalings(config.scalings)
+        stdin.install_in_worker(rank, lambda: run_state.is_interrupted, partial(_warn_waiting_for_stdin, context))
+        payload_fd = descriptors[3] if len(descriptors) > 3 else None
+        status = _run_and_report_errors(ForkArguments(context, config, encoded_config, descriptors[:3], payload_fd))
+    except BaseException:  # noqa: BLE001  the outermost line
+        traceback.print_exc()
+    finally:
+        with contextlib.suppress(BaseException):  # ignores a closed pipe
+            sys.stdout.flush()
+            sys.stderr.flush()
+        original_exit(status)
+
+
+def _run_worker_or_server(forked: ForkArguments) -> None:
+    context = forked.context
+    install_snapshot_reads(
+        forked.config.file_snapshot,
+        context.directory,
+        context.display_name,
+        lambda text: context.channel.send(messages.UserNotice(text)),
+    )
+    role = forked.config.role_overrides.get(context.role)
+    if role is not None:
+        module, _, name = role.function.partition(":")
+        getattr(importlib.import_module(module), name)(forked)
+    elif context.role == "server":
+        use_worker_sys_path(forked.config)
+        run_parameter_server(context)
+    else:
+        _run_worker_script(forked)
+
+
+def _run_worker_script(forked: ForkArguments) -> None:
+    context, config = forked.context, forked.config
+    seed_all(context.job.seed)  # so scripts without seeds start with the same model on all workers
+    _make_os_exit_notify_launcher(context)
+    assign_gpu(context.rank * context.job.stages, config.script, config.args)
+    install_file_write_guards(context)
+    install_file_tracker(context)
+    patch_signal_to_defer_handlers()
+    shield_loaders_from_sigterm()
+    if context.rank == 0:
+        warn_if_script_never_wraps(config.file_snapshot, lambda text: context.channel.send(messages.UserNotice(text)))
+    try:
+        run_user_program(forked)
+    except SystemExit as exit_request:
+        if exit_request.code not in (None, 0):
+            if isinstance(exit_request.code, str):
+                sys.stderr.write(exit_request.code + "\n")
+            _checkpoint_after_error(exit_request)
+            report_script_error_exit(context, exit_request.code)
+            raise
+    run_exit_handlers()
+    _report_script_finished(context)
+
+
+def run_user_program(forked: ForkArguments) -> None:
+    """Runs the user's script or function. If the script forks, the child process exits here instead of returning, since
+    only the worker itself may report the script's end.
+    """
+    config, worker_pid = forked.config, os.getpid()
+    try:
+        if config.main_module_data is not None:
+            assert forked.payload_fd is not None
+            _call_launched_function(forked.context.rank, config.main_module_data, forked.payload_fd)
+        else:
+            main_module.run_as_main(config.script, config.args)
+    finally:
+        if os.getpid() != worker_pid:
+            _exit_child_forked_by_script(sys.exception())
+
+
+def _exit_child_forked_by_script(error: BaseException | None) -> NoReturn:
+    """Ends a process that the script has forked, with the exit status that Python would give it."""
+    code = error.code if isinstance(error, SystemExit) else None if error is None else 1
+    try:
+        if error is not None and not isinstance(error, SystemExit):
+            traceback.print_exception(error)
+        elif code is not None and not isinstance(code, int):
+            sys.stderr.write(f"{code}\n")
+        children = {child for child in multiprocessing.process._children if child._parent_pid == os.getpid()}  # type: ignore[attr-defined]
+        # Keep only this fork's own children, or its exit handlers would end the worker's child processes.
+        multiprocessing.process._children = children  # type: ignore[attr-defined]
+        run_exit_handlers()
+        sys.stdout.flush()
+    finally:
+        os._exit(0 if code is None else code & 0xFF if isinstance(code, int) else 1)
+
+
+def report_script_error_exit(context: ProcessContext, code: object) -> None:
+    """Reports to the launcher that the script has exited with an error code."""
+    what = f"worker {context.rank}: the script exited with {code!r}"
+    status = code & 0xFF if isinstance(code, int) else 1  # the exit status that ``python`` would have
+    context.channel.send(messages.ProcessFailed("ScriptError", what, exit_code=status))
+
+
+def _make_os_exit_notify_launcher(context: ProcessContext) -> None:
+    """Makes ``os._exit`` report the script's end to the launcher, which would otherwise see a crash. Some scripts call
+    ``os._exit`` because their threads hang."""
+    original_exit, worker_pid = os._exit, os.getpid()
+
+    def report_and_exit(status: int) -> NoReturn:
+        if os.getpid() == worker_pid and threading.current_thread() is threading.main_thread():
+            with contextlib.suppress(RunAbortedError, ChannelClosedError):
+                report_script_error_exit(context, status) if status else _report_script_finished(context)
+        original_exit(status)
+
+    os._exit = report_and_exit
+
+
+def use_worker_sys_path(config: ProcessConfig) -> None:
+    """Sets ``sys.path`` as workers have it, so that a parameter server can import the script's optimizer class."""
+    if config.main_module_data is not None:
+        sys.path[:] = config.main_module_data["sys_path"]
+    else:
+        sys.path.insert(0, main_module.script_import_directory(config.script))
+
+
+def _report_script_finished(context: ProcessContext) -> None:
+    """Reports to the launcher that the script has ended, even if the script never called ``paceline.init``."""
+    (contexts.current_worker or LocalRuntime(context)).finish()
+
+
+def _call_launched_function(rank: int, main: dict[str, Any], payload_fd: int) -> None:
+    """Imports the user's main module, then calls the function that the user has passed to ``paceline.launch``."""
+    from multiprocessing.reduction import ForkingPickler
+
+    contexts.is_importing_main = True
+    multiprocessing.spawn.prepare(main)
+    contexts.is_importing_main = False
+    # Unpickling is safe: only the launching program and its child processes have the file ``payload_fd``
+    # (docs/design/links-and-security.md). os.pread does not move the file position, which all workers share.
+    function, args = ForkingPickler.loads(os.pread(payload_fd, os.fstat(payload_fd).st_size, 0))
+    function(rank, *args)
+
+
+def run_exit_handlers() -> None:
+    """Joins threads and child processes and runs atexit functions, as Python does after a script."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    multiprocessing.util._exit_function()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+
+
+def _run_and_report_errors(forked: ForkArguments) -> int:
+    """Runs the code of this process's role. Reports an error to the launcher. Returns the process's exit status."""
+    context = forked.context
+    try:
+        _run_worker_or_server(forked)
+        return 0
+    except (RunAbortedError, ChannelClosedError):
+        _flush_metrics()
+        return 75
+    except KeyboardInterrupt:
+        with contextlib.suppress(ChannelClosedError):
+            context.channel.send(messages.TrainingEnded(messages.INTERRUPTED))
+            _report_script_finished(context)
+        run_exit_handlers()
+        return 0
+    except SystemExit:
+        return 1
+    except PacelineError as error:
+        failure = messages.ProcessFailed.from_error(error)
+    except BaseException as error:  # noqa: BLE001  the outermost line of the user's script
+        text = format_user_traceback(error)
+        # Takes the line with the error's type and message. A SyntaxError has indented source lines before that line.
+        line = next(line for line in "".join(traceback.format_exception_only(error)).splitlines() if line[:1] != " ")
+        failure = messages.ProcessFailed("ScriptError", f"{context.display_name} raised {line}", traceback=text)
+        if (runtime := _get_local_runtime()) is not None:
+            failure = explain_failure(failure, runtime)
+        _checkpoint_after_error(error)
+    _flush_metrics()
+    with contextlib.suppress(ChannelClosedError):
+        context.channel.send(failure)
+    return 1
+
+
+def _checkpoint_after_error(error: BaseException) -> None:
+    if (runtime := _get_local_runtime()) is not None:
+        checkpoint_after_error(error, runtime)
+
+
+def _get_local_runtime() -> LocalRuntime | None:
+    """Returns the object that runs this worker's steps and epochs. Returns None until the script calls
+    ``paceline.init``, or if that object is in another process.
+    """
+    runtime = contexts.current_worker.runtime if isinstance(contexts.current_worker, Worker) else None
+    return runtime if isinstance(runtime, LocalRuntime) else None
+
+
+def _flush_metrics() -> None:
+    """Sends the metrics of the worker's last steps to the launcher, even if the launcher has stopped the run."""
+    with contextlib.suppress(RunAbortedError):
+        if contexts.current_worker is not None:
+            contexts.current_worker.flush_metrics()
+
+
+def _warn_waiting_for_stdin(context: ProcessContext) -> None:
+    worker_name = f"worker {context.rank}"
+    log = f"logs/worker-{context.rank}.log"
+    text = f"{worker_name} waits for input from the terminal; its question is at the end of {log}"
+    context.channel.send(messages.UserNotice(text))
+
+
+class DiskFullTolerantLogFile(io.FileIO):
+    """A worker's log file. Drops output while the disk is full, so that a failed ``print`` does not end the script."""
+
+    def write(self, data: ReadableBuffer) -> int:
+        try:
+            return super().write(data)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            return memoryview(data).nbytes
+
+
+def _redirect_output_to_log(log_fd: int) -> None:
+    """Redirects stdout and stderr to the file descriptor ``log``. The old stream objects stay alive in
+    ``sys.__stdout__`` and ``sys.__stderr__``, so they do not close the descriptors.
+    """
+    os.dup2(log_fd, 1)
+    os.dup2(log_fd, 2)
+    for name, descriptor in (("stdout", 1), ("stderr", 2)):
+        old = getattr(sys, name)
+        raw = DiskFullTolerantLogFile(descriptor, "w", closefd=False)
+        new = io.TextIOWrapper(io.BufferedWriter(raw), old.encoding, old.errors, line_buffering=True)
+        setattr(sys, name, new)

@@ -1,0 +1,205 @@
+"""Reports a run to the user: metrics, messages, worker 0's output, and how the run has ended."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shlex
+import time
+import traceback
+from codecs import getincrementaldecoder
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from queue import SimpleQueue
+from typing import IO, Any, TypeAlias
+
+from paceline import config_file, errors, events
+from paceline.config import Job
+from paceline.config_conflicts import balance_conflict
+from paceline.core.advice.straggler_report import straggler_advice
+from paceline.core.epochs import reduce_history
+from paceline.core.launcher.recorder import RunRecorder
+from paceline.core.launcher.resume_progress import last_recorded_step
+from paceline.core.launcher.run_files import replace_or_overwrite
+from paceline.core.process.process_config import ProcessConfig
+from paceline.core.steps.metrics import MetricsMerger
+from paceline.protocol import messages
+from paceline.protocol.gradient_trend import find_unstable_layer
+
+# Role and rank of the process that failed, and its error.
+ProcessFailure: TypeAlias = tuple[str, int, messages.ProcessFailed]
+RecordQueue: TypeAlias = "SimpleQueue[events.Record | None]"  # records to print; None marks the end of the run
+_NORM_HISTORY_LENGTH = 200  # number of recent gradient norm measurements that a new one is compared with
+_MAX_QUEUED_RECORDS = 1000  # worker 0's output is held back while the print queue has more records than this
+
+
+class RunReporter(RunRecorder):
+    """Writes the run's files, and queues records to print. ``documents``: the decoded checkpoint of a resumed run."""
+
+    def __init__(
+        self,
+        job: Job,
+        config: ProcessConfig,
+        directory: Path,
+        argv: Sequence[str],
+        records: RecordQueue,
+        documents: Mapping[str, Any] | None,
+    ) -> None:
+        after, steps = 0, None
+        if documents is not None:
+            after, steps = last_recorded_step(documents["state"], job), documents["state"]["step"]
+            reduce_history.truncate_after_step(directory, steps)
+        super().__init__(job, directory, records.put, argv, resume_step=steps)
+        self._process_config, self._print_queue = config, records
+        self._start_time_s = time.monotonic() - self.elapsed_before_resume_s
+        self.metrics_merger = MetricsMerger(self._start_time_s, last_step=after, steps=steps or 0)
+        self._rank0_log_path = directory / "logs" / "worker-0.log"
+        # Bytes of log already shown.
+        self._rank0_log_start_offset = self._rank0_log_path.stat().st_size if self._rank0_log_path.exists() else 0
+        self._rank0_log_file: IO[bytes] | None = None
+        # Recent gradient norms, by layer.
+        self._recent_gradient_norms: deque[Mapping[str, float | None]] = deque(maxlen=_NORM_HISTORY_LENGTH)
+        self._has_warned_of_full_disk = False
+        self._shown_warnings = set[str]()
+        self._warned_gradient_problems = set[str]()
+        self._utf8_decoder = getincrementaldecoder("utf-8")("replace")
+        self.add_process_to_run_info("front", os.getpid())
+        if steps is not None:
+            self.show_notice("resume", f"continues from the checkpoint of step {steps:,}")
+
+    def elapsed_s(self) -> float:
+        return round(time.monotonic() - self._start_time_s, 6)
+
+    # --- during the run ---
+
+    def show_notice(
+        self, kind: str, text: str, role: str = "", rank: int | None = None, *, ends_run: bool = False
+    ) -> None:
+        self.write(events.Notice(self.elapsed_s(), kind, text, role, rank, ends_run))
+
+    def warn(self, text: str, role: str = "", rank: int | None = None) -> None:
+        self.show_notice("alarm", text, role, rank)
+
+    def warn_once(self, text: str) -> None:
+        if text not in self._shown_warnings:
+            self._shown_warnings.add(text)
+            self.warn(text)
+
+    def add_process_to_run_info(self, role: str, pid: int, rank: int = 0) -> None:
+        self.run_info.processes.append(events.Process(role, rank, pid, platform.node()))
+
+    def save_worker_and_server_counts(self, workers: int, servers: int) -> None:
+        """Writes the new numbers of workers and servers to run.json and config.toml, for ``paceline resume``."""
+        self.run_info.workers, self.run_info.servers = workers, servers
+        self.write_run_info()
+        job = replace(self._job, workers=workers, servers=servers)
+        text = config_file.dump_config(job, self._process_config.script or None, self._process_config.args)
+        with suppress(OSError):
+            replace_or_overwrite(self.directory / "config.toml", text.encode())
+
+    def report_run_started(self) -> None:
+        self._rank0_log_file = self._rank0_log_path.open("rb")
+        self._rank0_log_file.seek(self._rank0_log_start_offset)
+        self.write(events.Started(str(self.directory), list(self.run_info.processes)))
+
+    def report_optimizer_wrapped(self, what: str, size_bytes: int) -> str:
+        """Reports that an optimizer was wrapped, and how much shared memory it uses. Returns the backend that averages
+        its gradients, such as "nccl"; "" if shared memory does."""
+        optimizer, _, rest = what.partition(" over ")
+        parameters, _, suffix = rest.partition(" parameters")
+        backend, reason = suffix.partition(" by ")[2], suffix[2:-1] if suffix.startswith(" (") else ""
+        self.write(events.Wrapped(self.elapsed_s(), int(parameters), size_bytes, optimizer, backend, reason))
+        return backend
+
+    def write_and_show_ready_metrics(self) -> None:
+        """Prints the metrics of the steps that all workers have reported."""
+        for metric in self.metrics_merger.pop_ready_metrics():
+            self.write(metric)
+            if metric.gradients:
+                self._warn_if_gradients_unstable(metric)
+        self.flush()
+        if self.write_error is not None and not self._has_warned_of_full_disk:
+            self._has_warned_of_full_disk = True
+            what = f"metrics and events cannot be written to {self.directory}: {self.write_error.strerror}"
+            why = "training continues; they are kept in memory, and written when that is possible"
+            fix = f"free some space: df -h {shlex.quote(str(self.directory))}"
+            self.warn(errors.format_warning(what, why=why, fix=fix))
+
+    def _warn_if_gradients_unstable(self, metric: events.Metric) -> None:
+        """Warns if a layer's gradient is about to vanish or explode; at most once for each of the two."""
+        self._recent_gradient_norms.append(metric.gradients)
+        problem = find_unstable_layer(self._recent_gradient_norms)
+        if problem is None or problem.kind in self._warned_gradient_problems:
+            return
+        self._warned_gradient_problems.add(problem.kind)
+        what = f"at step {metric.step}, the gradient of layer {problem.layer} is about to {problem.kind}"
+        if problem.kind == "explode":
+            why, fix = f"its norm is {problem.ratio:,.0f} times the usual one", "a lower learning rate, or --clip 1"
+        else:
+            why = f"its norm is {problem.ratio:.1g} times that of the layer with the largest one"
+            fix = "a normalisation layer, a residual connection, or ReLU instead of sigmoid or tanh"
+        self.warn(errors.format_warning(what, why=why, fix=fix))
+
+    def show_new_rank0_output(self, *, is_final: bool = False) -> None:
+        """Shows what worker 0 has printed since the last call, also unfinished lines, such as a progress bar. Does
+        nothing while many metrics and messages wait to be printed, unless this is the ``is_final`` call."""
+        may_show = is_final or self._print_queue.qsize() < _MAX_QUEUED_RECORDS
+        if (
+            self._rank0_log_file is not None
+            and may_show
+            and (text := self._utf8_decoder.decode(self._rank0_log_file.read(), is_final))
+        ):
+            self.write(events.Output(text))
+
+    @property
+    def trained_s(self) -> float:
+        """Seconds since the first batch began; 0 if no step was finished."""
+        return (
+            time.monotonic() - self.metrics_merger.first_step_start_s
+            if self.metrics_merger.first_step_start_s is not None
+            else 0.0
+        )
+
+    # --- the end ---
+
+    def record_launcher_crash(self, error: Exception) -> errors.HostError:
+        """Writes an error of the launcher itself to a log. Returns the error to raise."""
+        what = f"the launcher has failed: {type(error).__name__}: {error}"
+        log = self.directory / "logs" / "launcher.log"
+        with suppress(OSError):
+            log.write_text(traceback.format_exc())
+        with suppress(OSError, ValueError):  # ValueError: the files are closed already
+            self.close("failed", what, errors.HostError.exit_code, 0.0)
+        return errors.HostError(what, fix=f"tail {shlex.quote(str(log))}")
+
+    def report_run_end(self, reason: str, failure: ProcessFailure | None, trained_samples: Iterable[int]) -> None:
+        """Reports the end of the run. ``trained_samples``: how many samples each worker has trained on."""
+        for worker, samples in enumerate(trained_samples):
+            self.metrics_merger.add_unreported_samples(worker, samples)
+        for metric in self.metrics_merger.pop_ready_metrics(include_incomplete=True):
+            self.write(metric)
+        for worker, dropped in sorted(self.metrics_merger.dropped_gradients_by_worker.items()):
+            steps = "1 step" if dropped == 1 else f"{dropped} steps"
+            text = f"worker {worker} was too late for {steps}; its samples were trained on again"
+            self.show_notice("late", text, "worker", worker)
+        if not (self._job.balance or self._job.batches_per_step) and balance_conflict(self._job) is None:
+            option = "PACELINE_BALANCE=1" if self._job.engine == "torchrun" else "--balance"
+            self.straggler_advice = straggler_advice(self.metrics_merger.time_breakdown_by_worker, option)
+        if self._rank0_log_file is not None:
+            self.show_new_rank0_output(is_final=True)
+            self._rank0_log_file.close()
+        first_batch_s = (self.metrics_merger.first_step_start_s or self._start_time_s) - self._start_time_s
+        if failure is None:
+            self.close("done", reason, 0, first_batch_s)
+            return
+        role, rank, failed = failure
+        if failed.traceback:
+            log = self.directory / "logs" / f"{role}-{rank}.log"
+            with suppress(OSError), log.open("a") as file:
+                file.write(failed.traceback)
+        status = "interrupted" if failed.error_class == "Interrupted" else "failed"
+        exit_code = failed.exit_code or errors.error_class_by_name(failed.error_class).exit_code
+        self.close(status, failed.what, exit_code, first_batch_s)

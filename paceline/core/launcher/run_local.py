@@ -1,0 +1,247 @@
+"""Runs a job on this host, for ``paceline run``, ``paceline.launch`` and others.
+
+The launcher runs in a thread (``launcher.py``). The calling thread prints progress, so a stopped terminal does not stop
+the launcher. If this process is killed, the kernel also kills all workers and servers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import TypeAlias
+
+from paceline import config_file, errors, events
+from paceline.config import NEVER, Job
+from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
+from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
+from paceline.core.epochs.data_position import load_trained_batches
+from paceline.core.launcher import resume_progress
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.launcher.job_control import forward_ctrl_z
+from paceline.core.launcher.launcher import Launcher
+from paceline.core.launcher.merge_traces import merge_traces
+from paceline.core.launcher.recorder import create_run_directory
+from paceline.core.launcher.reporter import RecordQueue, RunReporter
+from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_as_host_error
+from paceline.core.memory.channel import Channel
+from paceline.core.memory.run_state import RunState
+from paceline.core.process.entrypoint import (
+    EMBEDDINGS_DIRECTORY,
+    GROUP_FILE_PREFIX,
+    PARTIES_DIRECTORY,
+    SERVERS_DIRECTORY,
+    LaunchedFunction,
+    Script,
+)
+from paceline.core.process.file_snapshot import FileSnapshot, take_file_snapshot
+from paceline.core.process.process_config import ProcessConfig, RoleOverride, encode_job
+from paceline.core.variables import variable_files
+from paceline.protocol import messages
+from paceline.run_lock import lock_run_directory
+from paceline.system import allocator, segment
+from paceline.system.host_limits import usable_cores
+from paceline.system.spawn import python_call_command
+from paceline.system.system_calls import memfd_create
+
+_FORKSERVER_EXIT_TIMEOUT_S = 2.0
+
+
+# Returns the functions that workers or servers run instead of the default ones. The ExitStack is closed after the run.
+RoleOverrideFactory: TypeAlias = Callable[[Job, contextlib.ExitStack], Mapping[str, RoleOverride]]
+
+
+def run_local(
+    job: Job,
+    program: Script | LaunchedFunction,
+    *,
+    watch: Callable[[events.Record], None],
+    argv: Sequence[str] = (),
+    resume: LoadedCheckpoint | None = None,
+    requested_job: Job | None = None,
+    roles: RoleOverrideFactory = lambda job, exit_stack: {},
+    report_fd: int | None = None,
+    directory: Path | None = None,
+    files: FileSnapshot | None = None,
+) -> events.Summary:
+    """Runs ``program`` with ``job.workers`` workers on this host, and blocks until all processes have ended.
+
+    ``resume``: continue from this checkpoint, in the directory of the run that wrote it. ``requested_job``: the job as
+    the user specified it, if ``job`` was adapted to the host. ``watch``: called in this thread with each progress
+    record. ``report_fd``: a pipe that tells the caller which remote processes connect. ``directory``: the run's
+    directory, if the caller has created it. ``files``: the snapshot of the user's files, if the caller has taken it.
+
+    If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the user's
+    traceback.
+    """
+    script, args = ("", ()) if isinstance(program, LaunchedFunction) else (str(program.path), program.args)
+    if not sys.platform.startswith("linux"):
+        fix = shlex.join(["python", script or "SCRIPT", *args])
+        raise errors.HostError(f"several workers need Linux; this is {sys.platform}", fix=fix)
+    if isinstance(program, LaunchedFunction) and job.saves_by_itself:
+        job = replace(job, checkpoint_every=NEVER)  # `paceline resume` starts scripts, not functions
+    directory = directory or (create_run_directory(job) if resume is None else resume.path.parent.parent)
+    records: RecordQueue
+    interrupts, initial_mtime_ns, records = InterruptCounter(), _mtime_ns(job.leave), SimpleQueue()
+    # Ctrl-C stops the workers, and raises nothing here.
+    with interrupts.catch_signals(), contextlib.ExitStack() as exit_stack:
+        with write_errors_as_host_error(directory):
+            exit_stack.enter_context(lock_run_directory(directory))
+            # Directories left by the run that is resumed.
+            for stale_name in (SERVERS_DIRECTORY, PARTIES_DIRECTORY, EMBEDDINGS_DIRECTORY):
+                shutil.rmtree(directory / stale_name, ignore_errors=True)
+            exit_stack.callback(shutil.rmtree, directory / EMBEDDINGS_DIRECTORY, ignore_errors=True)
+            # Else process groups would read addresses of dead workers.
+            for address in directory.glob(f"{GROUP_FILE_PREFIX}*"):
+                address.unlink()
+            resume_progress.rewind_variable_snapshots(directory, resume)
+            (directory / "logs").mkdir(exist_ok=True)
+            # If this run is killed, the old summary would make it look finished.
+            (directory / "summary.json").unlink(missing_ok=True)
+            replace_or_overwrite(
+                directory / "config.toml", config_file.dump_config(requested_job or job, script or None, args).encode()
+            )
+        documents = resume.json_documents if resume is not None else None
+        if documents is not None:
+            documents = documents | {"state": convert_step_counts(job.pace, documents["state"])}
+        config = ProcessConfig(
+            job=encode_job(job),
+            directory=str(directory.resolve()),
+            num_threads=job.threads_at_home(usable_cores(), job.workers),
+            script=script,
+            args=args,
+            main_module_data=program.main_module_data if isinstance(program, LaunchedFunction) else None,
+            resume_checkpoint=str(resume.path.resolve()) if resume is not None else "",
+            trained_batches=load_trained_batches(documents["state"], job) if documents is not None else (),
+            role_overrides=dict(roles(job, exit_stack)),
+            scalings=load_initial_feature_scalings(job.begin_with, documents),
+            file_snapshot=files or take_file_snapshot(program),
+        )
+        payload = _write_pickled_call_to_memfd(program) if isinstance(program, LaunchedFunction) else report_fd
+        if payload is not None:
+            exit_stack.callback(os.close, payload)
+        run_state = RunState.create(job.workers, job.servers, capacity=(job.worker_limit, job.server_limit))
+        exit_stack.callback(os.close, run_state)
+        if documents is not None:
+            resume_progress.restore_run_state(documents["state"], RunState(segment.attach(run_state)), job)
+        forkserver, channel = _start_forkserver(config.num_threads, python_hash_seed(job, resume))
+        exit_stack.callback(_wait_or_kill, forkserver)
+        exit_stack.callback(channel.close)
+        exit_stack.enter_context(forward_ctrl_z(forkserver.pid))
+        with write_errors_as_host_error(directory):
+            # Set up the run's files now, while the process that forks workers is still importing torch.
+            reporter = RunReporter(job, config, directory, argv, records, documents)
+        descriptors = (run_state,) if payload is None else (run_state, payload)
+        launcher = Launcher(config, reporter, forkserver, channel, descriptors, interrupts)
+        failure = _run_launcher_thread(launcher, records, watch)
+    if job.profile:
+        merge_traces(directory)
+    if failure is not None:
+        raise _failure_to_error(failure, interrupts.first_stop_signal_name, directory)
+    if job.leave is not None and _mtime_ns(job.leave) == initial_mtime_ns:
+        raise errors.HostError(
+            f"no worker has written the trained weights to {job.leave}",
+            why="the last worker was killed before it wrote the weights, or run.wrap was called without a model",
+        )
+    shutil.rmtree(directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
+    if not job.keeps_checkpoints:
+        CheckpointStore(directory).delete_all_unless_protected()
+    assert reporter.summary is not None
+    return reporter.summary
+
+
+def _mtime_ns(path: str | None) -> int | None:
+    try:
+        return os.stat(path).st_mtime_ns if path is not None else None
+    except OSError:
+        return None
+
+
+def _run_launcher_thread(
+    launcher: Launcher, records: RecordQueue, watch: Callable[[events.Record], None]
+) -> messages.ProcessFailed | None:
+    """Runs the launcher in a new thread. Meanwhile calls ``watch`` with each progress record in this thread."""
+    with ThreadPoolExecutor(1, "paceline launcher") as executor:
+        future = executor.submit(launcher.run)
+        future.add_done_callback(lambda _: records.put(None))
+        try:
+            while (record := _next_record(records)) is not None:
+                watch(record)
+        except BaseException as error:  # raised by ``watch``, for example because of a closed pipe
+            launcher.request_abort(repr(error))
+            raise
+    return future.result()
+
+
+def _next_record(records: RecordQueue) -> events.Record | None:
+    """Wakes up now and then: Python runs a signal's handler only in this thread, and a signal that arrives just before
+    the wait, or in another thread, does not end the wait."""
+    while True:
+        with contextlib.suppress(Empty):
+            return records.get(timeout=0.25)
+
+
+def _write_pickled_call_to_memfd(program: LaunchedFunction) -> int:
+    """Returns a file descriptor of memory that contains the pickled function and its arguments."""
+    fd = memfd_create("paceline-call")
+    with os.fdopen(os.dup(fd), "wb") as file:
+        file.write(program.pickled_call)
+    return fd
+
+
+def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
+    """Returns the run's PYTHONHASHSEED, which a resumed run keeps. The seed determines the order of strings in a set,
+    and some scripts number labels in that order."""
+    saved = resume.json_documents["state"].get("hash_seed") if resume is not None else None
+    chosen = saved or os.environ.get("PYTHONHASHSEED")
+    return str(job.seed % 2**32) if chosen in (None, "", "random") else str(chosen)
+
+
+def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[bytes], Channel]:
+    """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
+    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+    env = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
+    env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
+    env |= allocator.malloc_environment(os.environ)
+    with child_socket:
+        process = subprocess.Popen(
+            python_call_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
+            pass_fds=(child_socket.fileno(),),
+            stdin=None if sys.__stdin__ is not None else subprocess.DEVNULL,
+            start_new_session=True,
+            env=os.environ | env,
+        )
+    return process, Channel(launcher_socket)
+
+
+def _wait_or_kill(forkserver: subprocess.Popen[bytes]) -> None:
+    try:
+        forkserver.wait(timeout=_FORKSERVER_EXIT_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        forkserver.kill()
+        forkserver.wait()
+
+
+def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str, directory: Path) -> errors.PacelineError:
+    error_class = errors.error_class_by_name(failure.error_class)
+    fix = failure.fix.replace("tail logs/", f"tail {shlex.quote(str(directory))}/logs/")
+    if error_class is errors.Interrupted and stopped_by:
+        return error_class(f"stopped by {stopped_by}", why=failure.why, fix=fix)
+    if error_class is errors.ScriptError:
+        error = errors.ScriptError(failure.what, why=failure.why, fix=fix, traceback=failure.traceback)
+        error.exit_code = failure.exit_code or error.exit_code
+        return error
+    exception = error_class(failure.what, why=failure.why, fix=fix)
+    if isinstance(exception, errors.WorkersLost):
+        exception.stopped_by = stopped_by
+    return exception

@@ -1,0 +1,130 @@
+"""Answers ``paceline scale``: what is going to change, or why the number of workers or servers cannot change."""
+
+from __future__ import annotations
+
+from paceline.config import Job
+from paceline.protocol.coordinator import Coordinator
+from paceline.protocol.messages import ProcessFailed, ScaleRequest, ScaleResponse
+from paceline.system.host_load import count_gpus
+
+
+class ScaleRequestValidator:
+    """Decides on requests to change the number of workers or servers. ``current_epoch``: worker 0's current epoch."""
+
+    def __init__(self, job: Job, coordinator: Coordinator) -> None:
+        self._job, self._coordinator = job, coordinator
+        self.current_epoch = 0
+        # Backend of the process groups that average gradients on the workers' devices, or "".
+        self.process_group_backend = ""
+
+    def describe_or_refuse(self, request: ScaleRequest) -> ScaleResponse:
+        """Returns what the request would change, or why the run refuses the request. Does not carry out the change."""
+        coordinator = self._coordinator
+        if request.workers is None and request.servers is None:
+            servers = (
+                [format_count_with_noun(coordinator.desired_num_servers, "server")]
+                if coordinator.desired_num_servers
+                else []
+            )
+            return ScaleResponse(
+                (
+                    f"the run has "
+                    f"{' and '.join([format_count_with_noun(coordinator.desired_num_workers, 'worker'), *servers])}",
+                )
+            )
+        if refused := self._find_refusal_reason(request):
+            return ScaleResponse.from_failure(refused)
+        workers = _describe_count_change(
+            "worker", coordinator.desired_num_workers, request.workers, *self._join_and_leave_timing_texts()
+        )
+        if (batches := self._job.batches_per_step) and request.workers not in (None, coordinator.desired_num_workers):
+            idle = f"; more than {format_count_with_noun(batches, 'worker')} gain nothing" * (
+                (request.workers or 0) > batches
+            )
+            workers.append(
+                f"each step still has {format_count_with_noun(batches, 'batch', 'es')}, so the result stays the "
+                f"same{idle}"
+            )
+        leave_phrase = "as soon as the other servers have taken over"
+        return ScaleResponse(
+            (
+                *workers,
+                *_describe_count_change(
+                    "server", coordinator.desired_num_servers, request.servers, "as soon as started", leave_phrase
+                ),
+            )
+        )
+
+    def _find_refusal_reason(self, request: ScaleRequest) -> ProcessFailed | None:
+        job, pace, workers, servers = self._job, self._job.pace, request.workers, request.servers
+        what, why = "the number of workers of this run cannot change", ""
+        fix = "press Ctrl-C where the run was started, then: paceline resume"
+        if self._coordinator.is_ending:
+            what, why, fix = "the run is ending", "training is over", "paceline runs list"
+        elif servers is not None and not job.servers:
+            what = "no servers can be added to this run"
+            why, fix = "the run was started without any, so its workers update the parameters", f"{fix} --servers 1"
+        elif servers is not None and servers < 1:
+            what, fix = f"servers is {servers}; it must be 1 or more", "--servers 1"
+        elif servers is not None and job.server_hosts > 1:
+            what = f"the number of servers on {job.server_hosts} machines cannot change while the run is active"
+            why, fix = "each has a part of the parameters that no other process has", f"{fix} --servers {servers}"
+        elif servers is not None and servers > job.server_limit:
+            what = f"servers is {servers}; the run has room for {job.server_limit}"
+            why, fix = f"for more, start it with --max-servers {servers}", f"--servers {job.server_limit}"
+        elif workers is None:
+            return None
+        elif workers < 1:
+            what, fix = f"workers is {workers}; it must be 1 or more", "--workers 1"
+        elif workers < (job.min_workers or 1):
+            what = f"workers is {workers}; the run was started with --min-workers {job.min_workers}"
+            fix = f"--workers {job.min_workers}"
+        elif workers == 1 and job.audit:
+            what, fix = "workers is 1; --audit needs 2 or more", "--workers 2"
+        elif job.engine in ("torchrun", "ssh"):
+            what, fix = "paceline cannot change the number of workers of this run", ""
+            why = "torchrun has started them" if job.engine == "torchrun" else "--hosts has set it"
+        elif job.has_remote_stages:
+            why = f"with layout {job.layout} each worker's parameters are in {job.stages} processes on several machines"
+            fix = f"{fix} --workers {workers}"
+        elif job.stages > 1 and self.process_group_backend and workers > 1:
+            why = f"with layout {job.layout} the gradients of a single worker stay on its GPUs"
+            fix = f"{fix} --workers {workers}"
+        elif self.process_group_backend == "nccl" and workers > (gpus := count_gpus()):
+            why = f"NCCL averages the gradients, and needs a GPU for each worker; this run has {gpus}"
+            fix = f"{fix} --workers {workers}"
+        elif job.data == "served":
+            why = "with --data served, worker 0 reads the data for the workers that were there at the start"
+            fix = f"{fix} --workers {workers}"
+        elif workers > job.worker_limit:
+            what = f"workers is {workers}; the run has room for {job.worker_limit}"
+            why, fix = f"for more, start it with --max-workers {workers}", f"--workers {job.worker_limit}"
+        elif workers < pace.quorum:
+            what, fix = f"workers is {workers}; pace {pace} needs {pace.quorum}", f"--workers {pace.quorum}"
+        else:
+            return None
+        return ProcessFailed("UsageError", what, why, fix)
+
+    def _join_and_leave_timing_texts(self) -> tuple[str, str]:
+        """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
+        if self._job.assign == "lease" or self._job.batches_per_step:
+            return "after catching up with the others", "after the step in progress"
+        shard_phrase = ", with a part of the next epoch" if self._job.data == "shared" else ""
+        return f"after catching up with the others{shard_phrase}", f"at the end of epoch {self.current_epoch}"
+
+
+def _describe_count_change(
+    noun: str, current: int, desired: int | None, join_phrase: str, leave_phrase: str
+) -> list[str]:
+    if desired is None:
+        return []
+    if desired == current:
+        return [f"the run has {format_count_with_noun(desired, noun)}"]
+    first, last = min(current, desired), max(current, desired) - 1
+    names = f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"
+    change = f"joining: {names}, {join_phrase}" if desired > current else f"leaving: {names}, {leave_phrase}"
+    return [f"{format_count_with_noun(desired, noun)} instead of {current}", change]
+
+
+def format_count_with_noun(count: int, noun: str, plural_suffix: str = "s") -> str:
+    return f"{count} {noun}{'' if count == 1 else plural_suffix}"

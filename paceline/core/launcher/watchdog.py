@@ -1,0 +1,273 @@
+"""Detects stuck processes, and workers that all wait for each other.
+
+/proc shows whether a process is active. The shared run state shows whom the process waits for.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+from paceline.core.memory.process_lock import InterProcessLock
+from paceline.core.memory.run_state import AWAITS_PARTY, AWAITS_PEERS, AWAITS_STAGES, COLLECTIVES_LOADER_ID, RunState
+from paceline.events import LongWait
+from paceline.protocol import messages
+from paceline.protocol.sync_steps import EXITED
+from paceline.system.process_stats import ProcessActivity, measure_activity, process_state, stopped_child_name
+
+STOPPED_TIMEOUT_S = 1.0
+IDLE_WARNING_S = 30.0  # how long a process may be idle, while others wait for it, before the user is warned
+_POLL_INTERVAL_S = 10.0  # most seconds between two checks of a process's CPU time and I/O
+_MEDIAN_STEP_FACTOR, _LONGEST_STEP_FACTOR = 20.0, 2.0
+_MIN_STOP_TIMEOUT_S = 10.0
+_LONG_WAIT_S = 3.0  # how long workers wait for a process before the progress line names it
+_DEADLOCK_SUSPICION_S, _CONFIRM_TIMEOUT_S = 3.0, 1.0
+ProcessKey = tuple[str, int]  # role and rank of a process
+
+
+@dataclass
+class _IdleProcess:
+    """Tracks a process that has been idle since ``idle_since_s``. ``last_cpu_and_io_reading``: its CPU time and I/O as
+    measured at ``last_poll_s``.
+    """
+
+    pid: int
+    idle_since_s: float
+    last_poll_s: float
+    last_cpu_and_io_reading: ProcessActivity
+
+
+class HangDetector:
+    """Finds stuck processes. Calls ``warn`` to warn the user when a process is idle while other processes wait for it.
+
+    A process is stuck if it has been stopped (SIGSTOP) for a second. A process that others wait for is also stuck if
+      - one of its child processes has been stopped for a second
+      - it and its child processes have not computed, read or written anything for ``hang_timeout_s``
+      - it is a worker that has had the same batch for ``hang_timeout_s``, and for longer than any step takes.
+    """
+
+    def __init__(
+        self,
+        run_state: RunState,
+        hang_timeout_s: float,
+        warn: Callable[[str, str, int], None] = lambda text, role, rank: None,
+        proc: Path = Path("/proc"),
+    ) -> None:
+        self._run_state, self._hang_timeout_s, self._warn_callback, self._procfs_path = (
+            run_state,
+            hang_timeout_s,
+            warn,
+            proc,
+        )
+        self._recent_step_times_s: deque[float] = deque(maxlen=101)  # durations of the last steps of all workers
+        self._value_and_since_by_condition: dict[tuple[ProcessKey, str], tuple[object, float]] = {}
+        self._idle_processes: dict[ProcessKey, _IdleProcess] = {}
+        self._warned_processes: set[tuple[ProcessKey, int]] = set()
+
+    def record_step_times(self, seconds: Iterable[float]) -> None:
+        self._recent_step_times_s.extend(seconds)
+
+    def find_stuck_processes(self, alive: Mapping[ProcessKey, int], now_s: float) -> Iterator[tuple[ProcessKey, str]]:
+        """Yields role and rank of each stuck process, and the reason. ``alive``: (role, rank) -> process ID."""
+        for process_key, pid in alive.items():
+            if process_key[0] == "worker":
+                # The worker itself, if torchrun or Ray started it.
+                pid = self._run_state.externally_started_pids[process_key[1]] or pid
+            if reason := self._stuck_reason(process_key, pid, now_s):
+                for condition in ("stopped", "busy"):
+                    self._value_and_since_by_condition.pop((process_key, condition), None)
+                self._idle_processes.pop(process_key, None)
+                yield process_key, f"(pid {pid}) {reason}"
+
+    def _stuck_reason(self, process_key: ProcessKey, pid: int, now_s: float) -> str:
+        """Returns why this process is stuck, or ""."""
+        kernel_state = process_state(self._procfs_path, pid)
+        if not kernel_state:
+            return ""  # the process has ended, so it is not stuck
+        role, rank = process_key
+        is_awaited = self._is_blocking_others(role, rank)
+        is_sleeping = is_awaited and kernel_state != "R"
+        # A worker may take any time for a batch while no other worker waits for it.
+        is_blocking_worker = role == "worker" and is_awaited and self._run_state.is_blocking_other_workers(rank)
+        batch = self._run_state.current_batch[rank] if is_blocking_worker else 0
+        child = stopped_child_name(self._procfs_path, pid) if is_sleeping and kernel_state != "T" else ""
+        stopped_s = self._unchanged_duration_s(
+            (process_key, "stopped"), (pid, child) if child or kernel_state == "T" else None, now_s
+        )
+        busy_s = self._unchanged_duration_s((process_key, "busy"), (pid, batch) if batch else None, now_s)
+        if stopped_s >= STOPPED_TIMEOUT_S:
+            description = f"has been stopped for {stopped_s:.1f} s"
+            return f"waits for its child process {child}, which {description}" if child else description
+        if not is_sleeping:
+            self._idle_processes.pop(process_key, None)
+        elif idle := self._idle_hang_reason(process_key, pid, now_s):
+            return idle
+        if busy_s >= self._step_timeout_s():
+            return f"has not finished a step for {busy_s:.0f} s while others wait for it"
+        return ""
+
+    def _is_blocking_others(self, role: str, rank: int) -> bool:
+        """True if other processes wait for this process, and this process does not wait for any. Also true for a worker
+        that waits for its pipeline stages, which are child processes of the worker."""
+        if role == "party":
+            return AWAITS_PARTY in self._run_state.wait_reasons
+        member = rank if role == "worker" else self._run_state.max_workers + rank
+        awaits = self._run_state.wait_reasons[member]
+        return awaits == AWAITS_STAGES or (not awaits and self._run_state.is_blocking_other_workers(member))
+
+    def _step_timeout_s(self) -> float:
+        """Returns how many seconds a worker may spend on one batch before it counts as stuck.
+
+        The limit exceeds the longest step so far, because slow steps, such as those that compile, may recur.
+        """
+        median_s = median(self._recent_step_times_s) if self._recent_step_times_s else 0.0
+        return max(
+            self._hang_timeout_s,
+            _MEDIAN_STEP_FACTOR * median_s,
+            _LONGEST_STEP_FACTOR * max(self._run_state.longest_step_ns) / 1e9,
+        )
+
+    @property
+    def graceful_stop_timeout_s(self) -> float:
+        """Seconds that workers may take to finish their step and save a checkpoint after Ctrl-C, before they are
+        killed. Grows with the longest step so far, including the script's work before that step, such as an evaluation.
+        """
+        return max(_MIN_STOP_TIMEOUT_S, _LONGEST_STEP_FACTOR * max(self._run_state.longest_step_ns) / 1e9)
+
+    def _idle_hang_reason(self, process_key: ProcessKey, pid: int, now_s: float) -> str:
+        """Returns why the process is stuck if it has been idle for ``hang_timeout_s``, else "". Warns the user
+        earlier."""
+        idle = self._idle_processes.get(process_key)
+        if idle is None or idle.pid != pid:
+            self._idle_processes[process_key] = _IdleProcess(
+                pid, now_s, now_s, measure_activity(self._procfs_path, pid)
+            )
+            return ""
+        span_s = now_s - idle.last_poll_s
+        if (
+            span_s < min(_POLL_INTERVAL_S, self._hang_timeout_s / 4)
+            and now_s - idle.idle_since_s < self._hang_timeout_s
+        ):
+            return ""
+        observed = measure_activity(self._procfs_path, pid)
+        if observed.was_active_since(idle.last_cpu_and_io_reading, span_s):
+            idle.idle_since_s = now_s
+        idle.last_cpu_and_io_reading, idle.last_poll_s = observed, now_s
+        idle_s = now_s - idle.idle_since_s
+        children = (
+            f", nor have its child processes ({', '.join(sorted(set(observed.child_names)))})"
+            if observed.child_names
+            else ""
+        )
+        description = f"has done nothing for {idle_s:.0f} s while others wait for it{children}"
+        if idle_s >= self._hang_timeout_s:
+            return description
+        if idle_s >= IDLE_WARNING_S and (process_key, pid) not in self._warned_processes:
+            self._warned_processes.add((process_key, pid))
+            role, rank = process_key
+            text = (
+                f"{role} {rank} (pid {pid}) {description}; after {self._hang_timeout_s:g} s it is replaced "
+                f"(--hang-timeout)"
+            )
+            self._warn_callback(text, role, rank)
+        return ""
+
+    def _unchanged_duration_s(self, key: tuple[ProcessKey, str], value: object, now_s: float) -> float:
+        """Returns for how many seconds ``value`` has been unchanged; 0 if it is None. ``key``: the key under which the
+        value is tracked, as (process, name).
+        """
+        observed, since_s = self._value_and_since_by_condition.get(key, (None, now_s))
+        if value is None or observed != value:
+            since_s = now_s
+        self._value_and_since_by_condition[key] = value, since_s
+        return now_s - since_s
+
+
+class LongWaitDetector:
+    """Finds the processes that workers have waited some seconds for, without finishing a step."""
+
+    def __init__(self, run_state: RunState) -> None:
+        self._run_state, self._is_wait_shown = run_state, False
+        self._waiting_since_s, self._last_total_trained_samples = 0.0, 0
+
+    def poll_long_wait(self, alive: Collection[ProcessKey], now_s: float) -> LongWait | None:
+        """Returns what the progress line should say, or None if there is no long wait and none has just ended."""
+        run_state, samples = self._run_state, sum(self._run_state.trained_samples)
+        workers = [rank for role, rank in alive if role == "worker" and run_state.worker_state[rank] != EXITED]
+        awaited = [f"worker {rank}" for rank in sorted(workers) if run_state.is_blocking_other_workers(rank)]
+        servers = sorted(rank for role, rank in alive if role == "server")
+        awaited = awaited or [
+            f"server {rank}" for rank in servers if run_state.is_blocking_other_workers(run_state.max_workers + rank)
+        ]
+        if not awaited or samples != self._last_total_trained_samples:
+            self._waiting_since_s, self._last_total_trained_samples = now_s, samples
+        was_shown, self._is_wait_shown = self._is_wait_shown, now_s >= self._waiting_since_s + _LONG_WAIT_S
+        if self._is_wait_shown:
+            return LongWait(tuple(awaited), now_s - self._waiting_since_s)
+        return LongWait((), 0.0) if was_shown else None
+
+
+class DeadlockCheck:
+    """Detects a deadlock: all workers wait for each other, for example one in ``run.sum`` and another in
+    ``optimizer.step``."""
+
+    def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
+        self._run_state, self._lock = run_state, lock
+        # The time at which all workers began to wait, and the time at which the launcher last asked them to confirm it.
+        self._all_waiting_since_s, self._confirm_wakeup_time_s = math.inf, -math.inf
+        self._call_site_by_rank: dict[int, str] = {}  # worker -> the script line at which it waits
+
+    def record_call_site(self, rank: int, message: messages.AnyMessage) -> None:
+        if isinstance(message, messages.RequestMemory | messages.WorkerBlocked):
+            self._call_site_by_rank[rank] = message.call_site
+
+    def find_deadlock(self, alive: Collection[ProcessKey], now_s: float) -> messages.ProcessFailed | None:
+        """Returns an error if all workers are in a deadlock, else None. Call this method several times a second."""
+        if not self._are_all_waiting(alive):
+            # Ignores the brief wake-up that the launcher's own query causes.
+            if now_s > self._confirm_wakeup_time_s + _CONFIRM_TIMEOUT_S:
+                self._all_waiting_since_s = math.inf
+            return None
+        self._all_waiting_since_s = min(self._all_waiting_since_s, now_s)
+        if now_s < self._all_waiting_since_s + _DEADLOCK_SUSPICION_S:
+            return None
+        if self._confirm_wakeup_time_s < self._all_waiting_since_s:
+            self._confirm_wakeup_time_s = now_s
+            with self._lock:
+                # Each worker checks again whether it must wait, and reports its script's line.
+                self._run_state.request_state_recheck()
+        return self._build_deadlock_error() if now_s > self._confirm_wakeup_time_s + _CONFIRM_TIMEOUT_S else None
+
+    def _are_all_waiting(self, alive: Collection[ProcessKey]) -> bool:
+        run_state = self._run_state
+        workers = [
+            rank
+            for rank in range(run_state.rank_limit)
+            if run_state.worker_state[rank] != EXITED or run_state.joining[rank]
+        ]
+        members = [*workers, *(run_state.max_workers + rank for role, rank in alive if role == "server")]
+        return (
+            # If all workers wait for the launcher's answer, that is no deadlock.
+            any(run_state.wait_state[rank] != COLLECTIVES_LOADER_ID + 1 for rank in workers)
+            and all(("worker", rank) in alive for rank in workers)
+            and all(run_state.wait_reasons[member] == AWAITS_PEERS for member in members)
+        )
+
+    def _build_deadlock_error(self) -> messages.ProcessFailed:
+        run_state, descriptions = self._run_state, []
+        for rank in range(run_state.rank_limit):
+            if run_state.worker_state[rank] != EXITED:
+                descriptions.append(f"worker {rank}: {self._call_site_by_rank.get(rank) or 'on another host'}")
+            elif not (run_state.leaving[rank] or run_state.permanently_lost[rank] or run_state.joining[rank]):
+                descriptions.append(f"worker {rank}: its script has ended")
+        return messages.ProcessFailed(
+            "ConfigError",
+            f"the workers wait for each other. {'; '.join(descriptions)}",
+            "run.sum, run.mean, run.barrier, run.wrap and run.store wait until all workers have called them",
+            "call these functions on all workers, not only if run.is_main; if a loss decides, average the loss first: "
+            "loss = run.mean(loss); do not let a worker's own number of batches decide",
+        )

@@ -1,0 +1,65 @@
+"""Keeps large tensors in files, so that a script can build a model that is larger than the host's memory.
+
+When memory is short, the kernel writes these tensors to the disk.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.system.segment import reserve_and_map_file
+
+_MIN_FILE_BYTES = 1 << 20  # smaller tensors stay in memory
+_IN_FILE_ATTRIBUTE = "_paceline_in_file"
+# The original attribute, in case paceline overrides ``data`` to notice changes.
+_original_data_property: Any = torch.Tensor.data
+
+
+def file_backed_zeros(shape: torch.Size, dtype: torch.dtype) -> Tensor:
+    """Returns a tensor of zeros, in an unnamed file if it is large. Raises HostError."""
+    size = shape.numel() * dtype.itemsize
+    if size < _MIN_FILE_BYTES:
+        return torch.zeros(shape, dtype=dtype)
+    directory = disk_temp_directory()
+    with tempfile.TemporaryFile(dir=directory) as file:
+        memory = reserve_and_map_file(file.fileno(), size, directory)
+        return torch.frombuffer(memory, dtype=dtype).view(shape)
+
+
+def disk_temp_directory() -> str:
+    """Returns the directory for temporary files that may be larger than memory."""
+    # /tmp is in memory on some systems, /var/tmp is not
+    is_usable = os.access("/var/tmp", os.W_OK | os.X_OK)  # a container's root file system may be read-only
+    return "/var/tmp" if is_usable and not os.environ.get("TMPDIR") else tempfile.gettempdir()
+
+
+def move_to_file_if_large(tensor: Tensor) -> Tensor:
+    """Returns the tensor, or a copy in a file if it is large."""
+    return file_backed_zeros(tensor.shape, tensor.dtype).copy_(tensor) if tensor.nbytes >= _MIN_FILE_BYTES else tensor
+
+
+@contextmanager
+def file_backed_parameters() -> Iterator[None]:
+    """Within the ``with`` block, moves each large parameter to a file when a module registers the parameter."""
+    original = nn.Module.register_parameter
+
+    def register(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
+        original(self, name, param)
+        if param is None or hasattr(param, _IN_FILE_ATTRIBUTE) or param.device.type != "cpu":
+            return
+        if param.nbytes >= _MIN_FILE_BYTES and param.is_contiguous():
+            _original_data_property.__set__(param, move_to_file_if_large(param.detach()))
+            setattr(param, _IN_FILE_ATTRIBUTE, True)  # modules with tied weights register a parameter twice
+
+    nn.Module.register_parameter = register  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        nn.Module.register_parameter = original  # type: ignore[method-assign]

@@ -1,0 +1,395 @@
+"""The run state: a small shared memory segment in which each process of a host publishes its state.
+
+Every value is an aligned 8-byte word with one writer, so no reader sees a half-written value. *Members* are the
+workers by rank, then the parameter servers. Each member has a counter, which rises when the member has published a
+change. Other processes sleep until that counter changes. Values with several writers are written under the run's lock.
+
+The segment has room for every worker and server that the run may ever have. Only ranks below ``width`` are in use.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import TypeAlias, TypeVar, cast
+
+from paceline.core.data.load_balancing import BatchSizeTable
+from paceline.core.memory.atomics import atomic_view
+from paceline.core.memory.journal import JOURNAL_WORDS, JournaledArray, UndoJournal
+from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
+from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_shard_owner_words
+from paceline.core.memory.stop_stats import STOP_STATS_WORDS, EarlyStoppingStats
+from paceline.core.memory.worker_records import WorkerRecords, words_needed
+from paceline.protocol.server_group import server_group_size
+from paceline.protocol.sync_steps import EXITED, NEVER_STEP, NOT_WAITING, RESTARTING, Waiting
+from paceline.system import futex, segment
+from paceline.system.host_limits import usable_cores
+
+MAGIC = 0x31304C4341504C43
+MAX_LOADERS = 1024  # many, since some scripts wrap a new DataLoader for every epoch
+# A reserved loader index, whose epoch counter counts collective calls such as run.wrap.
+COLLECTIVES_LOADER_ID = MAX_LOADERS - 1
+# Values of ``RunState.wait_reasons``, which say what a process waits for. In order: other workers or servers, the
+# worker that it serves, its pipeline stages, another data owner's process (vertical federated learning).
+AWAITS_PEERS, AWAITS_SERVED_WORKER, AWAITS_STAGES, AWAITS_PARTY = 1, 2, 3, 4
+_CACHE_LINE_WORDS = 8  # words in a cache line; each member's counter has its own cache line
+_NUM_SPINS = 40
+_ABORT_POLL_INTERVAL_S = 0.5  # a sleeping process checks for an abort at least this often, even if no process wakes it
+
+T = TypeVar("T")
+# Type of a function like ``RunState.report_waiting``: its context manager marks this process as waiting, not as stuck.
+ReportWaiting = Callable[[], AbstractContextManager[None]]
+
+
+class RunAbortedError(BaseException):
+    """The launcher is stopping the run. A BaseException, so that ``except Exception`` in a script does not catch it."""
+
+
+def _shared_int_property(index: int) -> int:
+    """Returns a property that reads and writes the 64-bit integer at index ``index`` of the shared run state."""
+
+    def read(self: RunState) -> int:
+        return self._words[index]
+
+    def write(self: RunState, value: int) -> None:
+        self._words[index] = value
+
+    return cast(int, property(read, write))
+
+
+# a number of 64-bit words, or a function that computes it from (workers, servers)
+_ArraySize: TypeAlias = "int | Callable[[int, int], int]"
+
+
+class _SharedArrayField:
+    """Descriptor for an array of 64-bit integers in ``RunState``. ``is_journaled``: True if writes are journaled, so
+    that they can be undone when the writer dies."""
+
+    def __init__(self, size: _ArraySize, *, is_journaled: bool) -> None:
+        self._size, self._is_journaled = size, is_journaled
+
+    def __set_name__(self, run_state: type[RunState], name: str) -> None:
+        self._name = name
+
+    def __get__(self, run_state: RunState, kind: type[RunState]) -> memoryview[int] | JournaledArray:
+        word_range = run_state.layout[self._name]
+        array = (
+            run_state.journal.journaled_view(0, word_range.start, word_range.stop)
+            if self._is_journaled
+            else run_state._words[word_range]
+        )
+        vars(run_state)[self._name] = array  # caches the words in the instance
+        return array
+
+    def num_words(self, workers: int, servers: int) -> int:
+        return self._size if isinstance(self._size, int) else self._size(workers, servers)
+
+
+def _shared_array_field(size: _ArraySize = lambda workers, _: workers) -> memoryview[int]:
+    return cast("memoryview[int]", _SharedArrayField(size, is_journaled=False))
+
+
+def _journaled_array_field(size: _ArraySize = lambda workers, _: workers) -> JournaledArray:
+    return cast(JournaledArray, _SharedArrayField(size, is_journaled=True))
+
+
+def array_layout(workers: int, servers: int) -> dict[str, slice]:
+    """Returns for each array attribute of ``RunState``, by name, its range of 64-bit words in the shared memory."""
+    ranges, start = {}, 2 * _CACHE_LINE_WORDS
+    for name, field in vars(RunState).items():
+        if isinstance(field, _SharedArrayField):
+            ranges[name] = slice(start, start + field.num_words(workers, servers))
+            start = -(-ranges[name].stop // _CACHE_LINE_WORDS) * _CACHE_LINE_WORDS
+    return ranges
+
+
+class RunState(TrackedRunState):
+    """The shared memory in which a host's processes publish their state, mapped into this process. ``RunStateView`` in
+    ``protocol/sync_steps.py`` explains the attributes that have no comment here."""
+
+    abort_flag = _shared_int_property(3)
+    interrupt_signal = _shared_int_property(4)  # number of the signal that asked the workers to stop, or 0
+    # Number of collective calls (run.wrap, ...) whose shared memory is ready.
+    num_published_collectives = _shared_int_property(5)
+    num_wakeups_by_launcher = _shared_int_property(6)
+    # Step of the last checkpoint, counted by the script's first optimizer.
+    requested_checkpoint_step = _shared_int_property(7)
+    is_recovery_pending = _shared_int_property(8)  # 1 while other workers must still finish a dead worker's last step
+    num_wakeups_by_workers = _shared_int_property(9)
+    desired_workers = _shared_int_property(10)  # number of workers that the run should have
+    num_joins = _shared_int_property(11)
+    # Encodes which parameter servers apply gradients now (protocol/server_group.py).
+    server_group = _shared_int_property(12)
+    rank_limit = _shared_int_property(13)
+    desired_servers = _shared_int_property(14)  # number of servers that stay; servers with higher ranks should leave
+    # how many times ``--adapt pace`` has doubled the staleness bound or the number of local steps
+    pace_doublings = _shared_int_property(15)
+
+    # Each array below has a value for each worker.
+    worker_state = _shared_array_field()
+    num_deaths = _shared_array_field()
+    permanently_lost = _shared_array_field()
+    leaving = _shared_array_field()
+    joining = _journaled_array_field()
+    reconciled_deaths = _journaled_array_field()
+    # two values for each worker, its position in the data: ID of the epoch, number of batches read
+    data_positions = _journaled_array_field(lambda workers, _: 2 * workers)
+    wait_state = _shared_array_field()
+    excluded = _shared_array_field()
+    end_status = _shared_array_field()
+    state_requests = _shared_array_field()
+    state_responses = _journaled_array_field()
+    # A bit for each of the worker's last gradients: 1 if NaN or infinite (protocol/nonfinite_policy.py).
+    nonfinite_history = _shared_array_field()
+    # number of the worker's current batch; 0 if it has none, or its process has not finished a step yet
+    current_batch = _shared_array_field()
+    # The longest time that the worker has computed for one step, in nanoseconds.
+    longest_step_ns = _shared_array_field()
+    last_gradient_samples = _shared_array_field()  # number of samples in the worker's last gradient
+    # In asynchronous training: the total number of samples in the worker's gradients that were applied.
+    trained_samples = _journaled_array_field()
+    # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
+    worker_record_headers = _shared_array_field()
+    # Process ID of a worker that torchrun or Ray has started on this host, else 0.
+    externally_started_pids = _shared_array_field()
+
+    num_exclusions = _shared_array_field(1)
+    # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.
+    # Stays 1 while any worker waits at the end of an epoch.
+    exclusions_outdated = _shared_array_field(1)
+
+    # Each array below has one or more values for each DataLoader.
+    loader_evaluated = _shared_array_field(MAX_LOADERS)
+    loader_trained = _shared_array_field(MAX_LOADERS)
+    # The last epoch after which workers checked whether training is over.
+    last_stop_check_epoch_by_loader = _journaled_array_field(MAX_LOADERS)
+    returned_batches = _journaled_array_field(MAX_LOADERS)
+    drained_epochs = _journaled_array_field(MAX_LOADERS)
+    sharding_ids = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
+    needs_reshard = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
+    # each worker's batch size, as adjusted to its speed by ``--balance``
+    batch_size_table = _journaled_array_field(lambda workers, _: BatchSizeTable.words_needed(workers))
+    _shard_owners = _journaled_array_field(
+        lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * num_shard_owner_words(workers)
+    )
+    _lost_worker_progress = _journaled_array_field(lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * workers)
+    _finished_epochs = _shared_array_field(lambda workers, _: MAX_LOADERS * workers)
+    _epoch_stats = _shared_array_field(lambda workers, _: MAX_LOADERS * 2 * workers * 3)
+
+    # For each worker, then for each server: what the process waits for (AWAITS_...), or 0 if it does not wait.
+    wait_reasons = _shared_array_field(lambda workers, servers: workers + servers)
+    # dummy target: processes that are neither worker nor server write here instead of to ``wait_reasons``
+    _dummy_wait_reason_word = _shared_array_field(1)
+    # a futex counter for each process: it is incremented to wake the processes that wait for that one
+    _futex_counters = _shared_array_field(lambda workers, servers: (workers + servers + 1) * _CACHE_LINE_WORDS)
+
+    _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
+    _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)
+    _journal_words = _shared_array_field(JOURNAL_WORDS)
+
+    def __init__(self, memory: segment.MappedMemory) -> None:
+        words = atomic_view(memoryview(memory).cast("Q"))
+        assert words[0] == MAGIC, "not a board"
+        self._memory = memory
+        self._bind_memory(words, memoryview(memory).cast("d"), segment.mapped_address(memory), words[1], words[2])
+        # usable CPU cores; ``wait_until`` spins only if there is a core for every process, so 0 disables spinning
+        self.usable_cores = usable_cores()
+
+    def _bind_memory(
+        self, words: memoryview[int], floats: memoryview[float], address: int, workers: int, servers: int
+    ) -> None:
+        self._words, self._floats, self._address = words, floats, address
+        self.max_workers, self.max_servers, self.max_workers_and_servers = workers, servers, workers + servers
+        self.layout = array_layout(workers, servers)
+        self.any_rank = self.max_workers_and_servers
+        self._futex_counters_start = self.layout["_futex_counters"].start
+        self.journal = UndoJournal(self._journal_words)
+        self.journal.register_segment(0, words)
+        self.participant_tracker = ParticipantTracker(self)
+        self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
+        self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
+        self.sharding_state = ShardingState(
+            self.sharding_ids, self.needs_reshard, self._shard_owners, self._lost_worker_progress, workers
+        )
+        # The shared integer in which this process publishes what it waits for.
+        self._local_wait_reason = self._dummy_wait_reason_word
+        # Callbacks of ``wait_until``. ``on_wakeup`` runs when another process has called ``request_state_recheck``.
+        # ``get_wait_reason`` returns what this process waits for, which is published while it sleeps.
+        self.on_wakeup: Callable[[Callable[[], object]], None] = lambda check: None
+        self.get_wait_reason: Callable[[], int] = lambda: AWAITS_PEERS
+        self.total_wait_s = 0.0  # how long this process has waited in ``wait_until``
+        # The count of wake-up requests (``request_state_recheck``) that this process has already handled.
+        self._num_handled_wakeups = 0
+
+    @staticmethod
+    def create(workers: int, servers: int, *, capacity: tuple[int, int] | None = None) -> int:
+        """Creates the run state's shared memory and returns its file descriptor. ``capacity``: the most (workers,
+        servers) that the run may ever have."""
+        max_workers, max_servers = capacity or (workers, servers)
+        ranges = array_layout(max_workers, max_servers)
+        fd = segment.create("the board", max(word_range.stop for word_range in ranges.values()) * 8)
+        with segment.attach(fd) as memory:
+            words = memoryview(memory).cast("Q")
+            for worker in range(workers, max_workers):
+                words[ranges["worker_state"].start + worker], words[ranges["excluded"].start + worker] = EXITED, 1
+            words[13], words[10], words[12], words[14] = workers, workers, servers, servers
+            words[1], words[2], words[0] = max_workers, max_servers, MAGIC
+            words.release()
+        return fd
+
+    @property
+    def is_aborting(self) -> bool:
+        return self.abort_flag != 0
+
+    @property
+    def is_interrupted(self) -> bool:
+        """True after Ctrl-C or SIGTERM. All workers then stop after the same step."""
+        return self.interrupt_signal != 0
+
+    def request_checkpoint(self, step: int) -> None:
+        """Asks all workers for a checkpoint at step ``step``. Call this method under the run's lock."""
+        self.requested_checkpoint_step = step
+        self.request_state_recheck()
+
+    def request_state_recheck(self) -> None:
+        """Makes all workers, also sleeping ones, read the run state again. Call this method under the run's lock."""
+        self.num_wakeups_by_workers += 1
+        self.wake_all_futex_waiters()
+
+    @property
+    def num_wakeups(self) -> int:
+        return self.num_wakeups_by_launcher + self.num_wakeups_by_workers
+
+    def register_process(self, member: int, adopted_pid: int = 0) -> None:
+        """Registers this process as worker or server ``member``. ``adopted_pid``: the process ID, if torchrun or
+        Ray has started the worker."""
+        self._local_wait_reason = self.wait_reasons[member : member + 1]
+        self._local_wait_reason[0] = 0
+        if member < self.max_workers:
+            self.current_batch[member] = self.nonfinite_history[member] = 0
+            self.externally_started_pids[member] = adopted_pid
+
+    @contextmanager
+    def report_waiting(self, reason: int = AWAITS_PEERS) -> Iterator[None]:
+        """Reports this process as waiting within the ``with`` block. For blocking calls other than ``wait_until``."""
+        self._local_wait_reason[0] = reason
+        try:
+            yield
+        finally:
+            self._local_wait_reason[0] = 0
+
+    def is_blocking_other_workers(self, member: int) -> bool:
+        """True if some worker waits for other workers or servers, and the process ``member`` is not in such a wait."""
+        return self.wait_reasons[member] != AWAITS_PEERS and any(
+            word == AWAITS_PEERS for word in self.wait_reasons[: self.rank_limit]
+        )
+
+    def publish_collective_memory(self, collective_id: int) -> None:
+        """Announces that the shared memory of collective call ``collective_id`` is ready. Call this under the run's
+        lock."""
+        self.num_published_collectives = collective_id
+        self.notify(self.any_rank)
+
+    def finished_epochs(self, loader: int) -> memoryview[int]:
+        start = range(MAX_LOADERS)[loader] * self.max_workers
+        return self._finished_epochs[start : start + self.max_workers]
+
+    def epoch_loss_sums(self, loader: int, epoch: int, worker: int) -> memoryview[float]:
+        """Returns a worker's sums over epoch ``epoch``: [loss x samples, samples, steps]. Two epochs are stored."""
+        start = self.layout["_epoch_stats"].start + ((loader * 2 + epoch % 2) * self.max_workers + worker) * 3
+        return self._floats[start : start + 3]
+
+    def notify(self, member: int) -> None:
+        """Wakes the processes that wait for a change by ``member``, a worker or server. Call this after the change.
+
+        ``notify(run_state.any_rank)`` wakes processes that wait for any member's change. Call that under the run's
+        lock.
+        """
+        index = self._futex_counters_start + member * _CACHE_LINE_WORDS
+        self._words[index] += 1
+        futex.wake(self._address + index * 8)
+
+    @property
+    def has_unreplaced_worker(self) -> bool:
+        """True while a dead worker has not been replaced yet."""
+        return any(
+            self.worker_state[worker] == RESTARTING or self.num_deaths[worker] > self.reconciled_deaths[worker]
+            for worker in range(self.rank_limit)
+        )
+
+    def set_abort(self) -> None:
+        self.abort_flag = 1
+        self.wake_all_futex_waiters()
+
+    def mark_dead(self, worker: int, *, permanent: bool) -> None:
+        """Announces that a worker has died. ``permanent``: no replacement follows. Only the launcher calls this."""
+        self.num_deaths[worker] += 1
+        if permanent:
+            # Collective calls, such as run.barrier, no longer wait for the dead worker. The next optimizer step still
+            # waits, until another worker has handled the death.
+            if self.wait_state[worker] == COLLECTIVES_LOADER_ID + 1:
+                self.wait_state[worker] = NOT_WAITING
+            self.finished_epochs(COLLECTIVES_LOADER_ID)[worker] = NEVER_STEP
+        self.permanently_lost[worker] = self.permanently_lost[worker] or permanent
+        self.num_wakeups_by_launcher += 1
+        self.notify(worker)  # wakes processes that wait for the dead worker
+        self.wake_all_futex_waiters()
+
+    def mark_joining(self, worker: int, collectives: int) -> None:
+        """Announces that an additional worker is about to start. Only the launcher calls this.
+
+        ``collectives``: the number of collective calls, such as run.wrap, that have shared memory. The other workers
+        treat the new worker like the replacement of a dead worker (docs/design/checkpoints-and-scaling.md).
+        """
+        self.finished_epochs(COLLECTIVES_LOADER_ID)[worker] = collectives
+        # bypasses ``self.joining``, whose writes need the run's lock
+        self._words[self.layout["joining"].start + worker] = 1
+        self.leaving[worker] = 0
+        self.permanently_lost[worker] = 0
+        self.num_deaths[worker] += 1
+        self.rank_limit = max(self.rank_limit, worker + 1)
+        self.num_wakeups_by_launcher += 1
+        self.wake_all_futex_waiters()
+
+    def set_interrupt(self, signum: int = signal.SIGINT) -> None:
+        """Asks all workers to stop after the current step, because the user has sent signal ``signum``."""
+        self.interrupt_signal = self.interrupt_signal or signum
+
+    def wake_all_futex_waiters(self) -> None:
+        for member in range(self.max_workers_and_servers + 1):
+            futex.wake(self._address + (self._futex_counters_start + member * _CACHE_LINE_WORDS) * 8)
+
+    def wait_until(self, check: Callable[[], T | Waiting]) -> T:
+        """Calls ``check`` until the result is not Waiting, and returns the result. Before each new call, sleeps until
+        the worker or server named in Waiting has changed its status. Raises RunAbortedError when the launcher stops the
+        run."""
+        result = check()
+        start_s = time.monotonic() if isinstance(result, Waiting) else None
+        # Spins before sleeping, since waking up takes 10 to 50 microseconds. Spinning needs a core for every process.
+        spins = _NUM_SPINS if self.desired_workers + server_group_size(self.server_group) <= self.usable_cores else 0
+        while isinstance(result, Waiting):
+            if self.is_aborting:
+                raise RunAbortedError(result.reason)
+            if self.num_wakeups != self._num_handled_wakeups:
+                self._num_handled_wakeups = self.num_wakeups
+                self.on_wakeup(check)
+                result = check()
+                continue
+            if spins:
+                spins -= 1
+                result = check()
+                continue
+            index = self._futex_counters_start + result.awaited_rank * _CACHE_LINE_WORDS
+            seen = self._words[index]
+            recheck = check()
+            if isinstance(recheck, Waiting) and recheck.awaited_rank == result.awaited_rank:
+                self._local_wait_reason[0] = self.get_wait_reason()
+                futex.wait(self._address + index * 8, seen & 0xFFFFFFFF, _ABORT_POLL_INTERVAL_S)
+                self._local_wait_reason[0] = 0
+                recheck = check()
+            result = recheck
+        if start_s is not None:
+            self.total_wait_s += time.monotonic() - start_s
+        return result

@@ -1,0 +1,142 @@
+"""Finds out by a trial step which state an optimizer class keeps, and whether it accepts sparse gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import optim
+
+from paceline.core.params import sparse_gradients
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry, dtype_name
+from paceline.core.params.optimizers import OptimizerStateItem, ParamGroup, clone_optimizer, lists_to_tuples
+from paceline.errors import ConfigError
+from paceline.protocol.partition import ALIGN
+
+# Keys of torch's optimizer state that have one value for a whole parameter.
+_SCALAR_STATE_KEYS = ("step", "eta", "mu", "mu_product")
+
+
+def describe_optimizer_state(
+    layout: FlatLayout,
+    groups: list[ParamGroup],
+    make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
+    existing_states: Sequence[Mapping[str, Any]],
+    *,
+    elementwise: bool,
+) -> tuple[OptimizerStateItem, ...]:
+    """Describes the optimizer's state for each parameter, from ``existing_states`` state or else from a trial step.
+
+    For an ``elementwise`` optimizer, one trial per group and dtype is enough. Raises ConfigError.
+    """
+    all_items: list[OptimizerStateItem] = []
+    probe_cache: dict[tuple[int, str], list[OptimizerStateItem]] = {}
+    for index, entry in enumerate(layout.entries):
+        group = groups[entry.group_index]
+        if any(isinstance(value, torch.Tensor) for value in existing_states[index].values()):
+            items = describe_param_state(
+                existing_states[index], entry.shape, fused=bool(group.get("fused")), elementwise=elementwise
+            )
+        else:
+            cache_key = (entry.group_index, entry.vector_name) if elementwise else (index, "")
+            if cache_key not in probe_cache:
+                probe_cache[cache_key] = probe_state_items(entry, group, make_optimizer, elementwise=elementwise)
+            items = probe_cache[cache_key]
+        for item in items:
+            shape = entry.shape if item.kind == "like" else item.shape
+            all_items.append(OptimizerStateItem(index, item.key, item.kind, item.dtype, shape))
+    return tuple(all_items)
+
+
+def probe_state_items(
+    entry: ParameterEntry,
+    group: ParamGroup,
+    make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
+    *,
+    elementwise: bool,
+) -> list[OptimizerStateItem]:
+    """Returns the items of state that a trial step creates for one parameter. The caller sets
+    ``OptimizerStateItem.param_index``. ``elementwise``: tries only a small part of the parameter."""
+    shape = (
+        entry.shape if not elementwise else (ALIGN, entry.sparse_row_length) if entry.sparse_row_length else (ALIGN,)
+    )
+    # The dummy is filled with ones, since some classes keep less state if a parameter or gradient is 0.
+    dummy = torch.ones(shape, dtype=DTYPES_BY_NAME[entry.dtype])
+    dummy.grad = torch.ones_like(dummy)
+    if entry.sparse_row_length:
+        dummy.grad = sparse_gradients.to_sparse_tensor(
+            sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64), dummy[:1].clone()), shape
+        )
+    trial_optimizer = make_optimizer([group | {"params": [dummy]}])
+    with sparse_gradients.no_invariant_checks():
+        trial_optimizer.step()
+    return describe_param_state(
+        trial_optimizer.state[dummy], shape, fused=bool(group.get("fused")), elementwise=elementwise
+    )
+
+
+def describe_param_state(
+    state: Mapping[str, Any], shape: tuple[int, ...], *, fused: bool = False, elementwise: bool = False
+) -> list[OptimizerStateItem]:
+    """Describes one parameter's state. The caller sets ``OptimizerStateItem.param_index``. Raises ConfigError for
+    unknown values."""
+    items = []
+    for key, value in state.items():
+        if isinstance(value, torch.Tensor):
+            dtype = dtype_name(value.dtype, f"optimizer state {key!r}")
+            if fused and key == "step":
+                dtype = "float32"  # fused kernels need float32, whatever torch's default dtype is
+            # True if this state has one value per parameter value. Decided by its key if ``elementwise``, else by its
+            # shape.
+            is_elementwise = (
+                key not in _SCALAR_STATE_KEYS if elementwise else tuple(value.shape) == shape and shape != ()
+            )
+            kind = "like" if is_elementwise else "tensor"
+            items.append(OptimizerStateItem(0, key, kind, dtype, tuple(value.shape)))
+        elif isinstance(value, bool | int):
+            items.append(OptimizerStateItem(0, key, "int", "float64", ()))
+        elif isinstance(value, float):
+            items.append(OptimizerStateItem(0, key, "float", "float64", ()))
+        elif value is not None:
+            raise ConfigError(
+                f"the optimizer's state {key!r} is a {type(value).__name__}; it must be a tensor or a number",
+                why="workers share the optimizer's state in memory that holds tensors and numbers only",
+            )
+    return items
+
+
+def supports_sparse_update(optimizer: optim.Optimizer, parameter: torch.Tensor, group: ParamGroup) -> bool:
+    """True if the optimizer updates only those rows of ``parameter`` that are in a sparse gradient. Tries one step.
+
+    False if the state would be a sparse tensor, like SGD's momentum: each step would then change every row ever used.
+    Workers exchange such gradients as dense ones. Raises ConfigError if the class refuses sparse gradients.
+    """
+    name, existing = type(optimizer).__name__, optimizer.state.get(parameter) or {}
+    if _has_sparse_tensor(existing):
+        return False
+    table = torch.zeros(1, parameter.shape[1], dtype=parameter.dtype)
+    table.grad = sparse_gradients.to_sparse_tensor(
+        sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64), table.clone()), table.shape
+    )
+    trial_optimizer = clone_optimizer(vars(optimizer), type(optimizer), [lists_to_tuples(group) | {"params": [table]}])
+    for key, value in existing.items():
+        # Replace the existing state by zeros: a trial needs no values, and they may be on another host.
+        if isinstance(value, torch.Tensor):
+            value = torch.zeros_like(value[:1] if value.shape == parameter.shape else value, device="cpu")
+        trial_optimizer.state[table][key] = value
+    try:
+        with sparse_gradients.no_invariant_checks():
+            trial_optimizer.step()
+    except RuntimeError as error:
+        raise ConfigError(
+            f"{name} cannot train an embedding with sparse=True: {str(error).splitlines()[0]}",
+            why="with sparse=True, workers exchange the embedding's gradient as a sparse tensor",
+            fix="give the embeddings their own optimizer: SparseAdam, or SGD or Adagrad without weight_decay; or build "
+            "them with sparse=False",
+        ) from None
+    return not _has_sparse_tensor(trial_optimizer.state[table])
+
+
+def _has_sparse_tensor(state: Mapping[str, Any]) -> bool:
+    return any(isinstance(value, torch.Tensor) and value.is_sparse for value in state.values())

@@ -1,0 +1,119 @@
+"""Converts any ``state_dict`` to a JSON document and tensors, and back, without pickle.
+
+Values that JSON cannot express become a dict with the key "$": ``{"$": "tensor", "key": k}`` refers to the tensor with
+key k. Tuples, and dicts with keys other than strings, are stored in this way, too.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections import Counter, OrderedDict, defaultdict, deque
+from typing import Any
+
+import numpy as np
+import torch
+
+from paceline.errors import ConfigError
+
+TensorsByKey = dict[str, torch.Tensor]
+_TYPE_KEY = "$"
+
+
+def pack(value: Any, tensors: TensorsByKey, path: str) -> Any:
+    """Returns ``value`` as a JSON document. Its tensors are added to ``tensors`` without a copy, under keys that begin
+    with ``path``. Raises ConfigError for anything but numbers, text, bytes, lists, tuples, dicts, tensors and arrays.
+    """
+    match value:
+        case None | bool():
+            return value
+        # Subclasses become plain values, since msgspec encodes no others: ``np.cos`` returns a subclass of float.
+        case str():
+            return str.__str__(value)
+        case float() if not math.isfinite(value):
+            return {_TYPE_KEY: "float", "is": repr(float(value))}
+        case int() if not -(2**63) <= value < 2**63:
+            return {_TYPE_KEY: "int", "is": str(int(value))}
+        case int():
+            return int(value)
+        case float():
+            return float(value)
+        case bytes():
+            return {_TYPE_KEY: "bytes", "is": base64.b85encode(value).decode()}
+        case torch.Tensor():
+            tensors[path] = value.detach()
+            return {_TYPE_KEY: "tensor", "key": path}
+        case np.generic():
+            return pack(value.item(), tensors, path)
+        case np.ndarray() if value.dtype.kind in "biuf":
+            tensors[path] = torch.from_numpy(np.ascontiguousarray(value).view(_torch_compatible_dtype(value.dtype)))
+            return {_TYPE_KEY: "array", "key": path, "dtype": value.dtype.str}
+        case list():
+            return [pack(item, tensors, f"{path}.{index}") for index, item in enumerate(value)]
+        case deque():
+            return {_TYPE_KEY: "deque", "is": pack(list(value), tensors, path), "most": value.maxlen}
+        case tuple():
+            return {_TYPE_KEY: "tuple", "is": pack(list(value), tensors, path)}
+        case Counter():
+            return {_TYPE_KEY: "counter", "is": pack(dict(value), tensors, path)}
+        case dict() | OrderedDict() | defaultdict():
+            if all(isinstance(key, str) and key != _TYPE_KEY for key in value):
+                return {str.__str__(key): pack(item, tensors, f"{path}.{key}") for key, item in value.items()}
+            pairs = [
+                [pack(key, tensors, f"{path}.{index}.key"), pack(item, tensors, f"{path}.{index}")]
+                for index, (key, item) in enumerate(value.items())
+            ]
+            return {_TYPE_KEY: "pairs", "is": pairs}
+    value_type = type(value)
+    raise ConfigError(
+        f"{path} is a {value_type.__module__}.{value_type.__qualname__}, which a checkpoint cannot hold",
+        why="checkpoints hold only numbers, text, lists, dicts and tensors, so that loading one never runs code",
+        fix="return only such values from state_dict()",
+    )
+
+
+def unpack(document: Any, tensors: TensorsByKey) -> Any:
+    """Returns the value that ``pack`` has converted, with copies of its tensors."""
+    match document:
+        case list():
+            return [unpack(item, tensors) for item in document]
+        case {"$": "float", "is": str(text)}:
+            return float(text)
+        case {"$": "int", "is": str(text)}:
+            return int(text)
+        case {"$": "bytes", "is": str(text)}:
+            return base64.b85decode(text)
+        case {"$": "tensor", "key": str(key)}:
+            return tensors[key].clone()
+        case {"$": "array", "key": str(key), "dtype": str(dtype)}:
+            return tensors[key].numpy().copy().view(_parse_array_dtype(dtype))
+        case {"$": "tuple", "is": list(items)}:
+            return tuple(unpack(item, tensors) for item in items)
+        case {"$": "deque", "is": list(items), "most": int() | None as maxlen}:
+            return deque(unpack(items, tensors), maxlen)
+        case {"$": "counter", "is": dict(counts)}:
+            return Counter(unpack(counts, tensors))
+        case {"$": "pairs", "is": list(pairs)}:
+            return {unpack(key, tensors): unpack(item, tensors) for key, item in pairs}
+        case dict():
+            return {key: unpack(item, tensors) for key, item in document.items()}
+    return document
+
+
+def bytes_to_tensor(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.zeros(0, dtype=torch.uint8)
+
+
+def _parse_array_dtype(name: str) -> np.dtype[Any]:
+    """Returns an array's dtype by name. Raises ValueError or TypeError for a dtype that ``pack`` does not write."""
+    dtype = np.dtype(name)
+    if dtype.kind not in "biuf":
+        raise ValueError(f"{name!r} is not a dtype of packed arrays")
+    return dtype
+
+
+def _torch_compatible_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Returns a dtype of the same size that torch supports, to store a numpy array as a tensor."""
+    if dtype.kind == "f" or dtype == np.bool_:
+        return dtype.newbyteorder("=")
+    return np.dtype(f"i{dtype.itemsize}") if dtype.itemsize > 1 else np.dtype("u1")

@@ -1,0 +1,250 @@
+"""Updates all parameters in one call, for optimizer classes that torch does not ship.
+
+Such a class may use a norm over all parameters, as LAMB does, or change numbers in its ``param_groups``, as Prodigy
+changes ``d``. So a single process takes each step, though not always the same process. The changed numbers are
+therefore kept in shared memory (core/params/optimizer_state.py), with the state of the group's first parameter:
+
+    group.d     the value after the last step
+    group.d=    the script's value before that step; if the script has set a new value since, that one is used
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from functools import cache, partial
+from typing import Any
+
+import msgspec
+import torch
+from torch import optim
+
+from paceline.core.params import optimizer_probe, optimizers
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry
+from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
+from paceline.errors import ConfigError
+
+_GROUP_PREFIX, _USER_VALUE_SUFFIX = "group.", "="
+# State key: 1 if the parameter has no optimizer state of its own, only stored copies of ``param_groups`` values.
+_ONLY_GROUP_VALUES_KEY = "group"
+_NUM_TRIAL_STEPS = 4
+_WHY = "any worker may take the next step, so the optimizer's state must be tensors and numbers in shared memory"
+_FIX = "--pace local:8, where each worker has its own optimizer"
+
+
+def clone_unsharded(source: Mapping[str, Any], optimizer_class: type, groups: list[ParamGroup]) -> optim.Optimizer:
+    """Returns a new optimizer of class ``optimizer_class`` for ``groups``. Numbers that its steps change in
+    ``param_groups`` are kept in its state, so that workers can share them.
+    """
+    for group, user_group in zip(groups, source.get("param_groups", ()), strict=False):
+        for key in user_group.keys() - group.keys():  # hyper-parameters that cannot be sent to other processes
+            group[key] = user_group[key]
+    return optimizers.clone_optimizer(source, _subclass_storing_hyperparams(optimizer_class), groups)
+
+
+def describe_custom_optimizer_state(
+    layout: FlatLayout,
+    groups: list[ParamGroup],
+    source: Mapping[str, Any],
+    optimizer_class: type,
+    existing: Sequence[Mapping[str, Any]],
+) -> tuple[OptimizerStateItem, ...]:
+    """Finds by trial steps which state a custom optimizer keeps, including numbers that it changes in ``param_groups``.
+    Raises ConfigError if workers cannot share that state.
+    """
+    make_optimizer = partial(clone_unsharded, source, optimizer_class)
+    first_param_by_group = {entry.group_index: index for index, entry in reversed(list(enumerate(layout.entries)))}
+    all_items: list[OptimizerStateItem] = []
+    try:
+        groups = _groups_in_train_mode(groups, source, optimizer_class)
+        for index, entry in enumerate(layout.entries):
+            items = optimizer_probe.probe_state_items(
+                entry, groups[entry.group_index], make_optimizer, elementwise=False
+            )
+            items += optimizer_probe.describe_param_state(existing[index], entry.shape)
+            if index == first_param_by_group[entry.group_index]:
+                items.append(OptimizerStateItem(index, _ONLY_GROUP_VALUES_KEY, "float", "float64", ()))
+            else:
+                items = [item for item in items if not item.key.startswith(_GROUP_PREFIX)]
+            all_items += [
+                msgspec.structs.replace(item, param_index=index)
+                for item in {unique_item.key: unique_item for unique_item in items}.values()
+            ]
+        keys = frozenset(item.key for item in all_items)
+        if not _can_resume_from_state_keys(
+            layout, groups, make_optimizer, keys, partial(optimizers.clone_optimizer, source, optimizer_class)
+        ):
+            raise ConfigError(f"{optimizer_class.__name__} has state that workers cannot share")
+    except ConfigError as error:
+        raise ConfigError(error.what, why=_WHY, fix=_FIX) from None
+    except Exception as error:  # the user's class may raise anything
+        what = f"{optimizer_class.__name__} does not work with shared memory: {type(error).__name__}: {error}"
+        raise ConfigError(what, why=_WHY, fix=_FIX) from error
+    return tuple(all_items)
+
+
+def first_param_index_per_group(items: Sequence[OptimizerStateItem]) -> list[int]:
+    """Returns the index of each group's first parameter, whose state also stores the group's hyper-parameters."""
+    return [item.param_index for item in items if item.key == _ONLY_GROUP_VALUES_KEY]
+
+
+def copy_hyperparams_to_groups(groups: list[ParamGroup], states: Mapping[Any, Mapping[str, Any]]) -> None:
+    """Sets the numbers in the script's ``param_groups`` to their values after the last step."""
+    for group in groups:
+        for tensor in group["params"]:
+            for name, value in states.get(tensor, {}).items():
+                if (
+                    name.startswith(_GROUP_PREFIX)
+                    and not name.endswith(_USER_VALUE_SUFFIX)
+                    and not isinstance(value, torch.Tensor)
+                ):
+                    _set_group_hyperparam(group, name.removeprefix(_GROUP_PREFIX), value)
+
+
+def strip_hyperparams_from_state(
+    groups: list[ParamGroup], states: dict[Any, dict[str, Any]], *, into_groups: bool = False
+) -> None:
+    """Removes the ``param_groups`` values that are stored in the optimizer's state. If ``into_groups``, writes them
+    back to the groups.
+    """
+    for group in groups:
+        for tensor in group["params"]:
+            group_values = _pop_stored_hyperparams(states, tensor)
+            if into_groups:
+                _restore_group_hyperparams(group, group_values)
+
+
+def invalidate_stored_hyperparams(states: Sequence[dict[str, Any]], items: Sequence[OptimizerStateItem]) -> None:
+    """Makes the next step use the hyper-parameters just loaded into ``param_groups``, by invalidating their older
+    copies in ``states``, the optimizer state of each parameter.
+    """
+    for item in items:
+        if item.key.startswith(_GROUP_PREFIX) and item.key.endswith(_USER_VALUE_SUFFIX) and states[item.param_index]:
+            states[item.param_index][item.key] = math.inf
+
+
+def _groups_in_train_mode(
+    groups: list[ParamGroup], source: Mapping[str, Any], optimizer_class: type
+) -> list[ParamGroup]:
+    """Returns the hyper-parameters that apply during training. Schedule-free optimizers set them in ``train()``."""
+    optimizer = clone_unsharded(source, optimizer_class, [group | {"params": []} for group in groups])
+    if callable(getattr(optimizer, "train", None)):
+        optimizer.train()  # type: ignore[attr-defined]
+    return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+
+
+def _can_resume_from_state_keys(
+    layout: FlatLayout,
+    groups: list[ParamGroup],
+    make_optimizer: OptimizerFromGroups,
+    keys: frozenset[str],
+    make_plain: OptimizerFromGroups,
+) -> bool:
+    """True if the state entries named in ``keys`` are all that a new optimizer object needs to continue training.
+    Checks this with a few trial steps, on the smallest parameter per group and number of dimensions.
+    """
+    trial_entries = {
+        (entry.group_index, len(entry.shape)): entry for entry in sorted(layout.entries, key=lambda item: -item.numel)
+    }
+    expected, actual = (
+        _run_trial_steps(list(trial_entries.values()), groups, *variant)
+        for variant in ((make_plain, None), (make_optimizer, keys))
+    )
+    return all(torch.allclose(item, other, equal_nan=True) for item, other in zip(expected, actual, strict=True))
+
+
+def _run_trial_steps(
+    entries: Sequence[ParameterEntry],
+    groups: list[ParamGroup],
+    make_optimizer: OptimizerFromGroups,
+    shared_keys: frozenset[str] | None,
+) -> list[torch.Tensor]:
+    """Returns the parameters after a few steps. ``shared_keys``: names of the state to keep when a new optimizer takes
+    each step; None if one optimizer takes all steps."""
+    generator = torch.Generator().manual_seed(0)
+    tensors = [torch.randn(entry.shape, generator=generator).to(DTYPES_BY_NAME[entry.dtype]) for entry in entries]
+
+    def make_groups() -> list[ParamGroup]:
+        params_by_group = [
+            [t for t, entry in zip(tensors, entries, strict=True) if entry.group_index == g] for g in range(len(groups))
+        ]
+        return [group | {"params": params} for group, params in zip(groups, params_by_group, strict=True)]
+
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)  # some classes use random numbers
+        optimizer = make_optimizer(make_groups())
+        for _ in range(_NUM_TRIAL_STEPS):
+            for tensor, entry in zip(tensors, entries, strict=True):
+                gradient = torch.randn(tensor.shape, generator=generator).to(tensor.dtype)
+                tensor.grad = gradient.to_sparse(1) if entry.sparse_row_length else gradient
+            optimizer.step()
+            if shared_keys is not None:
+                carried_state = {
+                    t: {key: value for key, value in state.items() if key in shared_keys}
+                    for t, state in optimizer.state.items()
+                }
+                optimizer = make_optimizer(make_groups())
+                optimizer.state.update(carried_state)
+    return tensors
+
+
+@cache
+def _subclass_storing_hyperparams(optimizer_class: type) -> type:
+    return type(optimizer_class.__name__, (_HyperparamsInStateMixin, optimizer_class), {})
+
+
+class _HyperparamsInStateMixin(optim.Optimizer):
+    """Keeps numbers that a step changes in ``param_groups`` as part of the optimizer's state."""
+
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
+        groups = [group for group in self.param_groups if group["params"]]
+        attributes, user_groups = dict(vars(self)), [dict(group) for group in groups]
+        group_values = [{key: _to_float_or_nan(value) for key, value in group.items()} for group in groups]
+        for group in groups:
+            _restore_group_hyperparams(group, _pop_stored_hyperparams(self.state, group["params"][0]))
+        super().step()
+        changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
+        for group, before, user_values in zip(groups, user_groups, group_values, strict=True):
+            state = self.state[group["params"][0]]
+            if not state:
+                state[_ONLY_GROUP_VALUES_KEY] = 1.0
+            for key, value in list(group.items()):
+                is_tensor = isinstance(value, torch.Tensor)
+                if is_tensor or not math.isnan(_to_float_or_nan(value)):
+                    state[_GROUP_PREFIX + key] = value if is_tensor else float(value)
+                    state[_GROUP_PREFIX + key + _USER_VALUE_SUFFIX] = user_values.get(key, math.nan)
+                elif before.get(key) is not value:
+                    changed.append(key)
+            group.clear()
+            group.update(before)  # restores the script's values; the new values are in ``state``
+        if changed:
+            what = f"{type(self).__name__} changes {changed[0]!r} in step(), which is neither a tensor nor a number"
+            raise ConfigError(what, why=_WHY, fix=_FIX)
+
+
+def _pop_stored_hyperparams(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.Tensor) -> dict[str, Any]:
+    state = states.get(tensor, {})
+    group_values = {key: state.pop(key) for key in list(state) if key.startswith(_GROUP_PREFIX)}
+    if state.pop(_ONLY_GROUP_VALUES_KEY, 0.0):
+        del states[tensor]
+    return group_values
+
+
+def _restore_group_hyperparams(group: ParamGroup, group_values: Mapping[str, Any]) -> None:
+    """Sets the numbers in a group to their values after the last step, unless the script has changed them since."""
+    for name, value in group_values.items():
+        if not name.endswith(_USER_VALUE_SUFFIX):
+            key = name.removeprefix(_GROUP_PREFIX)
+            before, now = group_values[name + _USER_VALUE_SUFFIX], _to_float_or_nan(group.get(key))
+            if before == now or (math.isnan(before) and math.isnan(now)):
+                _set_group_hyperparam(group, key, value)
+
+
+def _set_group_hyperparam(group: ParamGroup, key: str, value: Any) -> None:
+    is_integer = isinstance(value, float) and value.is_integer() and not isinstance(group.get(key), float)
+    group[key] = int(value) if is_integer else value
+
+
+def _to_float_or_nan(value: Any) -> float:
+    is_scalar = isinstance(value, int | float) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+    return float(value) if is_scalar and not isinstance(value, bool) else math.nan

@@ -1,0 +1,154 @@
+"""Takes a snapshot of the script, the user's modules and the script's small files when a run starts, and compares
+snapshots. ``snapshot_reads.py`` gives the files to workers."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from paceline.config import Job
+from paceline.core.process.entrypoint import MODULE_FLAG, LaunchedFunction, Script
+from paceline.core.process.referenced_files import MAX_FILE_BYTES, SETTINGS_SUFFIXES, find_referenced_files
+from paceline.core.process.script_source import find_script_file
+
+SNAPSHOT_DOCUMENT = "script"  # each checkpoint has the snapshot, without contents, in the file script.json
+# Suffixes of the files that decide what a script does; other files count as data.
+PROGRAM_SUFFIXES = (".py", *SETTINGS_SUFFIXES)
+WRITTEN_MARKER = "written"  # the marker of a file that the run has written
+_MARKERS_DIRECTORY = ".file-marks"
+
+
+class FileSnapshot(msgspec.Struct, frozen=True):
+    """The files of a run at its start. All paths are absolute, and those of the host that took the snapshot."""
+
+    script: str = ""
+    args: tuple[str, ...] = ()
+    directory: str = ""  # the working directory
+    taken_ns: int = 0
+    hashes: dict[str, str] = {}  # of modules and small text files
+    data_hashes: dict[str, str] = {}  # of binary and large files
+    contents: dict[str, bytes] = {}  # of the files in ``hashes``, as far as workers are to get them
+
+    def path_relative_to_script(self, path: str) -> str:
+        """Returns a file's path relative to the script, which is the same on all hosts."""
+        return os.path.relpath(path, os.path.dirname(self.script))
+
+    def marker_path(self, directory: Path, kind: str, path: str) -> Path:
+        """Returns the empty file in the run's ``directory`` that records a fact, such as WRITTEN_MARKER, about a
+        file."""
+        return (
+            directory
+            / _MARKERS_DIRECTORY
+            / f"{kind}-{hash_bytes(os.fsencode(f'{self.taken_ns} {self.path_relative_to_script(path)}'))}"
+        )
+
+    def without_contents(self) -> FileSnapshot:
+        return replace(self, contents={})
+
+    def for_remote_hosts(self, job: Job) -> FileSnapshot:
+        """Returns what other hosts get. They only compare files without a suffix, such as ``hostname``, which tend
+        to be specific to a host. With data of their own, they get only modules, and compare only settings files."""
+        if job.data != "own":
+            portable_contents = {
+                path: text for path, text in self.contents.items() if Path(path).suffix or path == self.script
+            }
+            return replace(self, contents=portable_contents)
+        hashes = {
+            path: digest
+            for path, digest in self.hashes.items()
+            if path.endswith(PROGRAM_SUFFIXES) or path == self.script
+        }
+        contents = {path: self.contents[path] for path in hashes if not path.endswith(SETTINGS_SUFFIXES)}
+        return replace(self, hashes=hashes, data_hashes={}, contents=contents)
+
+
+def take_file_snapshot(program: Script | LaunchedFunction) -> FileSnapshot:
+    """Reads the files that the program may use. The snapshot is empty if the program has no file, as in a notebook."""
+    script = program if isinstance(program, Script) else _main_script(program)
+    main, taken_ns = find_script_file(script), time.time_ns()
+    if main is None:
+        return FileSnapshot()
+    files = {str(path): content for path, content in find_referenced_files(script, main).items()}
+    contents = {path: content for path, content in files.items() if content is not None}
+    return FileSnapshot(
+        script=os.path.abspath(main),
+        args=script.args,
+        directory=os.getcwd(),
+        taken_ns=taken_ns,
+        hashes={path: hash_bytes(content) for path, content in contents.items()},
+        data_hashes={path: hash_file(path) for path in files if path not in contents},
+        contents=contents,
+    )
+
+
+def _main_script(function: LaunchedFunction) -> Script:
+    if name := function.main_module_data.get("init_main_from_name"):
+        return Script(Path(MODULE_FLAG), (str(name),))
+    return Script(Path(str(function.main_module_data.get("init_main_from_path", os.devnull))))
+
+
+def hash_bytes(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]
+
+
+def hash_file(path: str) -> str:
+    """Returns a file's hash, or "" if it cannot be read. Of a large file, hashes the size and the first
+    MAX_FILE_BYTES."""
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            size_bytes = os.fstat(descriptor).st_size
+            return hash_bytes(
+                os.pread(descriptor, MAX_FILE_BYTES, 0) + (b"%d" % size_bytes) * (size_bytes > MAX_FILE_BYTES)
+            )
+        finally:
+            os.close(descriptor)
+    return ""
+
+
+class FileChanges(msgspec.Struct, frozen=True):
+    """The differences between two snapshots, as paths relative to the script."""
+
+    edited: list[str]
+    added: list[str]
+    removed: list[str]
+
+
+def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -> FileChanges:
+    """Compares the modules and small text files of two snapshots, which may be from different hosts or directories.
+    Leaves out the files that the run in ``directory`` has written since ``old``."""
+    changes, hashes = FileChanges([], [], []), new.hashes | new.data_hashes
+    if not (old.script and new.script):
+        return changes
+    unmatched = {new.path_relative_to_script(path): path for path in hashes}
+    for path, old_hash in (old.hashes | old.data_hashes).items():
+        name = old.path_relative_to_script(path)
+        if path == old.script or (name not in unmatched and path in hashes):
+            name = new.path_relative_to_script(new.script if path == old.script else path)
+        # A file that the script no longer names may still exist.
+        new_path = unmatched.pop(name, os.path.join(os.path.dirname(new.script), name))
+        if path in old.hashes and not old.marker_path(directory, WRITTEN_MARKER, path).exists():
+            new_hash = hashes.get(new_path) or hash_file(new_path)
+            if new_hash != old_hash:
+                (changes.edited if new_hash else changes.removed).append(name)
+    for name, path in unmatched.items():
+        old_path = os.path.join(os.path.dirname(old.script), name)
+        if (
+            name.endswith(PROGRAM_SUFFIXES)
+            and not old.marker_path(directory, WRITTEN_MARKER, old_path).exists()
+            and _changed_after_snapshot(path, old)
+        ):
+            changes.added.append(name)
+    return changes
+
+
+def _changed_after_snapshot(path: str, snapshot: FileSnapshot) -> bool:
+    with suppress(OSError):
+        return os.stat(path).st_ctime_ns > snapshot.taken_ns
+    return False

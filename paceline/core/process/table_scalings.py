@@ -1,0 +1,62 @@
+"""Saves the feature scaling of tables (``Table.fit``: means, deviations, categories) with the model's weights.
+
+So new data for a saved model is scaled with the statistics of the training data, not with its own.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from paceline.errors import UsageError
+
+SavedScaling = dict[str, list[Any]]  # column -> mean and deviation, or categories
+# table's name, or "" -> the scalings that calls of ``Table.fit`` returned.
+ScalingsByTable = dict[str, list[SavedScaling]]
+T = TypeVar("T", bound=SavedScaling)
+
+fitted_scalings: ScalingsByTable = {}  # feature scalings that ``Table.fit`` has returned in this process
+saved_scalings: ScalingsByTable = {}  # feature scalings saved with the initial weights
+_current_table_name = ""
+
+
+def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
+    """Sets the scalings that were saved with the initial weights. Raises UsageError if ``Table.fit`` has already
+    computed different scalings."""
+    if scalings and any(scaling not in scalings.get("", []) for scaling in fitted_scalings.get("", [])):
+        raise UsageError(
+            "the script called table.fit before paceline.init",
+            why="the run begins with saved weights, which need the feature scaling that was saved with them",
+            fix="call paceline.init() first",
+        )
+    saved_scalings.clear()
+    saved_scalings.update(scalings)
+
+
+def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
+    """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``."""
+    saved, fitted = saved_scalings.get(_current_table_name, []), fitted_scalings.setdefault(_current_table_name, [])
+    matching = [scaling for scaling in saved if list(scaling) == list(columns)]
+    if saved and not matching:
+        what = f"the saved model has no scaling for {', '.join(columns)}, so a new scaling is computed"
+        warnings.warn(what, stacklevel=4)  # shows the script's line that calls Table.fit
+    num_earlier_fits = sum(list(scaling) == list(columns) for scaling in fitted)
+    result = matching[min(num_earlier_fits, len(matching) - 1)] if matching else fit()
+    fitted.append(result)
+    return result
+
+
+@contextmanager
+def record_table_scalings(name: str, scalings: Sequence[SavedScaling] | None) -> Iterator[list[SavedScaling]]:
+    """Yields a list to which ``Table.fit`` adds its feature scalings within the ``with`` block. ``name``: the table's
+    name. ``scalings``: if given, ``Table.fit`` returns these saved scalings instead of new ones."""
+    global _current_table_name
+    if scalings is not None:
+        saved_scalings[name] = list(scalings)
+    _current_table_name, fitted_scalings[name] = name, []
+    try:
+        yield fitted_scalings[name]
+    finally:
+        _current_table_name = ""

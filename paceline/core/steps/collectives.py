@@ -1,0 +1,296 @@
+"""Implements the collective calls that allocate shared memory and broadcast worker 0's values.
+
+All workers must make these calls in the same order.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+
+import msgspec
+import torch
+
+from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
+from paceline.core.exchange.async_synchronizer import LogEntryCallback
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.optimizer_spec import check_spec_matches
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.optimizer_memory import OptimizerMemory, lazily_reserved_regions, size_bytes
+from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
+from paceline.core.memory.worker_slot import vector_views
+from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import ConfigError
+from paceline.protocol import messages
+from paceline.protocol.sync_steps import EXITED, Waiting
+from paceline.system import segment
+from paceline.system.segment import round_up_to_page
+
+# A callback that copies a remote worker's values to this host. It is called only if they must be broadcast.
+FetchRemoteValuesCallback: TypeAlias = Callable[[], None]
+
+
+class _BroadcastHeader(msgspec.Struct):
+    layout: FlatLayout
+    checksums: list[int]  # one for each tensor
+
+
+class Collectives:
+    """Makes one worker's collective calls: barriers, broadcasts and allocations of shared memory.
+
+    ``before_call`` runs before each call. ``get_call_site`` returns a text such as ``run.sum at train.py:41``, for
+    messages about where the script waits.
+    """
+
+    def __init__(
+        self, context: ProcessContext, *, before_call: Callable[[], None], get_call_site: Callable[[], str]
+    ) -> None:
+        self._run_state, self._channel, self._rank, self._lock = (
+            context.run_state,
+            context.channel,
+            context.rank,
+            context.lock,
+        )
+        self.last_collective_id = 0
+        self._before_collective_callback, self._get_call_site = before_call, get_call_site
+        # True: ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``self.kept``.
+        self.should_keep_memory_fd_open = False
+        self.open_memory_fd = -1
+        # False in a restarted worker until it joins the run.
+        self.has_joined_run = not context.run_state.num_deaths[context.rank]
+
+    def allocate_shared(
+        self,
+        kind: str,
+        spec: bytes,
+        size: int,
+        description: str,
+        per_worker_regions: tuple[tuple[int, int, int], ...] = (),
+        *,
+        keep_descriptor: bool = False,
+    ) -> tuple[Any, bytes]:
+        """Allocates memory that all workers share. Returns it and the ``spec`` bytes that worker 0 has passed.
+
+        Blocks until all workers have called this. ``per_worker_regions`` lists the per-worker arrays in the memory,
+        each as (start, bytes per worker, workers). If ``keep_descriptor`` is True, the memory's file descriptor stays
+        open.
+        """
+        self._before_collective_callback()
+        self.last_collective_id += 1
+        done = self._run_state.finished_epochs(COLLECTIVES_LOADER_ID)
+        done[self._rank] = max(done[self._rank], self.last_collective_id)
+        self._channel.send(
+            messages.RequestMemory(
+                self.last_collective_id, kind, spec, size, description, per_worker_regions, self._get_call_site()
+            )
+        )
+        # Mark this worker as waiting, so that other workers' steps do not wait for it. A restarted worker that has not
+        # joined the run yet takes no part in steps, and needs no mark.
+        if self.has_joined_run:
+            with self._lock:
+                self._run_state.participant_tracker.enter_barrier(self._rank, COLLECTIVES_LOADER_ID + 1)
+        message, descriptor = self._receive_memory(self.last_collective_id)
+        if self.has_joined_run:
+            with self._lock:
+                self._run_state.participant_tracker.leave_barrier(self._rank)
+        memory = segment.attach(descriptor)
+        if keep_descriptor:
+            self.open_memory_fd = descriptor
+        else:
+            os.close(descriptor)
+        return memory, message.spec
+
+    def request_reduce_memory(self, size: int, per_worker_regions: tuple[tuple[int, int, int], ...]) -> Any:
+        """Returns the shared memory of ``run.sum``. Does not wait for other workers."""
+        self._channel.send(
+            messages.RequestMemory(messages.REDUCE_COLLECTIVE_ID, "sums", b"", size, "sums", per_worker_regions)
+        )
+        _, descriptor = self._receive_memory(messages.REDUCE_COLLECTIVE_ID)
+        memory = segment.attach(descriptor)
+        os.close(descriptor)
+        return memory
+
+    def _receive_memory(self, collective_id: int) -> tuple[messages.MemoryGranted, int]:
+        while True:
+            try:
+                with self._run_state.report_waiting():
+                    message, descriptors = self._channel.receive()
+            except ChannelClosedError:
+                raise RunAbortedError("the launcher is gone") from None
+            if isinstance(message, messages.MemoryGranted):
+                assert message.collective_id == collective_id, (
+                    f"memory {message.collective_id} came where {collective_id} was asked for"
+                )
+                return message, descriptors[0]
+            if not isinstance(message, messages.ScriptStateSent):
+                raise RunAbortedError("the run was stopped while workers shared a model")
+            for descriptor in descriptors:  # this message was meant for a dead worker with the same rank
+                os.close(descriptor)
+
+    def barrier(self) -> None:
+        self.allocate_shared("barrier", b"", 1, "a barrier")
+
+    def count_distinct_across_workers(self, name: str) -> int:
+        """Returns the number of distinct non-empty ``name`` values over all workers. Blocks until all call it."""
+        size = hashlib.sha256().digest_size
+        local = hashlib.sha256(name.encode()).digest() if name else bytes(size)
+        memory, _ = self.allocate_shared("names", b"", self._run_state.max_workers * size, "names to count")
+        names = memoryview(memory)[: self._run_state.max_workers * size]
+        start = self._rank * size
+        if not any(names[start : start + size]):  # a replacement worker keeps the name that its predecessor has stored
+            names[start : start + size] = local
+        self.barrier()
+        return len({bytes(names[i : i + size]) for i in range(0, len(names), size)} - {bytes(size)})
+
+    def broadcast(
+        self,
+        tensors: Sequence[tuple[str, torch.Tensor]],
+        checksums: list[int] | None = None,
+        fetch: FetchRemoteValuesCallback | None = None,
+    ) -> list[int]:
+        """Broadcasts worker 0's values into these tensors, in place. Blocks until all workers have called it.
+
+        Usually all workers have the same values already, perhaps a frozen model of gigabytes. So they compare checksums
+        first, and copy only tensors that differ on some worker. Returns the indices of the copied tensors.
+
+        For a worker on another host, pass the ``checksums`` of its values; ``tensors`` are then just buffers, which
+        ``fetch`` fills.
+        """
+        layout = build_layout((name, 0, tensor) for name, tensor in tensors)
+        local_header = _BroadcastHeader(
+            layout, [checksum(tensor) for _, tensor in tensors] if checksums is None else checksums
+        )
+        flags_bytes = round_up_to_page(len(tensors))
+        size = flags_bytes + max(layout.vector_byte_offsets()[""], 1)
+        # This range of shared memory takes no RAM until tensors are copied to it.
+        unused = (flags_bytes, size - flags_bytes, 0)
+        memory, data = self.allocate_shared(
+            "copy", msgspec.msgpack.encode(local_header), size, f"{len(tensors)} tensors", (unused,)
+        )
+        first = msgspec.msgpack.decode(data, type=_BroadcastHeader)
+        if first.layout != layout:
+            mismatch = describe_mismatch(layout, first.layout, f"worker {self._rank}", "worker 0")
+            raise ConfigError(
+                f"workers have built different models: {mismatch}",
+                why="all workers train one model, so each must build the same layers",
+                fix="do not let the model depend on run.rank, the host name or random numbers",
+            )
+        flags = memoryview(memory)[: len(tensors)]
+        differs = [local != other for local, other in zip(local_header.checksums, first.checksums, strict=True)]
+        for index, is_different in enumerate(differs if self.has_joined_run else ()):
+            if is_different:
+                flags[index] = 1
+        self.barrier()  # wait until all workers have marked the tensors that they need
+        requested = [index for index in range(len(tensors)) if flags[index]]
+        if any(is_different and not flags[index] for index, is_different in enumerate(differs)):
+            raise ConfigError(
+                f"worker {self._rank} joined the run later and built a model with other values than the other workers",
+                fix="call torch.manual_seed(0) before building the model, or load its values from a file",
+            )
+        if requested:
+            vectors = vector_views(memory, flags_bytes, layout.vector_sizes)
+            self._broadcast_tensors(
+                [
+                    (layout.param_view(layout.entries[i], vectors[layout.entries[i].vector_name]), tensors[i][1])
+                    for i in requested
+                ],
+                fetch,
+            )
+        return requested
+
+    def _broadcast_tensors(
+        self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], fetch: FetchRemoteValuesCallback | None
+    ) -> None:
+        """Copies worker 0's values to all workers. ``pairs``: (view of shared memory, this worker's tensor)."""
+        with torch.no_grad():
+            if not self._wait_for_initial_values():
+                if fetch is not None:
+                    fetch()
+                for shared, local in pairs:
+                    shared.copy_(local)
+                self._mark_shared_memory_filled()
+            for shared, local in pairs:
+                local.copy_(shared)
+
+    def open_optimizer_memory(
+        self,
+        dist_optimizer: DistOptimizer,
+        on_log_entry: LogEntryCallback,
+        on_attached: Callable[[], None],
+        checkpoint: Callable[[], ResumeCheckpoint | None] = lambda: None,
+        index: int = 0,
+        replaced: DistOptimizer | None = None,
+        *,
+        fetch: FetchRemoteValuesCallback | None = None,
+    ) -> None:
+        """Maps the shared memory of optimizer ``index``; the first worker fills it. Raises ConfigError, HostError.
+
+        ``on_log_entry``: called for each asynchronous step. ``on_attached``: called once the memory is mapped.
+        ``replaced``: the wrapped optimizer that this one replaces. ``fetch``: copies a remote worker's values to this
+        host.
+        """
+        spec = dist_optimizer.spec
+        description = f"{type(dist_optimizer.optimizer).__name__} over {spec.param_layout.numel} parameters"
+        description += (
+            f" by {spec.process_group_backend}"
+            if spec.process_group_backend
+            else f" ({dist_optimizer.reduce_backend.fallback_reason})"
+            if dist_optimizer.reduce_backend.fallback_reason
+            else ""
+        )
+        data, size, regions = msgspec.msgpack.encode(spec), size_bytes(spec), lazily_reserved_regions(spec)
+        memory, first = self.allocate_shared("exchange", data, size, description, regions, keep_descriptor=True)
+        try:
+            check_spec_matches(spec, first, self._rank, is_restarted=not self.has_joined_run)
+            dist_optimizer.attach_shared_memory(OptimizerMemory(memory, spec), self.last_collective_id, on_log_entry)
+            on_attached()  # from now on, this worker may have to finish a dead worker's update in this memory
+            if not self._wait_for_initial_values():
+                segment.use_huge_pages(memory, segment.reserved_ranges(size, regions, self._run_state.rank_limit))
+                if fetch is not None:
+                    fetch()
+                resumed = checkpoint()
+                if resumed is not None:
+                    resumed.load_into_optimizer(index, dist_optimizer)
+                elif replaced is not None and replaced.step_synchronizer is None:
+                    # Other workers may have stepped since this worker has last copied the parameters.
+                    replaced.refresh_parameters()
+                dist_optimizer.publish_initial_state()
+                counters = None if replaced is None else replaced.counters()
+                if resumed is not None:
+                    counters = resumed.training_state["exchanges"][index]
+                if counters is not None:
+                    dist_optimizer.load_checkpoint_counters(counters)
+                self._mark_shared_memory_filled()
+            dist_optimizer.pull_initial_parameters(self.open_memory_fd)
+        finally:
+            if not self.should_keep_memory_fd_open:
+                os.close(self.open_memory_fd)
+
+    def _wait_for_initial_values(self) -> bool:
+        """Waits until this call's shared memory has its initial values. Returns False if this worker must write the
+        values: it is the first worker that is still in the run."""
+        run_state, collective_id = self._run_state, self.last_collective_id
+
+        def poll() -> bool | Waiting:
+            if run_state.num_published_collectives >= collective_id:
+                return True
+            # Skip workers that have left, and dead ones that will not be replaced (``given_up`` is set before EXITED).
+            first = next(
+                w
+                for w, state in enumerate(run_state.worker_state)
+                if state != EXITED and not run_state.permanently_lost[w]
+            )
+            return (
+                False
+                if first == self._rank
+                else Waiting(run_state.any_rank, f"worker {first} has not shared its model")
+            )
+
+        return run_state.wait_until(poll)
+
+    def _mark_shared_memory_filled(self) -> None:
+        with self._lock:
+            self._run_state.publish_collective_memory(self.last_collective_id)

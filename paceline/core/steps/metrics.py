@@ -1,0 +1,282 @@
+"""Merges the metrics of all workers into one record per step.
+
+For each step, each worker sends 15 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from dataclasses import astuple, dataclass, field
+
+from paceline.events import Metric
+
+ROW_STRUCT = struct.Struct("=15d")
+GRAD_NORM_METRIC_PREFIX = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
+
+
+@dataclass
+class StepMetricsRow:
+    """One worker's metrics of one step."""
+
+    stepped: bool = False  # True once the step was applied; the script may log its loss later
+    step: int = 0
+    num_contributors: int = 0
+    epoch: int = 0
+    time_s: float = 0.0  # end of the step, on the host's monotonic clock
+    steps: int = 0
+    loss_sum: float = 0.0  # sum of loss * samples
+    loss_samples: float = 0.0
+    samples: float = 0.0
+    computing_s: float = 0.0
+    waiting_s: float = 0.0
+    exchanging_s: float = 0.0
+    staleness: float = 0.0  # steps that were applied between reading the parameters and applying the gradient
+    dropped: int = 0  # number of gradients before this step that were not applied
+    bytes_sent: int = 0  # number of bytes sent over networks
+    global_samples: float = 0.0  # samples of all workers in this step; 0 if unknown
+
+    def pack(self) -> bytes:
+        _, *fields = vars(self).values()
+        return ROW_STRUCT.pack(*fields)
+
+
+@dataclass
+class TimeBreakdown:
+    """How one worker has spent its time."""
+
+    steps: float = 0.0
+    busy_s: float = 0.0
+    waiting_s: float = 0.0
+    exchanging_s: float = 0.0  # seconds spent exchanging gradients and parameters; included in ``busy_s``
+    samples: float = 0.0
+
+    def add(self, row: StepMetricsRow) -> None:
+        self.steps += row.steps
+        self.busy_s += row.computing_s + row.exchanging_s
+        self.waiting_s += row.waiting_s
+        self.exchanging_s += row.exchanging_s
+        self.samples += row.samples
+
+    def __sub__(self, before: TimeBreakdown) -> TimeBreakdown:
+        return TimeBreakdown(*(now - then for now, then in zip(astuple(self), astuple(before), strict=True)))
+
+
+def unpack_rows(rows: bytes) -> Iterator[StepMetricsRow]:
+    for fields in ROW_STRUCT.iter_unpack(rows):
+        yield StepMetricsRow(True, *fields)
+
+
+def compute_times_per_step(rows: bytes) -> Iterator[float]:
+    """Yields, for each row of metrics, the computing time per optimizer step."""
+    for row in unpack_rows(rows):
+        yield row.computing_s / max(row.steps, 1.0)
+
+
+@dataclass
+class _PendingStepMetrics:
+    """The metrics of one step so far, and the workers that have sent them."""
+
+    num_contributors: int
+    rows: list[StepMetricsRow] = field(default_factory=list)
+    reporting_workers: set[int] = field(default_factory=set)
+
+    @property
+    def epoch(self) -> int:
+        return int(max(row.epoch for row in self.rows))
+
+    def total(self, name: str) -> float:
+        return float(sum(getattr(row, name) for row in self.rows))
+
+    def mean(self, name: str) -> float:
+        return self.total(name) / len(self.rows)
+
+
+@dataclass
+class _EpochEndValues:
+    """Values that workers have logged after an epoch, before the next epoch began."""
+
+    losses: dict[int, tuple[float, float]] = field(default_factory=dict)  # worker -> (loss, number of samples)
+    values: dict[str, float | None] = field(default_factory=dict)  # name -> value logged by worker 0
+
+
+class MetricsMerger:
+    """Collects the workers' metrics in the launcher. Returns a step's record when all its workers have reported."""
+
+    def __init__(self, started_s: float, *, last_step: int = 0, steps: int = 0) -> None:
+        """For a resumed run, ``last_step`` is the last step number reported before, and ``steps`` the step count
+        then."""
+        self._run_start_time_s = started_s
+        self._pending_steps: dict[int, _PendingStepMetrics] = {}
+        self._next_step_to_emit = last_step + 1
+        self._num_steps = steps
+        self._logged_values_by_step: dict[int, dict[str, float | None]] = {}
+        # Step -> (layer name, gradient norm) pairs from all workers.
+        self._layer_grad_norms_by_step: dict[int, list[tuple[str, float]]] = {}
+        self._epoch_end_values: dict[int, _EpochEndValues] = {}  # epoch -> values logged after it
+        self._elapsed_s = 0.0  # seconds from the start of the run to the last reported step
+        self._has_missing_reports = False
+        # Steps that were reported with their full sample count, although some workers' metrics were missing.
+        self._steps_with_samples_counted = set[int]()
+        self._reported_samples_by_worker: dict[int, float] = {}  # worker -> number of samples that it has reported
+        self._unreported_samples = 0  # samples that dead workers have trained on and not reported
+        self._latest_epoch = 0  # highest epoch number in the records emitted so far
+        self._last_step_by_worker: dict[int, int] = {}  # worker -> the last step that it has reported
+        # True if a step may have several gradients of one worker (``--pace async``).
+        self._has_repeat_pushes_per_step = False
+        self.first_step_start_s: float | None = None
+        # Rank -> time spent computing, waiting and exchanging.
+        self.time_breakdown_by_worker: dict[int, TimeBreakdown] = {}
+        self.dropped_gradients_by_worker: dict[int, int] = {}  # worker -> number of its gradients that came too late
+
+    def add_rows(self, rows: bytes, worker: int) -> None:
+        for row in unpack_rows(rows):
+            step = int(row.step)
+            self._last_step_by_worker[worker] = max(step, self._last_step_by_worker.get(worker, 0))
+            merged = self._pending_steps.setdefault(step, _PendingStepMetrics(int(row.num_contributors)))
+            merged.rows.append(row)
+            self._has_repeat_pushes_per_step |= worker in merged.reporting_workers
+            merged.reporting_workers.add(worker)
+            self._reported_samples_by_worker[worker] = self._reported_samples_by_worker.get(worker, 0.0) + row.samples
+            self.time_breakdown_by_worker.setdefault(worker, TimeBreakdown()).add(row)
+            if row.dropped:
+                self.dropped_gradients_by_worker[worker] = self.dropped_gradients_by_worker.get(worker, 0) + int(
+                    row.dropped
+                )
+            start_s = row.time_s - row.computing_s - row.waiting_s - row.exchanging_s
+            self.first_step_start_s = min(start_s, self.first_step_start_s or start_s)
+
+    def add_logged_values(self, step: int, values: dict[str, float]) -> None:
+        """Records the values that worker 0 has logged in a step, or the per-layer gradient norms of any worker."""
+        norms = {
+            name.removeprefix(GRAD_NORM_METRIC_PREFIX): value
+            for name, value in values.items()
+            if name.startswith(GRAD_NORM_METRIC_PREFIX)
+        }
+        if norms:
+            self._layer_grad_norms_by_step.setdefault(step, []).extend(norms.items())
+        else:
+            self._logged_values_by_step.setdefault(step, {}).update(values)
+
+    def add_epoch_end_values(
+        self, epoch: int, worker: int, loss: float | None, samples: float, values: dict[str, float]
+    ) -> None:
+        """Records values logged after an epoch: the last loss of each worker, other values of worker 0."""
+        epoch_end = self._epoch_end_values.setdefault(epoch, _EpochEndValues())
+        if loss is not None:
+            epoch_end.losses[worker] = (loss, samples)
+        if worker == 0:
+            epoch_end.values.update(values)
+
+    def record_worker_death(self, worker: int, trained_samples: int = 0) -> None:
+        """Called when a worker has died, so its missing metrics will never come."""
+        self._has_missing_reports = True
+        self.add_unreported_samples(worker, trained_samples)
+        self.stop_waiting_for_worker(worker)
+
+    def add_unreported_samples(self, worker: int, trained_samples: int) -> None:
+        """Counts the samples that a dead worker trained on but never reported.
+
+        ``trained_samples`` is the worker's total since the start of the run; 0 if unknown.
+        """
+        missing = trained_samples - round(self._reported_samples_by_worker.get(worker, 0.0))
+        if missing > 0:
+            self._reported_samples_by_worker[worker] = trained_samples
+            self._unreported_samples += missing
+
+    def stop_waiting_for_worker(self, worker: int) -> None:
+        """Expects no more metrics from this worker."""
+        self._last_step_by_worker.pop(worker, None)
+
+    def pop_ready_metrics(self, *, include_incomplete: bool = False) -> Iterator[Metric]:
+        """Yields the records of complete steps in order; with ``include_incomplete``, also of incomplete steps."""
+        if self._unreported_samples and self._num_steps:
+            yield Metric(
+                self._num_steps, self._latest_epoch, self._elapsed_s, None, self._unreported_samples, 0.0, 0.0, 0.0
+            )
+            self._unreported_samples = 0
+        final_below = 0
+        if self._has_missing_reports:  # a worker has died, so some steps will never get all their reports
+            complete = [
+                step
+                for step, merged in self._pending_steps.items()
+                if len(merged.reporting_workers) >= merged.num_contributors
+            ]
+            slowest = min(self._last_step_by_worker.values(), default=0)
+            # Steps below this number get no more reports: all live workers have reported later steps.
+            final_below = (
+                max(*complete, slowest, 0)
+                if self._has_repeat_pushes_per_step
+                else min(max(complete, default=0), slowest + 1)
+            )
+        for step in sorted(self._pending_steps):
+            merged = self._pending_steps[step]
+            if (
+                not include_incomplete
+                and step >= final_below
+                and (step != self._next_step_to_emit or len(merged.rows) < merged.num_contributors)
+            ):
+                return
+            yield from self._pop_epoch_end_metrics(before=merged.epoch)
+            is_late = step < self._next_step_to_emit  # this step was already reported, without this worker's metrics
+            self._next_step_to_emit = max(self._next_step_to_emit, step + 1)
+            yield self._merge_step(step, self._pending_steps.pop(step), is_late=is_late)
+        if include_incomplete:
+            yield from self._pop_epoch_end_metrics()
+
+    def _pop_epoch_end_metrics(self, before: int | None = None) -> Iterator[Metric]:
+        """Yields a record of the values logged after each epoch; with ``before``, only for earlier epochs."""
+        for epoch in sorted(
+            logged_epoch for logged_epoch in self._epoch_end_values if before is None or logged_epoch < before
+        ):
+            epoch_end = self._epoch_end_values.pop(epoch)
+            samples = sum(count for _, count in epoch_end.losses.values())
+            total = sum(loss * count for loss, count in epoch_end.losses.values())
+            if samples or epoch_end.values:
+                loss = total / samples if samples else None
+                yield Metric(self._num_steps, epoch, self._elapsed_s, loss, 0, 0.0, 0.0, 0.0, values=epoch_end.values)
+
+    def _merge_step(self, step: int, merged: _PendingStepMetrics, *, is_late: bool) -> Metric:
+        if not is_late:
+            # The step count is at least ``step``, the step's number: a killed worker may have left steps unreported.
+            self._num_steps = max(self._num_steps + int(max(row.steps for row in merged.rows)), step)
+        samples, global_samples = merged.total("samples"), max(row.global_samples for row in merged.rows)
+        if step in self._steps_with_samples_counted:
+            samples = 0.0
+        elif len(merged.reporting_workers) < merged.num_contributors and global_samples > samples:
+            samples = global_samples
+            self._steps_with_samples_counted.add(step)
+        time_s = round(max(row.time_s for row in merged.rows) - self._run_start_time_s, 6)
+        self._elapsed_s = max(self._elapsed_s, time_s)
+        self._latest_epoch = max(self._latest_epoch, merged.epoch)
+        loss_samples = merged.total("loss_samples")
+        return Metric(
+            step=self._num_steps,
+            epoch=merged.epoch,
+            time_s=time_s,
+            loss=merged.total("loss_sum") / loss_samples if loss_samples else None,
+            samples=round(samples),
+            computing_s=round(merged.mean("computing_s"), 6),
+            waiting_s=round(merged.mean("waiting_s"), 6),
+            exchanging_s=round(merged.mean("exchanging_s"), 6),
+            bytes_sent=round(merged.total("bytes_sent")),
+            staleness=round(merged.mean("staleness"), 3),
+            dropped=round(merged.total("dropped")),
+            values=self._pop_logged_values(step),
+            gradients=self._pop_grad_norms(step),
+        )
+
+    def _pop_logged_values(self, step: int) -> dict[str, float | None]:
+        """Returns the values logged with ``run.log`` since the last record, up to step ``step``."""
+        values: dict[str, float | None] = {}
+        for logged_step in sorted(logged_step for logged_step in self._logged_values_by_step if logged_step <= step):
+            values |= self._logged_values_by_step.pop(logged_step)
+        return values
+
+    def _pop_grad_norms(self, step: int) -> dict[str, float | None]:
+        """Returns the mean of each layer's gradient norms over the workers, as measured since the last record."""
+        norms: dict[str, list[float]] = {}
+        for logged_step in sorted(logged_step for logged_step in self._layer_grad_norms_by_step if logged_step <= step):
+            for layer, norm in self._layer_grad_norms_by_step.pop(logged_step):
+                norms.setdefault(layer, []).append(norm)
+        return {layer: sum(measured) / len(measured) for layer, measured in norms.items()}

@@ -1,0 +1,84 @@
+"""Averages parameters early if a worker's data or script ends between two scheduled averages.
+
+With ``--pace local``, parameters are averaged after a number of local steps, and all workers must take part. With
+several optimizers, a worker begins with the optimizer for which another worker is already waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
+from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata, StepResult
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.termination import TrainingTermination
+from paceline.core.steps.worker_progress import WorkerProgress
+from paceline.protocol.sync_steps import AWAITS_FINAL_AVERAGE, NOT_WAITING, Waiting, check_final_average_turn
+
+
+class LocalStepFlusher:
+    def __init__(
+        self,
+        context: ProcessContext,
+        dist_optimizers: Sequence[DistOptimizer],
+        progress: WorkerProgress,
+        termination: TrainingTermination,
+        after_sync: Callable[[int, StepResult], None],
+    ) -> None:
+        self._run_state, self._rank, self._dist_optimizers = context.run_state, context.rank, dist_optimizers
+        self._averages_parameters = context.job.pace.averages_parameters
+        self._progress, self._termination, self._after_sync_callback = progress, termination, after_sync
+
+    def flush_local_steps(self) -> None:
+        """Shares the result of pending local steps early. At ``--pace local``, waits for all workers with data."""
+        if not self._averages_parameters:
+            for index in self._unflushed_optimizer_indices():
+                self._flush_optimizer(index)
+            return
+        run_state, rank = self._run_state, self._rank
+        if self._unflushed_optimizer_indices():
+            run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
+            run_state.notify(rank)
+            while (next_index := run_state.wait_until(self._next_optimizer_to_flush)) is not None:
+                self._flush_optimizer(next_index)
+            run_state.wait_state[rank] = NOT_WAITING
+
+    def _unflushed_optimizer_indices(self) -> list[int]:
+        return (
+            []
+            if self._termination.finished
+            else [
+                index
+                for index, dist_optimizer in enumerate(self._dist_optimizers)
+                if dist_optimizer.has_unsent_local_steps
+            ]
+        )
+
+    def _next_optimizer_to_flush(self) -> int | Waiting | None:
+        """Returns the index of the optimizer whose parameters to average next; None if no local steps are pending."""
+        pending = self._unflushed_optimizer_indices()
+        if not pending:
+            return None
+        for index, dist_optimizer in enumerate(self._dist_optimizers):
+            synchronizer = dist_optimizer.step_synchronizer
+            if synchronizer is not None and any(
+                synchronizer.is_awaited_by_worker(w) for w in range(self._run_state.rank_limit) if w != self._rank
+            ):
+                return index
+        return check_final_average_turn(self._rank, self._run_state) or pending[0]
+
+    def _flush_optimizer(self, index: int) -> None:
+        """Averages an optimizer's parameters with other workers, even if this worker has taken no local step."""
+        dist_optimizer, progress = self._dist_optimizers[index], self._progress
+        progress.restart_compute_timer()
+        step_result = (
+            dist_optimizer.flush_local_steps()
+            or dist_optimizer.push_and_pull(
+                PushMetadata(SKIP_GRADIENT_WEIGHT, progress.loss_since_last_stop_check, ACTION_CONTINUE)
+            )
+            or dist_optimizer.flush_local_steps()
+        )
+        progress.record_exchange_time(step_result)
+        if step_result is not None:
+            self._after_sync_callback(index, step_result)

@@ -1,0 +1,76 @@
+"""Defines a snapshot of a script's variables, and limits the time that snapshots take."""
+
+from __future__ import annotations
+
+import linecache
+import sys
+import time
+import zlib
+from collections.abc import Iterable
+from functools import cache
+
+import msgspec
+
+from paceline.core.variables.stack_frames import VariableScope
+from paceline.core.variables.variable_changes import VariableChange
+
+_MAX_TIME_FRACTION = 0.008  # of the time; half of it may go to snapshots within epochs
+_INITIAL_BUDGET_S = 0.25  # lets the first snapshots be taken
+
+
+class SavedVariables(msgspec.Struct, frozen=True):
+    # The loader, its finished epochs, and how many loops over it this epoch had before.
+    loop_id: tuple[int, int, int] = msgspec.field(name="loop")
+    num_batches: int = msgspec.field(name="batches")  # how many batches the script had got in this loop
+    is_loop_finished: bool = msgspec.field(name="is_loop_over")
+    changes: list[VariableChange]
+    loop_positions: dict[str, list[list[int]]] = msgspec.field(name="positions")  # see ``loop_positions.py``
+    # The states of the global random generators; empty for one that training has not used.
+    rng_states: list[bytes] = msgspec.field(name="generators")
+    source_checksum: int = msgspec.field(name="source")  # checksum of the script's code and arguments
+    kept_names: list[str] = msgspec.field(name="kept")  # the names that the script had passed to ``run.keep``
+    log_sizes: dict[str, int]
+    training_start_s: float = msgspec.field(name="training_began_s")  # as ``time.time()``
+    # Only in a run with one worker; see ``checkpoint/single_worker_state.py``.
+    kept_state: dict[str, bytes] | None = None
+
+
+class SnapshotTimeBudget:
+    """Allows a snapshot only while all of them together have taken less than a fixed fraction of the time."""
+
+    def __init__(self) -> None:
+        self._start_s, self._spent_s = time.monotonic(), 0.0
+        self._next_due_s, self._last_snapshot_step, self._period_steps = 0.0, 0, 0
+
+    @property
+    def has_budget_left(self) -> bool:
+        return self._spent_s <= _INITIAL_BUDGET_S + _MAX_TIME_FRACTION * (time.monotonic() - self._start_s)
+
+    @property
+    def may_be_due(self) -> bool:
+        """A quick test before ``is_due``."""
+        return time.monotonic() >= self._next_due_s
+
+    def is_due(self, step: int) -> bool:
+        """True if a snapshot within an epoch is due. That is at multiples of a power of two, so that workers who wait
+        for each other pause in the same step."""
+        self._period_steps = self._period_steps or 1 << max(step - self._last_snapshot_step - 1, 0).bit_length()
+        return step // self._period_steps > self._last_snapshot_step // self._period_steps
+
+    def record_snapshot_cost(self, cost_s: float, step: int) -> None:
+        self._spent_s += cost_s
+        self._next_due_s, self._last_snapshot_step, self._period_steps = (
+            time.monotonic() + 2 * cost_s / _MAX_TIME_FRACTION,
+            step,
+            0,
+        )
+
+
+def source_checksum(scopes: Iterable[VariableScope]) -> int:
+    files = {scope.frame.f_code.co_filename for scope in scopes if scope.frame is not None}
+    return zlib.crc32(ascii((sorted(map(_file_checksum, files)), sys.argv[1:])).encode())
+
+
+@cache
+def _file_checksum(file: str) -> int:
+    return zlib.crc32(ascii(linecache.getlines(file)).encode())

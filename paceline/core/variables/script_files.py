@@ -1,0 +1,44 @@
+"""Starts to track the files of a worker's script, and to protect them if the script was restarted."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.variables import variable_files
+from paceline.core.variables.created_directories import CreatedDirectories
+from paceline.core.variables.log_files import LogFileTracker
+from paceline.core.variables.saved_variables import SavedVariables
+from paceline.core.variables.write_protection import WriteProtection
+
+
+class ScriptFileTracker:
+    """Replaces ``open`` and other functions, so a process has only one. ``directory``: the run's."""
+
+    def __init__(self, directory: Path) -> None:
+        self.logs, self._created_directories = LogFileTracker(), CreatedDirectories(directory)
+        self.write_protection: WriteProtection | None = None
+
+    def start_write_protection(self, saved: SavedVariables | None) -> WriteProtection:
+        """Begins the protection, unless it has begun. Without a snapshot, it covers all files that exist."""
+        if self.write_protection is None:
+            logs, training_start_s = ((), 0.0) if saved is None else (saved.log_sizes, saved.training_start_s)
+            self.write_protection = WriteProtection(self.logs, self._created_directories, logs, training_start_s)
+        return self.write_protection
+
+
+current_tracker: ScriptFileTracker | None = None  # set if paceline has forked this worker
+
+
+def install_file_tracker(context: ProcessContext) -> None:
+    """Call this before the script runs: it may empty its log before ``paceline.init``."""
+    global current_tracker
+    current_tracker, saved = ScriptFileTracker(context.directory), None
+    if stored := variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank)):
+        with suppress(msgspec.DecodeError, RecursionError):
+            saved = msgspec.msgpack.decode(stored[1], type=SavedVariables)
+    if stored or context.resume_checkpoint is not None or any(context.run_state.data_positions):
+        current_tracker.start_write_protection(saved)

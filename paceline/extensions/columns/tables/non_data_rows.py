@@ -1,0 +1,231 @@
+"""Finds the rows below a table's header that hold units, totals, comments or notes instead of data."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paceline.extensions.columns.tables.type_inference import UNIT_SYMBOL_PATTERN, parse_floats_or_nan
+
+_NUM_SAMPLED_ROWS = 200  # how many rows are examined at the table's start, and at its end
+# Matches numbers, amounts of money, dates, times, and formulas without a result.
+NUMERIC_CELL_PATTERN = re.compile(
+    rf"[-+\u2212(]?(?:{UNIT_SYMBOL_PATTERN})?\s?[-+\u2212]?[.,]?\d[\d\s.,:/()'\u2019TZe%+-]*(?:{UNIT_SYMBOL_PATTERN})?|=.*",
+    re.IGNORECASE,
+)
+_FOOTNOTE_PATTERN = re.compile(
+    r"[^\w\s]|_|[^\W\d][\w. ]*[:\uff1a]|(source|(foot)?notes?|quelle|stand|fuente|fonte)\b"
+    r"|(\d\d?( -|\.)|\w\)) +[^\W\d]",
+    re.IGNORECASE,
+)
+_COMMENT_PATTERN = re.compile(r"(?!#(N/A|[A-Z/0]+[!?])$)(#|//)", re.IGNORECASE)  # #N/A and #REF! are Excel's errors
+_HORIZONTAL_RULE_PATTERN = re.compile(r"[-=_*]{3,}")
+_SUBTOTAL_LABEL_PATTERN = (
+    r"(sub|sous)[- ]?total|total|zwischensumme|summe|gesamt|ergebnis|subtotale|subtotaal|итого|小计|小計"
+)
+_TOTAL_LABELS = {
+    *("total", "totals", "grand total", "sum", "average", "mean"),
+    *("summe", "gesamt", "gesamtsumme", "gesamtergebnis", "insgesamt", "zusammen", "durchschnitt", "mittelwert"),
+    *("total général", "moyenne", "total general", "suma", "promedio", "totale", "total geral"),
+    *("totaal", "razem", "celkem", "összesen", "summa", "yhteensä", "toplam", "итого", "всего"),
+    *("合计", "总计", "合計", "総計", "總計", "합계", "총계"),
+}
+
+
+def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) -> dict[int, str]:
+    """Finds the rows that hold units, totals or notes instead of data. Returns row position -> first non-empty cell.
+
+    ``frame``: all rows below the header. ``empty_rows``: positions of empty rows. ``decimal``: the decimal mark, "" if
+    unknown.
+    """
+    rows = frame.drop(index=empty_rows) if len(empty_rows) else frame
+    first_rows, last_rows = (
+        _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS]),
+        _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:]),
+    )
+    numeric_columns = {
+        index for index, cells in enumerate(zip(*first_rows, strict=True)) if is_mostly_numeric_column(cells)
+    }
+    comments = _find_comment_rows(rows, numeric_columns)
+    if comments:
+        rows = rows.drop(index=list(comments))
+        first_rows, last_rows = (
+            _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS]),
+            _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:]),
+        )
+    unit_rows: dict[int, str] = {}
+    for row, next_row, position in zip(first_rows, first_rows[1:], rows.index, strict=False):
+        if not _is_units_row(row, next_row, numeric_columns):
+            break
+        unit_rows[position] = _first_nonempty_cell(row)
+    # An empty row can mark the start of the footnotes, but only if less than a third of all rows are empty.
+    gaps = empty_rows if 3 * len(empty_rows) < len(frame) else empty_rows[:0]
+    rules = [position for position, text in comments.items() if _HORIZONTAL_RULE_PATTERN.fullmatch(text)]
+    notes = _find_footnote_rows(last_rows, rows.index[-_NUM_SAMPLED_ROWS:], sorted([*gaps, *rules]), numeric_columns)
+    rows = rows.drop(index=[*unit_rows, *notes]) if unit_rows or notes else rows
+    totals = _find_subtotal_rows(rows, numeric_columns, decimal)
+    rows = rows.drop(index=list(totals)) if totals else rows
+    for end in (-1, -1, 0):
+        if (
+            len(rows) > 2
+            and _has_numeric_cells(_frame_to_text_rows(rows.iloc[[end]]), numeric_columns)
+            and _is_grand_total_row(rows, end, decimal)
+        ):
+            totals[rows.index[end]] = _first_nonempty_cell(_frame_to_text_rows(rows.iloc[[end]])[0])
+            rows = rows.drop(index=rows.index[end])
+    return dict(sorted({**comments, **unit_rows, **notes, **totals}.items()))
+
+
+def _frame_to_text_rows(frame: Any) -> list[list[str]]:
+    rows = zip(frame.itertuples(index=False, name=None), frame.notna().to_numpy(), strict=True)
+    return [[str(cell).strip() if is_present else "" for cell, is_present in zip(*row, strict=True)] for row in rows]
+
+
+def is_mostly_numeric_column(cells: Sequence[str]) -> bool:
+    """True if at least half of the cells in the column's upper half are numbers, dates or times. The lower half is
+    ignored because it may contain notes."""
+    nonempty = list(filter(None, cells))
+    upper = nonempty[: max(3, len(nonempty) // 2)]
+    return 2 * sum(map(bool, map(NUMERIC_CELL_PATTERN.fullmatch, upper))) >= len(upper) > 0
+
+
+def _first_nonempty_cell(row: list[str]) -> str:
+    return next(filter(None, row), "")
+
+
+def _has_numeric_cells(rows: list[list[str]], numeric_columns: set[int]) -> bool:
+    return any(NUMERIC_CELL_PATTERN.fullmatch(row[index]) for row in rows for index in numeric_columns)
+
+
+def _regex_match_mask(column: Any, pattern: str) -> NDArray[np.bool_]:
+    """Returns a mask of the cells that are texts and match the pattern, in any letter case."""
+    if column.dtype.kind != "O":
+        return np.zeros(len(column), bool)
+    matches = re.compile(pattern, re.IGNORECASE).fullmatch
+    texts = [text for text in column.dropna().unique().tolist() if matches(str(text).strip())]
+    return np.asarray(column.isin(texts))
+
+
+def _find_comment_rows(rows: Any, numeric_columns: set[int]) -> dict[int, str]:
+    """Finds comments (# ...) and rules (-----) anywhere in the table. Returns row position -> first cell."""
+    candidates = rows[
+        _regex_match_mask(rows.iloc[:, 0], rf"{_COMMENT_PATTERN.pattern}.*|{_HORIZONTAL_RULE_PATTERN.pattern}")
+    ]
+    comment_rows: dict[int, str] = {}
+    for position, row in zip(candidates.index, _frame_to_text_rows(candidates), strict=True):
+        if _HORIZONTAL_RULE_PATTERN.fullmatch(row[0]):
+            is_no_data = bool(numeric_columns - {0}) and all(map(_HORIZONTAL_RULE_PATTERN.fullmatch, filter(None, row)))
+        else:  # in a column of texts, #fff and #1 are data
+            is_alone = bool(numeric_columns) and not _has_numeric_cells([row], numeric_columns)
+            is_no_data = 0 in numeric_columns or (is_alone and (" " in row[0][:3] or not any(row[1:])))
+        if is_no_data:
+            comment_rows[position] = row[0]
+    return comment_rows
+
+
+def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> dict[int, str]:
+    """Finds rows labelled "Total", "Subtotal" or "North Total" that sum up the group of rows above or below them, or
+    that alone leave a column of texts empty. Returns row position -> first non-empty cell."""
+    text_columns = [index for index in range(rows.shape[1]) if index not in numeric_columns]
+    plain = "|".join([_SUBTOTAL_LABEL_PATTERN, *_TOTAL_LABELS])
+    is_labelled, is_plain = np.zeros((2, len(rows)), bool)
+    for _, column in rows.items():
+        matches_label = _regex_match_mask(
+            column, rf"({plain}):?|.{{1,40}} ({_SUBTOTAL_LABEL_PATTERN}):?|({_SUBTOTAL_LABEL_PATTERN}):? .{{1,40}}"
+        )
+        is_labelled |= matches_label
+        is_plain[matches_label] |= _regex_match_mask(column[matches_label], rf"({plain}):?")
+    positions = np.flatnonzero(is_labelled)
+    if not numeric_columns or not 0 < len(positions) < len(rows) - 1:
+        return {}
+    is_empty = rows.iloc[:, text_columns].isna().to_numpy()
+    is_total = (is_plain & is_empty[:, ~is_empty[~is_labelled].any(axis=0)].any(axis=1))[positions]
+    for decimal_mark in decimal or ".,":
+        values = np.stack(
+            [_column_to_floats(rows.iloc[:, index], decimal_mark) for index in sorted(numeric_columns)], axis=1
+        )
+        is_total |= (
+            _mask_rows_equal_to_group_sum(values, positions)
+            | _mask_rows_equal_to_group_sum(values[::-1], len(rows) - 1 - positions[::-1])[::-1]
+        )
+    totals = rows.iloc[positions[is_total]]
+    return dict(zip(totals.index, map(_first_nonempty_cell, _frame_to_text_rows(totals)), strict=True))
+
+
+def _column_to_floats(column: Any, decimal_mark: str) -> NDArray[np.float64]:
+    if column.dtype.kind in "iuf":
+        return np.asarray(column, np.float64)
+    return parse_floats_or_nan([" ".join(str(cell).split()) for cell in column], decimal_mark)
+
+
+def _mask_rows_equal_to_group_sum(values: NDArray[np.float64], positions: NDArray[np.intp]) -> NDArray[np.bool_]:
+    """Returns for each row in ``positions`` whether it has the sums of the rows since the one before. Its other numbers
+    must repeat the row above, as a group's number does. All False if only groups of one row match."""
+    sums = np.vstack([np.zeros(values.shape[1]), np.nancumsum(values, axis=0)])
+    starts, row_values = np.append(0, positions[:-1] + 1), values[positions]
+    is_sum = np.isclose(sums[positions] - sums[starts], row_values, rtol=1e-3) & (row_values != 0)
+    is_group_sum = is_sum.any(axis=1) & (is_sum | np.isnan(row_values) | (row_values == values[positions - 1])).all(
+        axis=1
+    )
+    return np.asarray(is_group_sum & (is_group_sum & (positions - starts > 1)).any())
+
+
+def _is_units_row(row: list[str], next_row: list[str], numeric_columns: set[int]) -> bool:
+    """True if ``row`` is a row of units, such as %, kg or 1000, with cells only in the numeric and date columns
+    (``numeric_columns``)."""
+    filled = [index for index, cell in enumerate(row) if cell]
+    if not set(filled) <= numeric_columns:
+        return False
+    if not _has_numeric_cells([row], numeric_columns):
+        return not row[0] or any(
+            re.search(r"[^\W\d_]|[%\u2030\u00b0$\u20ac\u00a3\u00a5]", row[index]) for index in filled
+        )
+    return filled[0] > 0 and next_row[0] != "" and all(re.fullmatch(r"10{3,}(\.0)?", row[index]) for index in filled)
+
+
+def _find_footnote_rows(
+    last_rows: list[list[str]], positions: Any, gaps: Any, numeric_columns: set[int]
+) -> dict[int, str]:
+    """Finds footnote rows at the table's end: rows of text below an empty row, or rows that begin like a note
+    ("Source:", "*"). Returns row position -> first non-empty cell."""
+    data = [row for row in last_rows if _has_numeric_cells([row], numeric_columns)]
+    note_like_columns = {
+        index for row in data for index, cell in enumerate(row) if _FOOTNOTE_PATTERN.match(cell)
+    }  # indices of the columns in which data cells, too, begin like a footnote ("*", "Source:")
+    footnote_rows: dict[int, str] = {}
+    for index in range(len(last_rows) - 1, 0, -1):
+        row, position = last_rows[index], int(positions[index])
+        above = [gap for gap in gaps if gap < position]
+        has_gap = bool(above) and not _has_numeric_cells(
+            last_rows[int(np.searchsorted(positions, above[-1])) : index + 1], numeric_columns
+        )
+        filled = [index for index, cell in enumerate(row) if cell]
+        starts_like_note = len(filled) == 1 and (
+            filled[0] in numeric_columns
+            or (_FOOTNOTE_PATTERN.match(_first_nonempty_cell(row)) and filled[0] not in note_like_columns)
+        )
+        if not numeric_columns or _has_numeric_cells([row], numeric_columns) or not (has_gap or starts_like_note):
+            break
+        footnote_rows[position] = _first_nonempty_cell(row)
+    return footnote_rows
+
+
+def _is_grand_total_row(rows: Any, end: int, decimal: str) -> bool:
+    """True if the row at position ``end`` is a row of totals. Either it is the only row with a label such as "Total",
+    or it is the only row with an empty first cell and one of its numbers is the sum of the rest of its column."""
+    row = _frame_to_text_rows(rows.iloc[[end]])[0]
+    label = _first_nonempty_cell(row)
+    if label.casefold().strip(" :*") in _TOTAL_LABELS:
+        return int((rows.iloc[:, row.index(label)].astype(str).str.strip() == label).sum()) == 1
+    if row[0] or rows.iloc[:, 0].isna().sum() > 1:
+        return False
+    for index in np.flatnonzero(row):
+        for decimal_mark in decimal or ".,":
+            values = parse_floats_or_nan(_frame_to_text_rows(rows.iloc[:, [index]].T)[0], decimal_mark)
+            if values[end] and np.isclose(np.nansum(values), 2 * values[end]):
+                return True
+    return False

@@ -1,0 +1,144 @@
+"""Reads a table from a file. pandas parses the cells; the other modules here find the encoding, the separator and the
+header."""
+
+from __future__ import annotations
+
+import warnings
+from os import PathLike
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from paceline.errors import ConfigError, HostError, PacelineError, UsageError
+
+if TYPE_CHECKING:
+    from paceline.extensions.columns.tables.loaded_table import Table
+
+_SUPPORTED_OPTIONS = ("encoding", "sep", "decimal", "thousands", "na_values", "dayfirst", "dtype", "sheet_name")
+
+
+def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Table:
+    """Reads a CSV, TSV, Excel, Parquet or SQLite file into memory. Text files may be compressed as .zip, .gz or .bz2.
+
+    Detects the format by the content, not by the file's name. ``table``: the table of a SQLite file or the sheet of a
+    workbook, if there are several. ``how``: sheet_name, or options of ``pandas.read_csv``: encoding, sep, decimal,
+    thousands, na_values, dayfirst and dtype. Options that are not given are detected. Skips, with a warning, rows of
+    units, totals, subtotals, comments and notes. Refuses more than 1 GiB of text or 200 million cells.
+    Raises ConfigError, UsageError, HostError.
+    """
+    unknown = next((name for name in how if name not in _SUPPORTED_OPTIONS), None)
+    if unknown is not None:
+        raise UsageError(
+            f"read_table has no option {unknown!r}",
+            why=f"its options are table, {', '.join(_SUPPORTED_OPTIONS)}",
+            fix=f"paceline.Table(pandas.read_csv(..., {unknown}=...))",
+        )
+    path = Path(path)
+    try:
+        import pandas
+    except ImportError as error:
+        raise HostError(
+            "read_table needs pandas, which is not installed", fix="pip install 'paceline[columns]'"
+        ) from error
+    try:
+        notices: list[str] = []
+        sheet = how.pop("sheet_name", "")
+        result = _read_table_file(path, table or sheet, how, notices)
+    except (PacelineError, MemoryError):
+        raise
+    except OSError as error:
+        raise ConfigError(f"cannot read the table {str(path)!r}: {error.strerror or error}") from error
+    except (ValueError, RuntimeError, EOFError, LookupError, pandas.errors.ParserWarning) as error:
+        raise ConfigError(f"{path.name} cannot be read: {error}", fix="copy or download it again") from error
+    for notice in notices:
+        warnings.warn(notice, stacklevel=2)
+    return result
+
+
+def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: list[str]) -> Table:
+    from paceline.extensions.columns.tables.aligned_text import (
+        WHITESPACE_SEPARATOR,
+        convert_gaps_to_tabs,
+        detect_column_gap_pattern,
+        unsplit_columns_warning,
+    )
+    from paceline.extensions.columns.tables.csv_reader import CsvSource, read_cleaned_frame
+    from paceline.extensions.columns.tables.decimal_marks import (
+        detect_decimal_mark,
+        find_ambiguous_decimal_columns,
+        guessed_decimal_warning,
+    )
+    from paceline.extensions.columns.tables.file_formats import (
+        MAX_CELLS,
+        read_as_csv_text,
+        read_parquet,
+        table_too_large_error,
+    )
+    from paceline.extensions.columns.tables.loaded_table import Table
+    from paceline.extensions.columns.tables.table_header import (
+        detect_separator,
+        find_header,
+        header_resembles_data_warning,
+        parse_first_rows,
+    )
+
+    with path.open("rb") as opened:
+        magic_bytes = opened.read(16)
+    if magic_bytes.startswith(b"PAR1"):
+        return Table(read_parquet(path), path.name)
+    file = read_as_csv_text(path, magic_bytes, table, options.pop("encoding", ""))
+    notices += [file.notice] if file.notice else []
+    text, sep = file.text, file.sep or options.pop("sep", "")
+    is_detected, text_sample = not sep, text[: 2**22].decode("utf-8-sig", "ignore")
+    if (
+        gap := detect_column_gap_pattern(text_sample)
+        if is_detected
+        else WHITESPACE_SEPARATOR * (sep == WHITESPACE_SEPARATOR)
+    ):
+        text, sep = convert_gaps_to_tabs(text, gap, path.name), "\t"
+        text_sample = text[: 2**22].decode("utf-8", "ignore")
+    sep = sep or detect_separator(text_sample)
+    rows = parse_first_rows(text_sample, sep)
+    header_index, names = find_header(rows, path.name)
+    if text.count(b"\n") * len(names) > MAX_CELLS:
+        raise table_too_large_error(path.name)
+    possible_warnings = [header_resembles_data_warning(rows, header_index, path.name)]
+    if is_detected and len(names) == 1:
+        possible_warnings.append(unsplit_columns_warning(rows[header_index:], path.name))
+    dayfirst, decimal = options.pop("dayfirst", None), _pop_decimal_option(options)
+    ambiguous, guessed = list[str](), list[str]()
+    if not decimal:
+        decimal, decimal_warning = detect_decimal_mark(sep, [] if file.sep else rows)
+        possible_warnings.append(decimal_warning and f"{path.name}: {decimal_warning}")
+        if decimal:
+            index_lists = find_ambiguous_decimal_columns(sep, rows[header_index + 1 :], decimal)
+            ambiguous, guessed = ([names[index] for index in indices if index < len(names)] for indices in index_lists)
+    notices += filter(None, possible_warnings)
+    source = CsvSource(text.rstrip(b"\r\n") + b"\n", sep, names, header_index, options, path.name)
+    frame = read_cleaned_frame(source, "" if ambiguous else decimal, notices)
+    frame.attrs |= {"unread": file.skipped_column_types, "unclear": ambiguous}
+    result = Table(
+        frame,
+        path.name,
+        decimal=decimal,
+        first_line=header_index + 2,
+        typed=source.columns_with_user_dtype(),
+        dayfirst=dayfirst,
+    )
+    if guessed := [name for name in guessed if name in result.names and _has_only_ambiguous_decimals(result, name)]:
+        notices.append(guessed_decimal_warning(guessed, path.name))
+    return result
+
+
+def _has_only_ambiguous_decimals(table: Table, name: str) -> bool:
+    """True if the column is read as fractions, and no row below the first ones has a value such as 0.125."""
+    values = table[name]
+    return values.dtype.kind == "f" and not ((abs(values) < 1) & (values != 0)).any()
+
+
+def _pop_decimal_option(options: dict[str, Any]) -> str:
+    """Returns the decimal mark that the user has chosen, or ""."""
+    decimal: str = options.pop("decimal", "")
+    if options.get("thousands") in (".", ","):
+        decimal = decimal or {",": ".", ".": ","}[options["thousands"]]
+        del options["thousands"]
+    return decimal

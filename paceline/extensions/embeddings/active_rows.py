@@ -1,0 +1,209 @@
+"""Lets torch's optimizers step the rows of an ``Embedding``, whose parameter has only the rows of one step.
+
+A global pre-step hook hides the rows' gradient from the optimizer's ``step()``. A post-step hook then updates the
+stored rows with that optimizer's class and hyperparameters. So a row changes only in steps that used it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, optim
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import unserializable_hook
+
+from paceline.core.params import sparse_kernels
+from paceline.core.params.flat_layout import ACTIVE_ROWS_ATTRIBUTE
+from paceline.errors import ConfigError
+from paceline.extensions.embeddings.local_rows import LocalRows
+from paceline.extensions.embeddings.row_source import RowSource
+from paceline.extensions.embeddings.row_state_dicts import optimizer_state_dict
+from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizerSpec, check_optimizer_supported
+
+# Optimizers whose state_dict hooks are registered.
+_hooked_optimizers: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
+# The rows' gradients, while they are hidden from ``optimizer.step()``.
+_hidden_gradients: weakref.WeakKeyDictionary[ActiveRows, Tensor] = weakref.WeakKeyDictionary()
+_step_hook_handles: list[Any] = []
+
+
+class ActiveRows:
+    """The rows of an embedding that were looked up since the last step.
+
+    The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``row_source`` is the whole table.
+    ``lookup_callback`` is called with the ids of each lookup, as the script passed them. ``save_callback`` is called
+    when the script exports the rows, or asks for the module's ``state_dict()``.
+    """
+
+    def __init__(self, weight: Tensor, row_source: RowSource) -> None:
+        self.weight, self.row_source = weight, row_source
+        self.lookup_callback: Callable[[Tensor], None] | None = None
+        self.save_callback: Callable[[], None] = lambda: None
+        self.ids = self._lookup_ids = self._lookup_counts = torch.empty(0, dtype=torch.int64)
+        self._grad_version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
+        setattr(weight, ACTIVE_ROWS_ATTRIBUTE, weakref.ref(self))
+        weight.register_hook(_reject_direct_gradient)
+        if not _step_hook_handles:
+            sparse_kernels.internal_optimizer_hooks.update(
+                [_hide_row_gradients_before_step, _update_stored_rows_after_step]
+            )
+            _step_hook_handles.extend(
+                [
+                    register_optimizer_step_pre_hook(_hide_row_gradients_before_step),
+                    register_optimizer_step_post_hook(_update_stored_rows_after_step),
+                ]
+            )
+
+    def accumulate_gradient(self, ids: Tensor, values: Tensor, lookup_ids: Tensor, counts: Tensor) -> None:
+        """Adds the rows of one lookup and their gradient, ``values.grad``. Several lookups may have the same ids."""
+        gradient, values.grad, old_gradient = values.grad, None, self.weight.grad
+        assert gradient is not None
+        values = values.detach()
+        # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
+        # from one that happens to be zero.
+        if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
+            has_same_ids = lookup_ids is ids and self._lookup_ids is self.ids
+            ids, inverse = torch.unique(torch.cat([self.ids, ids]), return_inverse=True)
+            lookup_ids, lookup_inverse = (
+                (ids, inverse)
+                if has_same_ids
+                else torch.cat([self._lookup_ids, lookup_ids]).unique(return_inverse=True)
+            )
+            counts = torch.zeros_like(lookup_ids).index_add_(
+                0, lookup_inverse, torch.cat([self._lookup_counts, counts])
+            )
+            inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
+            gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
+            values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([self.weight.data, values]))
+        self.set_rows_and_gradient(ids, values, gradient)
+        self._lookup_ids, self._lookup_counts = lookup_ids, counts
+
+    def set_rows_and_gradient(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
+        self.ids, self.weight.grad = ids, None
+        self.weight.data = values
+        self.weight.grad, self._grad_version = gradient, gradient._version
+        self._lookup_ids, self._lookup_counts = ids, torch.zeros_like(ids)
+
+    def row_gradient(self) -> RowGradient | None:
+        """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
+        if self.weight.grad is None:
+            return None
+        return RowGradient(self.ids, self.weight.grad.detach().cpu(), self._lookup_ids, self._lookup_counts)
+
+    def after_step(self) -> None:
+        """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
+        self._grad_version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
+        self._lookup_ids, self._lookup_counts = self.ids, torch.zeros_like(self.ids)
+
+
+@unserializable_hook  # type: ignore[untyped-decorator]
+def _reject_direct_gradient(gradient: Tensor) -> None:
+    """Raises ConfigError if the loss depends on ``weight`` itself. The gradient of a lookup does not pass this hook."""
+    if gradient.any() or not gradient.numel():
+        raise ConfigError(
+            "the loss uses the weight of a paceline.Embedding directly",
+            why="that parameter has only the rows of the last backward pass, not the whole table",
+            fix="compute with looked-up rows, table(ids); for an L2 penalty, use the optimizer's weight_decay",
+        )
+
+
+def iter_active_rows(optimizer: optim.Optimizer) -> Iterator[tuple[dict[str, Any], Tensor, ActiveRows]]:
+    for group in optimizer.param_groups:
+        for weight in group["params"]:
+            if (reference := getattr(weight, ACTIVE_ROWS_ATTRIBUTE, None)) is not None and (
+                active_rows := reference()
+            ) is not None:
+                yield group, weight, active_rows
+
+
+def trainable_active_rows(optimizer: optim.Optimizer) -> list[ActiveRows]:
+    """Leaves out exported embeddings, which are read-only."""
+    return [
+        active_rows
+        for _, _, active_rows in iter_active_rows(optimizer)
+        if not getattr(active_rows.row_source, "is_read_only", False)
+    ]
+
+
+def register_state_dict_hooks(optimizer: optim.Optimizer) -> None:
+    """Makes ``optimizer.state_dict()`` include the state of all rows. The optimizer's first step also does that."""
+    if optimizer not in _hooked_optimizers:
+        _hooked_optimizers.add(optimizer)
+        optimizer.register_state_dict_post_hook(_add_row_state_to_state_dict)
+        optimizer.register_load_state_dict_post_hook(_drop_row_state_after_load)
+
+
+def _hide_row_gradients_before_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> Any:
+    all_active_rows = [active_rows for _, _, active_rows in iter_active_rows(optimizer)]
+    if all_active_rows:
+        register_state_dict_hooks(optimizer)
+    if not any(isinstance(active_rows.row_source, LocalRows) for active_rows in all_active_rows):
+        return None
+    check_optimizer_supported(type(optimizer))
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    if closure is None:
+        _hide_row_gradients(optimizer)
+        return None
+
+    def wrapped_closure() -> Any:  # the gradients exist only after the script's closure has run
+        loss = closure()
+        _hide_row_gradients(optimizer)
+        return loss
+
+    return (optimizer, wrapped_closure), {}
+
+
+def _hide_row_gradients(optimizer: optim.Optimizer) -> None:
+    stepped = []
+    for _, weight, active_rows in iter_active_rows(optimizer):
+        _hidden_gradients.pop(active_rows, None)  # a failed step may have left an entry
+        if isinstance(active_rows.row_source, LocalRows) and weight.grad is not None:
+            active_rows.row_source.adopt_optimizer_state(optimizer, weight)
+            stepped.append((active_rows, weight.grad))
+    for active_rows, gradient in stepped:
+        _hidden_gradients[active_rows], active_rows.weight.grad = gradient, None
+
+
+def _update_stored_rows_after_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
+    stepped = [
+        (group, active_rows)
+        for group, _, active_rows in iter_active_rows(optimizer)
+        if active_rows in _hidden_gradients
+    ]
+    for _, active_rows in stepped:
+        active_rows.weight.grad = _hidden_gradients.pop(active_rows)
+    for group, active_rows in stepped:
+        gradient, options = (
+            active_rows.row_gradient(),
+            {name: value for name, value in group.items() if name != "params"},
+        )
+        assert gradient is not None
+        assert isinstance(active_rows.row_source, LocalRows)
+        active_rows.row_source.step(gradient, RowOptimizerSpec(type(optimizer), options))
+        active_rows.after_step()
+
+
+def _drop_row_state_after_load(optimizer: optim.Optimizer) -> None:
+    """Drops the optimizer state stored with the rows after ``load_state_dict`` has loaded no state for them."""
+    for _, weight, active_rows in iter_active_rows(optimizer):
+        rows = active_rows.row_source
+        if isinstance(rows, LocalRows) and rows.holds_state_of_optimizer(optimizer) and not optimizer.state.get(weight):
+            rows.drop_optimizer_state()
+
+
+def _add_row_state_to_state_dict(optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
+    """Adds the state of all rows to what ``optimizer.state_dict()`` returns."""
+    param_ids = [param_id for group in state_dict["param_groups"] for param_id in group["params"]]
+    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
+    id_by_weight = dict(zip(weights, param_ids, strict=True))
+    for _, weight, active_rows in iter_active_rows(optimizer):
+        rows = active_rows.row_source
+        if isinstance(rows, LocalRows) and (
+            optimizer.state.get(weight) or not rows.holds_state_of_optimizer(optimizer)
+        ):
+            continue  # the rows hold no current state of this optimizer; loaded state is already in ``state_dict``
+        if state := optimizer_state_dict(rows, type(optimizer)):
+            state_dict["state"][id_by_weight[weight]] = state

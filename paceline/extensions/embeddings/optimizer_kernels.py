@@ -1,0 +1,56 @@
+"""Applies SGD, Adagrad, SparseAdam or RowAdagrad to embedding rows in place: in C (optimizer_kernels.c), or in numpy if
+that file was not compiled.
+
+Each operation rounds once, in the rows' dtype, so a row's result does not depend on the other rows of the step.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paceline.extensions.embeddings import lookup_kernels
+from paceline.extensions.embeddings.table_spec import Array
+
+SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD = range(4)
+
+
+def apply_step(kernel: int, rows: Array, gradient: Array, hyperparameters: tuple[float, float, float, float]) -> None:
+    """Applies one optimizer step to ``rows`` in place.
+
+    ``rows``: float32 or float64 [n, values and optimizer state], with any row stride. ``gradient``: [n, width],
+    contiguous. ``hyperparameters``: the learning rate, eps, 1 - beta1 and 1 - beta2.
+    """
+    num_rows, embedding_dim = gradient.shape
+    if (native := lookup_kernels.native_library) is not None:
+        step = native.paceline_step_float32 if rows.itemsize == 4 else native.paceline_step_float64
+        step(kernel, rows.ctypes.data, rows.strides[0], gradient.ctypes.data, num_rows, embedding_dim, *hyperparameters)
+        return
+    lr, eps, one_minus_beta1, one_minus_beta2 = (rows.dtype.type(value) for value in hyperparameters)
+    values, state = rows[:, :embedding_dim], rows[:, embedding_dim:]
+    with np.errstate(all="ignore"):
+        if kernel == SGD:
+            values -= lr * gradient
+        elif kernel == SPARSE_ADAM:
+            means, squares = state[:, :embedding_dim], state[:, embedding_dim : 2 * embedding_dim]
+            means += (gradient - means) * one_minus_beta1
+            squares += (gradient * gradient - squares) * one_minus_beta2
+            values -= lr * (means / (np.sqrt(squares) + eps))
+        else:
+            squares = gradient * gradient
+            if kernel == ROW_ADAGRAD:  # cumsum adds from left to right, so it rounds like the C code
+                squares = np.cumsum(squares, axis=1)[:, -1:] / rows.dtype.type(embedding_dim)
+            sums = state[:, : squares.shape[1]]
+            sums += squares
+            values -= lr * (gradient / (np.sqrt(sums) + eps))
+
+
+def add_scaled_rows(sums: Array, row_indices: Array, rows: Array, weight: float) -> None:
+    """Computes ``sums[row_indices] += weight * rows``. The indices must be unique, and all arrays contiguous."""
+    assert rows.shape == (len(row_indices), sums.shape[1]), "each place has a row"
+    assert rows.dtype == sums.dtype, "all gradients of a table have one dtype"
+    if (native := lookup_kernels.native_library) is not None:
+        add = native.paceline_add_float32 if sums.itemsize == 4 else native.paceline_add_float64
+        add(sums.ctypes.data, row_indices.ctypes.data, rows.ctypes.data, *rows.shape, weight)
+    else:
+        with np.errstate(all="ignore"):
+            sums[row_indices] += rows * sums.dtype.type(weight)

@@ -1,0 +1,454 @@
+"""Moves a worker's embeddings to the embedding servers when the script wraps their optimizer, and sends their
+gradients."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+import torch
+from torch import Tensor, nn, optim
+
+from paceline.config import Job
+from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.params import optimizers
+from paceline.core.params.flat_layout import DTYPES_BY_NAME, unique_parameter_names
+from paceline.core.process.entrypoint import EMBEDDINGS_SAVED_FILE
+from paceline.core.steps import clipping
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.worker import Worker
+from paceline.errors import ConfigError, HostError
+from paceline.extensions.embeddings.active_rows import ActiveRows, register_state_dict_hooks, trainable_active_rows
+from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
+from paceline.extensions.embeddings.local_rows import LocalRows
+from paceline.extensions.embeddings.row_store import RowGradient, check_optimizer_supported
+from paceline.extensions.embeddings.servers import embedding_messages, server_startup
+from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
+from paceline.extensions.embeddings.servers.remote_rows import RemoteRowReader, RemoteRows, id_positions_by_server
+from paceline.extensions.embeddings.servers.tensor_encoding import tensor_to_bytes
+from paceline.protocol.applied_steps import RecentSteps
+
+T = TypeVar("T")
+
+
+@dataclass
+class _ServerBackedTable:
+    table_id: int
+    name: str
+    active_rows: ActiveRows
+    remote_rows: RemoteRows
+
+
+@dataclass
+class _OptimizerTables(clipping.ServerSideParameters):
+    """The embedding tables that one optimizer trains. ``index``: the optimizer's number among those wrapped."""
+
+    index: int
+    optimizer: optim.Optimizer
+    tables: list[_ServerBackedTable] = field(default_factory=list)
+    num_norm_requests_in_step: int = 0  # how many times the tables' gradients were sent for a norm in this step
+    is_norm_requested: bool = False  # True from the script's request for a gradient norm until the gradients are sent
+    # Each worker's averaging weight for the current gradient norm; None if no gradients were sent for it.
+    norm_weight_by_worker: dict[int, float] | None = None
+    # True if the script has loaded or cleared the optimizer's state after ``run.wrap``.
+    is_optimizer_state_replaced: bool = False
+
+    def before_grad_norm(self) -> None:
+        self.is_norm_requested, self.norm_weight_by_worker = True, None
+
+    @property
+    def parameters(self) -> list[Any]:
+        return [table.active_rows.weight for table in self.tables]
+
+
+class WorkerEmbeddingTables(Extension):
+    """Connects a worker's embeddings to the embedding servers. ``address``: this host's IP address; empty if the run
+    has only one host. Raises ConfigError if the run's options do not work with embeddings.
+    """
+
+    def __init__(self, worker: Worker, address: str) -> None:
+        check_job_supports_embeddings(worker.job)
+        self._worker, self._runtime, self._host_address, self._owner_pid = worker, worker.runtime, address, os.getpid()
+        self._tables_by_optimizer = dict[int, _OptimizerTables]()
+        self._tables = list[_ServerBackedTable]()
+        self._id_predictor, self._num_restarts = BatchIdPredictor(), 0
+        self._row_reader: RemoteRowReader | None = None
+        worker.runtime.script_state.snapshot_embeddings = self._take_checkpoint_snapshots
+        server_startup.publish_host_id(self._runtime.embedding_calls, worker.rank)
+
+    # --- run.wrap ---
+
+    def after_wrap_loader(self, loader: BatchSharder) -> None:
+        loader.batch_hook, loader.prefetch_hook = self.on_batch, self.prefetch
+
+    def prepare_optimizer(
+        self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
+    ) -> Callable[[], None] | None:
+        """Prepares the optimizer's embeddings; must be called before wrapping clears the optimizer's state. Returns a
+        function to call after wrapping, which moves the rows to the servers. Raises ConfigError.
+        """
+        if not trainable_active_rows(optimizer):
+            return None
+        check_optimizer_supported(type(optimizer))
+        for active_rows in trainable_active_rows(optimizer):
+            if any(active_rows is table.active_rows for table in self._tables):
+                raise ConfigError(
+                    "two wrapped optimizers have the same Embedding; its rows can hold the state of only one",
+                    fix="give the Embedding's parameters to one optimizer, and change its param_groups when needed",
+                )
+            if isinstance(active_rows.row_source, LocalRows):
+                active_rows.row_source.adopt_optimizer_state(optimizer, active_rows.weight)
+        register_state_dict_hooks(optimizer)
+        return partial(self._move_tables_to_servers, optimizer, index, models)
+
+    def _move_tables_to_servers(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
+        """Moves the embeddings of wrapped optimizer ``index`` to the servers. Blocks until the servers have all rows,
+        from the checkpoint or else from the first worker. Raises ConfigError, HostError.
+        """
+        reader, optimizer_tables = self._connect_to_servers(), _OptimizerTables(index, optimizer)
+        self._num_restarts = self._runtime.embedding_calls.register_embedding_optimizer(index)
+        names = unique_parameter_names(optimizers.parameter_set(optimizer), models)
+        for table_id, active_rows in enumerate(trainable_active_rows(optimizer), len(self._tables)):
+            reader.table_specs.append(active_rows.row_source.spec)
+            name = names.get(id(active_rows.weight), f"table {table_id}")
+            if any(name == table.name for table in self._tables):
+                name = f"optimizer{index}.{name}"  # the prefix of this optimizer's dense parameters in a checkpoint
+            optimizer_tables.tables.append(
+                _ServerBackedTable(table_id, name, active_rows, RemoteRows(reader, table_id))
+            )
+        self._tables_by_optimizer[index], self._tables = optimizer_tables, self._tables + optimizer_tables.tables
+        self._refresh_recent_steps()
+        steps = reader.client.recent_steps[index].latest_step
+        for table in optimizer_tables.tables:
+            command = embedding_messages.OpenTable(table.table_id, table.name, table.remote_rows.spec, index, steps)
+            reader.client.broadcast_request(command, embedding_messages.TableStatus)
+        self._report_tables_to_launcher()
+        for table in optimizer_tables.tables:
+            self._upload_or_await_initial_rows(table, reader.client)
+            table.active_rows.row_source, table.active_rows.lookup_callback = (
+                table.remote_rows,
+                partial(self._id_predictor.learn_id_location, table.table_id),
+            )
+            table.active_rows.save_callback = self._record_rows_saved_by_script
+        if self._worker.rank == 0 and not self._num_restarts:
+            table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables)
+            self._runtime.show_notice(
+                f"{table_names}: on {len(reader.client)} embedding server{'s' * (len(reader.client) > 1)}", "rows"
+            )
+        if self._worker.job.pace.averages_gradients:
+            clipping.patch_clipping(self)
+
+    def _record_rows_saved_by_script(self) -> None:
+        """Records that the script saves the rows itself. Otherwise the run keeps its last checkpoint, and warns."""
+        if self._owner_pid == os.getpid() and not self._runtime.is_closed:
+            # Neither a failing run nor its full disk may stop the script's saving.
+            with suppress(RunAbortedError, HostError):
+                self._runtime.embedding_calls.set_shared_value_if_absent(EMBEDDINGS_SAVED_FILE, b"1")
+
+    def _report_tables_to_launcher(self) -> None:
+        tables = [
+            (table.name, optimizer_tables.index)
+            for optimizer_tables in self._tables_by_optimizer.values()
+            for table in optimizer_tables.tables
+        ]
+        self._runtime.embedding_calls.report_servers_to_launcher(
+            msgspec.msgpack.encode(
+                embedding_messages.EmbeddingClusterInfo(self._auth_key, self._server_addresses_per_host, tables)
+            )
+        )
+
+    def _connect_to_servers(self) -> RemoteRowReader:
+        if self._row_reader is None:
+            runtime = self._runtime
+            self._auth_key, self._server_addresses_per_host = server_startup.find_or_start_servers(
+                runtime.embedding_calls, runtime.job, runtime.directory.name, self._host_address
+            )
+            addresses = embedding_messages.server_addresses(self._server_addresses_per_host)
+            self._row_reader = RemoteRowReader(
+                EmbeddingClient(addresses, self._auth_key),
+                EmbeddingClient(addresses, self._auth_key),
+                self._refresh_recent_steps,
+            )
+            self._report_tables_to_launcher()  # no server starts until the launcher has connected to its host
+        return self._row_reader
+
+    def _upload_or_await_initial_rows(self, table: _ServerBackedTable, client: EmbeddingClient) -> None:
+        while True:
+            state = min(
+                response.state
+                for response in client.broadcast_request(
+                    embedding_messages.TableStatus(table.table_id), embedding_messages.TableStatus
+                )
+            )
+            if state == embedding_messages.TABLE_FILLED:
+                return
+            # The result is unused: the call updates whether this is the first worker, and notices if the run has ended.
+            self._runtime.embedding_calls.set_shared_value_if_absent("plan", b"")
+            if state == embedding_messages.TABLE_EMPTY and self._runtime.is_main:
+                for encoded_metadata, records in table.active_rows.row_source.iter_partitions():
+                    client.restore_snapshot(table.table_id, encoded_metadata, records)
+                client.broadcast_request(
+                    embedding_messages.TableStatus(table.table_id, embedding_messages.TABLE_FILLED),
+                    embedding_messages.TableStatus,
+                )
+            else:
+                time.sleep(server_startup.POLL_INTERVAL_S)
+
+    def on_optimizer_rewrap(self, index: int, optimizer: optim.Optimizer) -> None:
+        old_parameters = self._tables_by_optimizer[index].parameters if index in self._tables_by_optimizer else []
+        is_same = {id(active_rows.weight) for active_rows in trainable_active_rows(optimizer)} == set(
+            map(id, old_parameters)
+        )
+        if not is_same or (old_parameters and not self._worker.job.pace.averages_gradients):
+            raise ConfigError(
+                "the parameters of an optimizer with an Embedding have changed after run.wrap",
+                fix="give the Embeddings an optimizer of their own",
+            )
+
+    def after_state_load(self, index: int) -> None:
+        if index in self._tables_by_optimizer:
+            self._tables_by_optimizer[index].is_optimizer_state_replaced = True
+
+    # --- batches ---
+
+    def prefetch(self, batch: Any) -> None:
+        if self._row_reader is not None:
+            self._row_reader.prefetch(batch, self._id_predictor.predict_ids(batch))
+
+    def on_batch(self, batch: T) -> T:
+        if self._row_reader is not None:
+            self._id_predictor.on_batch(batch)
+            self._row_reader.select_prefetch_for_batch(batch)
+        return batch
+
+    # --- steps ---
+
+    @property
+    def _client(self) -> EmbeddingClient:
+        assert self._row_reader is not None
+        return self._row_reader.client
+
+    def _refresh_recent_steps(self) -> None:
+        """Collects the optimizer steps taken since the last call, so that the next requests report them to the
+        servers.
+        """
+        if self._owner_pid == os.getpid():  # a process forked by the script takes no steps
+            self._merge_into_recent_steps(
+                {
+                    index: self._runtime.embedding_calls.take_unreported_steps(index)
+                    for index in self._tables_by_optimizer
+                }
+            )
+
+    def _merge_into_recent_steps(self, new_steps: dict[int, RecentSteps]) -> None:
+        job, recent_steps = self._worker.job, self._client.recent_steps
+        max_steps = 1 if job.pace.is_synchronous else job.worker_limit
+        self._client.recent_steps = {
+            i: recent_steps.get(i, RecentSteps()).merge_newer(new, max_steps) for i, new in new_steps.items()
+        }
+
+    def remote_parameters(self, index: int) -> list[nn.Parameter]:
+        return self._tables_by_optimizer[index].parameters if index in self._tables_by_optimizer else []
+
+    def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
+        if (optimizer_tables := self._tables_by_optimizer.get(index)) is not None:
+            optimizer_tables.num_norm_requests_in_step = 0
+            self._push_gradients(optimizer_tables, embedding_messages.STEP_GRADIENT_SLOT, skip_gradient=skip_gradient)
+
+    def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
+        if (optimizer_tables := self._tables_by_optimizer.get(index)) is not None:
+            for table in optimizer_tables.tables:
+                table.active_rows.after_step()
+                if self._runtime.is_main:
+                    for text in table.remote_rows.take_new_warnings(table.name.removesuffix(".weight")):
+                        self._runtime.show_notice(text)
+            self._worker.dist_optimizers[index].replica.nonfinite_embedding_names = []
+            self._refresh_recent_steps()
+            self._client.tell_servers_to_apply_steps()
+
+    def _push_gradients(self, optimizer_tables: _OptimizerTables, slot: int, *, skip_gradient: bool = False) -> None:
+        """Blocks until all servers have stored the gradients. Raises ConfigError, HostError."""
+        _check_nothing_loaded_after_wrap(optimizer_tables)
+        self._refresh_recent_steps()
+        gradients_by_server = [list[embedding_messages.TableGradient]() for _ in range(len(self._client))]
+        groups, not_finite = optimizers.get_hyperparameters(optimizer_tables.optimizer), []
+        group_indices = {
+            id(p): group_index
+            for group_index, group in enumerate(optimizer_tables.optimizer.param_groups)
+            for p in group["params"]
+        }
+        for table in optimizer_tables.tables:
+            if not skip_gradient and (gradient := table.active_rows.row_gradient()) is not None:
+                if not gradient.values.sum(dtype=torch.float64).isfinite():
+                    not_finite.append(table.name)
+                settings = optimizers.encode_hyperparameters([groups[group_indices[id(table.active_rows.weight)]]])
+                for server_gradients, encoded_arrays in zip(
+                    gradients_by_server,
+                    _split_gradient_by_server(table, gradient, len(gradients_by_server)),
+                    strict=True,
+                ):
+                    server_gradients.append(
+                        embedding_messages.TableGradient(
+                            table.table_id, *encoded_arrays, type(optimizer_tables.optimizer).__name__, settings
+                        )
+                    )
+        commands = [
+            embedding_messages.StoreGradients(
+                optimizer_tables.index, self._worker.rank, self._num_restarts, slot, server_gradients
+            )
+            for server_gradients in gradients_by_server
+        ]
+        self._client.send_request_per_server(dict(enumerate(commands)), embedding_messages.Acknowledged)
+        self._worker.dist_optimizers[optimizer_tables.index].replica.nonfinite_embedding_names = not_finite
+        if not_finite:
+            self._set_dense_gradient_nan(optimizer_tables.index)
+
+    def _set_dense_gradient_nan(self, index: int) -> None:
+        """Fills one dense gradient with NaN, so that the run drops this worker's whole gradient. This works even if the
+        gradient has been checked already, or is on a GPU.
+        """
+        gradients = (parameter.grad for parameter in self._worker.dist_optimizers[index].parameters)
+        dense = next(
+            (
+                gradient
+                for gradient in gradients
+                if gradient is not None and not gradient.is_sparse and gradient.numel()
+            ),
+            None,
+        )
+        if dense is not None:
+            dense.fill_(torch.nan)
+
+    def _take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+        self._refresh_recent_steps()
+        self._merge_into_recent_steps({index: recent.get(index, RecentSteps()) for index in self._tables_by_optimizer})
+        command = embedding_messages.TakeSnapshots(checkpoint, [table.table_id for table in self._tables])
+        size_bytes = sum(
+            response.size_bytes for response in self._client.broadcast_request(command, embedding_messages.SnapshotSize)
+        )
+        return EmbeddingManifest([table.name for table in self._tables], len(self._client), size_bytes)
+
+    # --- for clip_grad_norm_ at sync: see ``clipping.ClippingWorker`` ---
+
+    @property
+    def dist_optimizers(self) -> list[_OptimizerTables]:
+        return [*self._tables_by_optimizer.values()]
+
+    def before_grad_norm(self, index: int) -> None:
+        """Sends the tables' gradients to the servers before the norm of the dense gradients is computed. Computing that
+        norm is a barrier, so the servers need to keep only each worker's last two such gradients.
+        """
+        if (
+            (optimizer_tables := self._tables_by_optimizer.get(index)) is not None
+            and optimizer_tables.is_norm_requested
+            and self._runtime.join_run_unless_replaying()
+        ):
+            optimizer_tables.num_norm_requests_in_step, optimizer_tables.norm_weight_by_worker = (
+                optimizer_tables.num_norm_requests_in_step + 1,
+                {},
+            )
+            self._push_gradients(optimizer_tables, 1 + optimizer_tables.num_norm_requests_in_step % 2)
+
+    def after_grad_norm(self, index: int) -> None:
+        if (
+            optimizer_tables := self._tables_by_optimizer.get(index)
+        ) is not None and optimizer_tables.is_norm_requested:
+            optimizer_tables.is_norm_requested, optimizer_tables.norm_weight_by_worker = (
+                False,
+                None if optimizer_tables.norm_weight_by_worker is None else dict(self._runtime.gradient_weight_by_rank),
+            )
+
+    def averaged_gradient_norm(self, dist_optimizer: _OptimizerTables, param_mask: bytes, norm_type: float) -> float:
+        optimizer_tables, dense = dist_optimizer, self._worker.dist_optimizers[dist_optimizer.index]
+        # Not sent yet, because the script clips no dense parameter of this optimizer.
+        if optimizer_tables.is_norm_requested:
+            self._worker.averaged_gradient_norm(dense, bytes(len(dense.parameters)), norm_type)
+        # Nothing was sent: the script is skipping finished epochs, or was forked.
+        if optimizer_tables.norm_weight_by_worker is None:
+            return 0.0
+        tables = [
+            table.table_id for table, is_chosen in zip(optimizer_tables.tables, param_mask, strict=True) if is_chosen
+        ]
+        command = embedding_messages.GetRowGradientNorm(
+            optimizer_tables.index,
+            1 + optimizer_tables.num_norm_requests_in_step % 2,
+            optimizer_tables.norm_weight_by_worker,
+            tables,
+            norm_type,
+        )
+        partial_norms = [
+            response.norm
+            for response in self._client.broadcast_request(command, embedding_messages.PartialGradientNorm)
+            if response.norm is not None
+        ]
+        return float(torch.linalg.vector_norm(torch.tensor(partial_norms or [0.0], dtype=torch.float64), norm_type))
+
+    def record_clip_coef(self, dist_optimizer: _OptimizerTables, clip_coef: Tensor) -> None:
+        """Does nothing: the clipped gradients are sent to the embedding servers at ``optimizer.step()``."""
+
+
+def check_job_supports_embeddings(job: Job) -> None:
+    """Raises ConfigError if embeddings cannot be trained with these options."""
+    unsupported = {
+        f"--pace {job.pace}": not job.pace.sends_gradients,
+        "--batches-per-step": job.batches_per_step,
+        "--layout": job.stages > 1,
+        "--local-parties and --party": job.parties,
+        "--staleness-damping": job.staleness_damping,
+        "--compensate": job.compensate,
+    }
+    if option := next((option for option, is_set in unsupported.items() if is_set), ""):
+        raise ConfigError(
+            f"paceline.Embedding does not work with {option}",
+            why="embedding servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
+            fix="leave that option out; or use nn.Embedding(..., sparse=True) if the number of ids is known",
+        )
+
+
+def _check_nothing_loaded_after_wrap(optimizer_tables: _OptimizerTables) -> None:
+    for table in optimizer_tables.tables:
+        if table.active_rows.row_source is not table.remote_rows:
+            raise ConfigError(
+                f"the script trains {table.name} after it has loaded rows into it",
+                why="after run.wrap, loaded rows stay on this worker, for an evaluation",
+                fix="call model.load_state_dict(...) before run.wrap",
+            )
+    if optimizer_tables.is_optimizer_state_replaced:
+        raise ConfigError(
+            f"the script trains {optimizer_tables.tables[0].name} after it has loaded or cleared its optimizer's state",
+            why="after run.wrap, the state of the rows is on the embedding servers, and only steps change it",
+            fix="call optimizer.load_state_dict(...) before run.wrap",
+        )
+
+
+def _split_gradient_by_server(
+    table: _ServerBackedTable, gradient: RowGradient, num_servers: int
+) -> list[tuple[Any, Any, Any, Any]]:
+    """Splits a gradient by server. Returns for each server the bytes of the ids, their gradient, all looked-up ids
+    (None if they are the same ids), and their occurrence counts.
+    """
+    values, id_positions_per_server = (
+        gradient.values.to(DTYPES_BY_NAME[table.remote_rows.spec.dtype]),
+        id_positions_by_server(gradient.ids, num_servers),
+    )
+    are_same = torch.equal(gradient.ids, gradient.lookup_ids)
+    lookup_positions_per_server = (
+        id_positions_per_server if are_same else id_positions_by_server(gradient.lookup_ids, num_servers)
+    )
+    return [
+        (
+            tensor_to_bytes(gradient.ids[id_positions]),
+            tensor_to_bytes(values if isinstance(id_positions, slice) else values.index_select(0, id_positions)),
+            None if are_same else tensor_to_bytes(gradient.lookup_ids[lookup_positions]),
+            tensor_to_bytes(gradient.lookup_counts[lookup_positions]),
+        )
+        for id_positions, lookup_positions in zip(id_positions_per_server, lookup_positions_per_server, strict=True)
+    ]

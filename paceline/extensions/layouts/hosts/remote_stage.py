@@ -1,0 +1,211 @@
+"""A pipeline stage on any host: a process that torchrun or Ray has started, and that computes some layers of a worker's
+model.
+
+The stage runs the same script as the worker, up to the first batch. Then the stage computes its own layers, and trains
+their parameters with the script's optimizer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import torch
+from msgspec import msgpack
+from msgspec.structs import replace
+from torch import Tensor, nn, optim
+
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.params import optimizers
+from paceline.core.params.packing import TensorsByKey, pack, unpack
+from paceline.extensions.layouts.hosts import stage_commands
+from paceline.extensions.layouts.hosts.stage_replicas import PrimaryStageReplica, SecondaryStageReplica
+from paceline.extensions.layouts.hosts.stage_ring import StageChannels
+from paceline.extensions.layouts.layer_calls import build_layers, layer_parameters
+from paceline.extensions.layouts.pipeline_stage import PipelineStage, StageAssignment
+from paceline.network import tensor_commands
+from paceline.network.tensor_channel import TensorHeader
+from paceline.network.tensor_commands import GradientNormRequest, ParameterOptimizerState, TensorRef, encode_argument
+
+_tensor_data_descriptor: Any = torch.Tensor.data
+
+
+def serve_remote_stage(
+    stage_index: int, model: nn.Module, script_optimizers: Sequence[optim.Optimizer], channels: StageChannels
+) -> None:
+    """Computes the layers of stage ``stage_index`` until the worker ends. The worker's first message assigns the
+    layers. ``script_optimizers``: the script's optimizers, in the order in which the script wrapped them."""
+    try:
+        header, _ = channels.prev_stage.receive()
+        stage = RemoteStage(
+            stage_index,
+            model,
+            msgpack.decode(header.argument, type=stage_commands.StageLayerPlan),
+            script_optimizers,
+            channels,
+        )
+        channels.next_stage.send(header)
+        stage.serve()
+    except ChannelClosedError:
+        pass
+    finally:
+        for channel in (channels.prev_stage, channels.next_stage, *channels.secondary_replicas.values()):
+            channel.close()
+
+
+class RemoteStage(PipelineStage):
+    """A pipeline stage that was started as a separate process, and allocates memory only for its own layers."""
+
+    def __init__(
+        self,
+        stage_index: int,
+        model: nn.Module,
+        plan: stage_commands.StageLayerPlan,
+        script_optimizers: Sequence[optim.Optimizer],
+        channels: StageChannels,
+    ) -> None:
+        layers = build_layers(model, plan.layers)
+        stage_parameters = [layer_parameters(layers[start:stop]) for start, stop in pairwise(plan.layer_boundaries[1:])]
+        local_parameters, first = stage_parameters[stage_index - 1], sum(map(len, stage_parameters[: stage_index - 1]))
+        # This stage's index range among the parameters of all stages.
+        self._param_range = slice(first, first + len(local_parameters))
+        local_layers = layers[plan.layer_boundaries[stage_index] : plan.layer_boundaries[stage_index + 1]]
+        tensors = dict([*model.named_parameters(), *model.named_buffers()])
+        local_ids = {
+            id(tensor) for layer in local_layers for tensor in (*layer.module.parameters(), *layer.module.buffers())
+        }
+        for tensor in tensors.values():
+            is_local = id(tensor) in local_ids
+            _tensor_data_descriptor.__set__(
+                tensor, torch.empty_like(tensor) if is_local else tensor.new_zeros(()).expand(tensor.shape)
+            )
+        self._local_tensors_by_name = {name: tensor for name, tensor in tensors.items() if id(tensor) in local_ids}
+        self._optimizers = script_optimizers
+        for group in (group for optimizer in script_optimizers for group in optimizer.param_groups):
+            group["params"] = [parameter for parameter in group["params"] if id(parameter) in local_ids]
+        assignment = StageAssignment(
+            local_layers, local_parameters, [torch.zeros_like(parameter) for parameter in local_parameters]
+        )
+        super().__init__(stage_index, assignment, layers, channels.prev_stage, channels.next_stage)
+        if channels.primary_replica is None:
+            self._replica_synchronizer: PrimaryStageReplica | SecondaryStageReplica = PrimaryStageReplica(
+                channels.secondary_replicas, local_parameters, self._param_range, self._step_or_compute_norm
+            )
+        else:
+            self._replica_synchronizer = SecondaryStageReplica(channels.primary_replica, local_parameters)
+
+    def _channels_to_poll(self) -> list[Any]:
+        return [*super()._channels_to_poll(), *self._replica_synchronizer.channels]
+
+    def _handle_message(self, channel: Any) -> None:
+        if any(channel is candidate for candidate in self._replica_synchronizer.channels):
+            with torch.no_grad():
+                self._replica_synchronizer.receive(channel)
+        else:
+            super()._handle_message(channel)
+
+    def _forward(self, header: TensorHeader, *tensors: Tensor) -> tuple[TensorHeader, list[Tensor]]:
+        if not header.command:
+            return super()._forward(header, *tensors)
+        with torch.no_grad():
+            return self._handle_command(header, list(tensors))
+
+    def _handle_command(self, header: TensorHeader, tensors: list[Tensor]) -> tuple[TensorHeader, list[Tensor]]:
+        """Handles a command from the worker. Returns the message for the next stage."""
+        payload = header.argument
+        match header.command:
+            case tensor_commands.WRITE if (
+                ref := msgpack.decode(payload, type=TensorRef)
+            ).name in self._local_tensors_by_name:
+                self._resolve_tensor_ref(ref).copy_(tensors[0])
+                return _command_done_header(), []
+            case tensor_commands.READ if (
+                ref := msgpack.decode(payload, type=TensorRef)
+            ).name in self._local_tensors_by_name:
+                return _command_done_header(), [self._resolve_tensor_ref(ref).clone()]
+            case tensor_commands.WRITE_STATE if (
+                state := msgpack.decode(payload, type=ParameterOptimizerState)
+            ).name in self._local_tensors_by_name:
+                parameter = self._local_tensors_by_name[state.name]
+                if (optimizer := self._find_parameter_optimizer(parameter)) is not None:
+                    optimizer.state[parameter] = unpack(
+                        state.packed_state, dict(zip(state.tensor_names, tensors, strict=True))
+                    )
+                return _command_done_header(), []
+            case tensor_commands.READ_STATE if (name := msgpack.decode(payload)) in self._local_tensors_by_name:
+                return self._read_optimizer_state(name)
+            case tensor_commands.SCALE_GRADIENTS:
+                for gradient in self._layer_assignment.gradients:
+                    gradient.mul_(msgpack.decode(payload))
+            case stage_commands.BROADCAST_PARAMETERS:
+                self._replica_synchronizer.sync_initial_parameters()
+            case stage_commands.COMPUTE_GRAD_NORM:
+                norm = msgpack.decode(payload, type=GradientNormRequest)
+                partial_norm = self._replica_synchronizer.average_then_step_or_norm(
+                    norm, self._masked_gradients(norm.param_mask)
+                )
+                total = (
+                    max(norm.partial_norm, partial_norm)
+                    if math.isinf(norm.norm_type)
+                    else norm.partial_norm + partial_norm
+                )
+                return replace(header, argument=encode_argument(replace(norm, partial_norm=total))), []
+            case stage_commands.OPTIMIZER_STEP:
+                step = msgpack.decode(payload, type=stage_commands.StageStep)
+                self._replica_synchronizer.average_then_step_or_norm(step, self._masked_gradients(step.param_mask))
+        return header, tensors
+
+    def _resolve_tensor_ref(self, ref: TensorRef) -> Tensor:
+        tensor = self._local_tensors_by_name[ref.name]
+        if not ref.is_gradient:
+            return tensor
+        pairs = zip(self._layer_assignment.parameters, self._layer_assignment.gradients, strict=True)
+        return next(gradient for parameter, gradient in pairs if parameter is tensor)
+
+    def _find_parameter_optimizer(self, parameter: Tensor) -> optim.Optimizer | None:
+        groups = ((optimizer, group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)
+        return next(
+            (
+                optimizer
+                for optimizer, group_parameters in groups
+                if any(parameter is candidate for candidate in group_parameters)
+            ),
+            None,
+        )
+
+    def _read_optimizer_state(self, name: str) -> tuple[TensorHeader, list[Tensor]]:
+        parameter, tensors = self._local_tensors_by_name[name], TensorsByKey()
+        optimizer = self._find_parameter_optimizer(parameter)
+        document = pack({} if optimizer is None else dict(optimizer.state.get(parameter, {})), tensors, "")
+        copies = [tensor.clone() for tensor in tensors.values()]
+        return _command_done_header(encode_argument(ParameterOptimizerState(name, document, list(tensors)))), copies
+
+    def _masked_gradients(self, mask: bytes) -> list[Tensor | None]:
+        """Returns the gradients of this stage's parameters, None where ``mask`` has a 0. ``mask``: one byte for each
+        parameter of all stages."""
+        pairs = zip(self._layer_assignment.gradients, mask[self._param_range], strict=True)
+        return [gradient if is_selected else None for gradient, is_selected in pairs]
+
+    def _step_or_compute_norm(
+        self, request: GradientNormRequest | stage_commands.StageStep, gradients: list[Tensor | None]
+    ) -> float:
+        """Handles a request with the workers' averaged ``gradients``. For a norm request, returns this stage's
+        contribution to the norm. For a step request, does the optimizer step and returns 0."""
+        if isinstance(request, GradientNormRequest):
+            norm_type = request.norm_type
+            norms = [
+                float(torch.linalg.vector_norm(g, norm_type, dtype=torch.float64)) for g in gradients if g is not None
+            ]
+            return max(norms, default=0.0) if math.isinf(norm_type) else sum(norm**norm_type for norm in norms)
+        for parameter, gradient in zip(self._layer_assignment.parameters, gradients, strict=True):
+            parameter.grad = gradient
+        optimizer = self._optimizers[request.optimizer_index]
+        optimizers.load_hyperparameters(optimizer, request.param_group_settings)
+        optimizer.step()
+        return 0.0
+
+
+def _command_done_header(payload: bytes = b"") -> TensorHeader:
+    return TensorHeader(0, 0, 1, command=stage_commands.COMMAND_DONE, argument=payload)

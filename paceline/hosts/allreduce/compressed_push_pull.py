@@ -1,0 +1,119 @@
+"""Compresses the gradients that a remote worker sends, and the new parameters that it gets back.
+
+    gradients + last encoding error --encode--> coordinator or remote server
+    latest parameters - the worker's --encode--> the worker adds the difference
+
+Each difference corrects the encoding error of the last one, so the worker's parameters are nearly the latest. At the
+end of an epoch and at barriers, exact parameters are sent. Only float32 is compressed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from paceline.core.params.average import FlatVectors
+from paceline.core.params.flat_layout import vector_dtype
+from paceline.hosts.allreduce.gradient_buckets import Bucket
+from paceline.hosts.codecs.codec import Codec, ErrorFeedback
+from paceline.network.tensor_inbox import TensorInbox
+
+NamedPayload = tuple[str, torch.Tensor]  # a compressed tensor to send: its name, and its bytes
+
+
+class _BucketCompressor:
+    """One end of a link with compressed gradients and parameters. ``recv_prefix``: name prefix of received tensors."""
+
+    def __init__(
+        self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, recv_prefix: str
+    ) -> None:
+        self._codec, self._tensor_name_prefix = codec, name
+        self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector_name) == torch.float32]
+        self.compressed_vector_names = {bucket.vector_name for bucket in self._buckets}
+        self._decode_buffer = torch.zeros(max((bucket.stop - bucket.start for bucket in self._buckets), default=0))
+        self._recv_buffers = self._allocate_encoded_buffers()
+        for index, buffer in enumerate(self._recv_buffers):
+            inbox.register_destination(f"{recv_prefix}/{name}/{index}", buffer)
+
+    def _allocate_encoded_buffers(self) -> list[torch.Tensor]:
+        sizes = [self._codec.encoded_size_bytes(bucket.stop - bucket.start) for bucket in self._buckets]
+        return [torch.zeros(size, dtype=torch.uint8) for size in sizes]
+
+    def _iter_bucket_views(self, vectors: FlatVectors) -> Iterator[tuple[int, torch.Tensor]]:
+        for index, bucket in enumerate(self._buckets):
+            yield index, vectors[bucket.vector_name][bucket.start : bucket.stop]
+
+
+class WorkerCompressor(_BucketCompressor):
+    """Compresses a worker's gradients, and decodes its new parameters. ``flush()`` waits until data has arrived."""
+
+    def __init__(
+        self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, flush: Callable[[], None]
+    ) -> None:
+        super().__init__(codec, buckets, name, inbox, "difference")
+        self._wait_until_delivered, self._step = flush, 1
+        self._error_feedback_by_bucket = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
+
+    def encode_gradients(self, buckets: Sequence[Bucket], vectors: FlatVectors) -> Iterator[NamedPayload]:
+        for index, gradient in self._iter_bucket_views(vectors):
+            bucket, feedback = self._buckets[index], self._error_feedback_by_bucket[index]
+            if not any(
+                requested.vector_name == bucket.vector_name and requested.start <= bucket.start < requested.stop
+                for requested in buckets
+            ):
+                continue
+            if feedback.encoded_step == self._step:
+                # Blocks until the earlier gradient has arrived: its buffer is overwritten now.
+                self._wait_until_delivered()
+            feedback.encode(gradient, self._step, self._decode_buffer[: len(gradient)])
+            yield f"coded/{self._tensor_name_prefix}/{index}", feedback.encoded_gradient
+
+    def end_step(self, *, applied: bool) -> None:
+        """Ends an optimizer step. ``applied``: True if the step used this worker's gradient."""
+        for feedback in self._error_feedback_by_bucket if applied else ():
+            feedback.commit_residual(self._step)
+        self._step += 1
+
+    def apply_parameter_deltas(self, parameters: FlatVectors) -> None:
+        for index, values in self._iter_bucket_views(parameters):
+            decoded = self._decode_buffer[: len(values)]
+            self._codec.decode(self._recv_buffers[index], decoded)
+            values.add_(decoded)
+
+
+class CoordinatorCompressor(_BucketCompressor):
+    """Decodes a worker's gradients. Compresses the difference between the latest parameters and the worker's."""
+
+    def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
+        super().__init__(codec, buckets, name, inbox, "coded")
+        self._send_buffers, self._residual_scratch = (
+            self._allocate_encoded_buffers(),
+            torch.zeros_like(self._decode_buffer),
+        )
+        # The negated parameters of the worker: adding them to the latest parameters gives the difference to send.
+        self._negated_worker_params = [torch.zeros(bucket.stop - bucket.start) for bucket in self._buckets]
+        self.has_worker_params_copy = False  # True once this process knows the worker's parameters
+
+    def decode_gradients(self, vectors: FlatVectors) -> None:
+        for index, gradient in self._iter_bucket_views(vectors):
+            self._codec.decode(self._recv_buffers[index], gradient)
+
+    def record_worker_params(self, latest: FlatVectors) -> None:
+        """Records that the worker has exactly these parameters."""
+        self.has_worker_params_copy = True
+        for index, values in self._iter_bucket_views(latest):
+            torch.neg(values, out=self._negated_worker_params[index])
+
+    def encode_parameter_deltas(self, latest: FlatVectors) -> Iterator[NamedPayload]:
+        """Yields the compressed difference of each bucket: latest parameters minus the worker's. The caller must send
+        every one."""
+        for index, values in self._iter_bucket_views(latest):
+            negated_params, decoded, residual = (
+                self._negated_worker_params[index],
+                self._decode_buffer[: len(values)],
+                self._residual_scratch[: len(values)],
+            )
+            self._codec.encode_with_residual(values, negated_params, residual, decoded, self._send_buffers[index])
+            negated_params.sub_(decoded)
+            yield f"difference/{self._tensor_name_prefix}/{index}", self._send_buffers[index]

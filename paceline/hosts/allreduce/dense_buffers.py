@@ -1,0 +1,140 @@
+"""Buffers for the dense gradients and averages of the all-reduce between hosts (reducers.py). One worker of each host,
+its reducer, averages a shard.
+
+    gradients of this host --> the reducer that averages the shard --> averages on all hosts
+
+Nothing is copied for sending, unless a codec compresses it (compressed_allreduce.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+from paceline.core.params.average import FlatVectors
+from paceline.core.params.flat_layout import vector_dtype
+from paceline.hosts.allreduce.gradient_buckets import Bucket
+from paceline.network.tensor_bytes import as_bytes
+from paceline.protocol.hosts import reduce_scatter
+
+MAX_SHARD_BYTES = 3 * 2**19  # the most bytes of gradients that one worker averages at once
+
+
+@dataclass(frozen=True)
+class SubBucket:
+    """A chunk of gradients: values ``[start, stop)`` of a flat vector. Each host averages one shard of the chunk."""
+
+    vector_name: str
+    start: int
+    stop: int
+
+
+class DenseReduceBuffers:
+    """Buffers for the dense gradients and averages that worker ``rank`` sends and receives in the all-reduce.
+
+    ``reducer_ranks``: one rank of each host. ``use_all_gather``: each host averages all values, not only a shard.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        reducer_ranks: Sequence[int],
+        buckets: Sequence[Bucket],
+        averages: FlatVectors,
+        *,
+        use_all_gather: bool,
+    ) -> None:
+        self._rank, self._reducer_ranks, self.averages, self._use_all_gather = (
+            rank,
+            list(reducer_ranks),
+            averages,
+            use_all_gather,
+        )
+        self._other_reducer_ranks = [member for member in reducer_ranks if member != rank]
+        # This host's gradients; a placeholder until ``bind_gradients`` is called.
+        self._local_gradients: FlatVectors = averages
+        self.sub_buckets, self.sub_buckets_by_bucket = _split_buckets(buckets, len(reducer_ranks))
+        self.owned_sub_buckets = [
+            sub_bucket for sub_bucket in range(len(self.sub_buckets)) if len(self.owned_average_shard(sub_bucket))
+        ]
+        self._received_gradients = {  # received gradients, by sender, chunk and buffer (0 or 1)
+            (peer, sub_bucket, parity): torch.zeros_like(self.owned_average_shard(sub_bucket))
+            for peer in self._other_reducer_ranks
+            for sub_bucket in self.owned_sub_buckets
+            for parity in range(1 + use_all_gather)
+        }
+        self._received_averages = {  # memory for the averages of other hosts, by sender and gradient chunk
+            (peer, sub_bucket): self.shard_view(averages, sub_bucket, peer)
+            for peer in (() if use_all_gather else self._other_reducer_ranks)
+            for sub_bucket in range(len(self.sub_buckets))
+        }
+
+    def bind_gradients(self, local_gradients: FlatVectors) -> None:
+        self._local_gradients = local_gradients
+
+    def shard_view(self, vectors: FlatVectors, sub_bucket: int, reducer: int) -> torch.Tensor:
+        """Returns the shard of gradient chunk ``sub_bucket`` that worker ``reducer`` averages. It may be empty."""
+        span = self.sub_buckets[sub_bucket]
+        start, stop = span.start, span.stop
+        if not self._use_all_gather:
+            start, stop = reduce_scatter.shard_range(
+                start, stop, self._reducer_ranks.index(reducer), len(self._reducer_ranks)
+            )
+        return vectors[span.vector_name][start:stop]
+
+    def owned_average_shard(self, sub_bucket: int) -> torch.Tensor:
+        """Returns the memory for the average that this worker computes."""
+        return self.shard_view(self.averages, sub_bucket, self._rank)
+
+    def _buffer_parity(self, step: int) -> int:
+        """Returns which receive buffer a step uses. Two buffers alternate if the next gradients may come early."""
+        return step % 2 if self._use_all_gather else 0
+
+    def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
+        """Returns this host's gradient for the values that worker ``reducer`` averages."""
+        return as_bytes(self.shard_view(self._local_gradients, sub_bucket, reducer))
+
+    def average_payload(self, sub_bucket: int, step: int) -> memoryview:
+        """Returns the average that this worker has computed for gradient chunk ``sub_bucket``, as bytes to send."""
+        return as_bytes(self.owned_average_shard(sub_bucket))
+
+    def gradient_recv_buffer(self, sender: int, sub_bucket: int, step: int) -> memoryview | None:
+        """Returns the memory for another host's gradients, or None if the message is invalid."""
+        buffer = self._received_gradients.get((sender, sub_bucket, self._buffer_parity(step)))
+        return None if buffer is None else as_bytes(buffer)
+
+    def average_recv_buffer(self, sender: int, sub_bucket: int) -> memoryview | None:
+        buffer = self._received_averages.get((sender, sub_bucket))
+        return None if buffer is None else as_bytes(buffer)
+
+    def decode_received_average(self, sender: int, sub_bucket: int) -> None:
+        """Called when another host's average of a gradient chunk has arrived. A compressing subclass decodes it."""
+
+    def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
+        """Returns all hosts' gradients for the values that this worker averages."""
+        local_gradients, parity = (
+            self.shard_view(self._local_gradients, sub_bucket, self._rank),
+            self._buffer_parity(step),
+        )
+        return [
+            local_gradients if member == self._rank else self._received_gradients[member, sub_bucket, parity]
+            for member in self._reducer_ranks
+        ]
+
+    def commit_error_feedback(self, step: int) -> None:
+        """Called after optimizer step ``step``, which has used the averages. Only codecs need this."""
+
+
+def _split_buckets(buckets: Sequence[Bucket], num_hosts: int) -> tuple[list[SubBucket], list[list[int]]]:
+    """Splits buckets into chunks for ``num_hosts`` hosts. Returns the chunks, and the indices of each bucket's
+    chunks."""
+    sub_buckets: list[SubBucket] = []
+    by_bucket: list[list[int]] = []
+    for bucket in buckets:
+        max_size = num_hosts * MAX_SHARD_BYTES // vector_dtype(bucket.vector_name).itemsize
+        ranges = reduce_scatter.split_range(bucket.start, bucket.stop, max_size)
+        by_bucket.append(list(range(len(sub_buckets), len(sub_buckets) + len(ranges))))
+        sub_buckets += [SubBucket(bucket.vector_name, start, stop) for start, stop in ranges]
+    return sub_buckets, by_bucket

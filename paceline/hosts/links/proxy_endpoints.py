@@ -1,0 +1,40 @@
+"""Describes where the proxies of remote workers and servers listen, and starts these proxies."""
+
+from __future__ import annotations
+
+import msgspec
+
+from paceline.core.process.process_config import RoleOverride
+
+STATE_WAITING, STATE_CONNECTED, STATE_LOST = "waits", "came", "gone"
+
+
+class ProxyEndpoints(msgspec.Struct, frozen=True):
+    """The addresses at which the proxies of remote workers and parameter servers listen, on the coordinator's host.
+
+    Each proxy reports its worker's rank and state to the process that starts workers: STATE_WAITING until the worker
+    connects, then STATE_CONNECTED, or STATE_LOST if a lost worker has not reconnected in time. Server 1 has the rank
+    "s1".
+    """
+
+    host: str
+    worker_ports: tuple[int, ...]  # by rank: the port of each worker's proxy
+    job_name: str  # the job's name, which both ends of a link must send
+    starter_pid: int  # the pid of the process that starts workers
+    insecure: bool = False
+    server_ports: tuple[int, ...] = ()  # by server: its proxy's port; 0 if the server is on the coordinator's host
+    connect_timeout_s: float = 0  # time limit in seconds for a worker's first connection; 0: no limit
+    # By rank: the worker's machine as the user calls it; empty if that is unknown.
+    worker_host_names: tuple[str, ...] = ()
+
+    def worker_display_name(self, rank: int) -> str:
+        """Returns what messages to the user call a worker: ``worker 1 on desktop``."""
+        return f"worker {rank} on {self.worker_host_names[rank]}" if self.worker_host_names else f"worker {rank}"
+
+    def proxy_role_overrides(self) -> dict[str, RoleOverride]:
+        """Returns the functions that the launcher runs instead of workers and servers: their proxies."""
+        payload = msgspec.msgpack.encode(self)
+        return {
+            "worker": RoleOverride("paceline.hosts.proxy.remote_worker_proxy:run_worker_proxy", payload),
+            "server": RoleOverride("paceline.hosts.servers.remote_server_proxy:run_server_proxy", payload),
+        }

@@ -1,0 +1,154 @@
+"""Answers a remote worker's calls about epochs and data loaders."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from paceline.core.data.loader_iterator import LeaseSource
+from paceline.core.params.flat_layout import FlatLayout
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.errors import ConfigError
+from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.network.tensor_inbox import send_tensor
+from paceline.protocol.hosts.rpc_methods import RpcCall, RpcMethods
+
+
+class ProxyModelBuffers:
+    """Buffers of a remote worker's models, such as those of BatchNorm, which are averaged over all workers."""
+
+    def __init__(self, channel: WorkerConnection) -> None:
+        self._channel = channel
+        self._buffers: list[list[torch.Tensor]] = []
+        self._last_sent_epoch = 0  # how many epochs had ended when the models' averaged buffers were last sent
+
+    def register_buffers(self, runtime: LocalRuntime, layout: FlatLayout) -> None:
+        tensors = make_zero_tensors(layout.entries)
+        self._buffers.append(tensors)
+        self.receive_buffers()
+        runtime.register_buffers_to_average(
+            [(e.name, tensor) for e, tensor in zip(layout.entries, tensors, strict=True)]
+        )
+
+    def receive_buffers(self) -> None:
+        for index, tensors in enumerate(self._buffers):
+            for position, tensor in enumerate(tensors):
+                self._channel.inbox.take_into(f"buffers/{index}/{position}", tensor)
+
+    def send_averaged_buffers_if_due(self, num_epochs: int, *, force: bool) -> bool:
+        """Sends the models' averaged buffers if an epoch has ended since they were last sent, or if ``force`` is set.
+
+        Returns True if they were sent. ``num_epochs``: the number of finished epochs.
+        """
+        if not self._buffers or not (force or num_epochs > self._last_sent_epoch):
+            return False
+        self._last_sent_epoch = num_epochs
+        for index, tensors in enumerate(self._buffers):
+            for position, tensor in enumerate(tensors):
+                send_tensor(self._channel.link, f"averaged/{index}/{position}", tensor)
+        return True
+
+
+# calls that need real batches; invalid while a resumed script skips epochs that are done
+_CALLS_NEEDING_BATCHES = (
+    RpcMethods.on_batch_fetched,
+    RpcMethods.on_batch,
+    RpcMethods.wait_for_more_batches,
+    RpcMethods.needs_dummy_batch,
+)
+
+
+class ProxyEpochHandler:
+    """Answers a remote worker's calls about data loaders, after checking them. Raises ConfigError for an unknown
+    loader, or an epoch that has not begun."""
+
+    def __init__(self, runtime: LocalRuntime, buffers: ProxyModelBuffers) -> None:
+        self._runtime, self._epoch_tracker, self.model_buffers = runtime, runtime.epoch_tracker, buffers
+        self._started_loaders: set[int] = set()  # data loaders that the script has begun to iterate
+        # loaders that have begun a real epoch, not only one that is skipped after a resume
+        self._loaders_past_replay: set[int] = set()
+
+    def handle_loop_call(self, call: RpcCall) -> Any:
+        """Validates a call about the script's loop over a data loader, and returns the answer to it."""
+        loader: Any = getattr(call, "loader", None)
+        if call.is_call_to(RpcMethods.begin_loop, RpcMethods.report_data_fingerprint):
+            self._validate_loader_index(loader)
+        elif loader is not None:
+            self._require_started_epoch(
+                loader, self._loaders_past_replay if call.is_call_to(*_CALLS_NEEDING_BATCHES) else self._started_loaders
+            )
+        if call.is_call_to(RpcMethods.end_loop, RpcMethods.on_loop_break):
+            self.model_buffers.receive_buffers()
+        result = call.dispatch(self._epoch_tracker)
+        if call.is_call_to(RpcMethods.begin_loop):
+            self._started_loaders.add(loader)
+            if result[0]:
+                self._loaders_past_replay.add(loader)
+        return result
+
+    def wrap_loader(self, fingerprint: int, batch_size: int) -> int:
+        return self._runtime.register_loader(fingerprint, batch_size)
+
+    def get_split_sizes(self, loader: int, epoch: int, sharding: int, global_batch: int) -> list[int]:
+        sizes = self._runtime.batch_balancer
+        sizes_of = (
+            None
+            if sizes is None
+            else sizes.make_batch_sizes_fn(self._require_started_epoch(loader, self._started_loaders), epoch, sharding)
+        )
+        return [] if sizes_of is None else list(sizes_of(global_batch))
+
+    def get_split_history(self, loader: int, epoch: int, sharding: int) -> list[tuple[int, list[int]]]:
+        sizes = self._runtime.batch_balancer
+        history = (
+            () if sizes is None else sizes.batch_size_changes(self._validate_loader_index(loader), epoch, sharding)
+        )
+        return [(first, list(split_sizes)) for first, split_sizes in history]
+
+    def acquire_lease(self, loader: int, total: int | None, min_index: int, should_begin: bool) -> int | None:
+        leases = self._get_lease_source(loader)
+        while True:
+            ordinal = leases.acquire(total, min_index)
+            if ordinal is None or not should_begin or leases.start_lease():
+                return ordinal
+
+    def cancel_last_lease(self, loader: int) -> None:
+        self._get_lease_source(loader).cancel_last_lease()
+
+    def start_lease(self, loader: int) -> bool:
+        return self._get_lease_source(loader).start_lease()
+
+    def current_epoch(self, loader: int) -> int:
+        return self._runtime.stored_variables.current_epoch(self._validate_loader_index(loader))
+
+    def num_missed_batches(self) -> int | None:
+        return self._runtime.stored_variables.num_batches_since_snapshot()
+
+    def wait_for_peer_snapshot(self, loader: int) -> int | None:
+        return self._runtime.stored_variables.wait_for_peer_snapshot(self._validate_loader_index(loader))
+
+    def forbid_replay(self) -> None:
+        self._runtime.stored_variables.forbid_replay()
+
+    def set_muted(self, is_muted: bool) -> None:
+        self._runtime.stored_variables.set_replay_muted(is_muted)
+
+    def _validate_loader_index(self, loader: Any) -> int:
+        if not 0 <= loader < self._epoch_tracker.num_loaders:
+            raise ConfigError(
+                f"received a request for loader {loader}; {self._epoch_tracker.num_loaders} have been wrapped"
+            )
+        return int(loader)
+
+    def _require_started_epoch(self, loader: int, started_loaders: set[int]) -> int:
+        if loader not in started_loaders:
+            raise ConfigError(f"received a request for loader {loader} before its epoch has begun")
+        return loader
+
+    def _get_lease_source(self, loader: int) -> LeaseSource:
+        leases = self._epoch_tracker.leases(loader)
+        if leases is None:
+            raise ConfigError(f"received a request for a lease, but loader {loader} has none")
+        return leases

@@ -1,0 +1,221 @@
+"""Runs the proxy of a remote worker, which executes the worker's calls on the coordinator's shared memory.
+
+    remote worker --RpcRequest--> link --> WorkerProxy --> LocalRuntime, EpochTracker, DistOptimizer, ...
+                  <-RpcResponse- link <--'
+
+The proxy is a process on the coordinator's host. It runs no script and has no model. For each call, it runs the code
+that a worker on this host would run. So training works the same with remote and local workers.
+
+The proxy first reports that it waits, so that torchrun or Ray can start the worker. If the link is lost for good, the
+worker counts as dead, and the proxy ends. A new proxy then waits at the same port for a replacement.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from socket import socket
+from typing import Any, TypeAlias
+
+import msgspec
+
+from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
+from paceline.core.data.seeds import seed_all
+from paceline.core.launcher.forked_process import ForkArguments, report_script_error_exit, use_worker_sys_path
+from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
+from paceline.core.params.packing import TensorsByKey, unpack
+from paceline.core.process import process_context as contexts
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.call_site import report_call_site_on_wakeup
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.errors import HostError, NotBack
+from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_LOST, STATE_WAITING, ProxyEndpoints
+from paceline.hosts.links.worker_link_proxy import (
+    WorkerConnection,
+    listen_as_proxy,
+    poll_link_event,
+    report_state_to_starter,
+    send_run_end_on_error,
+)
+from paceline.hosts.proxy.host_aggregation_proxy import ProxyGradientPusher
+from paceline.hosts.proxy.remote_epochs_proxy import ProxyModelBuffers
+from paceline.hosts.proxy.rpc_server import WorkerProxy
+from paceline.hosts.remote.adopted_worker import can_adopt_worker, send_run_descriptors, wait_for_adopted_worker_exit
+from paceline.network.job_key import JobKey, job_key_from_env
+from paceline.network.link import Link, PeerConnected
+from paceline.network.tensor_inbox import TensorInbox, send_packed
+from paceline.protocol import messages
+from paceline.protocol.hosts import remote_messages
+from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcMethods
+from paceline.system.prctl import set_process_name
+
+_LOST_NOTICE_DELAY_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
+
+# sends the run's file descriptors to a worker on this host, and returns the socket to it
+SendDescriptors: TypeAlias = Callable[[RemoteProcessInfo], socket | None]
+
+
+def run_worker_proxy(forked: ForkArguments) -> None:
+    context = forked.context
+    endpoints = msgspec.msgpack.decode(forked.config.role_overrides["worker"].encoded_args, type=ProxyEndpoints)
+    set_process_name(f"paceline:d{context.rank}", forked.config.command)
+    context.run_state.usable_cores = 0  # no busy-waiting: the workers are other processes, and need the cores
+    seed_all(context.job.seed)
+    use_worker_sys_path(forked.config)
+    assert forked.payload_fd is not None
+    key = None if endpoints.insecure else job_key_from_env(os.environ)
+    send_descriptors = partial(send_run_descriptors, setup=forked.encoded_config, descriptors=forked.descriptors)
+    try:
+        serve_remote_worker(
+            context, endpoints, forked.payload_fd, key, partial(setattr, contexts, "current_worker"), send_descriptors
+        )
+    except SystemExit as exit_request:  # ``serve_remote_worker`` raises it if the worker's script has failed
+        report_script_error_exit(context, exit_request.code)
+        raise
+
+
+def serve_remote_worker(
+    context: ProcessContext,
+    endpoints: ProxyEndpoints,
+    report_fd: int,
+    key: JobKey | None,
+    on_runtime_created: Callable[[LocalRuntime], None],
+    send_descriptors: SendDescriptors = lambda process: None,
+) -> None:
+    """Answers the calls of worker ``context.rank`` until its script has ended.
+
+    ``on_runtime_created``: a callback that gets the object that executes the calls. ``send_descriptors``: sends the
+    run's file descriptors to a worker on this host. Raises WorkersLost, HostError, Aborted.
+    """
+    inbox, rank = TensorInbox(), context.rank
+    with listen_as_proxy(
+        context,
+        endpoints,
+        endpoints.worker_ports[rank],
+        key,
+        remote_messages.AnyRemoteMessage,
+        inbox.on_event,
+        inbox.get_buffer,
+    ):
+        report_state_to_starter(report_fd, str(rank), STATE_WAITING)
+        try:
+            link = _wait_for_worker(context, inbox, endpoints)
+        except NotBack:
+            report_state_to_starter(report_fd, str(rank), STATE_LOST)
+            raise
+        report_state_to_starter(report_fd, str(rank), STATE_CONNECTED)
+        channel = WorkerConnection(context, link, inbox, endpoints.worker_display_name(rank))
+        with send_run_end_on_error(context, link):
+            if not _try_adopt_worker(context, channel, send_descriptors):
+                _serve_calls(context, channel, on_runtime_created)
+
+
+def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_descriptors: SendDescriptors) -> bool:
+    """Lets a worker on this host use shared memory without this proxy, and waits until the worker ends. Returns False
+    if the worker needs the proxy. Raises WorkersLost, Aborted, and SystemExit if the script has raised an exception."""
+    call = channel.receive_request().call
+    if not call.is_call_to(RpcMethods.register):
+        raise HostError(f"worker {context.rank} called {type(call).__name__} before settle")
+    process: RemoteProcessInfo = msgspec.structs.astuple(call)[0]
+    sock = None
+    if can_adopt_worker(process, context.job):
+        channel.open_worker_pidfd(process.pid)
+        sock = send_descriptors(process) if channel.worker_pidfd >= 0 else None
+        channel.worker_uses_shared_memory = sock is not None
+    with channel.raise_on_disconnect():
+        channel.link.send(remote_messages.RpcResponse(remote_messages.RemoteStatus(), sock is not None))
+    if sock is None:
+        return False
+    channel.link.close()
+    with sock:
+        wait_for_adopted_worker_exit(sock, channel)
+    return True
+
+
+def _serve_calls(
+    context: ProcessContext, channel: WorkerConnection, on_runtime_created: Callable[[LocalRuntime], None]
+) -> None:
+    def get_call_site() -> str:
+        return str(channel.call_worker(remote_messages.GetCallSite()).value)
+
+    buffers = ProxyModelBuffers(channel)
+    runtime = LocalRuntime(
+        replace(context, gradient_pusher_class=ProxyGradientPusher), _RemoteScriptState(channel, buffers), get_call_site
+    )
+    on_runtime_created(runtime)
+    report_call_site_on_wakeup(context, get_call_site)
+    WorkerProxy(context, runtime, channel, buffers).serve()
+
+
+def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: ProxyEndpoints) -> Link:
+    rank, timeout_s = context.rank, context.job.return_timeout
+    is_restart = context.run_state.num_deaths[rank] > 0
+    start_s, name, has_notified = time.monotonic(), endpoints.worker_display_name(rank), False
+    with context.run_state.report_waiting(AWAITS_SERVED_WORKER):
+        while True:
+            event = poll_link_event(inbox, context.run_state)
+            if isinstance(event, PeerConnected):
+                if event.link.peer.rank == rank and event.link.peer.role == "worker":
+                    return event.link
+                event.link.abort(f"this port is for worker {rank}")
+            elif event is not None:
+                continue
+            elif is_restart and time.monotonic() > start_s + timeout_s:
+                raise NotBack(
+                    f"{name} did not reconnect within {timeout_s:g} s",
+                    why="the worker's process was not restarted, or it cannot reach this machine",
+                    fix="restart it; a larger --reconnect-timeout (PACELINE_RECONNECT_TIMEOUT) waits longer",
+                )
+            elif is_restart and not has_notified and time.monotonic() > start_s + _LOST_NOTICE_DELAY_S:
+                until = time.strftime("%H:%M:%S", time.localtime(time.time() + timeout_s - _LOST_NOTICE_DELAY_S))
+                text = f"waiting for {name} to start again, until {until} (--reconnect-timeout {timeout_s:g})"
+                context.channel.send(messages.UserNotice(text))
+                has_notified = True
+            elif (
+                not is_restart
+                and endpoints.connect_timeout_s
+                and time.monotonic() > start_s + endpoints.connect_timeout_s
+            ):
+                raise HostError(
+                    f"{name} did not connect within {endpoints.connect_timeout_s:g} s",
+                    why=f"its process has ended, or cannot reach {endpoints.host}; its output has the reason",
+                    fix=f"test it: paceline doctor --listen here, then there: paceline doctor --peer {endpoints.host}",
+                )
+            elif not is_restart and not os.path.exists(f"/proc/{endpoints.starter_pid}"):
+                raise HostError(f"{name} did not connect, and the process that was to start it has ended")
+
+
+class _RemoteScriptState(ScriptState):
+    """Saves and restores the objects of a remote worker's script, such as learning rate schedulers."""
+
+    is_script_on_this_host = False
+
+    def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
+        super().__init__()
+        self._channel, self._model_buffers = channel, buffers
+
+    def pack_state(
+        self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
+    ) -> dict[str, Any]:
+        response = self._channel.call_worker(remote_messages.GetScriptState(with_rng))
+        document, received_tensors = self._channel.inbox.take_packed("kept", response.value)
+        tensors.update(received_tensors)
+        return dict(document)
+
+    def load_state(
+        self,
+        document: dict[str, Any],
+        tensors: TensorsByKey,
+        dist_optimizers: Sequence[LocalOptimizerState],
+        *,
+        with_rng: bool = False,
+    ) -> None:
+        self._channel.call_worker(
+            remote_messages.SetScriptState(send_packed(self._channel.link, "keep", document, tensors), with_rng)
+        )
+        self._model_buffers.receive_buffers()
+        for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=True):
+            dist_optimizer.load_hyperparameters(unpack(settings, tensors))

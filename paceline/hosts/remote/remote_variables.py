@@ -1,0 +1,37 @@
+"""Stores the snapshots of a remote worker's variables through its proxy, in the run's directory."""
+
+from __future__ import annotations
+
+import torch
+
+from paceline.core.checkpoint.script_state import VARIABLES_KEY
+from paceline.core.params.packing import bytes_to_tensor
+from paceline.hosts.remote.rpc_client import RpcClient
+
+
+class RemoteVariableCalls:
+    """Implements ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``)."""
+
+    def __init__(self, rpc_client: RpcClient, restart: str) -> None:
+        self._channel, self._proxy, self.restart_reason = rpc_client.channel, rpc_client.proxy, restart
+        self.current_epoch, self.num_batches_since_snapshot = (
+            rpc_client.proxy.current_epoch,
+            rpc_client.proxy.num_missed_batches,
+        )
+        self.wait_for_peer_snapshot, self.forbid_replay = (
+            rpc_client.proxy.wait_for_peer_snapshot,
+            rpc_client.notification_stub.forbid_replay,
+        )
+        self._rpc_client = rpc_client
+
+    def set_replay_muted(self, is_muted: bool) -> None:
+        self._rpc_client.withholds_gradients = is_muted
+        self._rpc_client.notification_stub.set_muted(is_muted)
+
+    def save_variables(self, loader: int, snapshot: bytes) -> None:
+        self._channel.send_tensor(VARIABLES_KEY, bytes_to_tensor(snapshot))
+        self._proxy.save_variables(loader)
+
+    def load_variables(self, rank: int) -> bytes:
+        self._proxy.load_variables(rank)
+        return self._channel.inbox.take(VARIABLES_KEY, torch.uint8).numpy().tobytes()

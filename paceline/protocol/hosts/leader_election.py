@@ -1,0 +1,266 @@
+"""Decides which machine coordinates a run of ``--hosts``, while machines are lost, cut off and come back.
+
+Each machine runs an agent process (``starters/ssh/agent.py``), which sends a heartbeat (``ElectionHeartbeat``) to all
+other agents once a tick. The *leader* is the agent on the coordinator's machine. A *term* identifies a leader's period
+in office. Time is counted in ticks, so a machine that sleeps sees no time pass.
+
+1. An agent's term never decreases. The agent obeys only the coordinator of its term.
+2. An agent keeps its leader while the leader's heartbeats arrive. So a returning machine cannot take agents away.
+3. An agent takes over only if no agent that it reaches hears the leader, and none has a newer checkpoint.
+4. If two leaders reach each other, the one with fewer trained samples steps down. Never both do.
+5. If a coordinator ends while its machine runs, the run ends: no agent takes over. A machine that shuts down is lost.
+
+No majority is needed: two machines cannot tell a dead peer from a cut cable, so each network partition keeps training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+
+from paceline.protocol.messages import NonNegativeInt
+
+HOST_TIMEOUT_TICKS = 20  # a machine counts as lost after this many heartbeat intervals without a heartbeat
+LEADERLESS_TICKS = 600  # a machine's agent process exits after this many heartbeat intervals without a coordinator
+# The same limit as LEADERLESS_TICKS, used if no machine may take over as coordinator, or if no coordinator was ever
+# reached.
+SHORT_LEADERLESS_TICKS = 20
+NO_CHECKPOINT = -1
+
+
+class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """A term of the leader election: says which machine coordinates the run. ``number`` grows when a machine takes
+    over, and when a leader adopts machines whose own leader has stepped down."""
+
+    number: NonNegativeInt = 0
+    leader_host: NonNegativeInt = 0  # index of the machine that runs the coordinator
+    coordinator_start_term: NonNegativeInt = 0  # the election term in which this coordinator started
+
+    @property
+    def coordinator_id(self) -> tuple[int, int]:
+        """Identifies the coordinator's process."""
+        return self.leader_host, self.coordinator_start_term
+
+
+class ElectionHeartbeat(msgspec.Struct, frozen=True, array_like=True):
+    """The heartbeat that each machine's agent process sends to all other machines: the sender's state."""
+
+    term: Term
+    is_leader: bool
+    has_leader: bool  # True if the sender is the leader, or receives the leader's heartbeats
+    trained_samples: NonNegativeInt  # number of samples that the sender's coordinator has trained on
+    # number of trained samples in the checkpoint from which the sender could take over; NO_CHECKPOINT if it cannot
+    checkpoint_samples: Annotated[int, msgspec.Meta(ge=NO_CHECKPOINT)]
+    stop_requested: bool  # True once the user has asked to stop the run
+    has_ended: bool  # True once the sender's coordinator has ended the run
+
+
+class LeaderElection:
+    """Leader election, as run by the agent process of machine ``local_host``. The caller reads ``term``, ``is_leader``
+    and ``should_exit`` after each call.
+
+    ``workers_per_host``: the number of workers on each machine. ``min_workers``: a network partition needs this many
+    workers to start its own coordinator; None: it never does. ``is_leader``: True on the machine where ``paceline run``
+    was started.
+    """
+
+    def __init__(
+        self, local_host: int, workers_per_host: Sequence[int], min_workers: int | None, *, is_leader: bool = False
+    ) -> None:
+        self._local_host_index, self._workers_per_host, self._min_workers = local_host, workers_per_host, min_workers
+        self.term, self.is_leader = Term(), is_leader
+        self.trained_samples = 0
+        # The rival leader's machine, if this machine has stepped down as leader.
+        self.winning_rival_host: int | None = None
+        # Trained samples in this machine's checkpoint; the caller sets it.
+        self.checkpoint_samples = 0 if is_leader else NO_CHECKPOINT
+        # False while another coordinator has locked this machine's checkpoint; the caller sets it.
+        self.is_checkpoint_unlocked = True
+        self.stop_requested = self._has_run_ended = self._has_given_up = False
+        # Machine -> its last heartbeat; lost machines are removed.
+        self._last_heartbeat_by_host: dict[int, ElectionHeartbeat] = {}
+        self._silent_ticks_by_host: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
+        self._leaderless_ticks = 0  # number of heartbeat intervals since a coordinator was last heard of
+        self._has_seen_leader = is_leader
+
+    @property
+    def outgoing_heartbeat(self) -> ElectionHeartbeat:
+        return ElectionHeartbeat(
+            self.term,
+            self.is_leader,
+            self.has_leader,
+            self.trained_samples,
+            self._takeover_checkpoint_samples,
+            self.stop_requested,
+            self._has_run_ended,
+        )
+
+    @property
+    def should_exit(self) -> bool:
+        """True if this host's agent process must send a last heartbeat, and exit."""
+        return self._has_run_ended or self._has_given_up
+
+    @property
+    def has_leader(self) -> bool:
+        """True if this machine is the leader, or receives the leader's heartbeats."""
+        heartbeat = self._last_heartbeat_by_host.get(self.term.leader_host)
+        return self.is_leader or (
+            heartbeat is not None and heartbeat.is_leader and self._has_same_coordinator(heartbeat)
+        )
+
+    @property
+    def member_hosts(self) -> list[int]:
+        """The machines that follow the same coordinator as this machine, including this one."""
+        return sorted(
+            [
+                self._local_host_index,
+                *(
+                    peer
+                    for peer, heartbeat in self._last_heartbeat_by_host.items()
+                    if self._has_same_coordinator(heartbeat)
+                ),
+            ]
+        )
+
+    @property
+    def hosts_usable_after_takeover(self) -> list[int]:
+        """The machines that a new coordinator on this machine could use: this one first, then all reachable ones
+        without a leader."""
+        return [
+            self._local_host_index,
+            *sorted(peer for peer, heartbeat in self._last_heartbeat_by_host.items() if not heartbeat.has_leader),
+        ]
+
+    @property
+    def standby_host(self) -> int | None:
+        """The machine to which the leader copies checkpoints, so that it can take over; None if there is none."""
+        return (
+            None
+            if self._min_workers is None
+            else next((host for host in self.member_hosts if host != self._local_host_index), None)
+        )
+
+    def host_checkpoint_samples(self, host: int) -> int:
+        return (
+            self._last_heartbeat_by_host[host].checkpoint_samples
+            if host in self._last_heartbeat_by_host
+            else NO_CHECKPOINT
+        )
+
+    def accepts_coordinator(self, term: Term) -> bool:
+        """True if this machine may start workers for the coordinator of ``term``."""
+        return term.coordinator_id == self.term.coordinator_id and not self.should_exit
+
+    # --- events ---
+
+    def on_heartbeat(self, peer: int, heartbeat: ElectionHeartbeat) -> None:
+        self._last_heartbeat_by_host[peer], self._silent_ticks_by_host[peer] = heartbeat, 0
+        self.stop_requested |= heartbeat.stop_requested
+        if self.is_leader:
+            self._handle_as_leader(heartbeat)
+        if not self.is_leader:
+            self._handle_as_follower(heartbeat)
+
+    def tick(self) -> None:
+        self._silent_ticks_by_host = {
+            peer: ticks + 1 for peer, ticks in self._silent_ticks_by_host.items() if ticks + 1 < HOST_TIMEOUT_TICKS
+        }
+        self._last_heartbeat_by_host = {peer: self._last_heartbeat_by_host[peer] for peer in self._silent_ticks_by_host}
+        is_leader_alive = self.has_leader or any(
+            heartbeat.has_leader for heartbeat in self._last_heartbeat_by_host.values()
+        )
+        self._leaderless_ticks = 0 if is_leader_alive else self._leaderless_ticks + 1
+        if self.has_leader or self.should_exit:
+            return
+        wait_ticks = (
+            LEADERLESS_TICKS if self._has_seen_leader and self._min_workers is not None else SHORT_LEADERLESS_TICKS
+        )
+        if (self.stop_requested and not is_leader_alive) or self._leaderless_ticks > wait_ticks:
+            self._has_given_up = True
+        elif not self.stop_requested and self._should_take_over():
+            term_number = (
+                max(
+                    known_heartbeat.term.number
+                    for known_heartbeat in (self.outgoing_heartbeat, *self._last_heartbeat_by_host.values())
+                )
+                + 1
+            )
+            self.term, self.is_leader, self.trained_samples = (
+                Term(term_number, self._local_host_index, term_number),
+                True,
+                self.checkpoint_samples,
+            )
+
+    def record_trained_samples(self, samples: int) -> None:
+        """Records how many samples this machine's coordinator has trained on. Of two rival leaders, the one with fewer
+        samples steps down. So the count is frozen while a rival is reachable: otherwise each could stay ahead of the
+        other's last reported count."""
+        if self.is_leader and not any(heartbeat.is_leader for heartbeat in self._last_heartbeat_by_host.values()):
+            self.trained_samples = max(self.trained_samples, samples)
+
+    def end_run_if_leader(self) -> None:
+        self._has_run_ended |= self.is_leader
+
+    def shut_down(self) -> None:
+        """Ends this host's agent process, but not the run. The other machines will treat this machine as lost."""
+        self._has_given_up = True
+
+    # --- the rules ---
+
+    def _handle_as_leader(self, heartbeat: ElectionHeartbeat) -> None:
+        if (
+            heartbeat.is_leader
+            and not heartbeat.has_ended
+            and _leader_priority(heartbeat) > _leader_priority(self.outgoing_heartbeat)
+        ):
+            self.is_leader, self.winning_rival_host = False, heartbeat.term.leader_host
+        elif not heartbeat.has_leader and heartbeat.term > self.term:
+            self.term = Term(heartbeat.term.number + 1, self._local_host_index, self.term.coordinator_start_term)
+
+    def _handle_as_follower(self, heartbeat: ElectionHeartbeat) -> None:
+        may_change = not self.has_leader and heartbeat.trained_samples >= self._takeover_checkpoint_samples
+        if heartbeat.has_ended:
+            self._has_run_ended |= self._has_same_coordinator(heartbeat) or may_change
+        elif (
+            heartbeat.is_leader
+            and heartbeat.term >= self.term
+            and (self._has_same_coordinator(heartbeat) or may_change)
+        ):
+            self.term, self.trained_samples, self._has_seen_leader = heartbeat.term, heartbeat.trained_samples, True
+
+    def _should_take_over(self) -> bool:
+        local_samples = self._takeover_checkpoint_samples
+        for peer, heartbeat in self._last_heartbeat_by_host.items():
+            if heartbeat.has_leader and (
+                self._has_same_coordinator(heartbeat) or heartbeat.trained_samples >= local_samples
+            ):
+                return False
+            if not heartbeat.has_leader and (heartbeat.checkpoint_samples, -peer) > (
+                local_samples,
+                -self._local_host_index,
+            ):
+                return False
+        return local_samples != NO_CHECKPOINT and sum(
+            self._workers_per_host[host] for host in self.hosts_usable_after_takeover
+        ) >= (self._min_workers or 0)
+
+    @property
+    def _takeover_checkpoint_samples(self) -> int:
+        if self._min_workers is None or not self.is_checkpoint_unlocked:
+            return NO_CHECKPOINT
+        return (
+            self.checkpoint_samples
+            if sum(self._workers_per_host[host] for host in (self._local_host_index, *self._last_heartbeat_by_host))
+            >= self._min_workers
+            else NO_CHECKPOINT
+        )
+
+    def _has_same_coordinator(self, heartbeat: ElectionHeartbeat) -> bool:
+        return heartbeat.term.coordinator_id == self.term.coordinator_id
+
+
+def _leader_priority(heartbeat: ElectionHeartbeat) -> tuple[int, int, int]:
+    """Returns the key by which two leaders are compared: more trained samples win, then the older coordinator."""
+    return heartbeat.trained_samples, -heartbeat.term.coordinator_start_term, -heartbeat.term.leader_host

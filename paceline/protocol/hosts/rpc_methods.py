@@ -1,0 +1,362 @@
+"""The table of remote calls: the methods that a remote worker can call on its proxy on the coordinator's host.
+
+``proxy.finish()`` on the worker's host calls ``WorkerProxy.finish`` (``hosts/proxy/rpc_server.py``) and returns its
+result. Calls that need no tensors and no conversion go directly to the objects that also serve local workers:
+``LocalRuntime``, and ``EpochTracker`` for calls about the script's loops (``protocol/loop_calls.py``). The message
+types are generated from the signatures, and the decoder refuses arguments of other types. Tensors are sent before the
+call or answer that they belong to.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, ClassVar, Protocol, get_type_hints
+
+import msgspec
+
+from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
+from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
+from paceline.protocol.messages import NonNegativeInt, ProcessFailed
+
+# --- arguments ---
+
+
+class RemoteProcessInfo(msgspec.Struct, frozen=True, array_like=True):
+    host: str
+    pid: NonNegativeInt
+    socket_address: bytes  # the address of a Unix socket at which the process listens
+    is_multi_host: bool  # True if the run's workers are on several hosts
+
+
+class ParameterDescription(msgspec.Struct, frozen=True, array_like=True):
+    name: str
+    shape: tuple[NonNegativeInt, ...]
+    stride: tuple[NonNegativeInt, ...]
+    dtype: str
+    param_group: NonNegativeInt
+    is_sparse: bool  # the parameter has sparse gradients
+
+
+class OptimizerDescription(msgspec.Struct, frozen=True, array_like=True):
+    class_path: str
+    hyperparameters: bytes
+    parameters: list[ParameterDescription]
+    state: Any  # the optimizer's state without its tensors
+    spec: bytes  # describes the parameters and the optimizer; must be equal on all workers
+    # Where the worker keeps its parameters: one of the constants in ``mirror_messages.py``.
+    param_placement: str = PRIVATE_COPY
+    # Ranks of this host's workers, if the host averages their gradients before sending.
+    same_host_ranks: Sequence[NonNegativeInt] = ()
+    # Ranks of all workers whose gradients are all-reduced between hosts; empty if the coordinator averages them.
+    allreduce_ranks: Sequence[NonNegativeInt] = ()
+    # Set if the script has wrapped an optimizer again with other parameters: the index of the earlier wrapped
+    # optimizer.
+    replaced_optimizer_index: NonNegativeInt | None = None
+    # Hash of the parameters of a joining worker, whose script may have loaded its own checkpoint.
+    fingerprint: NonNegativeInt = 0
+    # True if the worker's machine can take over as coordinator, and so needs checkpoint metadata with each step
+    is_on_standby_host: bool = False
+
+
+class PushedGradientsInfo(msgspec.Struct, frozen=True, array_like=True):
+    """Describes the gradients that the worker has sent just before this call."""
+
+    has_grad_mask: bytes = b""  # a byte for each parameter: 1 if it has a gradient
+    # Sparse parameter -> number of gradient rows; negative if row indices repeat.
+    sparse_row_counts: dict[NonNegativeInt, int] = {}
+    is_sent_on_request: bool = False  # the gradients are in the host's shared memory, and are sent only on request
+    # The script has multiplied the gradients by this factor after they were sent to compute a gradient norm.
+    clip_coef: float | None = None
+    is_finite: bool = False
+    compute_time_s: float = 0.0  # how long the script has computed since the last step; 0: not measured
+
+
+# --- the calls ---
+
+
+class RuntimeNotifications(Protocol):
+    """Calls by which a remote worker reports to the coordinator's host without waiting for an answer. ``WorkerRuntime``
+    (``core/worker/runtime.py``) documents each method."""
+
+    def log(self, loss: float | None, values: dict[str, float]) -> None: ...
+
+    def show_notice(self, text: str, kind: str = "alarm") -> None: ...
+
+    def report_gradient_fingerprint(self, fingerprint: NonNegativeInt) -> None: ...
+
+    def report_row_order_hashes(
+        self, column: str, row_set_hash: NonNegativeInt, order_hash: NonNegativeInt
+    ) -> None: ...
+
+    def report_batch_norm(self) -> None: ...
+
+    def set_clip_coef(self, clip_coef: float) -> None: ...
+
+    def release_batch_claim(self) -> None: ...
+
+
+class RuntimeCalls(RuntimeNotifications, Protocol):
+    """Calls of a remote worker that ``LocalRuntime`` answers, the class that also serves the coordinator's own
+    workers."""
+
+    def join_run_unless_replaying(self) -> bool:
+        """Returns whether this worker's gradients are used: False until a replacement worker has joined the others."""
+
+    def barrier(self) -> None: ...
+
+
+class ProxyNotifications(Protocol):
+    """Calls that a remote worker makes to its proxy on the coordinator's host without waiting for an answer."""
+
+    def report_local_step(
+        self,
+        dist_optimizer: NonNegativeInt,
+        skip_gradient: bool,
+        nonfinite_param: NonNegativeInt | None = None,
+        has_update: bool = False,
+        mask: bytes = b"",
+    ) -> None:
+        """Reports an optimizer step that changed only this worker's parameters. ``nonfinite_param``: index of a
+        parameter whose gradient was not finite. ``has_update``: True if the worker has also sent the combined update of
+        its local steps, for the parameters selected by ``mask``."""
+
+    def on_zero_grad(self, index: NonNegativeInt, current_batch: bool) -> None:
+        """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``current_batch``:
+        True if that included the current batch's gradient."""
+
+    def report_sent_bytes(self, dist_optimizer: NonNegativeInt, size_bytes: NonNegativeInt) -> None:
+        """The worker has sent this many bytes of gradients to workers on other hosts since the last such call."""
+
+    def forbid_replay(self) -> None: ...
+
+    def set_muted(self, is_muted: bool) -> None: ...
+
+
+class ProxyCalls(ProxyNotifications, Protocol):
+    """Calls that a remote worker makes to its proxy, the process that acts for it on the coordinator's host."""
+
+    # --- the worker ---
+
+    def register(self, process: RemoteProcessInfo) -> bool:
+        """Registers the worker's process; must be the first call. Returns True if the worker is on the coordinator's
+        host. The proxy has then sent it file descriptors with which it can use the run's shared memory directly."""
+
+    def get_run_config(self, host: str, pid: NonNegativeInt) -> dict[str, Any]:
+        """Returns the run's configuration and directory, the coordinator's CPU and torch version, and how many
+        batches a resumed run had trained on."""
+
+    def all_reduce_sum(
+        self, call_site: NonNegativeInt, text: str, is_training: bool, integers: bytes, floats: bytes
+    ) -> tuple[bytes, bytes]:
+        """Returns the sums of these int64 and float64 numbers over all workers, for ``run.sum`` and ``run.mean``."""
+
+    def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
+        """Reports that the script has ended. ``has_read_rank``: the script has read its rank. ``has_store``: it has
+        called ``run.store``. ``unwrapped_warnings``: warnings about modules that were trained only on this worker."""
+
+    def report_exception(self, failure: ProcessFailed) -> None:
+        """The script has ended with this exception."""
+
+    # --- optimizers: ``dist_optimizer`` is the index of the optimizer ---
+
+    def wrap_optimizer(self, description: OptimizerDescription) -> tuple[NonNegativeInt, NonNegativeInt] | None:
+        """Registers an optimizer with the run. If the worker can map the coordinator's shared memory, returns the
+        process ID and file descriptor of that memory. Otherwise sends the worker the latest values and returns None."""
+
+    def step_optimizer(
+        self,
+        dist_optimizer: NonNegativeInt,
+        skip_gradient: bool,
+        pushed: PushedGradientsInfo,
+        settings: bytes,
+        edits: bytes,
+    ) -> bool:
+        """Does an optimizer step. Returns whether this worker's gradient was applied. ``skip_gradient``: True to
+        discard the gradient. ``settings``: changed hyper-parameters. ``edits``: mask of the parameters that the script
+        has changed itself; the worker sends their values before this call."""
+
+    def claim_batch(self, num_batches: NonNegativeInt, prefetches: bool) -> BatchClaim:
+        """Returns this worker's first batch of the next step, which has ``num_batches`` batches
+        (``WorkerRuntime.claim_batch``). The models' buffers are sent to the proxy before the call, and back before the
+        answer."""
+
+    def store_batch_gradient(
+        self, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes
+    ) -> BatchClaim | None:
+        """Stores the gradient of the worker's batch. Returns its next batch, or None when the step has all gradients.
+        The arguments are as in ``step_optimizer``. The models' buffers are sent both ways, as for ``claim_batch``."""
+
+    def push_parameter_edits(self, dist_optimizer: NonNegativeInt, edits: bytes) -> None:
+        """Called at the end of an epoch. Sends the parameters that the script has modified in place since the last
+        step, for workers that missed that step. ``edits``: a mask of these parameters."""
+
+    def flush(self, settings: dict[NonNegativeInt, bytes]) -> None:
+        """Makes the proxy run the worker's queued calls now. ``settings``: optimizer index -> hyper-parameters that
+        have changed during local steps. The worker receives new parameters only if ``settings`` is not empty."""
+
+    def grad_norm(
+        self, dist_optimizer: NonNegativeInt, pushed: PushedGradientsInfo, param_mask: bytes, norm_type: float
+    ) -> float:
+        """Returns the norm of the averaged gradients. ``param_mask``: a byte for each parameter, 1 to include it."""
+
+    def load_checkpoint(
+        self, dist_optimizer: NonNegativeInt, parameters: bool, state: Any, num_undone_loads: NonNegativeInt = 0
+    ) -> None:
+        """Sends all workers the parameters or the optimizer state of a checkpoint that the script has loaded.
+        ``num_undone_loads``: how many earlier loads were only temporary, for example to evaluate other weights."""
+
+    def get_optimizer_state(self, dist_optimizer: NonNegativeInt) -> Any:
+        """Sends the worker the tensors of the optimizer's state. Returns the rest of the state
+        (core/params/packing.py)."""
+
+    def leave_allreduce(self, dist_optimizer: NonNegativeInt) -> None:
+        """Called when the worker stops sharing parameters with its host. Sends the worker the latest parameters."""
+
+    def is_host_healthy(self, dist_optimizer: NonNegativeInt) -> bool:
+        """Returns whether all workers of the caller's host are alive and share one copy of the parameters."""
+
+    # --- other tensors ---
+
+    def broadcast(self, layout: bytes, checksums: list[NonNegativeInt]) -> list[NonNegativeInt]:
+        """Broadcasts worker 0's values of the tensors in ``layout`` that differ between workers, and returns their
+        indices. ``checksums``: a checksum of each tensor on the calling worker."""
+
+    def wrap_buffers(self, layout: bytes) -> None:
+        """From now on, averages the buffers in ``layout`` over all workers at the end of every epoch. The worker sends
+        their values before this call."""
+
+    def wrap_store(self, description: OptimizerDescription) -> NonNegativeInt:
+        """Creates a ``run.store`` that holds the parameters of the optimizer described by ``description``. Returns the
+        store's index."""
+
+    def push_store(self, store: NonNegativeInt, pushed: dict[NonNegativeInt, NonNegativeInt], settings: bytes) -> None:
+        """Applies gradients to a ``run.store``. ``pushed``: tensor -> its number of sparse dimensions, 0 for a dense
+        gradient. ``settings``: changed hyper-parameters."""
+
+    def pull_store(self, store: NonNegativeInt, tensor: NonNegativeInt) -> None:
+        """Sends the worker the latest value of this tensor."""
+
+    def wait_for_store(self, store: NonNegativeInt) -> None:
+        """Waits until the worker's last gradients are applied to the store."""
+
+    # --- embedding tables that servers hold: see ``EmbeddingCalls`` (``core/worker/embedding_runtime.py``) ---
+
+    def set_if_absent(self, name: str, value: bytes) -> bytes: ...
+
+    def register_embedding_optimizer(self, index: NonNegativeInt) -> NonNegativeInt: ...
+
+    def report_servers(self, payload: bytes) -> None: ...
+
+    # --- the script's variables: see ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``). A snapshot is
+    # sent as a tensor before the call or its answer ---
+
+    def save_variables(self, loader: NonNegativeInt) -> None: ...
+
+    def load_variables(self, rank: NonNegativeInt) -> None: ...
+
+    def current_epoch(self, loader: NonNegativeInt) -> NonNegativeInt: ...
+
+    def num_missed_batches(self) -> NonNegativeInt | None: ...
+
+    def wait_for_peer_snapshot(self, loader: NonNegativeInt) -> NonNegativeInt | None: ...
+
+    # --- epochs: ``loader`` is the index of the loader ---
+
+    def wrap_loader(self, fingerprint: int, batch_size: NonNegativeInt) -> NonNegativeInt:
+        """Registers a loader and returns its number. ``fingerprint``: hash of its data. ``batch_size``: batch size, 0
+        if unknown."""
+
+    def get_split_sizes(
+        self, loader: NonNegativeInt, epoch: NonNegativeInt, sharding: NonNegativeInt, global_batch: NonNegativeInt
+    ) -> list[NonNegativeInt]:
+        """For ``--balance``: returns each worker's batch size in the epoch's global batch number ``global_batch``.
+        Returns [] if all batches of the epoch have the same size."""
+
+    def get_split_history(
+        self, loader: NonNegativeInt, epoch: NonNegativeInt, sharding: NonNegativeInt
+    ) -> list[tuple[NonNegativeInt, list[NonNegativeInt]]]:
+        """For ``--balance``: returns each change of the workers' batch sizes in an epoch, as (index of the first global
+        batch with the new sizes, the sizes)."""
+
+    def acquire_lease(
+        self, loader: NonNegativeInt, total: NonNegativeInt | None, min_index: NonNegativeInt, should_begin: bool
+    ) -> NonNegativeInt | None:
+        """Assigns the next free batch to this worker. Returns the batch's index, or None if no batch is free.
+        ``should_begin``: True to call ``start_lease`` as well, which saves a round trip."""
+
+    def cancel_last_lease(self, loader: NonNegativeInt) -> None:
+        """Gives back the batch index that was last assigned to this worker, since it is beyond the end of the data."""
+
+    def start_lease(self, loader: NonNegativeInt) -> bool:
+        """Called when the script begins the oldest batch assigned to this worker. Returns whether the batch is still
+        assigned to the worker."""
+
+
+class Notifications(LoopNotifications, RuntimeNotifications, ProxyNotifications, Protocol):
+    """Calls without an answer. They are sent together with the next call that has an answer, and run before it."""
+
+
+class RpcMethods(LoopCalls, RuntimeCalls, ProxyCalls, Notifications, Protocol):
+    """All calls that a remote worker can make to its proxy. A call with an answer blocks until the answer arrives."""
+
+
+# --- messages ---
+
+
+class RpcCall(msgspec.Struct, frozen=True, array_like=True, tag_field="call"):
+    """Base of all calls. The class is named after a method of ``RpcMethods``, and its fields are the arguments."""
+
+    method: ClassVar[Callable[..., Any]]
+    return_type: ClassVar[Any]
+
+    def is_call_to(self, *methods: Callable[..., Any]) -> bool:
+        return self.method in methods
+
+    @property
+    def is_notification(self) -> bool:
+        return type(self).__name__ in NOTIFICATION_TYPES
+
+    def belongs_to_protocol(self, protocol: type) -> bool:
+        """True if this message calls a method of ``protocol``, a protocol class such as ``RuntimeCalls``."""
+        return hasattr(protocol, type(self).__name__)
+
+    def dispatch(self, handler: ProxyCalls | RuntimeCalls | LoopCalls) -> Any:
+        return getattr(handler, type(self).__name__)(*msgspec.structs.astuple(self))
+
+
+def _make_message_type(method: Callable[..., Any]) -> Any:
+    hints = get_type_hints(method, include_extras=True)
+    fields: list[Any] = [
+        (name, hints[name]) if parameter.default is parameter.empty else (name, hints[name], parameter.default)
+        for name, parameter in inspect.signature(method).parameters.items()
+        if name != "self"
+    ]
+    name, namespace = method.__name__, {"method": staticmethod(method), "return_type": hints["return"]}
+    return msgspec.defstruct(
+        name, fields, bases=(RpcCall,), namespace=namespace, frozen=True, array_like=True, tag=name
+    )
+
+
+def _public_methods(protocol: type) -> dict[str, Callable[..., Any]]:
+    return {name: method for name, method in inspect.getmembers(protocol, inspect.isfunction) if name[0] != "_"}
+
+
+NOTIFICATION_TYPES = {name: _make_message_type(method) for name, method in _public_methods(Notifications).items()}
+CALL_TYPES = NOTIFICATION_TYPES | {
+    name: _make_message_type(method)
+    for name, method in _public_methods(RpcMethods).items()
+    if name not in NOTIFICATION_TYPES
+}
+
+
+def make_rpc_stub(send_call: Callable[[Any], Any]) -> Any:
+    """Returns an RPC stub with the methods of ``RpcMethods``. Each method passes a message to ``send_call``, and
+    returns what ``send_call`` returns."""
+
+    def method(message: type[RpcCall]) -> Callable[..., Any]:
+        return lambda *arguments, **keywords: send_call(message(*arguments, **keywords))
+
+    return SimpleNamespace(**{name: method(message) for name, message in CALL_TYPES.items()})

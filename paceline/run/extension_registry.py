@@ -1,0 +1,92 @@
+"""Chooses a worker's extensions. Imports one only if the job or a wrapped object needs it."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from torch import nn, optim
+
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.params.flat_layout import is_active_rows_weight
+from paceline.core.params.optimizers import parameter_set
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.worker import Worker
+from paceline.extensions.federated.privacy import OpacusSecretSeeder
+from paceline.extensions.first_step.gradient_checks import GradientCheckExtension
+from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
+
+if TYPE_CHECKING:
+    from paceline.extensions.columns.party_clients import WorkerPartyClients
+
+
+class ExtensionRegistry:
+    """Fills ``worker.extensions``. ``context`` is None on other hosts than the coordinator's."""
+
+    def __init__(
+        self,
+        worker: Worker,
+        context: ProcessContext | None,
+        remote_stages: MultiHostPipeline | None,
+        models: Sequence[nn.Module],
+        notify_user: Callable[..., None],
+    ) -> None:
+        self._worker = worker
+        self._wrapped_loaders = weakref.WeakSet[BatchSharder]()
+        self._has_embedding_servers = self._has_local_table_check = False
+        self.parties: WorkerPartyClients | None = None
+        worker.extensions += [OpacusSecretSeeder(worker), GradientCheckExtension(worker, models, notify_user)]
+        if remote_stages is not None:
+            remote_stages.attach(worker.runtime, notify_user)
+            worker.extensions.append(remote_stages)
+        elif context is not None and context.job.stages > 1:
+            from paceline.extensions.layouts.local_pipeline import LocalPipelineExtension
+
+            worker.extensions.append(LocalPipelineExtension(worker, context, notify_user))
+        if context is not None and context.job.parties:
+            from paceline.extensions.columns.party_clients import WorkerPartyClients
+
+            assert isinstance(worker.runtime, LocalRuntime)
+            self.parties = WorkerPartyClients(context, worker.runtime, notify_user)
+            worker.extensions.append(self.parties)
+
+    def add_embedding_servers_if_needed(self, optimizer: optim.Optimizer) -> None:
+        """Raises ConfigError if the optimizer trains an ``Embedding``, and the run's options do not allow that."""
+        if self._has_embedding_servers or not any(map(is_active_rows_weight, parameter_set(optimizer))):
+            return
+        from paceline.extensions.embeddings.active_rows import trainable_active_rows
+        from paceline.extensions.embeddings.servers.worker_tables import WorkerEmbeddingTables
+
+        if trainable_active_rows(optimizer):
+            self._add_extension(WorkerEmbeddingTables(self._worker, self._own_network_address()))
+            self._has_embedding_servers = True
+
+    def add_local_table_check_if_needed(self, model: nn.Module) -> None:
+        if not self._has_local_table_check and any(map(is_active_rows_weight, model.parameters())):
+            from paceline.extensions.embeddings.local_table_check import UnwrappedTableConsistencyCheck
+
+            self._add_extension(UnwrappedTableConsistencyCheck(self._worker))
+            self._has_local_table_check = True
+
+    def register_loader(self, loader: BatchSharder) -> None:
+        self._wrapped_loaders.add(loader)
+        for extension in self._worker.extensions:
+            extension.after_wrap_loader(loader)
+
+    def _add_extension(self, extension: Extension) -> None:
+        self._worker.extensions.append(extension)
+        for loader in self._wrapped_loaders:  # the script may wrap its loaders before its optimizers
+            extension.after_wrap_loader(loader)
+
+    def _own_network_address(self) -> str:
+        from paceline.hosts.remote.remote_embedding_calls import coordinator_address
+        from paceline.hosts.remote.remote_runtime import RemoteRuntime
+
+        runtime = self._worker.runtime
+        if isinstance(runtime, LocalRuntime):
+            return coordinator_address(runtime.context)
+        assert isinstance(runtime, RemoteRuntime)
+        return runtime.channel.link.local_address

@@ -1,0 +1,11 @@
+"""Starts a run on this host. With ``--local-parties``, also starts one process for each named data table, which
+trains that table's sub-model."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from paceline.core.launcher.run_local import run_local
+from paceline.extensions.columns.party_endpoints import reserve_party_ports_and_roles
+
+launch_locally = partial(run_local, roles=reserve_party_ports_and_roles)

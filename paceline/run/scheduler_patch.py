@@ -1,0 +1,78 @@
+"""Makes fixed-length learning rate schedulers keep their last rate after their last step, instead of raising an error.
+
+With ``--assign lease``, a fast worker gets more batches than the script expects, and so takes more steps.
+"""
+
+from __future__ import annotations
+
+from functools import wraps
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from torch import nn, optim
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
+from torch.optim.swa_utils import AveragedModel
+
+from paceline.core.worker.worker import Worker
+from paceline.run.pickling import hide_patches_from_pickle, without_patched_methods
+
+_wrapped_optimizers: WeakSet[optim.Optimizer] = WeakSet()
+_patched_schedulers: WeakSet[LRScheduler] = WeakSet()
+_worker_by_model: WeakKeyDictionary[nn.Module, ref[Worker]] = WeakKeyDictionary()  # wrapped model -> its worker
+_original_update_parameters = AveragedModel.update_parameters
+
+
+def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
+    """Patches ``scheduler.step()`` to do nothing after the schedule's last step, after the end of training, and after
+    an ``optimizer.step()`` that only accumulated a gradient, without updating the parameters."""
+    if scheduler in _patched_schedulers:
+        return
+    _patched_schedulers.add(scheduler)
+    original_step = scheduler.step
+
+    @wraps(original_step)
+    def step(*args: Any, **kwargs: Any) -> None:
+        if not worker.schedulers_frozen and not _is_schedule_exhausted(scheduler):
+            original_step(*args, **kwargs)
+
+    def state_dict() -> dict[str, Any]:
+        return without_patched_methods(original_state_dict())
+
+    original_state_dict = scheduler.state_dict
+    scheduler.step = step  # type: ignore[method-assign]
+    scheduler.state_dict = state_dict  # type: ignore[method-assign]  # torch's would save the patched ``step``
+    hide_patches_from_pickle(scheduler)
+
+
+def skip_lr_and_ema_on_accumulation(worker: Worker) -> None:
+    """Makes all LR schedulers, even unwrapped ones, and ``AveragedModel`` skip their update when ``optimizer.step()``
+    only accumulated a gradient (``--batches-per-step``)."""
+    for scheduler in worker.runtime.script_state.find_schedulers(worker.dist_optimizers):
+        patch_scheduler_step(scheduler, worker)
+    _worker_by_model.update(dict.fromkeys(worker.script_loops.models, ref(worker)))
+    AveragedModel.update_parameters = _update_average_if_stepped  # type: ignore[method-assign]
+
+
+def _update_average_if_stepped(self: AveragedModel, model: nn.Module) -> None:
+    worker = _worker_by_model[model]() if model in _worker_by_model else None
+    if worker is None or worker.stepped:
+        _original_update_parameters(self, model)
+
+
+def make_one_cycle_lr_hold_last_rate(optimizer: optim.Optimizer) -> None:
+    """Makes OneCycleLR schedulers of this optimizer keep their last learning rate after the schedule ends, even if the
+    script has not passed them to ``run.wrap``."""
+    _wrapped_optimizers.add(optimizer)
+    if OneCycleLR.step is not LRScheduler.step:
+        return
+
+    def step(self: OneCycleLR, *args: Any, **kwargs: Any) -> None:
+        if self.optimizer not in _wrapped_optimizers or not _is_schedule_exhausted(self):
+            LRScheduler.step(self, *args, **kwargs)
+
+    OneCycleLR.step = step  # type: ignore[assignment, method-assign]
+
+
+def _is_schedule_exhausted(scheduler: LRScheduler) -> bool:
+    total = getattr(scheduler, "total_steps", None)
+    return total is not None and scheduler.last_epoch + 1 >= total

@@ -1,0 +1,33 @@
+"""The task of a process that Ray or SSH starts (``remote_entrypoint.py``)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+
+
+class RemoteProcessTask(msgspec.Struct, frozen=True):
+    """Tells a new process what to run: server ``rank``, or a stage of worker ``rank``."""
+
+    is_server: bool
+    rank: int
+    stage: int  # pipeline stage; 0 without ``--layout``
+    proxy_port: int  # where the process's proxy listens
+    endpoint: ProxyEndpoints
+    script: str
+    args: tuple[str, ...]
+    threads: int  # for ``torch.set_num_threads``
+    hash_seed: str  # the value of PYTHONHASHSEED
+    job_key_hex: str  # the job key in hex; empty if the node's environment has the key
+    num_workers: int
+    num_stages: int
+    num_micro_batches: int
+    tcp_store_port: int  # the port of torch's TCPStore, through which stages find each other
+    seed: int
+    host_by_rank: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
+    local_rank: int = 0  # the worker's local rank, which selects its GPU
+    is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
+    file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
+    run_directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own

@@ -1,0 +1,360 @@
+"""Copies a run's directory from the coordinator's machine to the others.
+
+Every machine gets settings, metrics, events and logs once a second, for ``paceline attach`` and ``paceline runs``. The
+standby also gets the newest checkpoint, which replaces its older one only when every byte is checked, and the
+scripts' variables (``variable_copies.py``).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Annotated, BinaryIO
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.epochs import epoch_hashes, reduce_history
+from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.errors import PacelineError
+from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
+from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.protocol.messages import NonNegativeInt
+from paceline.starters.copies.variable_copies import (
+    RanksWithVariableSnapshots,
+    VariableSnapshotChunk,
+    VariableSnapshotReceiver,
+    VariableSnapshotSender,
+)
+
+FRAGMENT_BYTES = 1 << 20
+_SEND_INTERVAL_S = 1.0
+# The fractions of the time that sending may take. Each has its own, so that a large checkpoint delays no variables.
+_CHECKPOINT_TIME_FRACTION, _VARIABLES_TIME_FRACTION = 0.04, 0.01
+_REWRITTEN_FILES = ("config.toml", "run.json", "summary.json")
+_APPEND_ONLY_FILE_PATTERN = re.compile(r"metrics\.jsonl|events\.jsonl|logs/(?:worker|server)-\d{1,4}\.log")
+_CHECKPOINT_FILE_PATTERN = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
+# Files of the run's directory that a resume reads.
+_RESUME_SIDECAR_FILES = (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME)
+
+
+class ReplicatedFileChunk(msgspec.Struct, frozen=True, tag=10):
+    """A part of a file of the run's directory, or of the checkpoint that is being sent. Parts come in order."""
+
+    name: str
+    offset: NonNegativeInt
+    data: Annotated[bytes, msgspec.Meta(max_length=FRAGMENT_BYTES)]
+    is_checkpoint_file: bool = False
+
+
+class CheckpointCopyStarted(msgspec.Struct, frozen=True, tag=11):
+    """Announces a checkpoint, whose files follow in chunks."""
+
+    size_bytes: NonNegativeInt
+
+
+class CheckpointCopyFinished(msgspec.Struct, frozen=True, tag=12):
+    """Tells the standby machine that the whole checkpoint of ``step`` was sent.
+
+    ``step`` is None if the run has no checkpoint yet, or both machines share the directory.
+    """
+
+    step: NonNegativeInt | None
+    samples: NonNegativeInt
+
+
+class ReplicationFailed(msgspec.Struct, frozen=True, tag=13):
+    """Tells the coordinator's machine why another machine cannot write its copy of the run."""
+
+    reason: Annotated[str, msgspec.Meta(max_length=2000)]
+
+
+ReplicationMessage = (
+    ReplicatedFileChunk
+    | CheckpointCopyStarted
+    | CheckpointCopyFinished
+    | ReplicationFailed
+    | VariableSnapshotChunk
+    | RanksWithVariableSnapshots
+)
+
+
+class _TransferThrottle:
+    """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time."""
+
+    def __init__(self, time_fraction: float) -> None:
+        self._max_transfer_time_fraction, self._next_transfer_time_s, self._last_duration_s = time_fraction, 0.0, 0.0
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._next_transfer_time_s
+
+    def record_transfer(self, start_s: float) -> None:
+        # Uses the faster of the last two transfers, so that one network outage does not cause a long pause.
+        previous_s, self._last_duration_s = self._last_duration_s, time.monotonic() - start_s
+        self._next_transfer_time_s = start_s + min(previous_s, self._last_duration_s) / self._max_transfer_time_fraction
+
+
+class ReplicaSender(threading.Thread):
+    """Sends the files of ``directory`` to another machine, until the link ends or ``finish`` is called.
+
+    ``is_shared``: that machine shares the directory, and needs no files. ``is_standby()``: True if it also needs
+    checkpoints and variables. ``get_samples_for_step(step)``: the number of samples trained on up to that step.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        directory: Path,
+        is_standby: Callable[[], bool],
+        get_samples_for_step: Callable[[int], int],
+        *,
+        is_shared: bool,
+    ) -> None:
+        super().__init__(name="paceline-copies", daemon=True)
+        self.link, self._directory, self._is_directory_shared = link, directory, is_shared
+        self._is_peer_standby_fn, self._get_samples_for_step = is_standby, get_samples_for_step
+        # by file name: the content last sent; for append-only files, the number of bytes sent
+        self._last_sent_contents_by_file, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        # Name of the checkpoint that was sent last; "" if the run had none.
+        self._last_sent_checkpoint_name: str | None = None
+        self._variables_sender = VariableSnapshotSender(directory)
+        self._checkpoint_throttle, self._variables_throttle = (
+            _TransferThrottle(_CHECKPOINT_TIME_FRACTION),
+            _TransferThrottle(_VARIABLES_TIME_FRACTION),
+        )
+        self._finish_event = threading.Event()
+        # True if another machine will continue the run: sends the last checkpoint, and no summary
+        self.is_failing_over = False
+
+    def finish(self) -> None:
+        """Makes the thread send the rest of the run's files, and then close the link."""
+        self._finish_event.set()
+
+    def run(self) -> None:
+        with suppress(LinkEndedError):
+            while self.link.end_reason is None and not self._finish_event.is_set():
+                self._send_run_files()
+                if self._is_peer_standby_fn() and self._variables_throttle.is_due:
+                    self._send_script_variable_snapshots()
+                if self._is_peer_standby_fn() and self._checkpoint_throttle.is_due:
+                    # the checkpoint may have been deleted for a newer one meanwhile
+                    with suppress(OSError, PacelineError):
+                        self._send_checkpoint_if_new()
+                self._finish_event.wait(_SEND_INTERVAL_S)
+            self._send_run_files()
+            if self.is_failing_over and self._is_peer_standby_fn():
+                with suppress(OSError, PacelineError):
+                    self._send_checkpoint_if_new()
+                self._send_script_variable_snapshots()  # the checkpoint lacks those of lost workers
+            self.link.close()
+
+    def _send_run_files(self) -> None:
+        if self._is_directory_shared:
+            return
+        rewritten = dict[str, bytes]()
+        # these files are read first and sent last, so that a summary never arrives before the last log lines
+        for name in _REWRITTEN_FILES:
+            with suppress(OSError):
+                rewritten[name] = (self._directory / name).read_bytes()
+        # sends a summary only at the run's end: a restart from a checkpoint also writes one briefly
+        if self.is_failing_over or not self._finish_event.is_set():
+            rewritten.pop("summary.json", None)
+        logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
+        for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
+            with suppress(OSError), (self._directory / name).open("rb") as file:
+                size_bytes = os.fstat(file.fileno()).st_size
+                self._send_file_range(name, file, self._sent_bytes_by_file.get(name), size_bytes)
+                self._sent_bytes_by_file[name] = size_bytes
+        for name, data in rewritten.items():
+            if self._last_sent_contents_by_file.get(name) != data and len(data) <= FRAGMENT_BYTES:
+                self._last_sent_contents_by_file[name] = data
+                self.link.send(ReplicatedFileChunk(name, 0, data))
+
+    def _send_file_range(
+        self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_checkpoint_file: bool = False
+    ) -> None:
+        """Sends the bytes ``[start, stop)`` of a file. ``start``: None for a new file, which is sent also if empty."""
+        for offset in range(start or 0, max(stop, start is None), FRAGMENT_BYTES):
+            data = os.pread(file.fileno(), min(FRAGMENT_BYTES, stop - offset), offset)
+            self.link.send(ReplicatedFileChunk(name, offset, data, is_checkpoint_file))
+
+    def _send_script_variable_snapshots(self) -> None:
+        if self._is_directory_shared:
+            return
+        start_s, has_sent = time.monotonic(), False
+        for message in self._variables_sender.iter_update_messages():
+            self.link.send(message)
+            has_sent = True
+        if has_sent:
+            self.link.flush()
+            self._variables_throttle.record_transfer(start_s)
+
+    def _send_checkpoint_if_new(self) -> None:
+        latest = next(reversed(CheckpointStore(self._directory).list_checkpoint_paths()), None)
+        name, step = ("", 0) if latest is None else (latest.name, step_from_checkpoint_path(latest))
+        if name == self._last_sent_checkpoint_name:
+            return
+        if latest is None or self._is_directory_shared:
+            self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
+        else:
+            start_s = time.monotonic()
+            with ExitStack() as exit_stack:  # open files stay readable if the checkpoint is deleted
+                sidecars = [
+                    path for file_name in _RESUME_SIDECAR_FILES if (path := self._directory / file_name).exists()
+                ]
+                files = {
+                    path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *latest.iterdir())
+                }
+                sizes = {file_name: os.fstat(file.fileno()).st_size for file_name, file in files.items()}
+                self.link.send(CheckpointCopyStarted(sum(sizes.values())))
+                for file_name, file in files.items():
+                    self._send_file_range(file_name, file, None, sizes[file_name], is_checkpoint_file=True)
+            self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
+            self.link.flush()
+            self._checkpoint_throttle.record_transfer(start_s)
+        self._last_sent_checkpoint_name = name
+
+
+class ReplicaSenderGroup:
+    """The threads that copy the run's files from the coordinator's machine, one for each other machine."""
+
+    def __init__(self) -> None:
+        self._senders = list[ReplicaSender]()
+
+    def add(self, new_sender: ReplicaSender) -> None:
+        self._senders = [*(sender for sender in self._senders if sender.link.end_reason is None), new_sender]
+
+    def start(self) -> None:
+        for sender in self._senders:
+            if sender.ident is None:
+                sender.start()
+
+    def set_failing_over(self, is_failing_over: bool) -> None:
+        for sender in self._senders:
+            sender.is_failing_over = is_failing_over
+
+    def finish(self) -> None:
+        for sender in self._senders:
+            sender.finish()
+        self.start()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Waits until all sender threads have ended, and returns False after a timeout. Call ``finish`` first."""
+        deadline_s = time.monotonic() + timeout_s
+        started = [sender for sender in self._senders if sender.ident is not None]
+        for sender in started:
+            sender.join(max(deadline_s - time.monotonic(), 0.0))
+        return not any(sender.is_alive() for sender in started)
+
+    def abort(self, reason: str) -> None:
+        for sender in self._senders:
+            sender.link.abort(reason)
+        self._senders = []
+
+
+class ReplicaReceiver:
+    """Writes the run's files that arrive on one connection to ``directory``.
+
+    ``staging_directory``: a directory on the same disk, for an arriving checkpoint. ``on_copy_complete(samples)`` is
+    called when the run can be continued from this copy.
+    """
+
+    def __init__(self, directory: Path, staging_directory: Path, on_copy_complete: Callable[[int], None]) -> None:
+        self._directory, self._staging_directory, self._on_checkpoint_copied = (
+            directory,
+            staging_directory,
+            on_copy_complete,
+        )
+        self._next_offset_by_file = dict[Path, int]()  # file -> the byte offset at which its next chunk must begin
+        self._remaining_checkpoint_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
+        self._is_checkpoint_discarded = False  # True if the arriving checkpoint cannot be written, and is discarded
+        self._is_directory_prepared = self._has_reported_failure = False
+        self._variables_receiver = VariableSnapshotReceiver(directory)
+
+    def __call__(self, event: LinkEvent) -> None:
+        if not isinstance(event, PeerMessage):
+            return
+        try:
+            self.handle_message(event.message)
+        except (OSError, PacelineError) as error:
+            if not self._has_reported_failure:
+                self._has_reported_failure = True
+                with suppress(LinkEndedError, TimeoutError):
+                    event.link.send(ReplicationFailed(str(error).partition("\n")[0][:2000]), timeout_s=0)
+
+    def handle_message(self, message: object) -> None:
+        """Handles one message of the sender.
+
+        Raises InvalidMessage for a wrong name or size, OSError or PacelineError if the copy cannot be written.
+        """
+        match message:
+            case ReplicatedFileChunk(is_checkpoint_file=True):
+                self._store_checkpoint_fragment(message)
+            case ReplicatedFileChunk():
+                self._store_run_file_fragment(message)
+            case VariableSnapshotChunk() | RanksWithVariableSnapshots():
+                self._variables_receiver.handle_message(message)
+            case CheckpointCopyStarted(size_bytes=size_bytes):
+                self._remaining_checkpoint_bytes, self._is_checkpoint_discarded = size_bytes, True
+                shutil.rmtree(self._staging_directory, ignore_errors=True)
+                self._staging_directory.mkdir()
+                if 2 * size_bytes > (free_bytes := shutil.disk_usage(self._staging_directory).free):
+                    raise OSError(f"it needs {size_bytes / 1e6:,.0f} MB, more than half of {free_bytes / 1e6:,.0f} MB")
+                self._is_checkpoint_discarded = False
+            case CheckpointCopyFinished(step=None):
+                self._on_checkpoint_copied(message.samples)
+            case CheckpointCopyFinished(step=int(step)) if not self._is_checkpoint_discarded:
+                CheckpointStore(self._directory).replace_all_with_copy(
+                    self._staging_directory, step, _RESUME_SIDECAR_FILES
+                )
+                self._on_checkpoint_copied(message.samples)
+
+    def _store_run_file_fragment(self, fragment: ReplicatedFileChunk) -> None:
+        is_whole_file = fragment.name in _REWRITTEN_FILES and not fragment.offset
+        if not is_whole_file and not _APPEND_ONLY_FILE_PATTERN.fullmatch(fragment.name):
+            raise InvalidMessageError(f"a run has no file {fragment.name[:200]!r}")
+        path = self._directory / fragment.name
+        if not is_whole_file:
+            self._check_and_advance_offset(path, fragment)
+        if not self._is_directory_prepared:
+            self._is_directory_prepared = True
+            (self._directory / "logs").mkdir(exist_ok=True)
+            # a coordinator that has stepped down here may have left a summary
+            (self._directory / "summary.json").unlink(missing_ok=True)
+        if is_whole_file:
+            replace_file_atomically(path, [fragment.data])
+        else:
+            _write_fragment(path, fragment)
+
+    def _store_checkpoint_fragment(self, fragment: ReplicatedFileChunk) -> None:
+        self._remaining_checkpoint_bytes -= len(fragment.data)
+        if not _CHECKPOINT_FILE_PATTERN.fullmatch(fragment.name) or self._remaining_checkpoint_bytes < 0:
+            raise InvalidMessageError(f"the file {fragment.name[:200]!r} does not belong to the announced checkpoint")
+        self._check_and_advance_offset(self._staging_directory / fragment.name, fragment)
+        if not self._is_checkpoint_discarded:
+            self._is_checkpoint_discarded = True
+            _write_fragment(self._staging_directory / fragment.name, fragment)
+            self._is_checkpoint_discarded = False
+
+    def _check_and_advance_offset(self, path: Path, fragment: ReplicatedFileChunk) -> None:
+        if fragment.offset not in (0, self._next_offset_by_file.get(path)):
+            raise InvalidMessageError(
+                f"a piece of {fragment.name} begins at byte {fragment.offset}, not after the last one"
+            )
+        self._next_offset_by_file[path] = fragment.offset + len(fragment.data)
+
+
+def _write_fragment(path: Path, fragment: ReplicatedFileChunk) -> None:
+    """Writes a chunk into the file in place, so that machines that share a directory can write the same file."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666), "wb") as file:
+        file.seek(fragment.offset)
+        file.write(fragment.data)
+        if not fragment.offset:
+            file.truncate()

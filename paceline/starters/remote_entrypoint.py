@@ -1,0 +1,192 @@
+"""Runs a worker, one pipeline stage of a worker, or a parameter server, in a process that Ray or SSH has started.
+
+The worker's output goes to the coordinator over the same link as its other messages, in order. So no output is shown
+twice, or after the end of the run.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import socket
+import sys
+import threading
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+import torch
+
+from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
+from paceline.core.data.seeds import seed_all
+from paceline.core.process import main_module
+from paceline.core.process import process_context as contexts
+from paceline.core.process.gpu_assignment import assign_gpu
+from paceline.core.process.snapshot_reads import install_snapshot_reads
+from paceline.errors import ConfigError, HostError, PacelineError, ScriptError
+from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageConfig, StageScriptRunner
+from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.remote.adopted_worker import AdoptedWorker
+from paceline.hosts.remote.remote_worker import RemoteWorker
+from paceline.hosts.servers.remote_server import run_remote_server
+from paceline.network.job_key import JobKey, job_key_from_env
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.coordinator_address import local_address_for_peer
+from paceline.starters.remote_process import WorkerExitHandler, connect_worker_to_proxy
+from paceline.system.prctl import die_with_parent, set_process_name
+
+_READ_CHUNK_BYTES = 1 << 15
+_STORE_CONNECT_TIMEOUT = timedelta(seconds=30)
+_FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
+_LOCAL_DATA_REASON = "with --data own, each machine reads its own files, except for modules"
+
+
+def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
+    """Runs the worker, pipeline stage or server described on standard input. Ends with process ``parent_pid``.
+
+    ``agent_fd``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
+    """
+    die_with_parent(parent_pid)
+    task = msgspec.json.decode(sys.stdin.buffer.read(), type=RemoteProcessTask)
+    endpoint = task.endpoint
+    try:
+        key = _resolve_job_key(task)
+        if task.is_server:
+            torch.set_num_threads(task.threads)
+            # The script's directory may define the optimizer.
+            sys.path.insert(0, main_module.script_import_directory(task.script))
+            install_snapshot_reads(task.file_snapshot, None, f"server {task.rank}")
+            run_remote_server(
+                task.rank, endpoint.job_name, (endpoint.host, task.proxy_port), key, stop_run_on_signal=False
+            )
+        stage_config = _pipeline_stage_config(task, key) if task.num_stages > 1 else None
+        if stage_config is not None and stage_config.stage_index:
+            contexts.ray_assigned_role = StageScriptRunner(stage_config), None
+            install_snapshot_reads(task.file_snapshot, None, f"stage {task.stage} of worker {task.rank}")
+            _init_threads_seed_device(task, task.seed)
+            main_module.run_as_main(task.script, task.args)
+            sys.exit(0)
+        topology = Topology(task.host_by_rank, _connect_tcp_store(task) if task.tcp_store_port else None)
+        worker = connect_worker_to_proxy(
+            task.rank, 0, endpoint.job_name, (endpoint.host, task.proxy_port), key, topology
+        )
+    except PacelineError as error:
+        sys.stderr.write(f"error: {error}\n")
+        sys.exit(error.exit_code)
+    if agent_fd >= 0 and isinstance(worker, RemoteWorker):
+        worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
+    exit_handler = WorkerExitHandler(worker, None)
+    try:
+        stages = None if stage_config is None else MultiHostPipeline(stage_config)
+    except PacelineError as error:
+        exit_handler.report_error_to_coordinator(error)
+        sys.exit(error.exit_code)
+    # Exit handlers run in reverse order: send the last output, report the worker's end, then end its stages.
+    exit_handler.install()
+    output = _StdioToCoordinatorForwarder(worker)
+    output.start()
+    contexts.ray_assigned_role = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
+    set_process_name(f"paceline:w{task.rank}", [str(task.script), *task.args])
+    skip_reason = _LOCAL_DATA_REASON if worker.job.data == "own" else ""
+    install_snapshot_reads(
+        task.file_snapshot,
+        Path(task.run_directory or worker.directory),
+        f"worker {task.rank}",
+        worker.notify_user,
+        no_content_reason=skip_reason,
+    )
+    _init_threads_seed_device(task, worker.job.seed)
+    if isinstance(worker, AdoptedWorker):  # a remote worker would send the warning only with its next call
+        warn_if_script_never_wraps(task.file_snapshot, worker.notify_user)
+    try:
+        main_module.run_as_main(task.script, task.args)
+    except SystemExit as script_exit:
+        if script_exit.code not in (None, 0) and not worker.finished:
+            output.stop()  # sends the output first: the error makes the coordinator end the run
+            exit_handler.report_error_to_coordinator(
+                ScriptError(f"worker {task.rank}: the script exited with {script_exit.code!r}")
+            )
+        raise
+    except BaseException:
+        output.stop()
+        raise
+    sys.exit(0)
+
+
+def _init_threads_seed_device(task: RemoteProcessTask, seed: int) -> None:
+    torch.set_num_threads(task.threads)
+    seed_all(seed)  # so that all workers start with the same parameters, even if the script sets no seed
+    assign_gpu(task.local_rank, task.script, task.args)
+
+
+def _pipeline_stage_config(task: RemoteProcessTask, key: JobKey | None) -> StageConfig:
+    local_address, store = local_address_for_peer(task.endpoint.host), _connect_tcp_store(task)
+    return StageConfig(
+        task.rank,
+        task.num_workers,
+        task.stage,
+        task.num_stages,
+        task.num_micro_batches,
+        task.endpoint.job_name,
+        key,
+        local_address,
+        store,
+    )
+
+
+def _connect_tcp_store(task: RemoteProcessTask) -> Any:
+    """Connects to torch's TCPStore at the coordinator, through which the run's processes find each other."""
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+    host = task.endpoint.host
+    try:
+        return TCPStore(host, task.tcp_store_port, wait_for_workers=False, timeout=_STORE_CONNECT_TIMEOUT)
+    except RuntimeError:
+        raise HostError(
+            f"this node cannot connect to {host} port {task.tcp_store_port}, where `paceline run` is",
+            fix="check the firewall; --interface chooses another address",
+        ) from None
+
+
+def _resolve_job_key(task: RemoteProcessTask) -> JobKey | None:
+    if task.endpoint.insecure:
+        return None
+    key = JobKey(bytes.fromhex(task.job_key_hex)) if task.job_key_hex else job_key_from_env(os.environ)
+    if key is None:
+        raise ConfigError(
+            "the run uses your job key, and this node does not have it",
+            fix="set PACELINE_JOB_KEY_FILE on every node; or on none, and the run creates a key of its own",
+        )
+    return key
+
+
+class _StdioToCoordinatorForwarder:
+    def __init__(self, worker: RemoteWorker | AdoptedWorker) -> None:
+        self._worker = worker
+        self._original_stdout_stderr_fds = (os.dup(1), os.dup(2))
+        self._pipe_read_fd, writable = os.pipe()
+        for fd in (1, 2):
+            os.dup2(writable, fd)
+        os.close(writable)
+        for stream in (sys.stdout, sys.stderr):
+            stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+        self._thread = threading.Thread(target=self._forward_output, name="paceline-output", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+        atexit.register(self.stop)
+
+    def _forward_output(self) -> None:
+        while data := os.read(self._pipe_read_fd, _READ_CHUNK_BYTES):
+            # also writes to the original stdout, whose tail is shown if the worker never connects
+            os.write(self._original_stdout_stderr_fds[0], data)
+            self._worker.log_output(data)
+
+    def stop(self) -> None:
+        """Sends the remaining output to the coordinator. Later output goes only to the Ray actor."""
+        sys.stdout.flush()
+        sys.stderr.flush()
+        for fd, original_fd in zip((1, 2), self._original_stdout_stderr_fds, strict=True):
+            os.dup2(original_fd, fd)
+        self._thread.join(_FINAL_FLUSH_TIMEOUT_S)  # the thread runs longer only if a child process keeps the pipe open

@@ -1,0 +1,92 @@
+"""Gets a checkpoint of the last step from a worker (``hosts/remote/standby_checkpoint.py``) when its machine takes over
+the run.
+
+The machine's agent process sends the request before it ends the other workers. The new coordinator reads the answer, so
+that the worker writes while the coordinator imports torch.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.epochs import reduce_history
+from paceline.errors import PacelineError
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.ssh.worker_processes import ProcessTracker, start_worker_process
+
+# The subdirectory of the agent's directory in which the worker writes the checkpoint.
+_LAST_STEP_DIRECTORY = "last-step"
+_CHECKPOINT_TIMEOUT_S = 300.0  # time limit for the worker's answer
+
+
+class StandbyWorkerHandle:
+    """Starts the worker that can save the last step in a takeover, and requests that checkpoint.
+
+    ``directory``: the directory of this machine's agent process.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._checkpoint_directory = directory / _LAST_STEP_DIRECTORY
+        # The worker's rank, and the socket to its newest process.
+        self._rank_and_socket: tuple[int, socket.socket] | None = None
+
+    def start(self, task: RemoteProcessTask) -> subprocess.Popen[bytes]:
+        if self._rank_and_socket is not None:
+            self._rank_and_socket[1].close()
+        parent_socket, child_socket = socket.socketpair()
+        self._rank_and_socket = task.rank, parent_socket
+        with child_socket:
+            return start_worker_process(task, child_socket.fileno())
+
+    def request_checkpoint_and_exit(self, workers: ProcessTracker) -> socket.socket:
+        """Makes the worker write the checkpoint and exit.
+
+        Returns the socket on which the answer arrives; the caller closes it. If there is no such worker, the socket's
+        other end is closed.
+        """
+        worker, self._rank_and_socket = self._rank_and_socket, None
+        if worker is None:
+            parent_socket, child_socket = socket.socketpair()
+            child_socket.close()
+            return parent_socket
+        rank, parent_socket = worker
+        with suppress(OSError):  # the worker has ended, or the disk is full
+            shutil.rmtree(self._checkpoint_directory, ignore_errors=True)
+            self._checkpoint_directory.mkdir()
+            parent_socket.sendall(os.fsencode(self._checkpoint_directory) + b"\n")
+            workers.untrack(rank)
+        return parent_socket
+
+
+def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoints: CheckpointStore) -> str | None:
+    """Waits for the worker's checkpoint of the last step, and adds it to ``checkpoints``.
+
+    Returns None on success; else the reason, or "" if no worker has answered. ``directory``: the directory of this
+    machine's agent process.
+    """
+    checkpoint_directory = directory / _LAST_STEP_DIRECTORY
+    try:
+        worker.settimeout(_CHECKPOINT_TIMEOUT_S)
+        with worker, worker.makefile("rb") as lines, suppress(ConnectionError):
+            if (response := lines.readline()) != b"\n":
+                return response.decode(errors="replace").strip()
+            checkpoint = CheckpointStore(checkpoint_directory).load_documents()
+            if checkpoint.step >= max(map(step_from_checkpoint_path, checkpoints.list_checkpoint_paths()), default=0):
+                checkpoints.directory.mkdir(exist_ok=True)
+                os.rename(
+                    checkpoint_directory / reduce_history.FILE_NAME,
+                    checkpoints.directory.parent / reduce_history.FILE_NAME,
+                )
+                checkpoints.add_received_checkpoint(checkpoint.path)
+                return None
+        return ""
+    except (OSError, PacelineError) as error:
+        return f"the last step could not be saved: {error}".partition("\n")[0]
+    finally:
+        shutil.rmtree(checkpoint_directory, ignore_errors=True)

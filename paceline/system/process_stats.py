@@ -1,0 +1,97 @@
+"""Reads from /proc how much a process and its child processes have computed, read and written."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+_MIN_ACTIVE_CORES, _MIN_ACTIVE_BYTES_PER_S = 0.02, 1e5  # CPU cores and bytes/s; a process that uses less is idle
+
+
+@dataclass(frozen=True)
+class ProcessActivity:
+    """CPU time and I/O (files, pipes, disks) of a process and its descendants. ``child_names``: the descendants'
+    names."""
+
+    cpu_s: float
+    io_bytes: int
+    child_names: tuple[str, ...]
+
+    def was_active_since(self, before: ProcessActivity, interval_s: float) -> bool:
+        """True if the processes were not idle in the ``interval_s`` seconds since the measurement ``before``."""
+        io_bytes = self.io_bytes - before.io_bytes
+        return (
+            self.cpu_s - before.cpu_s > _MIN_ACTIVE_CORES * interval_s
+            or io_bytes > _MIN_ACTIVE_BYTES_PER_S * interval_s
+        )
+
+
+def process_state(proc: Path, pid: int) -> str:
+    """Returns a process's state: R (computes), S or D (sleeps), T (stopped), or "" if it is gone."""
+    return (_read_proc_stat(proc / str(pid)) or ("", [""]))[1][0]
+
+
+def has_signal_handler(pid: int, signum: int) -> bool:
+    try:
+        caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+    except (OSError, IndexError):
+        return False
+    return bool(int(caught, 16) >> (signum - 1) & 1)
+
+
+def stopped_child_name(proc: Path, pid: int) -> str:
+    """Returns the name of a child process, at any depth, that is stopped by a signal, or ""."""
+    child_stats = filter(None, map(_read_proc_stat, islice(_walk_process_tree(proc, pid), 1, None)))
+    return next((name for name, rest in child_stats if rest[0] == "T"), "")
+
+
+def descendant_pids(pid: int) -> list[int]:
+    return [int(directory.name) for directory in islice(_walk_process_tree(Path("/proc"), pid), 1, None)]
+
+
+def measure_activity(proc: Path, pid: int) -> ProcessActivity:
+    """Measures the process and its descendants. ``proc``: /proc, or a copy for tests."""
+    ticks = io_bytes = 0
+    names = []
+    for directory in _walk_process_tree(proc, pid):
+        if stat := _read_proc_stat(directory):
+            names.append(stat[0])
+            ticks += sum(map(int, stat[1][11:15]))  # CPU time, also of ended child processes
+            io_bytes += _read_io_bytes(directory)
+    return ProcessActivity(ticks / os.sysconf("SC_CLK_TCK"), io_bytes, tuple(names[1:]))
+
+
+def _walk_process_tree(proc: Path, pid: int) -> Iterator[Path]:
+    """Yields the /proc directories of a process and of its descendants."""
+    yield proc / str(pid)
+    tasks = proc / str(pid) / "task"
+    try:
+        threads = os.listdir(tasks)
+    except OSError:  # the process has ended
+        return
+    for thread in threads:
+        with suppress(OSError):
+            for child in (tasks / thread / "children").read_text().split():
+                yield from _walk_process_tree(proc, int(child))
+
+
+def _read_proc_stat(directory: Path) -> tuple[str, list[str]] | None:
+    """Returns the program's name from /proc/PID/stat, and the fields after the name, from the process state on."""
+    try:
+        name, _, rest = (directory / "stat").read_text().partition("(")[2].rpartition(")")
+    except OSError:
+        return None
+    return name, rest.split()
+
+
+def _read_io_bytes(directory: Path) -> int:
+    """Returns how many bytes a process has read and written; 0 if /proc does not show that, as for other users."""
+    try:
+        counters = dict(line.split(": ") for line in (directory / "io").read_text().splitlines())
+    except OSError:
+        return 0
+    return sum(int(counters.get(name, 0)) for name in ("rchar", "wchar", "read_bytes"))

@@ -1,0 +1,91 @@
+"""Calls functions of the C library and of Linux that Python does not offer.
+
+Some Pythons lack functions that others have: conda's, for example, are compiled for older versions of the C library,
+so their ``os`` has no ``memfd_create`` and no ``pidfd_open``.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+from functools import cache
+
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_F_ADD_SEALS, _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 1, 2, 4
+_FALLOC_FL_KEEP_SIZE = 1
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # numbers of system calls, the same on every processor
+
+
+@cache
+def libc() -> ctypes.CDLL:
+    library = ctypes.CDLL(None, use_errno=True)
+    library.syscall.restype = ctypes.c_long
+    library.mmap.restype = ctypes.c_void_p
+    library.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+    library.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+    library.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_long, ctypes.c_long]
+    return library
+
+
+def check_libc_result(result: int) -> int:
+    """Returns the result of a C function. Raises OSError if the result is negative."""
+    if result < 0:
+        raise errno_error()
+    return result
+
+
+def errno_error() -> OSError:
+    code = ctypes.get_errno()
+    return OSError(code, os.strerror(code))
+
+
+def memfd_create(name: str) -> int:
+    """Creates an empty in-memory file, which is freed with its last descriptor and mapping. Returns its descriptor,
+    which programs that this process starts do not inherit. ``name`` appears only in /proc."""
+    flags = _MFD_CLOEXEC | _MFD_ALLOW_SEALING
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, flags)
+    return check_libc_result(libc().memfd_create(os.fsencode(name), flags))
+
+
+def seal_size(memfd: int) -> None:
+    """Forbids every process to change the size of a file made by ``memfd_create``."""
+    import fcntl  # imported late, since Windows does not have it
+
+    fcntl.fcntl(memfd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
+
+
+def reserve_disk_space(fd: int, start: int, size_bytes: int) -> None:
+    """Allocates disk space for a range of a file, even beyond its end, without changing the file's size. Raises
+    OSError, for example on file systems that do not support this."""
+    check_libc_result(libc().fallocate(fd, _FALLOC_FL_KEEP_SIZE, start, size_bytes))
+
+
+def allocate_file_range(fd: int, start: int, size_bytes: int) -> None:
+    """Allocates disk space for a range of a file without holes, and extends the file if needed. Raises OSError."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(fd, start, size_bytes)
+        return
+    position = os.lseek(fd, 0, os.SEEK_CUR)  # macOS and Windows: appends zeros
+    try:
+        remaining_bytes = start + size_bytes - os.lseek(fd, 0, os.SEEK_END)
+        while remaining_bytes > 0:
+            remaining_bytes -= os.write(fd, bytes(min(remaining_bytes, 1 << 20)))
+    finally:
+        os.lseek(fd, position, os.SEEK_SET)
+
+
+def pidfd_open(pid: int) -> int:
+    """Returns a descriptor of the process, which becomes readable when the process ends."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return check_libc_result(libc().syscall(_PIDFD_OPEN, ctypes.c_int(pid), 0))
+
+
+def pidfd_kill(pidfd: int) -> None:
+    """Sends SIGKILL to the process of a descriptor from ``pidfd_open``. Raises ProcessLookupError if it has ended."""
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    else:
+        check_libc_result(libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signal.SIGKILL), None, 0))

@@ -1,0 +1,113 @@
+"""Claims about where a run stands, from its records alone."""
+
+import pytest
+
+from paceline.cli.terminal.progress import WARM_UP_STEPS, RunProgress
+from paceline.config import Job
+from paceline.events import Epoch, Metric
+from tests.support.fake_engine import metric
+
+
+def feed_steps(progress: RunProgress, first: int, last: int) -> None:
+    for step in range(first, last + 1):
+        progress.add_metric(metric(step))
+
+
+def test_rate_and_eta_use_record_times() -> None:
+    progress = RunProgress(Job("train", epochs=3))
+    progress.reset_epoch_progress(Epoch(0.0, 2, 200))
+    feed_steps(progress, 1, 50)  # ten rounds of 32 samples a second
+    standing = progress.compute_progress_line_data()
+
+    assert standing.label == "epoch 2/3"
+    assert standing.fraction_done == 0.25
+    assert standing.samples_per_s == pytest.approx(320)
+    assert standing.eta_s == pytest.approx(15 + 20)  # one epoch follows
+
+
+def test_epoch_progress_resumes_from_checkpoint() -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 200, samples_done=100 * 32))
+    feed_steps(progress, 101, 150)
+    standing = progress.compute_progress_line_data()
+
+    assert standing.fraction_done == 0.75
+    assert standing.eta_s == pytest.approx(5)
+
+
+def test_rate_forgets_old_steps() -> None:
+    progress = RunProgress(Job("train"))
+    feed_steps(progress, 1, 100)
+    progress.compute_progress_line_data()
+    for step in range(101, 401):  # from here ten times as fast
+        progress.add_metric(metric(step, time_s=10 + (step - 100) / 100))
+        if step % 10 == 0:
+            progress.compute_progress_line_data()
+    for step in range(401, 1401):
+        progress.add_metric(metric(step, time_s=13 + (step - 400) / 100))
+        if step % 10 == 0:
+            progress.compute_progress_line_data()
+    assert progress.compute_progress_line_data().samples_per_s == pytest.approx(3200)
+
+
+def test_loss_is_unbiased_running_mean() -> None:
+    progress = RunProgress(Job("train"))
+    assert progress.compute_progress_line_data().loss is None
+    progress.add_metric(metric(1, loss=5.0))
+    assert progress.compute_progress_line_data().loss == pytest.approx(5.0)
+    progress.add_metric(metric(2, loss=None))
+    assert progress.compute_progress_line_data().loss == pytest.approx(5.0)
+
+
+def test_epoch_total_is_capped_by_step_limit() -> None:
+    progress = RunProgress(Job("train", steps=40))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 1000))
+    feed_steps(progress, 1, 10)
+    standing = progress.compute_progress_line_data()
+    assert (standing.total_steps, standing.fraction_done) == (40, 0.25)
+    assert standing.eta_s == pytest.approx(3)
+
+
+def test_eta_falls_back_to_epoch_end() -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 2, 200))
+    feed_steps(progress, 1, 50)
+    assert progress.compute_progress_line_data().eta_s == pytest.approx(15)
+
+
+def test_bar_without_epoch_length_uses_step_limit_or_is_hidden() -> None:
+    limited, endless = RunProgress(Job("train", steps=40)), RunProgress(Job("train"))
+    for progress in (limited, endless):
+        progress.reset_epoch_progress(Epoch(0.0, 1, None))
+        feed_steps(progress, 1, 10)
+    assert (limited.compute_progress_line_data().label, limited.compute_progress_line_data().fraction_done) == (
+        "steps",
+        0.25,
+    )
+    assert (endless.compute_progress_line_data().fraction_done, endless.compute_progress_line_data().eta_s) == (
+        None,
+        None,
+    )
+
+
+def test_steady_speed_excludes_warm_up() -> None:
+    progress = RunProgress(Job("train"))
+    for step in range(1, WARM_UP_STEPS + 1):
+        progress.add_metric(metric(step, time_s=step * 10.0))
+    assert progress.steady_samples_per_s is None
+    for step in range(1, 21):
+        progress.add_metric(metric(WARM_UP_STEPS + step, time_s=WARM_UP_STEPS * 10.0 + step / 10))
+    assert progress.steady_samples_per_s == pytest.approx(320)
+    assert progress.wait_and_exchange_fraction == pytest.approx(0.2)
+
+
+def test_values_logged_after_epoch_are_shown_but_not_counted() -> None:
+    progress = RunProgress(Job("train"))
+    feed_steps(progress, 1, 20)
+    before = progress.compute_progress_line_data()
+    progress.add_metric(Metric(20, 1, 2.0, 1.0, 0, 0.0, 0.0, 0.0, values={"accuracy": 0.5}))
+    after = progress.compute_progress_line_data()
+    assert (after.steps_done, after.logged_values) == (before.steps_done, {"accuracy": 0.5})
+    assert after.loss is not None
+    assert before.loss is not None
+    assert after.loss < before.loss

@@ -1,0 +1,188 @@
+"""The launcher's part of checkpoints: one is written when all of its parts are there, and no sooner."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+
+from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
+from paceline.core.checkpoint.checkpoint_tensors import send_checkpoint_part
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.memory.channel import Channel
+
+
+class WriterHarness:
+    """A saver, with methods that send it what workers would send."""
+
+    def __init__(self, directory: Path, workers: int = 2, first: str = "") -> None:
+        self.notices: list[tuple[str, str]] = []
+        self.store = CheckpointStore(directory)
+        self.saver = AsyncCheckpointWriter(
+            self.store, workers, lambda kind, text: self.notices.append((kind, text)), first
+        )
+
+    def send_part(
+        self, rank: int, number: int, groups: Mapping[str, Any], documents: Mapping[str, Any], step: int = 0
+    ) -> None:
+        sender, receiver = Channel.pair()
+        send_checkpoint_part(sender, number, step, groups, documents)
+        ((message, descriptors),) = receiver.receive_available()
+        self.saver.add_worker_part(rank, message, descriptors[0])
+        sender.close()
+        receiver.close()
+
+    def send_all_parts(self, number: int) -> None:
+        self.shared(0, number, step=number)
+        for rank in (0, 1):
+            self.own(rank, number)
+        self.saver.close()
+
+    def own(self, rank: int, number: int) -> None:
+        self.send_part(
+            rank, number, {f"worker-{rank}": {"a": torch.tensor([rank])}}, {f"worker-{rank}": {"rank": rank}}
+        )
+
+    def shared(self, rank: int, number: int, step: int) -> None:
+        values = torch.arange(6.0).view(2, 3).t()
+        self.send_part(rank, number, {"model": {"w": values}, "optimizer": {}}, {"state": {"step": step}}, step)
+
+
+def test_checkpoint_is_written_once_all_parts_arrive(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path)
+    job.own(1, 7)
+    job.shared(0, 7, step=70)
+    job.saver.poll()
+    assert job.store.list_checkpoint_paths() == []
+    job.own(0, 7)
+    job.saver.close()
+    ((kind, text),) = job.notices
+    assert kind == "checkpoint"
+    assert text.startswith("checkpoint of step 70 saved in ")
+    loaded = job.store.load()
+    assert (loaded.step, loaded.json_documents["worker-1"]) == (70, {"rank": 1})
+    dtype, shape, data = loaded.tensors["model"]["w"]
+    assert (dtype, shape) == ("float32", (3, 2))
+    assert torch.frombuffer(bytearray(data), dtype=torch.float32).tolist() == [0.0, 3.0, 1.0, 4.0, 2.0, 5.0]
+
+
+def test_checkpoint_without_script_state_is_not_written(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path)
+    job.shared(0, 7, step=70)
+    job.send_part(1, 7, {}, {"worker-1": {"is_behind": True}})
+    job.saver.stop_waiting_for_worker(0)
+    job.saver.close()
+    assert job.store.list_checkpoint_paths() == []
+
+
+@pytest.mark.parametrize("finished", [False, True])
+def test_checkpoint_does_not_wait_for_exited_worker(finished: bool, tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path)
+    job.shared(0, 7, step=70)
+    job.own(0, 7)
+    job.saver.stop_waiting_for_worker(1, finished=finished)
+    job.saver.close()
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000070"]
+    job.shared(0, 8, step=80)
+    job.own(0, 8)
+    job.saver.close()
+    assert len(job.store.list_checkpoint_paths()) == (2 if finished else 1)  # another may have taken its place
+
+
+def test_older_incomplete_checkpoint_is_dropped(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path)
+    job.shared(0, 7, step=70)
+    job.own(0, 7)
+    for rank in (0, 1):
+        job.own(rank, 8)
+    job.shared(1, 8, step=80)
+    job.own(1, 7)
+    job.saver.close()
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000080"]
+
+
+def test_failed_write_sends_notice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = WriterHarness(tmp_path)
+
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", full)
+    job.shared(0, 7, step=70)
+    for rank in (0, 1):
+        job.own(rank, 7)
+    job.saver.close()
+    ((kind, text),) = job.notices
+    assert kind == "alarm"
+    assert "the checkpoint of step 70 could not be written" in text
+    assert job.store.list_checkpoint_paths() == []
+    assert msgspec.json.encode(text)
+
+
+def test_only_first_auto_checkpoint_is_reported(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path, first="it can be resumed")
+    for number in (1, 2, 3):
+        job.send_all_parts(number)
+    assert job.notices == [("checkpoint", "it can be resumed")]
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000002", "step-00000003"]
+
+
+def test_auto_checkpoints_leave_half_of_disk_and_warn_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "measured").mkdir()
+    measured = WriterHarness(tmp_path / "measured")
+    measured.send_all_parts(1)
+    files = [file for file in measured.store.list_checkpoint_paths()[0].iterdir() if file.name != "manifest.json"]
+    size_bytes = sum(file.stat().st_size for file in files)
+    monkeypatch.setattr(CheckpointStore, "_free_bytes", lambda self: 1.5 * size_bytes)
+    job = WriterHarness(tmp_path, first="it can be resumed")
+    job.send_all_parts(1)
+    job.send_all_parts(2)
+    ((kind, text),) = job.notices
+    assert kind == "alarm"
+    assert "automatic checkpoints leave half of the free space" in text
+    job.saver.are_checkpoints_automatic = False  # as after Ctrl-C
+    job.send_all_parts(3)
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000003"]
+
+
+def test_stopped_run_keeps_one_checkpoint(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path, first="it can be resumed")
+    job.saver.close(keep_only_last=True)
+    for number in (1, 2):
+        job.send_all_parts(number)
+    job.saver.close(keep_only_last=True)
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000002"]
+
+
+def test_auto_checkpoint_keeps_last_one_before_nan_loss(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path, first="it can be resumed")
+    job.send_all_parts(1)
+    job.shared(0, 2, step=2)
+    for rank in (0, 1):
+        job.own(rank, 2)
+    job.saver.poll(is_diverging=True)
+    job.saver.close()
+    assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000001"]
+
+
+def test_failed_deletion_does_not_hide_failed_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(path: Path, ignore_errors: bool = False) -> None:
+        if not ignore_errors:
+            raise PermissionError
+
+    job = WriterHarness(tmp_path, first="it can be resumed")
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", refuse)
+        for number in (1, 2, 3, 4):
+            job.send_all_parts(number)
+    monkeypatch.setattr("os.statvfs", lambda path: os.statvfs_result((1, 1, 1, 0, 0, 0, 0, 0, 0, 0)))  # a full disk
+    job.send_all_parts(5)
+    deletion, writing = (text for kind, text in job.notices if kind == "alarm")
+    assert "older ones could not be deleted" in deletion
+    assert "No space left" in writing

@@ -1,0 +1,214 @@
+"""Claims about the copy of this machine's files that a host keeps, with both ends in one process."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import platform
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from paceline.starters.ssh.file_sync import CompressingSender, iter_file_chunks
+from paceline.starters.ssh.file_sync_manifest import (
+    FileManifest,
+    imported_third_party_packages,
+    iter_importable_paths,
+    paths_within_size_limit,
+    relative_path_in_remote_copy,
+)
+from paceline.starters.ssh.file_sync_progress import FileSyncProgress
+from paceline.starters.ssh.file_sync_receiver import SyncedTree, create_private_cache
+from paceline.starters.ssh.ssh_hosts import has_older_libc, worker_never_connected_error
+
+
+class SyncedHost:
+    """A machine with some files, and the copy of them on a host, which sees the same disk."""
+
+    def __init__(self, directory: Path) -> None:
+        self.here, self.root = directory / "here", directory / "host"
+        self.here.mkdir()
+
+    def write(self, name: str, text: str) -> Path:
+        path = self.here / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        return path
+
+    def remote_path(self, name: str) -> Path:
+        return self.root / "files" / relative_path_in_remote_copy(str(self.here / name))
+
+    def copy(self, *names: str, data: str = "", directory: str = "/no such folder") -> list[str]:
+        """Copies files and folders. Returns the names of those that were sent."""
+        files = FileManifest()
+        for name in names:
+            files.add(str(self.here / name))
+        by_path = {file.remote_path: file for file in files}
+        order = {
+            "groups": {"a": [file.sync_request_tuple for file in files]},
+            "data": [relative_path_in_remote_copy(data)] if data else [],
+            "folders": [relative_path_in_remote_copy(directory)],
+            "python": "",
+        }
+        request = json.loads(json.dumps(order))
+        copy, stream = SyncedTree(str(self.root)), io.BytesIO()
+        wanted = [by_path[path] for path in copy.report_files_needed(request)["wanted"]]
+        CompressingSender(stream, FileSyncProgress(lambda text: None)).send(
+            iter_file_chunks(file for file in wanted if file.hardlink_target is None)
+        )
+        stream.seek(0)
+        copy.receive_files(stream)
+        copy.create_symlinks_and_venv(request)
+        return [os.path.relpath(file.local_path, self.here) for file in wanted]
+
+
+@pytest.fixture
+def fake_host(tmp_path: Path) -> SyncedHost:
+    return SyncedHost(tmp_path)
+
+
+NAMES = ["train.py", 'ünit\'s "model" $x.py', "new\nline", "with space/b.py", "empty"]
+
+
+def test_only_changed_files_are_resent(fake_host: SyncedHost) -> None:
+    for name in NAMES:
+        fake_host.write(name, "" if name == "empty" else name * 3)
+    assert sorted(fake_host.copy(*NAMES)) == sorted(NAMES)
+    assert [fake_host.remote_path(name).read_text() for name in NAMES[:4]] == [name * 3 for name in NAMES[:4]]
+    assert fake_host.copy(*NAMES) == []
+    fake_host.write("train.py", "other")
+    assert fake_host.copy(*NAMES) == ["train.py"]
+    assert fake_host.remote_path("train.py").read_text() == "other"
+
+
+def test_files_larger_than_frame_arrive_whole(fake_host: SyncedHost) -> None:
+    content = os.urandom(3_000_001)
+    (fake_host.here / "large").write_bytes(content)
+    fake_host.write("small", "x")
+    fake_host.copy("large", "small")
+    assert fake_host.remote_path("large").read_bytes() == content
+    assert fake_host.remote_path("small").read_text() == "x"
+
+
+def test_deleted_module_is_removed_and_other_files_stay(fake_host: SyncedHost) -> None:
+    fake_host.write("old/__init__.py", "")
+    fake_host.write("train.py", "")
+    fake_host.copy("old", "train.py")
+    manually = fake_host.remote_path("data.csv")
+    manually.write_text("1")
+    fake_host.copy("train.py")
+    assert not fake_host.remote_path("old").exists()
+    assert manually.read_text() == "1"
+
+
+def test_file_with_two_names_is_sent_once(fake_host: SyncedHost) -> None:
+    fake_host.write("libx.so.1", "x")
+    (fake_host.here / "libx.so").symlink_to("libx.so.1")
+    fake_host.copy("libx.so", "libx.so.1")
+    assert fake_host.remote_path("libx.so").samefile(fake_host.remote_path("libx.so.1"))
+
+
+def test_script_finds_host_files_in_same_directory(fake_host: SyncedHost) -> None:
+    fake_host.write("work/train.py", "new")
+    fake_host.write("work/data/a.csv", "1")
+    fake_host.copy("work/train.py", directory=str(fake_host.here / "work"))
+    assert fake_host.remote_path("work/data/a.csv").read_text() == "1"
+    assert not fake_host.remote_path("work/train.py").is_symlink()
+
+
+def test_copied_data_is_not_reported_missing(fake_host: SyncedHost) -> None:
+    data = fake_host.write("data/a.csv", "1").parent
+    fake_host.copy("data")
+    copy = SyncedTree(str(fake_host.root))
+    assert copy.path_exists(relative_path_in_remote_copy(str(data)))
+    assert not copy.path_exists(relative_path_in_remote_copy(str(fake_host.here / "other")))
+
+
+def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
+    data = fake_host.write("data/a.csv", "its own").parent
+    assert fake_host.copy("data", data=str(data)) == []
+    assert fake_host.remote_path("data").is_symlink()
+
+
+@pytest.mark.parametrize("path", ["../a", "a/../../b", "/etc/a", "a//b", "./a", ""])
+def test_nothing_is_written_outside_copy(tmp_path: Path, path: str) -> None:
+    order = {"groups": {"a": [[path, 0, 0, 0o600, None]]}, "data": [], "folders": [], "python": ""}
+    with pytest.raises(ValueError, match="not a path in the copy"):
+        SyncedTree(str(tmp_path / "host")).report_files_needed(order)
+
+
+def test_symlink_does_not_escape_copy(fake_host: SyncedHost, tmp_path: Path) -> None:
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    fake_host.write("data/a", "1")
+    fake_host.remote_path("data").parent.mkdir(parents=True)
+    fake_host.remote_path("data").symlink_to(outside)
+    fake_host.copy("data")
+    assert fake_host.remote_path("data/a").read_text() == "1"
+    assert not any(outside.iterdir())
+
+
+def test_large_data_is_not_copied(fake_host: SyncedHost) -> None:
+    with (fake_host.here / "large").open("wb") as file:
+        file.truncate(200_000_000)
+    paths = [str(fake_host.here / "large"), str(fake_host.write("small", "1"))]
+    assert list(paths_within_size_limit(paths)) == paths[1:]
+
+
+class Terminal(io.BytesIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def test_output_after_progress_starts_on_empty_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = Terminal()
+    monkeypatch.setattr("sys.stderr", io.TextIOWrapper(terminal, line_buffering=True))
+    monkeypatch.setattr("paceline.starters.ssh.file_sync_progress._REDRAW_INTERVAL_S", 0)
+    for error in ("", "the disk is full"):
+        with suppress(OSError), FileSyncProgress(lambda text: None) as progress:
+            progress.add_host("node7", 8_000_000)
+            progress.add_sent_bytes(4_000_000)
+            assert b"copying to node7: 4.0 of 8.0 MB" in terminal.getvalue().rpartition(b"\x1b[2K")[2]
+            if error:
+                raise OSError(error)
+        assert terminal.getvalue().endswith(b"\r\x1b[2K")
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_copy_directory_is_owner_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", "relative")
+    directory = tmp_path / ".cache" / "paceline"
+    if exists:
+        directory.mkdir(parents=True)
+        directory.chmod(0o755)
+    assert create_private_cache() == str(directory)
+    assert directory.stat().st_mode & 0o777 == 0o700
+
+
+def test_pythonpath_is_copied_with_packages_and_without_data(fake_host: SyncedHost) -> None:
+    needed = ["plain/__init__.py", "plain/words.txt", "no_init/deep/models.py", "fast.abi3.so", "numpy.libs/blas.so.3"]
+    needed += ["a-1.dist-info/RECORD", "b.egg-info/PKG-INFO", "nvidia/lib/libcublas.so.12"]
+    for name in [*needed, "data/rows.csv", "no_init/rows.csv", "venv/pyvenv.cfg", "venv/lib/x.py", ".hidden/x.py"]:
+        fake_host.write(name, "")
+    fake_host.write("a-1.dist-info/RECORD", "nvidia/lib/libcublas.so.12,,\n../../bin/tool,,\n")
+    files = FileManifest()
+    for path in iter_importable_paths(str(fake_host.here)):
+        files.add(path)
+    assert sorted(os.path.relpath(file.local_path, fake_host.here) for file in files) == sorted(needed)
+
+
+def test_older_glibc_host_must_import_needed_packages(fake_host: SyncedHost) -> None:
+    assert has_older_libc("2.9")
+    assert not has_older_libc(platform.libc_ver()[1])
+    text = "import os, numpy.random, model, not_installed\nfrom torch import nn\nif os.name:\n    import yaml\n"
+    files = [fake_host.write("train.py", text), fake_host.write("model.py", "import msgspec\nfrom . import rich\n")]
+    assert imported_third_party_packages([*map(str, files)]) == ["msgspec", "numpy", "torch"]
+
+
+def test_failed_import_is_not_blamed_on_network() -> None:
+    assert (
+        worker_never_connected_error(1, "node7", "ImportError: libgomp.so.1").fix == "install what is missing on node7"
+    )
