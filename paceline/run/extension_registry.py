@@ -1,4 +1,4 @@
-"""Chooses a worker's extensions. Imports one only if the job or a wrapped object needs it."""
+"""Chooses a worker's extensions. Imports those for embeddings, parties and local pipelines only if they are needed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ class ExtensionRegistry:
     ) -> None:
         self._worker = worker
         self._wrapped_loaders = weakref.WeakSet[BatchSharder]()
-        self._has_embedding_servers = self._has_local_table_check = False
         self.parties: WorkerPartyClients | None = None
         worker.extensions += [OpacusSecretSeeder(worker), GradientCheckExtension(worker, models, notify_user)]
         if remote_stages is not None:
@@ -55,26 +54,28 @@ class ExtensionRegistry:
 
     def add_embedding_servers_if_needed(self, optimizer: optim.Optimizer) -> None:
         """Raises ConfigError if the optimizer trains an ``Embedding``, and the run's options do not allow that."""
-        if self._has_embedding_servers or not any(map(is_active_rows_weight, parameter_set(optimizer))):
+        if not any(map(is_active_rows_weight, parameter_set(optimizer))):
             return
         from paceline.extensions.embeddings.active_rows import trainable_active_rows
         from paceline.extensions.embeddings.servers.worker_tables import WorkerEmbeddingTables
 
-        if trainable_active_rows(optimizer):
+        if not self._has_extension(WorkerEmbeddingTables) and trainable_active_rows(optimizer):
             self._add_extension(WorkerEmbeddingTables(self._worker, self._own_network_address()))
-            self._has_embedding_servers = True
 
     def add_local_table_check_if_needed(self, model: nn.Module) -> None:
-        if not self._has_local_table_check and any(map(is_active_rows_weight, model.parameters())):
+        if any(map(is_active_rows_weight, model.parameters())):
             from paceline.extensions.embeddings.local_table_check import UnwrappedTableConsistencyCheck
 
-            self._add_extension(UnwrappedTableConsistencyCheck(self._worker))
-            self._has_local_table_check = True
+            if not self._has_extension(UnwrappedTableConsistencyCheck):
+                self._add_extension(UnwrappedTableConsistencyCheck(self._worker))
 
     def register_loader(self, loader: BatchSharder) -> None:
         self._wrapped_loaders.add(loader)
         for extension in self._worker.extensions:
             extension.after_wrap_loader(loader)
+
+    def _has_extension(self, extension_type: type[Extension]) -> bool:
+        return any(isinstance(extension, extension_type) for extension in self._worker.extensions)
 
     def _add_extension(self, extension: Extension) -> None:
         self._worker.extensions.append(extension)

@@ -17,28 +17,25 @@ REPLAY_NOTICE = "the script repeats finished epochs; what it prints there is lef
 
 
 class StdoutSilencer:
-    """Replaces ``sys.stdout``, and drops the output while the script replays finished epochs. Is never uninstalled,
-    because Python 3.11 crashes if ``sys.stdout`` changes during a ``print``. ``is_silenced``: also True while it
-    replays single batches."""
+    """Replaces ``sys.stdout``, drops the output while ``is_silenced()``, and shows ``notice`` the first time.
+
+    It is never uninstalled, because Python 3.11 crashes if ``sys.stdout`` changes during a ``print``.
+    """
 
     def __init__(
         self, is_silenced: Callable[[], bool], notify_user: Callable[[str], None], notice: str = REPLAY_NOTICE
     ) -> None:
-        self._original_stdout, self._should_silence_fn, self._notify_user, self._silencing_notice_text = (
-            sys.stdout,
-            is_silenced,
-            notify_user,
-            notice,
-        )
+        self._original_stdout = sys.stdout
+        self._is_silenced, self._notify_user, self._notice = is_silenced, notify_user, notice
         self._has_notified_user = False
         sys.stdout = cast("TextIO", self)
 
     def write(self, text: str) -> int:
-        if not self._should_silence_fn():
+        if not self._is_silenced():
             return self._original_stdout.write(text)
         if not self._has_notified_user:
             self._has_notified_user = True
-            self._notify_user(self._silencing_notice_text)
+            self._notify_user(self._notice)
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:

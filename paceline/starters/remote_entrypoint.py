@@ -171,13 +171,13 @@ class _StdioToCoordinatorForwarder:
         os.close(writable)
         for stream in (sys.stdout, sys.stderr):
             stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-        self._thread = threading.Thread(target=self._forward_output, name="paceline-output", daemon=True)
+        self._thread = threading.Thread(target=self._relay_script_output, name="paceline-output", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
         atexit.register(self.stop)
 
-    def _forward_output(self) -> None:
+    def _relay_script_output(self) -> None:
         while data := os.read(self._pipe_read_fd, _READ_CHUNK_BYTES):
             # also writes to the original stdout, whose tail is shown if the worker never connects
             os.write(self._original_stdout_stderr_fds[0], data)

@@ -9,7 +9,7 @@ from paceline.protocol.exclusion import excluded_flag_per_worker
 
 @dataclass
 class ListRunState:
-    """A run state of plain lists, for two loaders."""
+    """A test double of ``RunState`` that has lists in place of shared memory, for two loaders."""
 
     worker_state: list[int]
     wait_state: list[int]

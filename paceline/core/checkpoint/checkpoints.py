@@ -123,7 +123,7 @@ class CheckpointStore:
             ) from None
         return new
 
-    def replace_all_with_copy(self, directory: Path, step: int, run_files: Iterable[str]) -> None:
+    def adopt_replicated_checkpoint(self, directory: Path, step: int, run_files: Iterable[str]) -> None:
         """Makes ``directory``, a checkpoint copied from another host, this run's only checkpoint. ``run_files``: names
         of files in ``directory`` that are moved to the run's directory first. Raises ConfigError, and changes nothing,
         if the copy is damaged. Raises OSError if files cannot be moved.

@@ -142,7 +142,7 @@ class AsyncSynchronizer(Synchronizer):
         self._apply_or_await_entry(entry)
 
     def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
-        """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
+        """Broadcasts the script's ``load_state_dict``: the first worker to arrive calls ``write``.
         ``num_loads``: the number of loads so far, with this one. Then copies the latest parameters for this worker."""
         shared_loads = self._memory.num_checkpoint_loads
         with self._lock:

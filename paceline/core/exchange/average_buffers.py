@@ -60,7 +60,7 @@ class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
 
     def __getitem__(self, index: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]  # nobody slices them
         name, original = self._original_buffers[index]
-        current = getattr(*self._module_and_attribute(name), None)
+        current = getattr(*self._find_buffer_owner(name), None)
         if not isinstance(current, torch.Tensor):
             return name, original
         fits = not self._require_same_layout or (current.shape, current.dtype) == (original.shape, original.dtype)
@@ -73,9 +73,9 @@ class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
             with torch.no_grad():
                 buffer.copy_(value)
         else:
-            setattr(*self._module_and_attribute(name), value.to(buffer))
+            setattr(*self._find_buffer_owner(name), value.to(buffer))
 
-    def _module_and_attribute(self, name: str) -> tuple[nn.Module, str]:
+    def _find_buffer_owner(self, name: str) -> tuple[nn.Module, str]:
         module, _, key = name.rpartition(".")
         return self._model.get_submodule(module), key
 
@@ -92,7 +92,7 @@ class BuffersWithCopyMask(ModelBuffers):
         self._partial_update_detectors = {
             index: PartialUpdateDetector()
             for index, (name, buffer) in enumerate(buffers)
-            if buffer.is_floating_point() and not has_running_stats(self._module_and_attribute(name)[0])
+            if buffer.is_floating_point() and not has_running_stats(self._find_buffer_owner(name)[0])
         }
 
     def __len__(self) -> int:

@@ -443,7 +443,7 @@ class DistOptimizer(DistOptimizerBase):
         if self.spec.batches_per_step:
             return self._shard_updater.averaged_batch_gradient_norm(self.step + 1, norm_type, norm_mask)
         synchronizer = self.step_synchronizer
-        assert synchronizer is not None, "there is a norm of all only where all meet"
+        assert synchronizer is not None, "a global gradient norm needs synchronous steps"
         if not self.pusher.write_gradients_for_norm():
             weight = SKIP_GRADIENT_WEIGHT  # the gradient has NaN or infinite values, so the norm leaves it out
         return synchronizer.averaged_gradient_norm(norm_mask, norm_type, weight)

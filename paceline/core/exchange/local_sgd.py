@@ -36,7 +36,7 @@ class InnerOptimizer:
             (0, 0),
         )
         self.steps_since_sync = 0
-        # Steps left in which to check whether the script changes parameters.
+        # Only the first steps check whether the script modifies parameters outside ``optimizer.step()``.
         self._param_edit_checks_left = _NUM_PARAM_EDIT_CHECK_STEPS if sums_gradients else 0
         self._parameter_norms: list[float] | None = None  # norms of the parameters after the last local step
         # True if the script has modified parameters between steps; such changes are never sent.

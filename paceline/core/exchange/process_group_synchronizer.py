@@ -441,7 +441,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         self._fetch_latest_parameters()
 
     def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
-        """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
+        """Broadcasts the script's ``load_state_dict``: the first worker to arrive calls ``write``.
 
         First waits until all workers have finished the last step: they may still have to read an earlier checkpoint
         from shared memory.

@@ -331,7 +331,7 @@ class StepSynchronizer(Synchronizer):
             self._memory.worker_slots[worker].mark_gradient_pushed(self.step)
 
     def share_loaded_checkpoint(self, num_loads: int, write: Callable[[], None]) -> None:
-        """Shares a checkpoint that the script has loaded: calls ``write`` if no other worker has shared it.
+        """Broadcasts the script's ``load_state_dict``: the first worker to arrive calls ``write``.
         ``num_loads``: the number of loads so far, with this one."""
         with self._lock:
             if num_loads > self._memory.num_checkpoint_loads[0]:

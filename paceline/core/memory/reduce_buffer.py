@@ -95,7 +95,7 @@ class ReduceBuffer:
     def num_completed_reductions(self) -> int:
         return self._header[0]
 
-    def init_results_file_size(self, size_bytes: int) -> None:
+    def record_initial_file_size(self, size_bytes: int) -> None:
         """Records the initial size of the file in which the run saves all results. Call this under the run's lock."""
         self._header[1] = self._header[1] or size_bytes + 1
 

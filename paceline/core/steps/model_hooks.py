@@ -18,7 +18,7 @@ class ModelObserver(Protocol):
     zero_grad_tracker: ZeroGradTracker
 
     def before_load(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Called before the script loads these parameters."""
+        """Called before ``load_state_dict`` overwrites these parameters."""
 
     def after_load(self, parameters: Iterable[nn.Parameter]) -> None:
         """Called after the script has loaded values into these parameters."""

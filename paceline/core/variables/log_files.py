@@ -72,7 +72,7 @@ class LogFileTracker:
             with suppress(OSError, ValueError):  # the disk is full, or another thread has closed the file
                 file.flush()
 
-    def flush_and_get_sizes(self) -> dict[str, int]:
+    def flush_and_get_log_sizes(self) -> dict[str, int]:
         """Returns each log's size in bytes."""
         self.flush()
         paths = self._append_mode_paths | {path for _, path in self.open_files()[:_MAX_FILES]}

@@ -50,7 +50,7 @@ class WriteProtection:
         self._removed_directories = set[str]()  # the directories that the script has removed, or believes so
         self._scratch_inodes = set[tuple[int, int]]()  # (device, inode) of each scratch file
         for file, path in files.open_files():  # these were opened before ``paceline.init``
-            if self._is_protected(os.path.realpath(path)):
+            if self._is_protected_from_removal(os.path.realpath(path)):
                 _redirect_file(file, self._open_scratch_file())
         files.redirect_write_hook = lambda path: None if self._may_write(path) else self._open_scratch_file()
         torch.save = self._wrap_with_guard(torch.save, self._guarded_torch_save)  # noqa: TID251  the script's own
@@ -87,7 +87,7 @@ class WriteProtection:
     def report_new_files(self, report: RestoreReport) -> None:
         """Names each new log and directory, and each new file that repeated epochs have written, once."""
         if self._is_from_replay_by_new_path:
-            logs = set(map(os.path.realpath, self._log_file_tracker.flush_and_get_sizes()))
+            logs = set(map(os.path.realpath, self._log_file_tracker.flush_and_get_log_sizes()))
             paths = [
                 path
                 for path, is_from_replay in list(self._is_from_replay_by_new_path.items())
@@ -100,13 +100,13 @@ class WriteProtection:
 
     # --- which files ---
 
-    def _is_protected(self, path: str) -> bool:
+    def _is_protected_from_removal(self, path: str) -> bool:
         """True if the script must not delete or rename this file, link or directory."""
         if path in self._is_from_replay_by_new_path or not os.path.lexists(path):
             return False
         status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
-            return any(self._is_protected(os.path.join(path, name)) for name in os.listdir(path))
+            return any(self._is_protected_from_removal(os.path.join(path, name)) for name in os.listdir(path))
         start_s = 0 if self.is_replaying() else self._training_start_s
         if start_s <= status.st_mtime < self._restart_time_s and stat.S_IFMT(status.st_mode) in _PROTECTED_FILE_TYPES:
             self._protected_paths.add(path)
@@ -118,7 +118,8 @@ class WriteProtection:
             self._is_from_replay_by_new_path[path] = self.is_replaying()
             return True
         return not (
-            self._is_protected(path) or (self.is_replaying() and os.path.isfile(path) and os.path.getsize(path))
+            self._is_protected_from_removal(path)
+            or (self.is_replaying() and os.path.isfile(path) and os.path.getsize(path))
         )
 
     def _may_write(self, file: Any) -> bool:
@@ -152,7 +153,7 @@ class WriteProtection:
             truncate(path, length)
 
     def _guarded_unlink(self, unlink: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
-        if not self._is_protected(_absolute_path(path, dir_fd)):
+        if not self._is_protected_from_removal(_absolute_path(path, dir_fd)):
             unlink(path, dir_fd=dir_fd)
 
     def _guarded_link(self, link: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
@@ -161,7 +162,7 @@ class WriteProtection:
 
     def _guarded_rename(self, rename: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
         source, target = _absolute_path(src, kwargs.get("src_dir_fd")), _absolute_path(dst, kwargs.get("dst_dir_fd"))
-        if self._is_protected(source):
+        if self._is_protected_from_removal(source):
             return
         # ``shutil.move`` moves a directory into a target that still exists.
         is_into_removed = os.path.dirname(target) in self._removed_directories and os.path.isdir(source)

@@ -65,7 +65,7 @@ class ScalarReducer:
         self._memory, self._result_history = ReduceBuffer(memory, max_workers), ReduceHistory(context.directory)
         self._result_history.skip_to_offset(runtime.epoch_tracker.skipped_sum_history_bytes)
         with self._lock:
-            self._memory.init_results_file_size(self._result_history.size_bytes)
+            self._memory.record_initial_file_size(self._result_history.size_bytes)
             self._memory.cancel_call(self._rank)
         self._is_resumed = context.resume_checkpoint is not None and not deaths
         # True in a restarted or resumed worker, whose script may repeat ``run.sum`` calls that are already complete.

@@ -311,7 +311,7 @@ class ReplicaReceiver:
             case CheckpointCopyFinished(step=None):
                 self._on_checkpoint_copied(message.samples)
             case CheckpointCopyFinished(step=int(step)) if not self._is_checkpoint_discarded:
-                CheckpointStore(self._directory).replace_all_with_copy(
+                CheckpointStore(self._directory).adopt_replicated_checkpoint(
                     self._staging_directory, step, _RESUME_SIDECAR_FILES
                 )
                 self._on_checkpoint_copied(message.samples)
