@@ -94,6 +94,8 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         ("log", 1840),
         ("rounds", 22130),
         ("log", 453),
+        ("rounds", 374),
+        ("log", 681),
         *(("batches", seed) for seed in (47, 275, 642, 722, 1126, 3736)),
     ],
 )

@@ -238,6 +238,8 @@ class SimulatedScript:
 
     def _load(self) -> None:
         """A checkpoint of the script's own."""
+        # A restarted worker may have taken over the run's count of loads since its last load.
+        self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_checkpoints_loaded)
         self._worker.after_load([self._parameter])
         self._dist_optimizer.load_broadcaster.broadcast_pending_load()
         self._claims.has_loaded(self._rank, self._dist_optimizer.load_broadcaster.num_checkpoints_loaded)
