@@ -241,7 +241,10 @@ class Coordinator:
         return [ShowMessage("failed", _format_failure(role, rank, failure), role, rank), AbortRun(role, rank, failure)]
 
     def _on_worker_failure(self, rank: int, worker: _WorkerStatus, failure: messages.ProcessFailed) -> list[Effect]:
-        """Stores the error that a worker reports before its process ends, or fails the run."""
+        """Stores the error that a worker reports before its process ends, or fails the run.
+
+        A proxy reports its worker's error, and then that the script has exited. The user is shown the first report.
+        """
         if worker.is_joining or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
         elif failure.error_class == "ScriptError":
@@ -254,7 +257,7 @@ class Coordinator:
                 or not self._max_restarts
                 or not exception
             ):
-                return self._fail_run("worker", rank, failure)
+                return self._fail_run("worker", rank, worker.failure or failure)
             self._seen_exception_texts.add(exception)
             worker.failure = failure
             return [ShowMessage("raised", _format_failure("worker", rank, failure), "worker", rank)]
@@ -263,7 +266,7 @@ class Coordinator:
         # WorkersLost: a worker on another host has died, and may be replaced.
         elif failure.error_class != "WorkersLost":
             return self._fail_run("worker", rank, failure)
-        worker.failure = failure
+        worker.failure = worker.failure or failure
         return []
 
     def _on_worker_exit(self, rank: int, worker: _WorkerStatus, exit_event: messages.ProcessExited) -> list[Effect]:

@@ -26,6 +26,7 @@ from paceline.protocol.effects import (
 from paceline.protocol.server_group import encode_server_group
 
 SCRIPT_FAILURE = messages.ProcessFailed("ScriptError", "worker 1 raised ValueError: no", traceback="Traceback ...")
+EXIT_FAILURE = messages.ProcessFailed("ScriptError", "worker 1: the script exited with 1", exit_code=1)
 
 
 def wrap(rank: int, number: int = 1, kind: str = "exchange", what: str = "SGD over 7 parameters") -> MessageReceived:
@@ -333,6 +334,21 @@ def test_script_error_is_tolerated_once_but_not_twice() -> None:
     assert notice == ShowMessage("died", "worker 1 has ended; another takes its place", "worker", 1)
     assert replaced == ReplaceProcess(1)
     assert single_abort(coordinator.handle(MessageReceived("worker", 1, SCRIPT_FAILURE))).failure == SCRIPT_FAILURE
+
+
+def test_script_error_is_not_hidden_by_exit_report_of_proxy() -> None:
+    coordinator = Coordinator(2, 0, restarts=3)
+    effects(coordinator, wrap(0), wrap(1), steps(1), steps(1), MessageReceived("worker", 1, SCRIPT_FAILURE))
+    assert single_abort(coordinator.handle(MessageReceived("worker", 1, EXIT_FAILURE))).failure == SCRIPT_FAILURE
+
+
+def test_script_error_of_joining_worker_is_not_hidden_by_exit_report_of_proxy() -> None:
+    coordinator = Coordinator(1, 0, restarts=3)
+    effects(coordinator, wrap(0), messages.ScaleRequest(2))
+    reports = [MessageReceived("worker", 1, failure) for failure in (SCRIPT_FAILURE, EXIT_FAILURE)]
+    notice, *_ = effects(coordinator, *reports, died(1, 1))
+    assert isinstance(notice, ShowMessage)
+    assert notice.text.startswith(SCRIPT_FAILURE.what)
 
 
 def test_script_error_at_startup_is_reported_at_once() -> None:
