@@ -54,7 +54,9 @@ def test_lost_and_added_nodes_count_each_sample_once(runner: Runner, cluster: An
     runner.write("count.py", RAY_COUNT_SCRIPT)
     os.mkfifo(runner.cwd / "gone")
     lost, _ = [cluster.add_node(**node_options(1)) for _ in range(2)]
-    running = runner.start_run("count.py", "--engine", "ray", "--ray-address", cluster.address, "--workers", "3")
+    options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "3")
+    # On a busy machine, a new node and its worker need more than the default of 60 s.
+    running = runner.start_run("count.py", *options, "--reconnect-timeout", "600")
     with open(runner.cwd / "gone", "r+b", buffering=0) as pipe:
         running.wait_for_output("it trains")
         cluster.remove_node(lost, allow_graceful=False)
