@@ -41,7 +41,7 @@ export PIP_ROOT_USER_ACTION := ignore
 # Images of containers forbid Python to keep what it has compiled. Here every process of a run would compile all of paceline.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test ci long versions release check lint types format simulate groups elsewhere \
+.PHONY: help setup demo test ci long newest versions release check lint types format simulate groups elsewhere \
   gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
@@ -72,6 +72,17 @@ long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere:
 	@$(INSTALL) -qq -e '.[test-trackers]'
 	@$(PYTEST) -m long $(ARGS)
 	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere)
+
+# A second environment that sees the packages of .venv, and has newer ones in front of them.
+NEWEST := .cache/newest
+
+newest: $(LIBRARIES) ## unchanged scripts with the newest Transformers, Accelerate and Lightning, if newer than the pinned
+	@$(BIN)/python -m venv --clear --without-pip $(NEWEST)
+	@printf '%s\n' "$$PWD" "$$PWD"/.venv/lib/python*/site-packages > "$$(echo $(NEWEST)/lib/python*/site-packages)/pinned.pth"
+	@$(NEWEST)/bin/python -m pip install -qq --upgrade -c <(grep '^torch==' constraints.txt) transformers accelerate lightning
+	@if ls $(NEWEST)/lib/python*/site-packages | grep dist-info; then \
+	  $(NEWEST)/bin/python -m pytest --numprocesses 2 -m slow tests/process/ddp $(ARGS); \
+	else echo "the pinned versions are the newest"; fi
 
 versions: $(READY) ## tests/unit, tests/jobs and a demo with the oldest and the newest Python and PyTorch (needs conda)
 	@$(BIN)/python -m tests.versions $(ARGS)

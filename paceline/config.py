@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import math
 import os
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import wraps
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.config_conflicts import check_conflicts, server_sharding_conflict
+from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS, check_ddp_script_settings
 from paceline.config_values import MAX_SERVERS, parse_adapt, parse_duration_s, parse_layout, parse_server_hosts
 from paceline.errors import UsageError
 from paceline.paces import (
@@ -35,6 +37,8 @@ ASSIGN_MODES = ("round_robin", "hash", "random", "block", "lease")
 DATA_MODES = ("shared", "own", "served")
 FIRST_STEP_CHECK_MODES = ("warn", "error", "off")
 ENGINES = ("local", "ray", "ssh", "torchrun")
+# How a script is distributed: by ``run.wrap``, or by DistributedDataParallel, which a library may set up.
+SCRIPT_KINDS = ("wrap", *DDP_SCRIPT_LABELS)
 STANDBY_MODES = ("auto", "none")
 DEFAULT_COMPENSATION = 0.04  # default strength of the correction of stale gradients (lambda of Zheng et al. 2017)
 TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # experiment trackers, by their Python package names
@@ -125,6 +129,8 @@ class Job:
     - ``steps``: a given value trains on the same number of samples in every synchronization mode
     - ``checkpoint_every``: if None, paceline chooses the times (``core/checkpoint/checkpoint_schedule.py``)
     - ``keep``: 2 by default. Checkpoints outlast a finished run only if ``keep`` or ``checkpoint_every`` is given
+    - ``script_kind``: None means ``wrap``. The other kinds fix ``data``, ``check_first_step`` and the number of workers
+    - ``script_env``: environment variables for the script in each worker: ``ACCELERATE_USE_CPU=true,NAME=VALUE``
     """
 
     name: str
@@ -179,6 +185,8 @@ class Job:
     audit: float = 0.0
     save_variables: int = 256
     allow_changes: bool = False
+    script_kind: str | None = None
+    script_env: str | None = None
 
     def __post_init__(self) -> None:
         attributes = vars(self)  # a frozen dataclass cannot assign to its attributes
@@ -187,7 +195,14 @@ class Job:
             attributes["keep"] = _DEFAULT_KEEP
         if isinstance(self.pace, str):
             attributes["pace"] = parse_pace(self.pace)
+        worker_bounds = ("min_workers", "max_workers")
+        attributes |= {name: self.setting(name) for name in worker_bounds}  # forgets those derived before ``replace``
+        if self.script_kind in DDP_SCRIPT_LABELS:
+            check_ddp_script_settings(attributes, OPTION_NAMES)
         self._check_values()
+        if self.is_ddp_script:
+            attributes |= {"data": "own", "check_first_step": "off"}
+            attributes |= dict.fromkeys(worker_bounds, _DefaultInt(self.workers))
         if self.assign is None:
             attributes["assign"] = "lease" if self.pace.applies_on_arrival and self.data != "own" else "round_robin"
         if self.audit or self.batches_per_step:
@@ -270,11 +285,28 @@ class Job:
             _require_choice("engine", self.engine, ENGINES[: 3 if self.hosts else 2])
         if self.assign is not None:
             _require_choice("assign", self.assign, ASSIGN_MODES)
+        if self.script_kind is not None:
+            _require_choice("script-kind", self.script_kind, SCRIPT_KINDS)
+        if self.script_env:
+            is_valid = all(re.fullmatch(r"ACCELERATE_\w+=[^\0]*", item) for item in self.script_env.split(","))
+            expected = "NAME=VALUE,NAME=VALUE with names that begin with ACCELERATE_"
+            require_option(is_valid, "script-env", self.script_env, expected, "ACCELERATE_MIXED_PRECISION=bf16")
 
     def setting(self, name: str) -> Any:
-        """Returns a field as files and messages have it: ``keep`` is None unless the user has given it."""
+        """Returns a field as files and messages have it: a default that the job has filled in is None."""
         value = getattr(self, name)
         return None if isinstance(value, _DefaultInt) else value
+
+    @property
+    def is_ddp_script(self) -> bool:
+        """True if the script is written for torchrun, and so divides its data itself (docs/design/ddp-scripts.md)."""
+        return self.script_kind not in (None, "wrap")
+
+    @property
+    def script_environment(self) -> dict[str, str]:
+        """The environment variables that each worker sets before it runs the script."""
+        items = (item.partition("=") for item in (self.script_env or "").split(",") if item)
+        return {name: value for name, _, value in items}
 
     @property
     def slowed(self) -> dict[int, float]:
@@ -364,7 +396,7 @@ class Job:
         """The largest number of workers that the run can ever have. By default this is more than ``workers``, so that
         ``paceline scale`` can add some: unused shared memory costs little."""
         if self.max_workers is not None:
-            return self.max_workers
+            return int(self.max_workers)
         is_fixed = self.data == "served" or self.has_remote_stages or bool(self.parties)
         return self.workers if is_fixed else min(max(2 * self.workers, 8), MAX_WORKERS)
 

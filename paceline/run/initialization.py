@@ -39,6 +39,8 @@ _COMMAND_LINE_ONLY_OPTIONS = {
     "ray_address": "paceline run --engine ray --ray-address ADDRESS SCRIPT",
     "apart": "paceline run --local-parties NAMES SCRIPT",
     "party": "paceline run --party NAME=KEY SCRIPT",
+    "script_kind": "paceline run --script-kind wrap SCRIPT",
+    "script_env": "paceline run --script-env NAME=VALUE SCRIPT",
 }
 # Program that starts processes -> environment variables with the number of processes and with this process's rank.
 # SLURM sets SLURM_STEP_NUM_TASKS only for srun, not in a batch script.
@@ -66,6 +68,12 @@ def init(**options: Any) -> Run:
             "a worker has called paceline.init() while it imported the main module",
             why="each worker imports the main module, and so runs its top-level code",
             fix="move the program's code under: if __name__ == '__main__':",
+        )
+    if current_run is None and contexts.current_worker is not None:
+        raise UsageError(
+            "the script calls paceline.init, but was started as a script for torchrun",
+            why="its own files import a library for distributed training, and not paceline",
+            fix="paceline run --script-kind wrap SCRIPT",
         )
     if current_run is None:
         if contexts.ray_assigned_role is not None:

@@ -97,10 +97,14 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
         no_content_reason=skip_reason,
     )
     _init_threads_seed_device(task, worker.job.seed)
-    if isinstance(worker, AdoptedWorker):  # a remote worker would send the warning only with its next call
+    # A remote worker would send the warning only with its next call.
+    if isinstance(worker, AdoptedWorker) and not worker.job.is_ddp_script:
         warn_if_script_never_wraps(task.file_snapshot, worker.notify_user)
     try:
-        main_module.run_as_main(task.script, task.args)
+        if worker.job.is_ddp_script:
+            main_module.run_ddp_script(task.script, task.args, task.local_rank, task.host_by_rank)
+        else:
+            main_module.run_as_main(task.script, task.args)
     except SystemExit as script_exit:
         if script_exit.code not in (None, 0) and not worker.finished:
             output.stop()  # sends the output first: the error makes the coordinator end the run

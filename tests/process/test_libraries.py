@@ -1,4 +1,4 @@
-"""The scripts of docs/libraries.md, where the libraries are installed: two workers train as one."""
+"""Scripts that combine a library with ``run.wrap``, as version 0.2 advised, still train as one process does."""
 
 from __future__ import annotations
 
@@ -7,23 +7,25 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.support import readme
+from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner
 
-TEXT = (readme.ROOT / "docs" / "libraries.md").read_text(encoding="utf-8")
-SCRIPTS = {name: body for body in readme.blocks(TEXT, "python") for name in re.findall(r"\A# (\w+\.py)\n", body)}
+RECIPES = ROOT / "tests" / "support" / "wrapping_recipes"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "library"), [("trainer.py", "transformers"), ("digits.py", "lightning")])
+@pytest.mark.parametrize(
+    ("name", "library"), [("wrapped_trainer.py", "transformers"), ("wrapped_lightning.py", "lightning")]
+)
 def test_library_script_matches_single_worker(name: str, library: str, runner: Runner) -> None:
     if find_spec(library) is None:
         pytest.skip(f"{library} is not installed")
-    runner.write(name, SCRIPTS[name])
+    runner.write(name, (RECIPES / name).read_text())
     counts = []
     for workers in ("1", "2"):
         ended = runner.run(name, "--workers", workers)
         assert ended.code == 0, ended.err
+        assert "remove" in ended.err.partition("warning:")[2]
         assert ended.json_output["samples"] == 10 * 1500
         counts += map(int, re.findall(r"(\d+) of 297 digits are classified correctly", ended.out))
     alone, together = counts
@@ -35,8 +37,7 @@ def test_library_script_matches_single_worker(name: str, library: str, runner: R
 @pytest.mark.slow
 def test_accelerate_trains_each_sample_once_per_epoch(runner: Runner) -> None:
     pytest.importorskip("accelerate")
-    loop = next(body for body in readme.blocks(TEXT, "python") if "accelerator.prepare" in body)
-    script = f"""
+    script = """
 import paceline, torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader, TensorDataset
@@ -45,7 +46,9 @@ run = paceline.init()
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
 loader = DataLoader(TensorDataset(torch.arange(24.0)[:, None]), batch_size=4, shuffle=True)
-{loop}
+accelerator = Accelerator()
+model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
 seen = []
 for _ in range(3):
     for (inputs,) in loader:

@@ -25,7 +25,8 @@ from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "paceline"
 
-TOP_MODULES = {"errors", "events", "paces", "config", "config_values", "config_conflicts", "config_file", "run_lock"}
+TOP_MODULES = {"errors", "events", "paces", "run_lock"}
+TOP_MODULES |= {"config", "config_values", "config_conflicts", "config_ddp_scripts", "config_file"}
 LAYERS = ["protocol system", "core", "network", "hosts extensions", "starters report", "run", "cli"]  # lowest first
 LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory in layer.split()}
 # The subdirectories of a directory, lowest first; "a b" do not import each other. ".": the directory's own files.
@@ -36,7 +37,7 @@ SUBDIRECTORIES = {
         *("checkpoint", "steps", "epochs", "advice", "worker", "launcher"),
     ],
     "hosts": ["codecs", "links", "allreduce", "servers", "remote", "proxy"],
-    "extensions": ["embeddings columns layouts federated first_step"],
+    "extensions": ["embeddings columns layouts federated first_step ddp"],
     "starters": [".", "copies", "ssh ray torchrun"],
     "cli": ["parsing", "terminal", "commands", "planning", "."],
 }
@@ -61,6 +62,8 @@ NAMED_IN_STRINGS = {
     "starters/torchrun/torchrun_coordinator.py": ("cli.coordinator_process",),
     # preloaded for the workers
     "core/launcher/forkserver.py": ("run.initialization",),
+    # loaded before a script that is written for torchrun
+    "core/process/main_module.py": ("run.ddp_script",),
     # loaded when a worker reports embedding servers
     "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.embedding_hosts",),
     # never loaded: only compared with the module names of stack frames

@@ -28,9 +28,11 @@ from paceline.cli.parsing.options import (
     option_to_flag,
     resolve_options,
 )
-from paceline.cli.parsing.script import resolve_script
+from paceline.cli.parsing.script import resolve_new_run
+from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.config import DEPRECATED_OPTION, Job
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.script_source import find_script_file
 from paceline.errors import UsageError
 from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
 from paceline.starters.percent_encoded import encode_shell_safe_command
@@ -60,11 +62,18 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         raise UsageError(
             f"--kind is {kind!r}; it must be one of: {', '.join(K8S_JOB_KINDS)}", options={"kind": K8S_JOB_KINDS[0]}
         )
-    settings = resolve_options(flags, os.environ)
-    if target == "slurm":
-        resolve_script(arguments, settings)  # raises UsageError if the script does not exist
+    program = Script(Path(arguments[0]), tuple(arguments[1:]))
+    if target == "slurm" or find_script_file(program):
+        settings, _ = resolve_new_run(arguments, flags)
+    else:  # the script is only in the image
+        settings = resolve_options(flags, os.environ)
     engine = "ray" if (target, kind) == ("k8s", "rayjob") else "torchrun"
-    job = Job(name=Script(Path(arguments[0]), tuple(arguments[1:])).name, **{**settings.values, "engine": engine})
+    job = Job(name=program.name, **{**settings.values, "engine": engine})
+    if engine == "torchrun":
+        why = "the exported job starts torchrun, which would run this script without paceline"
+        command = f"paceline export k8s --kind rayjob --image {shlex.quote(image or 'IMAGE')} --workers {job.workers}"
+        fix_command = command if target == "k8s" else "paceline run --hosts localhost,HOST2"
+        refuse_ddp_script(job, program, f"paceline export {target}", why, fix_command)
     if nodes < 1 or job.processes % nodes:
         divisible_workers = next(
             count for count in itertools.count(job.workers) if count * job.stages % max(nodes, 1) == 0

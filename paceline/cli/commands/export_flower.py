@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
 from paceline.cli.commands.export import options_to_flags, safe_job_name, to_json
-from paceline.cli.parsing.options import Flags, int_option, resolve_options
-from paceline.cli.parsing.script import resolve_script
+from paceline.cli.parsing.options import Flags, int_option
+from paceline.cli.parsing.script import resolve_new_run
+from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.config import Job
 from paceline.errors import HostError, UsageError
 from paceline.system.spawn import PACKAGE_DIRECTORY
@@ -22,8 +22,7 @@ _APP_MANAGED_OPTIONS = ("begin_with", "leave", "epochs", "steps", "run_dir")  # 
 
 def export_flower(arguments: Sequence[str], flags: Flags) -> int:
     """Writes a directory with a Flower app, and returns the exit code. Raises UsageError, HostError."""
-    settings = resolve_options(flags, os.environ)
-    program = resolve_script(arguments, settings)
+    settings, program = resolve_new_run(arguments, flags)
     if program.path.suffix != ".py":
         raise UsageError(f"{str(program.path)!r} is not a Python file", why="Flower runs a copy of the script")
     clients, rounds = int_option(flags, "clients", 2), int_option(flags, "rounds", 3)
@@ -37,6 +36,7 @@ def export_flower(arguments: Sequence[str], flags: Flags) -> int:
             options={"clients_at_least": clients},
         )
     job = Job(name=program.name, **settings.values)
+    refuse_ddp_script(job, program, "paceline export flower", "a Flower client needs a script that calls run.wrap")
     if job.steps is not None:
         what = "--steps does not work with Flower: in each round, a client trains for a number of epochs"
         raise UsageError(what, options={"steps": None, "epochs": 1})

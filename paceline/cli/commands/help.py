@@ -21,6 +21,7 @@ _LABEL_WIDTH = 22
 # Groups of options for which ``--help`` lists only the names, without explanations
 _RARE_OPTION_GROUPS = (
     "Restarted scripts",
+    "Scripts for torchrun",
     "Stopping",
     "Data",
     "Tuning",

@@ -17,7 +17,9 @@ from paceline.cli.commands.run import torchrun_command, train_and_report, train_
 from paceline.cli.parsing.options import Flags, resolve_options, resolve_output_flags, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
+from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
+from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
 from paceline.core.process.entrypoint import MODULE_FLAG
@@ -44,6 +46,7 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     _check_working_directory(run_files, settings.script)
     program = resolve_script((), settings)
     job = settings.to_job(program.name)
+    _check_ddp_script_unchanged(job, run_files)
     if job.engine == "torchrun":
         raise UsageError(
             f"the workers of run {run_files.name!r} were started by torchrun",
@@ -184,6 +187,23 @@ def _no_checkpoint_to_resume_error(run_files: RunDirectoryContents) -> PacelineE
     if run_files.num_steps and run_files.summary is not None and run_files.summary.seconds < FIRST_SAVE_DELAY_S:
         why, option = "it was over before a checkpoint was due", ["--checkpoint-every", str(run_files.num_steps)]
     return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))
+
+
+def _check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> None:
+    """Raises UsageError if a script for torchrun would continue as another kind, or with another number of workers."""
+    saved = resolve_options({}, {}, str(run_files.directory / "config.toml")).values
+    kind, workers = saved.get("script_kind", "wrap"), saved.get("workers", job.workers)
+    if (job.script_kind or "wrap") != kind:
+        what = f"run {run_files.name!r} has script-kind {kind}, and cannot continue with {job.script_kind}"
+        raise UsageError(what, why="its checkpoints fit only that kind", options={"script_kind": kind})
+    if job.is_ddp_script and job.workers != workers:
+        hosts = saved.get("hosts") or f"localhost:{workers}"
+        raise UsageError(
+            f"run {run_files.name!r} has {count_with_plural_noun(workers, 'worker')}, and cannot continue with "
+            f"{job.workers}",
+            why=FIXED_WORLD_SIZE_REASON,
+            options={"hosts": hosts} if job.engine == "ssh" else {"workers": workers},
+        )
 
 
 def _check_working_directory(run_files: RunDirectoryContents, script: str | None) -> None:

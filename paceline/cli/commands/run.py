@@ -21,12 +21,12 @@ from paceline.cli.parsing.options import (
     OutputFlags,
     RunOptions,
     option_to_flag,
-    resolve_options,
     resolve_output_flags,
     unknown_env_var_warnings,
 )
-from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_script
+from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_new_run
 from paceline.cli.parsing.script_inspection import literals_and_names_by_file
+from paceline.cli.parsing.script_kind import library_warnings
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
@@ -109,8 +109,8 @@ class ExtraResultOutput:
 def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script.
     ``flags`` has no ``auto`` left (``cli/run_command.py``)."""
-    show, settings = resolve_output_flags(flags, os.environ), resolve_options(flags, os.environ)
-    program = resolve_script(arguments, settings)
+    show = resolve_output_flags(flags, os.environ)
+    settings, program = resolve_new_run(arguments, flags)
     job = settings.to_job(program.name)
     _reject_flags_unused_by_engine(job, program, settings)
     if show.dry_run:
@@ -220,7 +220,9 @@ def train_and_report(
     user at the end."""
     console = create_console(job, show)
     console.log(format_run_header(job))
-    console.log(*misplaced_option_warnings(program), *unknown_env_var_warnings(os.environ))
+    console.log(
+        *misplaced_option_warnings(program), *library_warnings(job, program), *unknown_env_var_warnings(os.environ)
+    )
     failure: PacelineError | None = None
     extras = ExtraResultOutput()
     try:

@@ -13,6 +13,11 @@ from itertools import islice
 from pathlib import Path
 
 from paceline.cli.parsing.command_table import COMMANDS, FLAGS_WITH_VALUE, subcommand_names
+from paceline.cli.parsing.launcher_flags import (
+    count_processes_like_torchrun,
+    find_launcher_flag,
+    translate_launcher_flags,
+)
 from paceline.cli.parsing.options import (
     OPTION_FIELDS,
     Flags,
@@ -32,11 +37,13 @@ OPTION_ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's opt
     "-n": "--workers",
     "-np": "--workers",
     "--nproc-per-node": "--workers",
+    "--nproc": "--workers",
     "--num-processes": "--workers",
     "--num-cpu-threads-per-process": "--threads",
     "--max-restarts": "--restarts",
     "--log-dir": "--run-dir",  # logs are in each run's directory
     "--module": MODULE_FLAG,
+    "-q": "--quiet",
 }
 FORMER_FLAGS = {"--" + field.replace("_", "-"): option_to_flag(field) for field in OPTION_NAMES}
 _FORMER_COMMANDS = {"rows": "embeddings"}
@@ -52,10 +59,6 @@ _SIMILARITY_CUTOFF = 0.83  # difflib's cutoff for a misspelt option: finds a mis
 
 _DEFAULT_SUBCOMMANDS = {"runs": "runs list", "config": "config show"}
 _REPEATABLE_OPTIONS = ("apart", "party")
-_TORCHRUN_ONLY_FLAGS = (  # options of torchrun and accelerate that paceline refuses: they are for several machines
-    *("--nnodes", "--node-rank", "--master-addr", "--master-port", "--rdzv-backend", "--rdzv-endpoint", "--rdzv-id"),
-    *("--num-machines", "--machine-rank", "--main-process-ip", "--main-process-port"),
-)
 _AUTOCAST_HINT = (
     "the script sets the precision: it computes its loss in an autocast block",
     'with torch.autocast("cpu", dtype=torch.bfloat16):  # "cuda" on a GPU',
@@ -84,7 +87,8 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
         known_flags.add(option_to_flag(DEPRECATED_OPTION))
     flags: dict[str, str | bool] = {}
     arguments: list[str] = []
-    for group in group_flags_with_values(rest):
+    groups = list(group_flags_with_values(rest))
+    for group in translate_launcher_flags(groups, script) if name == "run" else groups:
         typed_flag, equals, value = group[0].partition("=")
         option = flag_to_job_field(typed_flag)
         is_script_arg = name == "join" and len(arguments) > 1 and typed_flag not in known_flags
@@ -100,8 +104,13 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
                 example = example_option_value(option)
                 raise UsageError(f"{typed_flag} needs a value", fix="" if example else help, options={option: example})
             value = value if equals else group[1]
+            if option == "workers" and value in ("cpu", "gpu"):
+                value = str(count_processes_like_torchrun(value))
+            if option == "workers" and flags.get(option) == value:  # as in --nproc-per-node 2 --workers 2
+                continue
             if option in flags and option not in _REPEATABLE_OPTIONS:
-                raise UsageError(f"{typed_flag} is given more than once", options={option: value})
+                why = "-n, --nproc-per-node and --num-processes also set it" if option == "workers" else ""
+                raise UsageError(f"{typed_flag} is given more than once", why=why, options={option: value})
             flags[option] = f"{flags[option]},{value}" if option in flags else value
     arguments += script
     present = {*list(command.arguments)[: len(arguments)], *map(option_to_flag, flags)}
@@ -148,13 +157,17 @@ def find_command_name(tokens: Sequence[str]) -> str:
     return next((name for name in names if name in COMMANDS), "")
 
 
-def group_flags_with_values(
-    tokens: Iterable[str], value_flags: Collection[str] = FLAGS_WITH_VALUE
-) -> Iterator[list[str]]:
-    """Splits a command line into groups: ``[option, value]`` for an option in ``value_flags``, else ``[word]``."""
+def group_flags_with_values(tokens: Iterable[str], value_flags: Collection[str] | None = None) -> Iterator[list[str]]:
+    """Splits a command line into groups: ``[option, value]`` for an option in ``value_flags``, else ``[word]``.
+    ``value_flags``: by default, all flags of paceline, torchrun and accelerate that take a value."""
     rest = iter(tokens)
     for token in rest:
-        yield [token, *islice(rest, int(token in value_flags))]
+        yield [token, *islice(rest, int(_takes_value(token) if value_flags is None else token in value_flags))]
+
+
+def _takes_value(token: str) -> bool:
+    flag = None if "=" in token else find_launcher_flag(token)
+    return flag.has_value if flag else token in FLAGS_WITH_VALUE
 
 
 def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -> str:
@@ -242,15 +255,8 @@ def _normalize_flag(token: str) -> str:
 
 
 def _unknown_option_error(word: str, known_flags: Collection[str], tokens: Sequence[str], help: str) -> UsageError:
-    if word in _TORCHRUN_ONLY_FLAGS:
-        return UsageError(
-            f"{word} is an option of torchrun's, which starts workers on several machines",
-            why="paceline run --hosts localhost,10.0.0.7 starts workers on several machines too",
-            fix="torchrun " + shlex.join(tokens[1:]) if tokens[0] == "run" else help,
-        )
-    if word == "--standalone":
-        fix = shlex.join(["paceline", *(token for token in tokens if token != word)])
-        return UsageError("--standalone is not needed: paceline run always uses this machine", fix=fix)
+    if flag := find_launcher_flag(word):
+        return UsageError(f"{word} is an option of {flag.launchers[0]}; only paceline run takes those", fix=help)
     what, suggestion = f"unknown option {word!r}", closest_match(word, known_flags)
     script, moved = _move_flags_after_script(tokens, known_flags)
     is_script_arg = script is not None and word.strip("-").replace("_", "-") in possible_option_names(script)

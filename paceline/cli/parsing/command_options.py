@@ -66,5 +66,5 @@ FLOWER_OPTIONS = {
 }
 EMBEDDING_EXPORT_OPTION = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
 EXTRA_ARGUMENTS = {"ARGS": "arguments for the script"}
-SCRIPT_ARGUMENTS = {"SCRIPT": "a Python script that calls paceline.init()", **EXTRA_ARGUMENTS}
+SCRIPT_ARGUMENTS = {"SCRIPT": "a Python script that calls paceline.init(), or one for torchrun", **EXTRA_ARGUMENTS}
 RUN_ARGUMENT = {"RUN": "directory or name of a run, or part of its name [default: the newest]"}

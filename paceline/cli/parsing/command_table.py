@@ -71,6 +71,7 @@ The options of a command: paceline run --help""",
 Write paceline's options before SCRIPT. Options after it go to the script, unless only paceline has them, such as
 --workers.
 Each option can also be set by a variable (PACELINE_WORKERS=4) or by --config.
+The flags of torchrun and accelerate launch work too: --nproc-per-node 4.
 
 Examples:
   paceline run train.py

@@ -23,6 +23,7 @@ from paceline.config import (
     MAX_PROFILED_STEPS,
     NEVER,
     OPTION_NAMES,
+    SCRIPT_KINDS,
     TRACKERS,
     Job,
     option_name,
@@ -61,6 +62,12 @@ JOB_OPTIONS: OptionTable = {
         "0: none [default: 256]",
         "--allow-changes": "resume although the data or the job differs from the checkpoint's in a way that may spoil "
         "the result [default: off]",
+    },
+    "Scripts for torchrun": {
+        "--script-kind KIND": f"how the script is distributed: {', '.join(SCRIPT_KINDS)}; wrap means by run.wrap "
+        "[default: detected from its imports]",
+        "--script-env LIST": "variables for Accelerate in every worker: ACCELERATE_MIXED_PRECISION=bf16; separate "
+        "several by commas [default: none]",
     },
     "Stopping": {
         "--until-loss X": "stop when the loss reaches X [default: off]",
@@ -187,7 +194,15 @@ class RunOptions:
     args: tuple[str, ...] = ()
 
     def to_job(self, name: str) -> Job:
-        return Job(name=name, **self.values)
+        try:
+            return Job(name=name, **self.values)
+        except UsageError as error:
+            sources = [self.sources.get(option, "") for option, value in error.options.items() if value is None]
+            variables = [source for source in sources if source.startswith(env_var_name(""))]
+            if variables and self.values.get("script_kind"):
+                # Removing a flag does not help if a variable has set the option.
+                error.fix, error.options = f"unset {' '.join(variables)}", {}
+            raise
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ import re
 import shlex
 import sys
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from paceline.cli.parsing.command_line import (
@@ -16,8 +17,16 @@ from paceline.cli.parsing.command_line import (
     group_flags_with_values,
     split_script_args,
 )
-from paceline.cli.parsing.options import OPTION_FIELDS, OUTPUT_SWITCHES, RunOptions, option_to_flag
+from paceline.cli.parsing.options import (
+    OPTION_FIELDS,
+    OUTPUT_SWITCHES,
+    Flags,
+    RunOptions,
+    option_to_flag,
+    resolve_options,
+)
 from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
+from paceline.cli.parsing.script_kind import detect_script_kind
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import PacelineError, ScriptError, UsageError, format_warning
@@ -29,6 +38,17 @@ _EXTRA_BY_PACKAGE = {  # package that an example needs -> the extra of paceline 
     "pandas": "columns",
 }
 _MISSING_MODULE_PATTERN = re.compile(r"(?:No module named '|No package metadata was found for )(\w+)'?$")
+
+
+def resolve_new_run(arguments: Sequence[str], flags: Flags) -> tuple[RunOptions, Script]:
+    """Returns the options and the script of a new run. Detects the kind of script unless an option gives it. Raises
+    UsageError, ConfigError."""
+    settings = resolve_options(flags, os.environ)
+    program = resolve_script(arguments, settings)
+    if "script_kind" not in settings.values and (kind := detect_script_kind(program)):
+        values, sources = {**settings.values, "script_kind": kind}, {**settings.sources, "script_kind": "the script"}
+        settings = replace(settings, values=values, sources=sources)
+    return settings, program
 
 
 def resolve_script(arguments: Sequence[str], settings: RunOptions) -> Script:

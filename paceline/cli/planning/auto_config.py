@@ -17,8 +17,9 @@ from pathlib import Path
 import msgspec
 
 from paceline.cli.commands.run import TrainingEngine, require_local_engine
-from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_options, resolve_output_flags
-from paceline.cli.parsing.script import resolve_script
+from paceline.cli.parsing.launcher_flags import count_processes_like_torchrun
+from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
+from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.planning.plan import find_best_config, run_options_for_candidate
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.host_info import describe_cores_and_gpus
@@ -44,10 +45,13 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     auto_options, show = options_set_to_auto(flags, os.environ), resolve_output_flags(flags, os.environ)
     defaults = {"workers": "2", "pace": "sync"}
     flags = {**flags, **{name: defaults[name] for name in auto_options}}
-    settings = resolve_options(flags, os.environ)
-    program = resolve_script(arguments, settings)
+    settings, program = resolve_new_run(arguments, flags)
     job = settings.to_job(program.name)
+    if job.is_ddp_script and auto_options == ["pace"]:  # of sync and async, only sync works
+        return flags
     require_local_engine(job, f"--{auto_options[0]} auto")
+    if job.is_ddp_script:  # not measured: the number of workers changes the script's global batch
+        return {**flags, "workers": str(count_processes_like_torchrun("auto"))}
     if job.audit and "workers" in auto_options and settings.sources["batches_per_step"] == "default":
         why = "a step would have a batch of each worker, so a measurement of speed would decide the result"
         raise UsageError(

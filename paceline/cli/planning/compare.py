@@ -20,15 +20,15 @@ from paceline.cli.parsing.options import (
     int_option,
     option_to_flag,
     parse_option_value,
-    resolve_options,
     resolve_output_flags,
     runs_root_directory,
 )
-from paceline.cli.parsing.script import add_error_hints, resolve_script
+from paceline.cli.parsing.script import add_error_hints, resolve_new_run
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
+from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, UsageError
 from paceline.events import Output, Record, Wrapped
@@ -40,6 +40,7 @@ from paceline.system.host_load import CpuUsage, cores_used_by_other_programs
 from paceline.system.signals import handle_signals
 
 DEFAULT_PACES = "sync,async,local:16"
+DDP_SCRIPT_PACES = "sync,local:16"  # the default for scripts that are written for torchrun
 MAX_SEEDS = 100
 
 
@@ -133,10 +134,10 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
     UsageError, ConfigError.
     """
     common = {name: value for name, value in flags.items() if name not in ("pace", "workers", "seeds")}
-    settings = resolve_options(common, os.environ)
-    program = resolve_script(arguments, settings)
+    settings, program = resolve_new_run(arguments, common)
     is_sync = bool(settings.values.get("batches_per_step") or settings.values.get("audit"))
-    paces = parse_option_list("pace", flags.get("pace", "sync" if is_sync else DEFAULT_PACES))
+    default_paces = DDP_SCRIPT_PACES if settings.values.get("script_kind") in DDP_SCRIPT_LABELS else DEFAULT_PACES
+    paces = parse_option_list("pace", flags.get("pace", "sync" if is_sync else default_paces))
     worker_counts = (
         parse_option_list("workers", flags["workers"]) if "workers" in flags else [settings.values.get("workers", 2)]
     )
@@ -154,7 +155,7 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
             raise
     require_local_engine(jobs[0], "paceline compare")
     if len(jobs) < 2:
-        suggestion = {"workers": "2,4"} if is_sync else {"pace": DEFAULT_PACES}
+        suggestion = {"workers": "2,4"} if is_sync else {"pace": default_paces}
         raise UsageError("there is only one way to train, so nothing to compare", options=suggestion)
     return jobs, program
 

@@ -9,8 +9,9 @@ from dataclasses import replace
 from statistics import fmean
 
 from paceline.cli.commands.run import TrainingEngine, create_console, require_local_engine
-from paceline.cli.parsing.options import Flags, resolve_options, resolve_output_flags
-from paceline.cli.parsing.script import add_error_hints, resolve_script
+from paceline.cli.parsing.options import Flags, resolve_output_flags
+from paceline.cli.parsing.script import add_error_hints, resolve_new_run
+from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import print_json
 from paceline.config import Job
@@ -33,9 +34,10 @@ class _SweepFinishedError(Exception):
 
 
 def run_lr_find(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
-    show, settings = resolve_output_flags(flags, os.environ), resolve_options(flags, os.environ)
-    program = resolve_script(arguments, settings)
+    show = resolve_output_flags(flags, os.environ)
+    settings, program = resolve_new_run(arguments, flags)
     job = settings.to_job(program.name)
+    refuse_ddp_script(job, program, "paceline lr-find", "it needs a script that calls run.wrap and run.log")
     require_local_engine(job, "paceline lr-find")
     steps = job.steps or DEFAULT_SWEEP_STEPS
     job = replace(job, steps=steps, epochs=None)

@@ -15,10 +15,10 @@ from paceline.cli.parsing.options import (
     Flags,
     RunOptions,
     option_to_flag,
-    resolve_options,
     resolve_output_flags,
 )
-from paceline.cli.parsing.script import add_error_hints, resolve_script
+from paceline.cli.parsing.script import add_error_hints, resolve_new_run
+from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.cli.planning.benchmark import STARTUP_ESTIMATE_S, TRIAL_DURATION_S, benchmark_candidate
 from paceline.cli.planning.plan_candidates import (
     TUNABLE_OPTIONS,
@@ -56,9 +56,11 @@ class PlanResult(NamedTuple):
 
 
 def run_plan(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
-    show, settings = resolve_output_flags(flags, os.environ), resolve_options(flags, os.environ)
-    program = resolve_script(arguments, settings)
+    show = resolve_output_flags(flags, os.environ)
+    settings, program = resolve_new_run(arguments, flags)
     job = settings.to_job(program.name)
+    why = "it tries other ways to divide the data, and the script divides its data itself"
+    refuse_ddp_script(job, program, "paceline plan", why, "paceline compare --pace sync --workers 1,2 --steps 100")
     require_local_engine(job, "paceline plan")
     log = partial(create_screen(is_stderr=show.json).print, soft_wrap=True)
 

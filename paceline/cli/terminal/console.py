@@ -23,6 +23,7 @@ from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen as new_screen
 from paceline.cli.terminal.progress import ProgressLineData, RunProgress
 from paceline.config import Job
+from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.errors import format_names
 from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Started, Summary, Wrapped
 
@@ -220,7 +221,8 @@ def format_run_header(job: Job) -> str:
     parties = f" · parties {', '.join(job.parties)}" if job.parties else ""
     steps = f" · {format_batches_per_step_and_audit(job.batches_per_step, job.audit)}" if job.batches_per_step else ""
     settings = f"pace {job.pace}{steps}{layout}{codec}{parties}"
-    return f"paceline {version} · {processes} this machine ({describe_cores_and_gpus()}) · {settings}"
+    kind = f" · {job.name} ({DDP_SCRIPT_LABELS[job.script_kind]})" if job.script_kind in DDP_SCRIPT_LABELS else ""
+    return f"paceline {version}{kind} · {processes} this machine ({describe_cores_and_gpus()}) · {settings}"
 
 
 def format_batches_per_step_and_audit(batches: int, audit: float) -> str:

@@ -46,10 +46,10 @@ class RunProgress:
     data to display."""
 
     def __init__(self, job: Job) -> None:
-        self._max_epochs, self._max_steps = job.epochs, job.steps
+        self._max_epochs, self._max_steps, self._is_ddp_script = job.epochs, job.steps, job.is_ddp_script
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
-        self._epoch, self._epoch_steps_done = 1, 0
+        self._epoch, self._epoch_steps_done = int(not job.is_ddp_script), 0
         self._steps_per_epoch: int | None = None
         # Number of this epoch's samples that were trained on before the run resumed. Reset to 0 once they are counted
         # as finished steps.
@@ -84,6 +84,8 @@ class RunProgress:
         if not self._num_step_records:
             self._first_step_end_time_s = metric.time_s
             self._step = max(metric.step - self._steps_per_record, 0)  # above 0 if the run continues from a checkpoint
+        if self._is_ddp_script:  # its steps tell the epoch, if it reads a DataLoader
+            self._epoch = max(self._epoch, metric.epoch)
         self._epoch_steps_done += metric.step - self._step
         # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
         # the number of workers may have changed.
@@ -166,6 +168,8 @@ class RunProgress:
         if the epoch's length is unknown and --steps is set."""
         if self._steps_per_epoch is None and self._max_steps is not None:
             return "steps", self._step, self._max_steps
+        if self._is_ddp_script:
+            return f"epoch {self._epoch}" if self._epoch else "training", self._step, None
         label = f"epoch {self._epoch}" + (f"/{self._max_epochs}" if self._max_epochs is not None else "")
         total = self._steps_per_epoch
         if total is not None and self._max_steps is not None:

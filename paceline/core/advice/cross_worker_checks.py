@@ -18,7 +18,9 @@ _DEAD_WORKER_RANK = -1  # used in place of a rank for files created by a worker 
 class CrossWorkerChecks:
     """Finds differences between the workers' scripts, from messages that the workers send."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, compares_epochs: bool = True) -> None:
+        """``compares_epochs``: False if every step needs all workers, so that none can train on alone."""
+        self._compares_epochs = compares_epochs
         # Subject of a comparison, such as ("data", loader, ...) or ("weights", line, ...) -> {rank: reported hash}.
         self._rank_hashes_by_subject: dict[tuple[object, ...], dict[int, int]] = {}
         self._epoch_by_rank: dict[int, int] = {}  # worker -> its current epoch
@@ -47,7 +49,7 @@ class CrossWorkerChecks:
                 text = self._same_sample_gradient_warning(rank, message)
             case messages.PlateauLearningRateSet():
                 text = self._lr_mismatch_warning(rank, message)
-            case messages.StepMetrics():
+            case messages.StepMetrics() if self._compares_epochs:
                 text = self._epoch_mismatch_warning(rank, message)
             case messages.ScriptFinished():
                 self._final_epoch_by_rank[rank] = self._epoch_by_rank.get(rank, 0)

@@ -23,10 +23,10 @@ _WRAP_CALL_PATTERN = re.compile(rb"(?<!textwrap)\.(?:wrap|store)\b|paceline\.fit
 
 class UnwrappedOptimizerFinder:
     """Counts each optimizer's steps with torch's global step hook, which wrapped optimizers do not trigger.
-    Calls ``on_threshold_reached`` when an optimizer has reached ``_STEPS_BEFORE_WARNING`` steps."""
+    Calls ``on_first_step`` when an optimizer has taken its first step."""
 
-    def __init__(self, on_threshold_reached: Callable[[], None] = lambda: None) -> None:
-        self._on_threshold_reached = on_threshold_reached
+    def __init__(self, on_first_step: Callable[[], None] = lambda: None) -> None:
+        self._on_first_step = on_first_step
         self._step_count_by_optimizer: WeakKeyDictionary[optim.Optimizer, int] = WeakKeyDictionary()
         # True if an optimizer has reached ``_STEPS_BEFORE_WARNING`` steps since the last
         # ``find_unwrapped_class_names``.
@@ -39,9 +39,9 @@ class UnwrappedOptimizerFinder:
         # Skip paceline's internal optimizers, which update plain tensors (shards), not ``nn.Parameter`` objects.
         if any(isinstance(parameter, nn.Parameter) for parameter in groups[0]["params"]):
             self._step_count_by_optimizer[optimizer] = steps = self._step_count_by_optimizer.get(optimizer, 0) + 1
-            if steps == _STEPS_BEFORE_WARNING:
-                self.has_new_candidate = True
-                self._on_threshold_reached()
+            self.has_new_candidate |= steps == _STEPS_BEFORE_WARNING
+            if steps == 1:
+                self._on_first_step()
 
     def find_unwrapped_class_names(self, wrapped: Collection[optim.Optimizer]) -> list[str]:
         """Returns the class names of optimizers that have taken many steps, and are not among ``wrapped``."""
@@ -57,7 +57,7 @@ class UnwrappedOptimizerFinder:
 
 
 def warn_if_script_never_wraps(files: FileSnapshot, warn: Callable[[str], None]) -> None:
-    """Calls ``warn`` with a warning when an optimizer has taken some steps. Does nothing if the user's files seem to
+    """Calls ``warn`` with a warning at an optimizer's first step. Does nothing if the user's files seem to
     call ``run.wrap``, since a script may fit something else first. Call it before the script starts."""
     sources = [text for path, text in files.contents.items() if path.endswith(".py") or path == files.script]
     if sources and not any(map(_WRAP_CALL_PATTERN.search, sources)):

@@ -67,6 +67,8 @@ class ScriptState:
         self.before_checkpoint_callback: Callable[[], None] = lambda: None
         # True if a replacement gets its state from its snapshot (``single_worker_state.py``).
         self.is_saved_in_variable_snapshot = False
+        # True if a replay of the script restores all but the workers' own optimizer states (``extensions/ddp/``).
+        self.is_restored_by_replay = False
         self.take_variable_snapshot: Callable[[], tuple[int, bytes] | None] = lambda: None
 
     @property
@@ -141,6 +143,10 @@ class ScriptState:
 
         Raises ConfigError if the script now passes other objects to ``run.keep``.
         """
+        if self.is_restored_by_replay:
+            for dist_optimizer, local_state in zip(dist_optimizers, document["own"], strict=False):
+                dist_optimizer.load_local_state(unpack(local_state, tensors))
+            return
         # Checkpoints of version 0.1.0 store only wrapped schedulers, and list them under "objects".
         objects = self._non_scheduler_objects() if "schedulers" in document else self._kept_objects
         class_names = [type(item).__qualname__ for item in objects]

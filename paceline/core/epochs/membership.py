@@ -186,7 +186,9 @@ class Membership:
             self._epoch_barrier.average_buffers(
                 [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
             )
-        if self._termination.global_end_status:
+        # A replayed script needs only a local optimizer's state from the others.
+        job = self._context.job
+        if self._termination.global_end_status or (job.is_ddp_script and job.pace.averages_gradients):
             self._state_transfer.cancel_request()
         else:
             self._copy_peer_script_state(defer=next_loader is not None)
@@ -241,9 +243,8 @@ class Membership:
         if peer_state is None:
             self._script_counters.restore(None)
             script_state = self._checkpointer.script_state
-            if not script_state.is_saved_in_variable_snapshot and (
-                kinds := script_state.stateful_class_names(self._dist_optimizers)
-            ):
+            is_restored = script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
+            if not is_restored and (kinds := script_state.stateful_class_names(self._dist_optimizers)):
                 self._context.channel.send(messages.UserNotice(_state_lost_warning(kinds)))
             return
         restore = partial(self._script_counters.restore, partial(self._state_transfer.load_state, peer_state))

@@ -21,6 +21,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.load_broadcast import LoadedStateBroadcaster
 from paceline.core.exchange.local_sgd import make_inner_optimizer
+from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.exchange.mapped_parameters import can_map_parameters
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
 from paceline.core.exchange.process_groups import ReduceBackend
@@ -122,7 +123,11 @@ class DistOptimizer(DistOptimizerBase):
                 self._async_synchronizer.log_applier = LogApplier(spec, shards, memory)
             self.synchronizer: StepSynchronizer | AsyncSynchronizer = self._async_synchronizer
         else:
-            synchronizer_class = ProcessGroupSynchronizer if spec.process_group_backend else StepSynchronizer
+            synchronizer_class: type[StepSynchronizer] = StepSynchronizer
+            if spec.process_group_backend:
+                synchronizer_class = ProcessGroupSynchronizer
+            elif context.job.is_ddp_script:
+                synchronizer_class = LockstepSynchronizer
             self.synchronizer = synchronizer_class(
                 spec, memory, self._shard_updater, self.pusher, context.run_state, context.lock, context.rank
             )

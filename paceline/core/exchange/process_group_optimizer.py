@@ -52,6 +52,7 @@ def backend_for_optimizer(
     conflicts = {
         "workers on several machines": context.gradient_pusher_class is not None,
         "--batches-per-step": job.batches_per_step is not None,
+        "a script written for torchrun": job.is_ddp_script,
         "parameter servers": job.servers > 0,
         f"--layout {job.layout}": job.layout != "none" and not is_single_worker,
         "sparse gradients": any(id(parameter) in sparse_param_ids for parameter in parameters),

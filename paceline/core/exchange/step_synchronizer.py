@@ -345,7 +345,7 @@ class StepSynchronizer(Synchronizer):
         """
         run_state, memory = self._run_state, self._memory
         step = self.step + 1
-        request_seq = max(memory.last_norm_request[self._rank], step * NORM_IDS_PER_STEP) + 1
+        request_seq = self._next_norm_id(step)
         self._worker_slot.norm_mask[:] = norm_mask
         self._worker_slot.write_weight(step, weight)
         self._worker_slot.write_aggregator_rank(step, None)
@@ -364,6 +364,9 @@ class StepSynchronizer(Synchronizer):
         self.grad_weights_at_last_norm = self.gradient_weight_by_rank(step, contributors)
         terms = [memory.worker_slots[worker].partial_grad_norm for worker in contributors]
         return max(terms) if norm_type == math.inf else sum(terms) ** (1.0 / norm_type)
+
+    def _next_norm_id(self, step: int) -> int:
+        return max(self._memory.last_norm_request[self._rank], step * NORM_IDS_PER_STEP) + 1
 
     def gradient_weight_by_rank(self, step: int, contributors: tuple[int, ...]) -> dict[int, float]:
         """Returns the weight of each worker's gradient in the average of step ``step``, by rank. The step must be the

@@ -131,7 +131,7 @@ def _run_worker_script(forked: ForkArguments) -> None:
     install_file_tracker(context)
     patch_signal_to_defer_handlers()
     shield_loaders_from_sigterm()
-    if context.rank == 0:
+    if context.rank == 0 and not context.job.is_ddp_script:
         warn_if_script_never_wraps(config.file_snapshot, lambda text: context.channel.send(messages.UserNotice(text)))
     try:
         run_user_program(forked)
@@ -155,6 +155,10 @@ def run_user_program(forked: ForkArguments) -> None:
         if config.main_module_data is not None:
             assert forked.payload_fd is not None
             _call_launched_function(forked.context.rank, config.main_module_data, forked.payload_fd)
+        elif forked.context.job.is_ddp_script:
+            main_module.run_ddp_script(
+                config.script, config.args, forked.context.rank, [""] * forked.context.job.workers
+            )
         else:
             main_module.run_as_main(config.script, config.args)
     finally:

@@ -83,7 +83,7 @@ class Launcher:
         )
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks, self._embedding_monitor = (
-            CrossWorkerChecks(),
+            CrossWorkerChecks(compares_epochs=not job.is_ddp_script),
             EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint),
         )
         # True until worker 0 has said whether the first step is that of one process
@@ -100,7 +100,8 @@ class Launcher:
         run_state = self._run_state = RunState(segment.attach(descriptors[0]))
         lock = InterProcessLock(descriptors[0], run_state.journal)
         self._shared_segments = SharedSegments(run_state, lock)
-        self._deadlock_check, self._long_wait_detector = DeadlockCheck(run_state, lock), LongWaitDetector(run_state)
+        self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
+        self._long_wait_detector = LongWaitDetector(run_state)
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
         logs, num_processes = reporter.directory / "logs", job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(config), descriptors, num_processes)

@@ -185,7 +185,8 @@ class RunReporter(RunRecorder):
             steps = "1 step" if dropped == 1 else f"{dropped} steps"
             text = f"worker {worker} was too late for {steps}; its samples were trained on again"
             self.show_notice("late", text, "worker", worker)
-        if not (self._job.balance or self._job.batches_per_step) and balance_conflict(self._job) is None:
+        job = self._job
+        if not (job.balance or job.batches_per_step or job.is_ddp_script) and balance_conflict(job) is None:
             option = "PACELINE_BALANCE=1" if self._job.engine == "torchrun" else "--balance"
             self.straggler_advice = straggler_advice(self.metrics_merger.time_breakdown_by_worker, option)
         if self._rank0_log_file is not None:

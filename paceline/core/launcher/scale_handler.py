@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from paceline.config import Job
+from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.messages import ProcessFailed, ScaleRequest, ScaleResponse
 from paceline.system.host_load import count_gpus
@@ -61,6 +62,10 @@ class ScaleRequestValidator:
         fix = "press Ctrl-C where the run was started, then: paceline resume"
         if self._coordinator.is_ending:
             what, why, fix = "the run is ending", "training is over", "paceline runs list"
+        elif job.is_ddp_script and servers is not None:
+            what, why, fix = "no servers can be added to this run", "its script is written for torchrun", ""
+        elif job.is_ddp_script and workers != job.workers:
+            why, fix = FIXED_WORLD_SIZE_REASON, f"start a new run: paceline run --workers {workers} SCRIPT"
         elif servers is not None and not job.servers:
             what = "no servers can be added to this run"
             why, fix = "the run was started without any, so its workers update the parameters", f"{fix} --servers 1"

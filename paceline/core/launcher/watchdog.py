@@ -215,8 +215,8 @@ class DeadlockCheck:
     """Detects a deadlock: all workers wait for each other, for example one in ``run.sum`` and another in
     ``optimizer.step``."""
 
-    def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
-        self._run_state, self._lock = run_state, lock
+    def __init__(self, run_state: RunState, lock: InterProcessLock, *, is_ddp_script: bool = False) -> None:
+        self._run_state, self._lock, self._is_ddp_script = run_state, lock, is_ddp_script
         # The time at which all workers began to wait, and the time at which the launcher last asked them to confirm it.
         self._all_waiting_since_s, self._confirm_wakeup_time_s = math.inf, -math.inf
         self._call_site_by_rank: dict[int, str] = {}  # worker -> the script line at which it waits
@@ -264,9 +264,13 @@ class DeadlockCheck:
                 descriptions.append(f"worker {rank}: {self._call_site_by_rank.get(rank) or 'on another host'}")
             elif not (run_state.leaving[rank] or run_state.permanently_lost[rank] or run_state.joining[rank]):
                 descriptions.append(f"worker {rank}: its script has ended")
+        what = f"the workers wait for each other. {'; '.join(descriptions)}"
+        if self._is_ddp_script:
+            why = "as under torchrun, all ranks must take the same steps and make the same collective calls"
+            return messages.ProcessFailed("ConfigError", what, why)
         return messages.ProcessFailed(
             "ConfigError",
-            f"the workers wait for each other. {'; '.join(descriptions)}",
+            what,
             "run.sum, run.mean, run.barrier, run.wrap and run.store wait until all workers have called them",
             "call these functions on all workers, not only if run.is_main; if a loss decides, average the loss first: "
             "loss = run.mean(loss); do not let a worker's own number of batches decide",

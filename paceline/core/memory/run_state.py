@@ -152,6 +152,7 @@ class RunState(TrackedRunState):
     trained_samples = _journaled_array_field()
     # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
     worker_record_headers = _shared_array_field()
+    num_all_gathers = _shared_array_field()  # how many of its script's collectives a rank has entered (``lockstep.py``)
     # Process ID of a worker that torchrun or Ray has started on this host, else 0.
     externally_started_pids = _shared_array_field()
 

@@ -7,6 +7,7 @@ and leaves ``__file__`` relative.
 from __future__ import annotations
 
 import builtins
+import importlib
 import io
 import os
 import runpy
@@ -36,6 +37,12 @@ def run_as_main(script: str, args: Sequence[str]) -> None:
         with io.open_code(file) as source:
             content = source.read()
         exec(compile(content, file, "exec", dont_inherit=True), vars(main))
+
+
+def run_ddp_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:
+    """Runs a script that is written for torchrun. ``host_by_rank``: empty if unknown, as under Ray."""
+    with importlib.import_module("paceline.run.ddp_script").torchrun_environment(local_rank, host_by_rank):
+        run_as_main(script, args)
 
 
 def script_import_directory(script: str) -> str:

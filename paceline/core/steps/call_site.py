@@ -37,7 +37,9 @@ def script_call_site() -> tuple[int, str]:
 def describe_blocking_call() -> str:
     """Returns the call in which the script waits: ``run.sum at train.py:41``, or "" if no script runs."""
     called, lines = _called_api_and_script_lines()
-    name = _DISPLAY_NAME_BY_FUNCTION.get(called.rpartition(".")[2], called.replace("Run.", "run."))
+    name = _DISPLAY_NAME_BY_FUNCTION.get(
+        called.rpartition(".")[2], called.replace("Run.", "run.").removeprefix("RecordedProcessGroup.")
+    )
     return f"{name} at {_call_site_id_and_text(lines)[1]}" if lines else ""
 
 

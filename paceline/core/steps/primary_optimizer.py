@@ -84,6 +84,10 @@ class PrimaryOptimizerTracker:
         self._is_first_step_after_barrier = True
         self._indices_stepped_since_primary.clear()
 
+    def keep_primary(self) -> None:
+        """Undoes ``let_next_step_choose_primary`` in a worker that has only replayed that step."""
+        self._is_first_step_after_barrier = False
+
     def reload_primary_record(self) -> None:
         """Reads from shared memory which optimizer's steps the run counts: another worker may have changed this."""
         if self._shared_primary_record is not None:

@@ -303,6 +303,10 @@ class TrainingTermination:
         if status and not self.finished:
             self.end_training(self._stop_rules.check_step_limit(self._progress.step_number) or "", status)
 
+    def stop_after_last_complete_step(self) -> None:
+        """Does what Ctrl-C does, without waiting for another step. Raises KeyboardInterrupt."""
+        self.stop_if_interrupted(_INTERRUPTED)
+
     def stop_if_interrupted(self, status: int) -> None:
         """After Ctrl-C: copies the last parameters, saves this worker's part of a checkpoint, and raises
         KeyboardInterrupt."""

@@ -56,6 +56,7 @@ class WorkerProgress:
         # Loader index -> total samples read when its last iteration began.
         self.samples_at_epoch_start: dict[int, int] = {}
         self.current_batch_size = 1
+        self.samples_without_loader = 0  # those of the next step, if the script has no wrapped loader; 0 if unknown
         self.num_worker_steps = 0  # number of steps of all optimizers of this worker
         self.steps_at_last_average = 0  # only with ``--pace local``: number of steps when parameters were last averaged
         self.num_finished_epochs = 0  # number of training epochs that the run has finished
@@ -188,6 +189,8 @@ class WorkerProgress:
             row.global_samples = sum(
                 synchronizer.gradient_weight_by_rank(step_result.step, step_result.contributors).values()
             )
+        elif not self.num_samples:  # stands in for the reports of a worker that dies
+            row.global_samples = row.samples * len(step_result.contributors)
 
     # --- time ---
 

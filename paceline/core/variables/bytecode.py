@@ -87,6 +87,12 @@ def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
     return loops_at.get(graph.instruction_index(offset), ())
 
 
+def innermost_loop_head(code: CodeType, offset: int) -> int | None:
+    """Returns where the next iteration of the ``for`` or ``while`` loop around ``offset`` begins; None without one."""
+    jumps = (each for each in _control_flow_graph(code).instructions if "BACKWARD" in each.opname)
+    return max((jump.argval for jump in jumps if jump.argval <= offset < jump.offset), default=None)
+
+
 def loop_target_names(code: CodeType, loop: ForLoop) -> frozenset[str]:
     """Returns the variables to which the ``for`` statement assigns."""
     graph = _control_flow_graph(code)

@@ -12,7 +12,7 @@ from typing import Any
 
 from paceline.core.variables.log_files import is_called_by_script
 
-_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
+DIRECTORY_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
 _TEMPORARY_PREFIXES = ("tmp", "pymp-", "torchinductor")  # how libraries' names in the temporary directory begin
 
 
@@ -21,7 +21,7 @@ class CreatedDirectories:
     process began."""
 
     def __init__(self, directory: Path) -> None:
-        self._list_file_path, self.created_before_restart = os.path.abspath(directory / _LIST_FILE), set[str]()
+        self._list_file_path, self.created_before_restart = os.path.abspath(directory / DIRECTORY_LIST_FILE), set[str]()
         with suppress(OSError):
             self.created_before_restart = set(
                 map(os.fsdecode, Path(self._list_file_path).read_bytes().split(b"\0")[:-1])

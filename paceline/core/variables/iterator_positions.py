@@ -40,7 +40,10 @@ def nested_iterators(iterator: Any) -> Iterator[Any]:
                 if type(inner) in (*COUNTING_ITERATOR_TYPES, *_ADAPTER_TYPES, GeneratorType):
                     yield from nested_iterators(inner)
     elif type(iterator) is GeneratorType and iterator.gi_frame and _is_suspended_in_library(iterator):
-        for inner in loop_iterators(iterator.gi_frame):
+        for inner in (
+            *loop_iterators(iterator.gi_frame),
+            *[iterator.gi_yieldfrom] * (iterator.gi_yieldfrom is not None),
+        ):
             yield from nested_iterators(inner)
 
 

@@ -30,7 +30,7 @@ class LogFileTracker:
 
     def __init__(self) -> None:
         self.redirect_write_hook: Callable[[str], int | None] = lambda _: None
-        self._append_mode_paths = set[str]()
+        self.append_mode_paths = set[str]()
         self._paths_by_open_file = weakref.WeakKeyDictionary[IO[Any], str]()
         for file in gc.get_objects():
             if type(file) in (io.TextIOWrapper, io.BufferedWriter) and not file.closed and file.writable():
@@ -56,15 +56,15 @@ class LogFileTracker:
     def _track_file(self, file: IO[Any], path: str, mode: str) -> None:
         with suppress(TypeError):  # another replacement of ``open`` has returned what cannot be referred to weakly
             self._paths_by_open_file[file] = path
-        if "a" in mode and len(self._append_mode_paths) < _MAX_FILES:
-            self._append_mode_paths.add(path)
+        if "a" in mode and len(self.append_mode_paths) < _MAX_FILES:
+            self.append_mode_paths.add(path)
 
     def open_files(self) -> list[tuple[IO[Any], str]]:
         return [(file, path) for file, path in list(self._paths_by_open_file.items()) if not file.closed]
 
     def inherit_log_paths(self, paths: list[str]) -> None:
         """Adds the logs of the process that this one replaces."""
-        self._append_mode_paths.update(paths)
+        self.append_mode_paths.update(paths)
 
     def flush(self) -> None:
         """Writes out what the open files have buffered, which a kill would lose."""
@@ -75,7 +75,7 @@ class LogFileTracker:
     def flush_and_get_log_sizes(self) -> dict[str, int]:
         """Returns each log's size in bytes."""
         self.flush()
-        paths = self._append_mode_paths | {path for _, path in self.open_files()[:_MAX_FILES]}
+        paths = self.append_mode_paths | {path for _, path in self.open_files()[:_MAX_FILES]}
         return {path: size for path in paths if (size := regular_file_size(path)) is not None and path.isprintable()}
 
 
@@ -91,9 +91,9 @@ class _PatchedOpen(partial[Any]):
         return "open"
 
 
-def is_called_by_script() -> bool:
+def is_called_by_script(depth: int = 1) -> bool:
     """False if paceline itself has called the replaced function, also through ``pathlib`` or ``shutil``."""
-    frame: FrameType | None = sys._getframe(1)
+    frame: FrameType | None = sys._getframe(depth)
     while frame is not None:
         file = frame.f_code.co_filename
         is_stdlib = file.startswith(("<frozen", _STDLIB_DIRECTORY)) and f"-packages{os.sep}" not in file

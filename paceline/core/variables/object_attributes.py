@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+from collections import UserDict
 from functools import cache
 from types import FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any
@@ -15,10 +16,23 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset
 from paceline.core.process.user_traceback import defining_module_name, is_user_module
 from paceline.core.variables.stack_frames import UNSET, cell_value, is_user_code
 
-_PLAIN_ATTRIBUTE_CLASSES = (SimpleNamespace, argparse.Namespace, nn.Module, torch.amp.GradScaler)
+_PLAIN_ATTRIBUTE_CLASSES = (SimpleNamespace, argparse.Namespace, UserDict, nn.Module, torch.amp.GradScaler)
 _DATASET_WRAPPERS = (DataLoader, Subset, ConcatDataset)
 # Every module has these for its hooks and its mode.
 _NN_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"_parameters", "_buffers", "_modules"}
+
+_library_prefixes: tuple[str, ...] = ()
+_excluded_prefixes: tuple[str, ...] = ()
+
+
+def capture_library_state(module_prefixes: tuple[str, ...], *, excluded: tuple[str, ...]) -> None:
+    """Treats the objects of these modules like the user's own. Call it before the first capture."""
+    global _library_prefixes, _excluded_prefixes
+    _library_prefixes, _excluded_prefixes = module_prefixes, excluded
+
+
+def is_captured_library(module: str) -> bool:
+    return module.startswith(_library_prefixes) and not module.startswith(_excluded_prefixes)
 
 
 def state_attributes(value: Any) -> dict[str, Any] | None:
@@ -41,11 +55,13 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
             for name, member in members
             if not name.startswith(("__", "_abc")) and not _is_descriptor(member)
         }
-    if issubclass(value_type, _DATASET_WRAPPERS):
+    if issubclass(value_type, _DATASET_WRAPPERS) and not is_captured_library(defining_module_name(value_type)):
         return {name: vars(value)[name] for name in ("dataset", "datasets", "collate_fn") if name in vars(value)}
     if not can_capture_attributes(value_type):  # type: ignore[arg-type]
         return None
     attributes = dict(vars(value)) if value_type.__dictoffset__ else {}
+    if issubclass(value_type, torch.amp.GradScaler):
+        attributes.pop("_per_optimizer_states", None)  # lasts for one step, and its keys are addresses
     if issubclass(value_type, nn.Module):
         return {name: attributes[name] for name in attributes if name not in _NN_MODULE_INTERNALS}
     return attributes | {name: getattr(value, name) for name in _slot_names(value_type) if hasattr(value, name)}  # type: ignore[arg-type]
@@ -70,12 +86,18 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
 
 @cache
 def can_capture_attributes(value_type: type) -> bool:
-    if is_user_module(defining_module_name(value_type)):
+    if is_user_module(defining_module_name(value_type)) or is_captured_library(defining_module_name(value_type)):
         return True
     is_paceline = defining_module_name(value_type).startswith("paceline.")
     return not is_paceline and (
         issubclass(value_type, _PLAIN_ATTRIBUTE_CLASSES) or dataclasses.is_dataclass(value_type)
     )
+
+
+def can_create_instance(value_type: type) -> bool:
+    """False for most objects of a captured library: they need parts that a snapshot leaves out."""
+    is_library = is_captured_library(defining_module_name(value_type))
+    return can_capture_attributes(value_type) and (not is_library or dataclasses.is_dataclass(value_type))
 
 
 @cache

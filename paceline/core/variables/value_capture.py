@@ -27,7 +27,7 @@ from paceline.core.process.user_traceback import defining_module_name, is_user_m
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES, as_byte_array, is_plain_dense, sampled_checksum
 from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position
-from paceline.core.variables.object_attributes import state_attributes
+from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.pandas_tables import encode_pandas, is_pandas_type, pandas_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state
 from paceline.core.variables.stack_frames import frame_locals, is_user_code
@@ -338,7 +338,9 @@ def qualified_type_name(kind: type) -> str:
 
 @cache
 def _is_container(kind: type) -> bool:
-    return kind in CONTAINER_TYPES or (issubclass(kind, CONTAINER_TYPES) and is_user_module(defining_module_name(kind)))
+    module = defining_module_name(kind)
+    is_followed = is_user_module(module) or is_captured_library(module)
+    return kind in CONTAINER_TYPES or (issubclass(kind, CONTAINER_TYPES) and is_followed)
 
 
 @cache

@@ -14,14 +14,13 @@ from functools import cached_property
 from pathlib import Path as FilePath
 from typing import Any
 
-import msgspec
 import numpy as np
 import torch
 from torch import nn
 
 from paceline.core.variables import value_nodes
 from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
-from paceline.core.variables.object_attributes import can_capture_attributes, set_attribute, state_attributes
+from paceline.core.variables.object_attributes import can_create_instance, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
 from paceline.core.variables.stack_frames import UNSET, VariableScope
@@ -45,6 +44,7 @@ class ValueRestorer:
         self._built_values_by_id: dict[int, Any] = {}
         self._overwritten_ids: set[int] = set()  # ``id`` of each object that was changed in place
         self._current_variable_path: VariablePath = ()
+        self._num_failures = 0
         self.failure_reason_by_path: dict[VariablePath, str] = {}
 
     def restore_value(self, path: VariablePath, value: DescribedValue) -> None:
@@ -53,7 +53,7 @@ class ValueRestorer:
             owner, current = self._resolve_owner_and_value(path)
             if (new := self._build_value(value, current)) is not current:
                 _set_child(owner, path[-1], new)
-        except (LookupError, TypeError, ValueError, AttributeError, RuntimeError, msgspec.DecodeError):
+        except Exception:  # noqa: BLE001  also of the script's own subclass of a container
             self.failure_reason_by_path[path] = MISMATCH_REASON
 
     def record_failure_if_different(self, path: VariablePath, value: DescribedValue, reason: str) -> None:
@@ -73,6 +73,7 @@ class ValueRestorer:
 
     def _record_failure(self, reason: str, current: Any) -> Any:
         self.failure_reason_by_path[self._current_variable_path] = reason
+        self._num_failures += 1
         return current
 
     def _build_value(self, node: DescribedValue, current: Any) -> Any:
@@ -92,9 +93,13 @@ class ValueRestorer:
                     NOT_SAVED_REASON if node.kind == value_nodes.OPAQUE else TOO_LARGE_REASON, current
                 )
             )
-        if node.object_id not in self._built_values_by_id:
-            self._built_values_by_id[node.object_id] = self._build_by_kind(node, current)
-        return self._built_values_by_id[node.object_id]
+        if node.object_id in self._built_values_by_id:
+            return self._built_values_by_id[node.object_id]
+        num_failures, built = self._num_failures, self._build_by_kind(node, current)
+        # After a failure it is this name's present value, which other names must not get.
+        if built is not current or self._num_failures == num_failures:
+            self._built_values_by_id[node.object_id] = built
+        return built
 
     def _build_by_kind(self, node: ValueNode, current: Any) -> Any:
         is_same_type = qualified_type_name(type(current)) == node.type_name
@@ -181,7 +186,7 @@ class ValueRestorer:
         # A wrapped model must not get the values of its copy, as after ``best = model`` before the loop.
         if not is_reusable or self._would_overwrite_model(node, current):
             kind = self._classes_by_name.get(node.type_name)
-            if kind is None or not can_capture_attributes(kind):
+            if kind is None or not can_create_instance(kind):
                 return self._record_failure(NOT_CREATED_REASON, current)
             current = self._new_instance(kind)
         self._overwritten_ids.add(id(current))

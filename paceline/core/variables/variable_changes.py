@@ -60,8 +60,12 @@ class VariablesView:
 class VariableTracker:
     """Compares the script's variables with their initial values. ``new_capture`` is called for each view of them."""
 
-    def __init__(self, new_capture: Callable[[], ValueCapture]) -> None:
-        self._make_value_capture = new_capture
+    def __init__(
+        self,
+        new_capture: Callable[[], ValueCapture],
+        get_scopes: Callable[[], dict[str, VariableScope]] = user_scopes_on_stack,
+    ) -> None:
+        self._make_value_capture, self._get_scopes = new_capture, get_scopes
         self.clear_initial_values()
 
     def clear_initial_values(self) -> None:
@@ -72,7 +76,7 @@ class VariableTracker:
 
     def record_initial_values(self) -> None:
         """Remembers the variables of the functions and modules that are seen for the first time."""
-        scopes = user_scopes_on_stack()
+        scopes = self._get_scopes()
         if not self._seen_scope_names.issuperset(scopes):
             self._imported_module_scopes |= imported_module_scopes(scopes)
             view = self.current_view()
@@ -84,7 +88,7 @@ class VariableTracker:
             )
 
     def current_view(self) -> VariablesView:
-        return VariablesView(self._imported_module_scopes | user_scopes_on_stack(), self._make_value_capture())
+        return VariablesView(self._imported_module_scopes | self._get_scopes(), self._make_value_capture())
 
     def collect_changes(self, view: VariablesView, max_bytes: int) -> list[VariableChange]:
         """Returns all changes. A variable is saved whole or not at all, but for its scalars; the smallest go first."""

@@ -5,6 +5,7 @@ The position tells a restarted worker how many batches it had trained on after t
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import struct
@@ -46,7 +47,8 @@ def split_snapshot_file(data: bytes | memoryview) -> tuple[SnapshotHeader, memor
     if len(data) < _HEADER_STRUCT.size or data[: len(_MAGIC)] != _MAGIC:
         return None
     header, snapshot = SnapshotHeader(*_HEADER_STRUCT.unpack_from(data)[1:]), memoryview(data)[_HEADER_STRUCT.size :]
-    return (header, snapshot) if len(snapshot) == header.size_bytes else None
+    # A writer that was killed in ``append_to_snapshot`` leaves more bytes than the header counts.
+    return (header, snapshot[: header.size_bytes]) if len(snapshot) >= header.size_bytes else None
 
 
 def write_snapshot(path: Path, header: SnapshotHeader, snapshot: bytes | memoryview) -> None:
@@ -63,6 +65,13 @@ def write_snapshot(path: Path, header: SnapshotHeader, snapshot: bytes | memoryv
     with suppress(FileNotFoundError):
         os.unlink(path)  # ext4 writes a file to the disk at once if it is renamed over another
     os.rename(temporary_path, path)
+
+
+def append_to_snapshot(descriptor: int, size_bytes: int, data: bytes | memoryview) -> None:
+    """Extends a snapshot of ``size_bytes`` in its open file, all or nothing. Raises OSError."""
+    if os.pwrite(descriptor, data, _HEADER_STRUCT.size + size_bytes) < len(data):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    os.pwrite(descriptor, struct.pack("<Q", size_bytes + len(data)), len(_MAGIC))
 
 
 def read_snapshot(path: Path) -> tuple[SnapshotHeader, memoryview] | None:

@@ -21,6 +21,7 @@ import torch
 
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.variables.created_directories import DIRECTORY_LIST_FILE
 from paceline.protocol import messages
 
 _MAX_REPORTED_PATHS = 100
@@ -29,7 +30,8 @@ _MAX_REPORTED_PATHS = 100
 def install_file_write_guards(context: ProcessContext) -> None:
     if context.job.worker_limit > 1:
         make_torch_save_atomic()
-        sys.addaudithook(FileWriteTracker(context).on_audit_event)
+        if not context.job.is_ddp_script:  # such a script has always run on several ranks
+            sys.addaudithook(FileWriteTracker(context).on_audit_event)
 
 
 class FileWriteTracker:
@@ -58,6 +60,7 @@ class FileWriteTracker:
         directory = next((f for f in (os.getcwd(), str(self._context.directory)) if path.startswith(f + os.sep)), None)
         if (
             path in self._reported_paths
+            or os.path.basename(path) == DIRECTORY_LIST_FILE
             or directory is None
             or any(p.startswith(".") for p in Path(path).relative_to(directory).parts)
         ):

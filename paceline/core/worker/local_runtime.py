@@ -34,11 +34,13 @@ from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback
 from paceline.core.steps.termination import FinalWeightsWriter, WorkerExit
 from paceline.core.worker.embedding_runtime import EmbeddingRuntime
+from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
 from paceline.errors import format_warning
 from paceline.paces import Async
 from paceline.protocol import messages
+from paceline.protocol.lockstep import RankGoneError
 from paceline.protocol.sync_steps import EXITED
 from paceline.protocol.update_log import LogEntry
 
@@ -76,6 +78,7 @@ class LocalRuntime(RuntimeSteps):
         self.exit_stack = ExitStack()  # what to close when this worker has left the run
         self._scalar_reducer: ScalarReducer | None = None
         self.embedding_calls = EmbeddingRuntime(context, self.dist_optimizers)
+        self.lockstep_calls = LockstepRuntime(self)
         self.checkpointer.embedding_step_by_optimizer = self.embedding_calls.reported_step_by_optimizer
 
     @property
@@ -261,6 +264,18 @@ class LocalRuntime(RuntimeSteps):
         self.progress.primary_optimizer.let_next_step_choose_primary()
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.unblock_peers_while_idle()
+
+    def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
+        try:
+            return super().step_optimizer(index, skip_gradient=skip_gradient)
+        except RankGoneError as error:
+            self.lockstep_calls.stop_without_rank(error)
+
+    def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
+        try:
+            return super().averaged_gradient_norm(index, param_mask, norm_type)
+        except RankGoneError as error:
+            self.lockstep_calls.stop_without_rank(error)
 
     def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
         self.progress.batch_count_at_last_sum = self.progress.num_batches_read

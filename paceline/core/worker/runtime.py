@@ -25,6 +25,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.embedding_runtime import EmbeddingCalls
+from paceline.core.worker.lockstep_runtime import LockstepCalls
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.loop_calls import LoopCalls
@@ -77,6 +78,9 @@ class WorkerRuntime(Protocol):
 
     @property
     def embedding_calls(self) -> EmbeddingCalls: ...
+
+    @property
+    def lockstep_calls(self) -> LockstepCalls: ...
 
     # --- state of the run ---
 

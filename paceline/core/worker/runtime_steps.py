@@ -188,10 +188,11 @@ class RuntimeSteps(WorkerComponents):
         progress, weight = self.progress, self._num_samples_in_gradient(index)
         progress.sample_counter.restart_count(index)
         if is_primary:
-            # Samples count in the metrics even if the script discarded their gradients. Without loaders, the count is
-            # 0.
+            # Samples count in the metrics even if the script discarded their gradients.
             progress.step_metrics.samples += (
-                progress.num_samples - self._samples_at_last_step if self.epoch_tracker.num_loaders else 0
+                progress.num_samples - self._samples_at_last_step
+                if self.epoch_tracker.num_loaders
+                else progress.samples_without_loader
             )
             self._samples_at_last_step = progress.num_samples
             progress.step_metrics.steps += 1

@@ -45,6 +45,8 @@ _PARAMETER_SYNC_CALLS = (
     RpcMethods.end_loop,
     RpcMethods.begin_loop,
     RpcMethods.join_run_unless_replaying,
+    RpcMethods.join_after_replay,
+    RpcMethods.average_local_steps,
     RpcMethods.barrier,
     RpcMethods.broadcast,
     RpcMethods.wrap_loader,

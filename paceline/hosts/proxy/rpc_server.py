@@ -23,6 +23,7 @@ from paceline.core.process import table_scalings
 from paceline.core.process.process_config import encode_job
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.lockstep_runtime import LOCKSTEP_TENSOR_NAME
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.script_errors import explain_failure
 from paceline.errors import ConfigError, PacelineError
@@ -250,6 +251,34 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         send_tensor(
             self._channel.link, VARIABLES_KEY, bytes_to_tensor(self._runtime.stored_variables.load_variables(rank))
         )
+
+    def all_gather(self, call_id: int) -> None:
+        data = self._channel.inbox.take(LOCKSTEP_TENSOR_NAME, torch.uint8).numpy().tobytes()
+        for rank, part in enumerate(self._runtime.lockstep_calls.all_gather(call_id, data)):
+            send_tensor(self._channel.link, f"{LOCKSTEP_TENSOR_NAME}/{rank}", bytes_to_tensor(part))
+
+    def save_history(self, is_appended: bool) -> None:
+        calls, data = self._runtime.lockstep_calls, self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
+        (calls.append_history if is_appended else calls.replace_history)(data.numpy().tobytes())
+
+    def append_history(self, data: bytes) -> None:
+        self._runtime.lockstep_calls.append_history(data)
+
+    def report_batches(self, samples: int, epoch: int) -> None:
+        self._runtime.lockstep_calls.report_batches(samples, epoch)
+
+    def count_pushed_steps(self, index: int) -> int:
+        return self._runtime.lockstep_calls.count_pushed_steps(self._get_optimizer(index).index)
+
+    def count_checkpoint_steps(self) -> list[int] | None:
+        return self._runtime.lockstep_calls.count_checkpoint_steps()
+
+    def join_after_replay(self, has_stepped: bool) -> None:
+        self._runtime.lockstep_calls.join_after_replay(has_stepped)
+
+    def average_local_steps(self, settings: dict[int, bytes]) -> None:
+        self.flush(settings)
+        self._runtime.lockstep_calls.average_local_steps()
 
     def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
         self._runtime.unwrapped_check = UnwrappedCheck(

@@ -43,6 +43,7 @@ from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_param_index
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
 from paceline.hosts.remote.remote_epochs import RemoteBatchSizes, RemoteLoopState
+from paceline.hosts.remote.remote_lockstep import RemoteLockstepCalls
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.remote_store import RemoteStore
 from paceline.hosts.remote.remote_variables import RemoteVariableCalls
@@ -100,6 +101,7 @@ class RemoteRuntime(RpcClient):
         }
         self._server_links = ServerLinks(channel.link, servers) if servers else None
         self.variable_calls = RemoteVariableCalls(self, run_config["restart"])
+        self.lockstep_calls = RemoteLockstepCalls(self)
         self.directory = Path(run_config["directory"])
         self.saved_setup_record = run_config["setup"]
         table_scalings.set_saved_scalings(run_config["scalings"])

@@ -76,6 +76,10 @@ class RpcClient:
         """True if so many reports are queued that they must be sent now, or one message could become too large."""
         return len(self._queued_notifications) > _MAX_QUEUED_NOTIFICATIONS
 
+    @property
+    def _has_unreported_local_steps(self) -> bool:
+        return any(each.is_call_to(Notifications.report_local_step) for each in self._queued_notifications)
+
     def _call_proxy(self, call: RpcCall) -> Any:
         """Sends a call and returns the proxy's answer. Raises the exception that the call has raised in the proxy. Ends
         the process if the run is being stopped, or the coordinator is lost."""
@@ -163,7 +167,14 @@ class RpcClient:
         return None
 
     def _send_request(self, call: RpcCall) -> None:
-        notifications, self._queued_notifications, self._num_unreported_local_steps = self._queued_notifications, [], 0
+        notifications, self._queued_notifications = self._queued_notifications, []
+        if call.is_call_to(RpcMethods.all_gather, RpcMethods.save_history):
+            # Reports of local steps stay queued, as their result would be sent with them: a model's size for each call.
+            appends = [each for each in notifications if each.is_call_to(Notifications.append_history)]
+            self._queued_notifications = [e for e in notifications if not e.is_call_to(Notifications.append_history)]
+            notifications = appends
+        else:
+            self._num_unreported_local_steps = 0
         if call.is_call_to(RpcMethods.end_loop, RpcMethods.claim_batch, RpcMethods.store_batch_gradient) or any(
             notification.is_call_to(Notifications.on_loop_break) for notification in notifications
         ):
@@ -193,7 +204,7 @@ class RpcClient:
         self.loop_state.update_from_status(status)
         self.embedding_calls.merge_recent_steps(status.recent_steps)
         for dist_optimizer, steps in zip(self.dist_optimizers, status.num_local_steps_by_optimizer, strict=False):
-            if dist_optimizer.inner_optimizer is not None and not steps:
+            if dist_optimizer.inner_optimizer is not None and not (steps or self._has_unreported_local_steps):
                 dist_optimizer.inner_optimizer.reset_for_next_sync_period()
         for index, awaited in status.server_wait_by_optimizer.items():
             self._get_optimizer(index).pull_from_servers(awaited)

@@ -93,7 +93,7 @@ class SshCoordinator:
             if isinstance(error, NotBack):
                 error.why = agents.restart_failure_reason or error.why
                 error.fix = "check that machine; --reconnect-timeout S waits longer for it"
-                if config.min_workers > 1:
+                if config.min_workers > 1 and not decode_job(config.encoded_job).is_ddp_script:
                     error.fix += f", --min-workers {config.min_workers - 1} trains on without it"
             raise
         finally:

@@ -23,7 +23,7 @@ def _scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     ("line", "fix"),
     [
         ("--precision bf16 parsing.py", "torch.autocast"),
-        ("--mixed_precision=bf16 plain.py", "torch.autocast"),
+        ("--precision=bf16 plain.py", "torch.autocast"),
         ("--precision bf16 own.py", "paceline run own.py --precision bf16\n"),
         ("--resume parsing.py", "paceline resume\n"),
         ("--resume", "paceline resume\n"),

@@ -1,0 +1,156 @@
+"""What a script written for torchrun needs of the run besides steps: collectives, and storage for its history.
+
+A collective is an all-gather of bytes. Each rank writes its part to one of two files, in turn. Two are enough, since no
+rank can enter call n + 2 before all have stored the result of call n in their histories. docs/design/ddp-scripts.md has
+the reasons.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from functools import cached_property
+from typing import NoReturn, Protocol
+
+from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
+from paceline.core.variables import variable_files
+from paceline.core.worker.runtime_steps import RuntimeSteps
+from paceline.errors import HostError
+from paceline.protocol.lockstep import RankGoneError, check_all_arrived
+from paceline.protocol.sync_steps import Waiting
+
+LOCKSTEP_TENSOR_NAME = "all_gather"  # names the parts of an all-gather on a link
+_SIZE_STRUCT = struct.Struct("=Q")
+
+
+class LockstepCalls(Protocol):
+    def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
+        """Returns each rank's ``data``, and waits for replacements. If a dead process of this rank had entered the
+        call, its data counts. Raises RankGoneError, HostError."""
+
+    def replace_history(self, data: bytes) -> None:
+        """Stores this rank's history, which checkpoints include and ``load_variables`` returns. Raises HostError."""
+
+    def append_history(self, data: bytes) -> None:
+        """Extends the history. It is stored before any later step or collective of this rank counts."""
+
+    def count_pushed_steps(self, index: int) -> int:
+        """Returns how many synchronous steps of a wrapped optimizer have this rank's gradient."""
+
+    def count_checkpoint_steps(self) -> list[int] | None:
+        """Returns each optimizer's synchronous steps in the checkpoint that this process resumes from, if any."""
+
+    def join_after_replay(self, has_stepped: bool) -> None:
+        """Takes part in steps from now on, with the run's parameters. Waits for the dead process's last step.
+        ``has_stepped``: True if the replay has had a step since the last wrapping."""
+
+    def average_local_steps(self) -> None:
+        """Ends the period of ``local:H`` early. All ranks must call it after the same step."""
+
+    def report_batches(self, samples: int, epoch: int) -> None:
+        """Reports the samples and the epoch of the next step, for metrics only."""
+
+
+class LockstepRuntime:
+    """Implements ``LockstepCalls`` where the run's directory is."""
+
+    def __init__(self, runtime: RuntimeSteps) -> None:
+        self._runtime, self._run_state, self._rank = runtime, runtime.context.run_state, runtime.rank
+        self._history_fd, self._history_bytes = -1, 0
+
+    @cached_property
+    def _part_fds(self) -> list[list[int]]:
+        """The files of each rank's parts: for even calls, and for odd ones."""
+        directory = self._runtime.directory / variable_files.VARIABLES_DIRECTORY
+        directory.mkdir(exist_ok=True)
+        flags, ranks = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, range(self._runtime.job.workers)
+        return [[os.open(directory / f"part-{rank}.{parity}", flags, 0o600) for rank in ranks] for parity in (0, 1)]
+
+    def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
+        run_state, arrivals = self._run_state, self._run_state.num_all_gathers
+        try:
+            fds = self._part_fds[call_id % 2]
+            if arrivals[self._rank] <= call_id:
+                _write_part(fds[self._rank], data)
+                arrivals[self._rank] = call_id + 1
+                run_state.notify(self._rank)
+            run_state.wait_until(lambda: check_all_arrived(call_id + 1, arrivals, run_state))
+            return [_read_part(fd) for fd in fds]
+        except RankGoneError as error:
+            self.stop_without_rank(error)
+        except OSError as error:
+            raise self._storage_error(error) from None
+
+    def stop_without_rank(self, error: RankGoneError) -> NoReturn:
+        """Raises ``error``. If the run is being stopped, saves the last step and raises KeyboardInterrupt instead."""
+        if self._run_state.is_interrupted:
+            if self._runtime.has_joined and not self._runtime.finished:
+                self._runtime.termination.stop_after_last_complete_step()
+            raise KeyboardInterrupt
+        if any(self._run_state.permanently_lost):  # the launcher is about to stop the run
+            self._run_state.wait_until(lambda: self._run_state.is_interrupted or Waiting(self._rank, "a rank is lost"))
+            self.stop_without_rank(error)
+        raise error
+
+    def replace_history(self, data: bytes) -> None:
+        path = variable_files.snapshot_path(self._runtime.directory, self._rank)
+        try:
+            header = variable_files.SnapshotHeader(len(data), self._runtime.step_number, 0, 0)
+            variable_files.write_snapshot(path, header, data)
+            if self._history_fd >= 0:
+                os.close(self._history_fd)
+            self._history_fd, self._history_bytes = os.open(path, os.O_WRONLY | os.O_CLOEXEC), len(data)
+        except OSError as error:
+            raise self._storage_error(error) from None
+
+    def append_history(self, data: bytes) -> None:
+        try:
+            variable_files.append_to_snapshot(self._history_fd, self._history_bytes, data)
+        except OSError as error:
+            raise self._storage_error(error) from None
+        self._history_bytes += len(data)
+
+    def _storage_error(self, error: OSError) -> HostError:
+        return HostError(
+            f"worker {self._rank} cannot store its collectives and steps: {error.strerror}",
+            fix=f"make room in {self._runtime.directory}",
+        )
+
+    def count_pushed_steps(self, index: int) -> int:
+        synchronizer = self._runtime.dist_optimizers[index].synchronizer
+        assert isinstance(synchronizer, LockstepSynchronizer)
+        return synchronizer.num_pushed_steps
+
+    def count_checkpoint_steps(self) -> list[int] | None:
+        resumed = self._runtime.fast_forward.resume_checkpoint
+        return None if resumed is None else [counters["number"] for counters in resumed.training_state["exchanges"]]
+
+    def join_after_replay(self, has_stepped: bool) -> None:
+        if has_stepped:
+            self._runtime.progress.primary_optimizer.keep_primary()
+        self._runtime.join_run_unless_replaying()
+        self._runtime.fast_forward.restore_if_pending()
+        self._runtime.fast_forward.clear_restore_callback()
+
+    def average_local_steps(self) -> None:
+        try:
+            self._runtime.local_step_flusher.flush_local_steps()
+        except RankGoneError as error:
+            self.stop_without_rank(error)
+
+    def report_batches(self, samples: int, epoch: int) -> None:
+        self._runtime.progress.samples_without_loader, self._runtime.progress.epoch = samples, epoch
+
+
+def _write_part(fd: int, data: bytes) -> None:
+    remaining, offset = memoryview(_SIZE_STRUCT.pack(len(data)) + data), 0
+    while remaining:
+        written = os.pwrite(fd, remaining, offset)
+        remaining, offset = remaining[written:], offset + written
+
+
+def _read_part(fd: int) -> bytes:
+    (size,), data = _SIZE_STRUCT.unpack(os.pread(fd, _SIZE_STRUCT.size, 0)), b""
+    while len(data) < size and (chunk := os.pread(fd, size - len(data), _SIZE_STRUCT.size + len(data))):
+        data += chunk
+    return data

@@ -1,0 +1,1 @@
+"""Runs scripts that are written for torchrun unchanged, and replays them (docs/design/ddp-scripts.md)."""

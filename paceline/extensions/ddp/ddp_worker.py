@@ -1,0 +1,342 @@
+"""The worker of a script that is written for torchrun: wraps its optimizers, and records or replays each of its steps.
+
+DistributedDataParallel.forward --> backward --> optimizer.step --> ReplayLog --> the run's synchronous step
+                                                      '--> ScriptSnapshotter, as often as the time budget allows
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from torch import Tensor, nn, optim
+
+from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
+from paceline.core.data.sample_count import count_samples
+from paceline.core.epochs.epoch_hashes import params_fingerprint
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.params.optimizers import inner_optimizers, parameter_set
+from paceline.core.variables.restore_report import RestoreReport
+from paceline.core.variables.saved_variables import SnapshotTimeBudget
+from paceline.core.variables.script_files import ScriptFileTracker
+from paceline.core.worker.runtime import WorkerRuntime
+from paceline.core.worker.worker import Worker
+from paceline.errors import ConfigError, format_names, format_warning
+from paceline.extensions.ddp.loader_positions import LoaderTracker
+from paceline.extensions.ddp.refusals import refuse
+from paceline.extensions.ddp.replay_log import ReplayLog
+from paceline.extensions.ddp.replayed_files import NewFileHider, RepeatedLineRemover
+from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter
+from paceline.extensions.ddp.torch_hooks import EvaluationDetector, live_optimizers
+
+MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # of one tensor that a model returns
+_SLOW_REPLAY_S = 60.0
+_FLOAT_STRUCT = struct.Struct("<d")
+
+WrapOptimizerFn = Callable[[optim.Optimizer, Worker, Sequence[nn.Module]], object]
+
+
+class DdpWorker(Worker):
+    def __init__(self, runtime: WorkerRuntime, files: ScriptFileTracker, wrap_optimizer: WrapOptimizerFn) -> None:
+        super().__init__(runtime)
+        self._files, self._wrap_optimizer, self._lockstep = files, wrap_optimizer, runtime.lockstep_calls
+        self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
+        runtime.script_state.is_restored_by_replay = True
+        self.log, self.models = ReplayLog(runtime), list[nn.Module]()
+        self.is_exact = self.job.pace.averages_gradients
+        self.has_true_outputs = self.is_exact  # True while a replay would get all outputs from the history
+        self.shared_param_ids = set[int]()  # of the parameters that DistributedDataParallel would average
+        self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
+        self._evaluations = EvaluationDetector(self.models)
+        self._snapshotter = ScriptSnapshotter(
+            self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20
+        )
+        self._budget, self._restore_report = SnapshotTimeBudget(), RestoreReport()
+        self._registration_by_index: dict[int, int] = {}
+        self._sync_step_by_index: dict[int, int] = {}
+        self._first_local_step_by_index: dict[int, int] = {}  # the first step of each optimizer's latest period
+        self._num_registrations, self._must_snapshot = 0, True
+        self._snapshot_cost_s, self._last_step_s, self._restored_step = 0.0, time.monotonic(), 0
+        self._first_step: tuple[int, float] | None = None  # number and time of this process's first step
+        self._samples, self._syncs_gradients = 0, True
+        self._loss: Tensor | None = None
+        self._has_replayed_gradients = self._has_replayed_evaluation = self._has_warned_of_slow_replay = False
+        self._file_hider = NewFileHider(self.log.training_start_s) if self.log.has_steps_to_replay else None
+        self._start_s = time.time()
+        self._line_remover: RepeatedLineRemover | None = None
+        if self.log.is_replaying:
+            protection = files.start_write_protection(None)
+            protection.is_active = protection.is_replaying = lambda: self.log.has_steps_to_replay
+        self._end_replay_if_complete(has_stepped=False)
+
+    # --- models and optimizers ---
+
+    def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
+        """Gives the model rank 0's values, as ``DistributedDataParallel`` does. A collective."""
+        if not self.models:
+            fingerprint = b"%d" % params_fingerprint(list(model.parameters()))
+            if (
+                self.log.remember("DistributedDataParallel", lambda: fingerprint) != fingerprint
+                and self.log.has_steps_to_replay
+            ):
+                raise _other_initial_weights_error(self.rank)
+        self._num_registrations += 1
+        tensors = [*model.named_parameters(), *(model.named_buffers() if sync_buffers else ())]
+        # Trained values are the same on all ranks, but not in a replay.
+        if new := [
+            (name, tensor)
+            for name, tensor in tensors
+            if model not in self.models and id(tensor) not in self.shared_param_ids
+        ]:
+            self.average_local_steps()
+            self.log.flush()
+            # In a replay, a later model may be a copy of newer weights. A snapshot or its optimizer corrects these.
+            with suppress(*[ConfigError] * (bool(self.models) and self.log.has_steps_to_replay)):
+                self.runtime.broadcast(new)
+        if model not in self.models:
+            self.models.append(model)
+        self.runtime.script_state.models = list(self.models)
+        self.shared_param_ids.update(map(id, model.parameters()))
+
+    def wrap_new_optimizers(self) -> None:
+        """Wraps the optimizers of the models in DistributedDataParallel; with one worker, all. A collective."""
+        for optimizer in live_optimizers.unwrapped():
+            parameters = [parameter for parameter in parameter_set(optimizer) if parameter.requires_grad]
+            num_shared = sum(id(parameter) in self.shared_param_ids for parameter in parameters)
+            if inner_optimizers(optimizer) != [optimizer] or not (num_shared or (parameters and self.job.workers == 1)):
+                continue
+            if 0 < num_shared < len(parameters) and self.rank == 0:
+                self.runtime.show_notice(_PARTLY_SHARED_WARNING)
+            live_optimizers.mark_wrapped(optimizer)
+            self.has_true_outputs &= bool(num_shared)
+            self.average_local_steps()
+            self.log.flush()
+            self._wrap_optimizer(optimizer, self, self.models)
+            for outer in live_optimizers.outer_optimizers(optimizer):
+                if hasattr(outer, "_optimizer_original_step_method"):  # accelerate has stored the old ``step``
+                    outer.__setstate__({})
+
+    def register_optimizer(
+        self,
+        optimizer: optim.Optimizer,
+        names: dict[int, str],
+        sparse_param_ids: set[int],
+        *,
+        replaces: int | None = None,
+    ) -> DistOptimizerBase:
+        with live_optimizers.ignore_new():
+            dist_optimizer = super().register_optimizer(optimizer, names, sparse_param_ids, replaces=replaces)
+        index = len(self.dist_optimizers) - 1 if replaces is None else replaces
+        self._registration_by_index[index] = self.log.register_optimizer(index)
+        self._num_registrations, self._must_snapshot = self._num_registrations + 1, True
+        self._end_replay_if_complete(has_stepped=False)
+        return dist_optimizer
+
+    def check_unwrapped_step(self, optimizer: optim.Optimizer) -> None:
+        """Raises ConfigError unless the optimizer has parameters of its own rank beside a shared model."""
+        if not self.shared_param_ids.isdisjoint(map(id, parameter_set(optimizer))) or self.job.workers == 1:
+            why = "paceline takes over an optimizer in the forward or backward pass before its first step"
+            refuse("an optimizer's first step with a closure, or without a backward pass", why=why)
+        if not self.models:
+            why = "paceline averages, saves and restores only the weights of models in DistributedDataParallel"
+            refuse("optimizer.step() without DistributedDataParallel", why=why)
+
+    # --- forward and backward ---
+
+    def before_training_forward(self, inputs: Any, *, syncs_gradients: bool) -> None:
+        self.wrap_new_optimizers()
+        self._evaluations.pause()
+        self._syncs_gradients = syncs_gradients
+        with suppress(ConfigError):
+            self._samples += count_samples(inputs)
+
+    def remember_outputs(self, outputs: list[Tensor]) -> None:
+        max_bytes = MAX_RECORDED_OUTPUT_BYTES if self.is_exact else 16
+        small = [output for output in outputs if output.nbytes <= max_bytes]
+        self.has_true_outputs &= len(small) == len(outputs)
+        self.log.remember_tensors(small)
+
+    def before_backward(self, loss: Tensor, scale: float) -> None:
+        """``scale``: the factor that a GradScaler has applied."""
+        self.wrap_new_optimizers()
+        self._has_replayed_gradients = self.log.is_replaying
+        if loss.numel() == 1 and self.dist_optimizers:
+            self.log.remember_tensors([loss])
+            self._loss = (0 if self._loss is None else self._loss) + loss.detach() / scale
+
+    def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
+        norm = 0.0
+        if not self.log.is_replaying:  # even if the history has the norm: the run counts each rank's requests
+            self.log.flush()
+            norm = super().averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
+        result: float = _FLOAT_STRUCT.unpack(self.log.remember("clip_grad_norm_", lambda: _FLOAT_STRUCT.pack(norm)))[0]
+        return result
+
+    def record_clip_coef(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
+        if not self.log.is_replaying:
+            super().record_clip_coef(dist_optimizer, clip_coef)
+
+    # --- steps ---
+
+    def step_optimizer(self, index: int, *, skip_gradient: bool = False) -> bool:
+        if not self._syncs_gradients:
+            refuse(
+                "optimizer.step() after a backward pass within no_sync",
+                fix="paceline run --pace local:8 ..., without no_sync",
+            )
+        if self.runtime.finished:
+            raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
+        self._stop_hiding_files()
+        self._loaders.count_epoch_at_step()
+        samples, loss, self._samples, self._loss = self._samples, self._loss, 0, None
+        try:
+            if self.log.is_replaying:
+                self._replay_step(index)
+                return False
+            self._record_step(index, skip_gradient=skip_gradient)
+            self._lockstep.report_batches(samples, self._loaders.epoch)
+            if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
+                self.runtime.log(float(loss), {})
+            return super().step_optimizer(index, skip_gradient=skip_gradient)
+        finally:
+            self._evaluations.resume()
+            self._last_step_s = time.monotonic()
+
+    def _record_step(self, index: int, *, skip_gradient: bool) -> None:
+        if self._has_replayed_gradients:
+            self._has_replayed_gradients = False
+            reason = "it shares a backward pass with the step before, and was computed again with newer weights"
+            self._restore_report.add_unrestored([f"the gradient of step {self.log.num_steps + 1}"], reason)
+        self._files.logs.flush()
+        number, inner = self.log.num_steps + 1, self.dist_optimizers[index].inner_optimizer
+        self._first_step = self._first_step or (number, time.monotonic())
+        if inner is None or not inner.steps_since_sync:
+            self._sync_step_by_index[index] = self._sync_step_by_index.get(index, 0) + 1
+            self._first_local_step_by_index[index] = number
+        start_s = time.thread_time()
+        # A replay must not skip the sharing of a model or an optimizer. After an overflow, a GradScaler acts otherwise.
+        step_kind = self._num_registrations, index, skip_gradient
+        snapshot = self._snapshotter.take(self.log.num_calls, step_kind) if self._is_snapshot_due(number) else None
+        self.log.record_step(index, self._registration_by_index[index], self._sync_step_by_index[index], snapshot)
+        if snapshot is None:
+            self.log.flush()
+            return
+        self._clean_up_after_restart()
+        unsynced = (
+            self._first_local_step_by_index[other]
+            for other, each in enumerate(self.dist_optimizers)
+            if each.inner_optimizer is not None and each.inner_optimizer.steps_since_sync
+        )
+        self._warn_if_replay_is_slow(self.log.compact(min(unsynced, default=number) - 1))
+        self._snapshot_cost_s, self._must_snapshot = time.thread_time() - start_s, False
+        self._budget.record_snapshot_cost(self._snapshot_cost_s, number)
+
+    def _is_snapshot_due(self, number: int) -> bool:
+        """An evaluation or a save cannot be replayed with newer weights, so a snapshot follows it."""
+        is_affordable = self._budget.has_budget_left or time.monotonic() - self._last_step_s > self._snapshot_cost_s
+        return (
+            self._must_snapshot
+            or (self._evaluations.has_evaluated and is_affordable)
+            or (self._budget.may_be_due and self._budget.is_due(number))
+        )
+
+    def _warn_if_replay_is_slow(self, num_repeated_steps: int) -> None:
+        assert self._first_step is not None
+        first_number, first_s = self._first_step
+        step_s = (time.monotonic() - first_s) / max(self.log.num_steps - first_number, 1)
+        if (
+            num_repeated_steps * step_s > _SLOW_REPLAY_S
+            and num_repeated_steps > 100
+            and not self._has_warned_of_slow_replay
+        ):
+            self._has_warned_of_slow_replay = True
+            names = format_names(self._snapshotter.unsaved_names)
+            text = format_warning(
+                f"after a failure or a resume, worker {self.rank} would compute {num_repeated_steps:,} steps again",
+                why=f"its snapshots cannot hold {names}"
+                if names
+                else "its loops, loaders or models change as it trains",
+            )
+            self.runtime.show_notice(text)
+
+    def average_local_steps(self) -> None:
+        if any(each.inner_optimizer and each.inner_optimizer.steps_since_sync for each in self.dist_optimizers):
+            self._lockstep.average_local_steps()
+
+    # --- replay ---
+
+    def _replay_step(self, index: int) -> None:
+        self._has_replayed_evaluation |= self._evaluations.has_evaluated
+        steps = self.log.replay_step(index)
+        for step in steps:
+            self._sync_step_by_index[step.optimizer_index] = step.sync_step
+        if (snapshot := steps[-1].snapshot) is not None:
+            self._snapshotter.pass_snapshot()
+            if snapshot.state:
+                self._restore_report, self._restored_step = RestoreReport(), self.log.num_steps
+                self._has_replayed_evaluation = False
+                self._snapshotter.restore(snapshot.state, self._restore_report, skips=len(steps) > 1)
+        if not self.log.has_steps_to_replay and (count := self.log.num_steps - self._restored_step):
+            is_exact = self.has_true_outputs and not self._has_replayed_evaluation
+            names = self._snapshotter.names_changed_since_restore(count, had_true_outputs=is_exact)
+            reason = f"the last {count} steps before the interruption were computed again, with newer weights"
+            self._restore_report.add_unrestored(names, reason, suggests_keep=False)
+        self._end_replay_if_complete(has_stepped=True)
+
+    def _stop_hiding_files(self) -> None:
+        if self._file_hider is not None:
+            self._file_hider.stop()
+
+    def _end_replay_if_complete(self, *, has_stepped: bool) -> None:
+        if not self.log.is_replaying or self.log.has_steps_to_replay:
+            return
+        self._stop_hiding_files()
+        self.log.end_replay()
+        gradients = [(parameter, parameter.grad) for each in self.dist_optimizers for parameter in each.parameters]
+        self._lockstep.join_after_replay(has_stepped)
+        for parameter, gradient in gradients:  # another optimizer may step with them
+            parameter.grad = gradient
+        for index in self._registration_by_index:
+            self._sync_step_by_index[index] = self._lockstep.count_pushed_steps(index)
+        if self._files.write_protection is not None:
+            self._files.write_protection.update_and_check_active()
+        self._line_remover, self._must_snapshot = RepeatedLineRemover(self._files, self.log.last_step_s), True
+
+    def _clean_up_after_restart(self) -> None:
+        """Called with each snapshot, which includes the first step after a replay, and at the script's end."""
+        if self._line_remover is not None:
+            self._line_remover.remove_lines()
+        if text := self._restore_report.pop_warning(f"the script of worker {self.rank}"):
+            self.runtime.show_notice(text)
+
+    def is_from_uncounted_steps(self, path: str) -> bool:
+        """True for a file that an earlier process wrote after the last step that counts."""
+        try:
+            return 0 < self.log.last_step_s <= os.path.getmtime(path) < self._start_s
+        except OSError:
+            return False
+
+    def finish_script(self) -> None:
+        """Called when the script has ended without an error. Raises ConfigError if it has skipped recorded steps."""
+        if self.log.has_steps_to_replay:
+            raise self.log.divergence_error("optimizer.step", "its end")
+        self._clean_up_after_restart()
+        self.log.flush()
+
+
+_PARTLY_SHARED_WARNING = format_warning(
+    "an optimizer also trains parameters outside DistributedDataParallel, whose gradients are averaged too",
+    why="under torchrun, each rank would train its own copy of these",
+)
+
+
+def _other_initial_weights_error(rank: int) -> ConfigError:
+    return ConfigError(
+        f"the restarted script of worker {rank} begins with other weights than the first time",
+        why="it has probably loaded a checkpoint that this run has written since",
+        fix="start a new run; if the script loads a checkpoint, give it one whose name it does not write to",
+    )

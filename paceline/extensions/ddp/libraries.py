@@ -1,0 +1,249 @@
+"""Adapts Accelerate, Hugging Face's Trainer and Lightning when the script imports them, and refuses what cannot work.
+
+Checked against accelerate 1.16, transformers 5.27, TRL 1.20 and Lightning 2.6.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from importlib import import_module
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any, Protocol
+
+import torch
+
+from paceline.core.variables import value_nodes
+from paceline.core.variables.object_attributes import capture_library_state
+from paceline.core.variables.value_nodes import ValueNode
+from paceline.extensions.ddp.refusals import refuse, refusing_function
+from paceline.extensions.ddp.replay_log import ReplayLog
+
+_LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+_FABRIC_PACKAGES = ("lightning.fabric", "lightning_fabric")
+# Snapshots hold the objects and running functions of these modules like the script's own: they count steps and epochs,
+# keep the best score, and read ahead.
+_STATEFUL_MODULES = (
+    "torch.optim.lr_scheduler",
+    *(f"accelerate.{name}" for name in ("accelerator", "data_loader", "scheduler")),
+    "transformers.trainer",
+    "transformers.optimization",
+    "trl.trainer",
+    *(
+        f"{package}.{name}"
+        for package in _LIGHTNING_PACKAGES
+        for name in ("trainer", "loops", "callbacks", "loggers.csv_logs", "utilities.combined_loader")
+    ),
+    *(f"{package}.{name}" for package in _FABRIC_PACKAGES for name in ("loggers.csv_logs", "wrappers")),
+)
+_PROGRESS_BAR_MODULES = tuple(f"{package}.callbacks.progress" for package in _LIGHTNING_PACKAGES)
+# The other objects of these packages hold no state of training. A restarted script makes its own.
+_MACHINERY_PACKAGES = (
+    *("accelerate.", "transformers.", "trl.", "lightning", "pytorch_lightning.", "datasets.", "tokenizers.", "fsspec."),
+    *("torch.distributed.", "torch.utils.data.", "torch.amp.", "torch.autograd.", "functools.", "weakref."),
+)
+
+
+class LibraryHooks(Protocol):
+    log: ReplayLog
+    has_true_outputs: bool
+
+    def wrap_new_optimizers(self) -> None: ...
+
+    def average_local_steps(self) -> None: ...
+
+    def is_from_uncounted_steps(self, path: str) -> bool: ...
+
+
+def is_library_machinery(value: ValueNode) -> bool:
+    """True for a changed value that a snapshot may leave out."""
+    if value.type_name == "builtins.method" and value.items and isinstance(owner := value.items[0], ValueNode):
+        return owner.type_name.startswith(_MACHINERY_PACKAGES)
+    return value.kind == value_nodes.OPAQUE and value.type_name.startswith(_MACHINERY_PACKAGES)
+
+
+def adapt_libraries(hooks: LibraryHooks) -> None:
+    capture_library_state(_STATEFUL_MODULES, excluded=_PROGRESS_BAR_MODULES)
+    torch.multiprocessing.spawn = torch.multiprocessing.start_processes = _refuse_spawn  # type: ignore[attr-defined]
+    adapters: dict[str, Callable[[Any], None]] = {
+        "torch.distributed.fsdp": _refuse_fsdp,
+        "torch.distributed.optim": _refuse_zero,
+        "deepspeed": lambda module: setattr(module, "initialize", refusing_function("DeepSpeed")),
+        "accelerate.accelerator": _adapt_accelerator,
+        "transformers.training_args": _adapt_training_arguments,
+        "transformers.trainer": partial(_adapt_trainer, hooks),
+        **{package: partial(_adapt_lightning, hooks) for package in _LIGHTNING_PACKAGES},
+        **{package: partial(_adapt_fabric, hooks) for package in _FABRIC_PACKAGES},
+    }
+    for name in adapters.keys() & sys.modules.keys():
+        adapters.pop(name)(sys.modules[name])
+    sys.meta_path.insert(0, _AfterImportFinder(adapters))
+
+
+class _AfterImportFinder(MetaPathFinder):
+    def __init__(self, callbacks: dict[str, Callable[[Any], None]]) -> None:
+        self._callbacks, self._is_searching = callbacks, False
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in self._callbacks or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_adapt(module: ModuleType) -> None:
+                execute(module)
+                self._callbacks[name](module)
+
+            spec.loader.exec_module = execute_and_adapt  # type: ignore[method-assign]
+        return spec
+
+
+def _call_before(owner: type, name: str, callback: Callable[[Any, dict[str, Any]], None]) -> None:
+    """Makes a method first call ``callback`` with its object and its keyword arguments, which that may change."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(self, kwargs)
+        return original(self, *args, **kwargs)
+
+    setattr(owner, name, method)
+
+
+# --- torch ---
+
+
+def _refuse_spawn(*_: Any, **__: Any) -> None:
+    why = "the script starts its ranks itself, so each worker would start them again"
+    refuse("torch.multiprocessing.spawn", why=why, fix=f"python {sys.argv[0]}; or rewrite it for torchrun")
+
+
+def _refuse_fsdp(module: Any) -> None:
+    module.FullyShardedDataParallel.__init__ = refusing_function("FSDP")
+    if hasattr(module, "fully_shard"):
+        module.fully_shard = wraps(module.fully_shard)(refusing_function("FSDP (fully_shard)"))
+
+
+def _refuse_zero(module: Any) -> None:
+    module.ZeroRedundancyOptimizer.__init__ = refusing_function("ZeroRedundancyOptimizer")
+
+
+# --- Hugging Face ---
+
+
+def _adapt_accelerator(module: Any) -> None:
+    def check(_: Any, options: dict[str, Any]) -> None:
+        for name, prefix in (("DeepSpeed", "deepspeed"), ("FSDP", "fsdp"), ("Megatron-LM", "megatron_lm")):
+            is_chosen = os.environ.get(f"ACCELERATE_USE_{prefix.upper()}", "").lower() == "true"
+            if is_chosen or options.get(f"{prefix}_plugin"):
+                refuse(name)
+
+    _call_before(module.Accelerator, "__init__", check)
+
+
+def _adapt_training_arguments(module: Any) -> None:
+    def check(arguments: Any, _: Any) -> None:
+        if arguments.deepspeed or arguments.fsdp:
+            refuse("DeepSpeed" if arguments.deepspeed else "FSDP")
+        arguments.use_cpu = arguments.use_cpu or not torch.accelerator.is_available()  # else it trains without DDP
+
+    _call_before(module.TrainingArguments, "__post_init__", check)
+
+
+def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
+    class AverageLocalStepsCallback(module.TrainerCallback):  # type: ignore[misc]
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if control.should_evaluate or control.should_save or control.should_training_stop:
+                hooks.average_local_steps()
+
+        def on_epoch_end(self, *_: Any, **__: Any) -> None:
+            hooks.average_local_steps()
+
+    module.DEFAULT_CALLBACKS.append(AverageLocalStepsCallback)
+
+
+# --- Lightning ---
+
+
+def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
+    strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
+    _call_before(package.Trainer, "__init__", partial(_choose_ddp, strategy))
+
+    def on_train_start(*_: Any) -> None:
+        hooks.wrap_new_optimizers()  # the first forward pass comes too late: it runs within ``optimizer.step``
+        hooks.has_true_outputs = False  # ``training_step`` uses the outputs of its layers
+
+    _call_before(strategy, "on_train_start", on_train_start)
+    for name in ("on_validation_start", "on_train_end"):
+        _call_before(strategy, name, lambda *_: hooks.average_local_steps())
+    _remember_log_versions(hooks, package)
+    original_log = package.LightningModule.log
+
+    @wraps(original_log)
+    def log(self: Any, name: str, value: Any, *args: Any, **kwargs: Any) -> None:
+        if torch.is_grad_enabled() and isinstance(value, torch.Tensor | float):
+            value = torch.as_tensor(value).detach().clone()
+            hooks.log.remember_tensors([value])
+        original_log(self, name, value, *args, **kwargs)
+
+    checkpointer = import_module(f"{package.__name__}.callbacks").ModelCheckpoint
+    original_exists = checkpointer.file_exists
+
+    @wraps(original_exists)
+    def file_exists(self: Any, filepath: str, trainer: Any) -> bool:
+        """Lets a resumed run overwrite the checkpoints that it repeats, where Lightning would add "-v1"."""
+        exists = original_exists(self, filepath, trainer)
+        return bool(exists and not trainer.strategy.broadcast(hooks.is_from_uncounted_steps(filepath)))
+
+    package.LightningModule.log, checkpointer.file_exists = log, file_exists
+
+
+def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
+    strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
+    _call_before(package.Fabric, "__init__", partial(_choose_ddp, strategy))
+    _remember_log_versions(hooks, package)
+
+
+def _choose_ddp(strategy_class: type, _: Any, options: dict[str, Any]) -> None:
+    """Sets the strategy and the devices of a ``Trainer`` or ``Fabric`` to what the run has."""
+    strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
+    size, local_size = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
+    if isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
+        options["strategy"] = "ddp"
+    elif not isinstance(strategy, strategy_class) or getattr(strategy, "_start_method", "popen") != "popen":
+        refuse(f"Lightning's strategy {strategy if isinstance(strategy, str) else type(strategy).__name__}")
+    if devices in ("auto", -1, "-1", None):
+        is_uniform = torch.accelerator.is_available() and size % local_size == 0
+        options.update(devices=local_size if is_uniform else size, num_nodes=size // local_size if is_uniform else 1)
+        return
+    count = devices if isinstance(devices, int) else int(devices) if str(devices).isdecimal() else len(devices)
+    if not isinstance(devices, str) or devices.isdecimal():
+        count *= options.get("num_nodes", 1)
+        if count != size:
+            refuse(
+                f"{count} devices with {size} workers",
+                why="each device is a worker",
+                fix=f"paceline run --workers {count} ...",
+            )
+
+
+def _remember_log_versions(hooks: LibraryHooks, package: Any) -> None:
+    """Keeps a restarted script in its directory ``version_N``."""
+    loggers = import_module(f"{package.__name__}.loggers")
+    for logger in (getattr(loggers, name) for name in ("CSVLogger", "TensorBoardLogger")):
+        if original := vars(logger).get("_get_next_version"):
+
+            def next_version(self: Any, original: Callable[[Any], int] = original) -> int:
+                return int(hooks.log.remember("a logger's version", lambda: b"%d" % original(self)))
+
+            logger._get_next_version = next_version

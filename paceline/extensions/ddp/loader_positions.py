@@ -1,0 +1,202 @@
+"""Tracks the script's iterations over DataLoaders, and moves them to a saved position in a later epoch.
+
+An epoch's order follows from the random generators and the samplers' settings when the sampler began. So these are
+saved, and the batches before the position are skipped by their indices, without loading them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import weakref
+import zlib
+from collections.abc import Callable, Iterator
+from functools import wraps
+from typing import Any
+
+import msgspec
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from paceline.core.variables.checksums import sampled_checksum
+from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
+
+_END = object()  # in place of a batch, after the last one
+
+
+class SamplerState(msgspec.Struct, array_like=True, frozen=True):
+    numbers: list[dict[str, int]]  # the integer attributes of each sampler, such as ``epoch``
+    rng_states: list[bytes]  # the global generators, then the samplers' own
+
+
+class LoaderPosition(msgspec.Struct, array_like=True):
+    at_iter: SamplerState | None = None
+    at_first_index: SamplerState | None = None
+    order_checksum: int = 0  # of the first batch's indices; for a stream, of that batch
+    num_batches: int = 0
+    is_exhausted: bool = False
+
+
+class TrackedIndices:
+    """Stands in for a loader's sampler of indices, and fills in ``position``. With a ``target``, begins there."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._sampler, self._owners = loader._index_sampler, _sampler_chain(loader)
+        self._loader_generator = loader.generator
+        self.position = LoaderPosition()
+        self.target: LoaderPosition | None = None
+        self.num_skipped = 0
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Iterator[Any]:
+        self.position.at_iter = self._synchronize(None if self.target is None else self.target.at_iter)
+        return self._yield_indices(iter(self._sampler), self.position, self.target, self.num_skipped)
+
+    def _yield_indices(
+        self, indices: Iterator[Any], position: LoaderPosition, target: LoaderPosition | None, num_skipped: int
+    ) -> Iterator[Any]:
+        position.at_first_index = self._synchronize(None if target is None else target.at_first_index)
+        first = list(itertools.islice(indices, 1))
+        position.order_checksum = zlib.crc32(repr(first).encode())
+        yield from itertools.islice(itertools.chain(first, indices), num_skipped, None)
+
+    def _synchronize(self, state: SamplerState | None) -> SamplerState:
+        """Loads ``state``, or returns the present one if that is None."""
+        values = (self._loader_generator, *(value for owner in self._owners for value in vars(owner).values()))
+        own = [value for value in values if isinstance(value, RNG_TYPES)]
+        if state is None:
+            numbers = [_integer_attributes(owner) for owner in self._owners]
+            return SamplerState(numbers, [get_rng_state(generator) for generator in (*global_rngs()[:3], *own)])
+        for owner, saved in zip(self._owners, state.numbers, strict=False):
+            vars(owner).update({name: saved[name] for name in saved if name in vars(owner)})
+            if "epoch" in saved and hasattr(owner, "set_epoch"):  # it may pass the epoch on, or keep it in a tensor
+                owner.set_epoch(saved["epoch"])
+        for generator, rng_state in zip((*global_rngs()[:3], *own), state.rng_states, strict=False):
+            set_rng_state(generator, rng_state)
+        return state
+
+
+def _integer_attributes(owner: Any) -> dict[str, int]:
+    attributes = vars(owner) | {"epoch": getattr(owner, "epoch", None)}
+    return {name: value for name, value in attributes.items() if type(value) is int}
+
+
+def _sampler_chain(loader: DataLoader[Any]) -> list[Any]:
+    """Returns the loader's samplers with those that they wrap, and its data set if that has epochs."""
+    chain, pending = list[Any](), [loader._index_sampler, *[loader.dataset] * hasattr(loader.dataset, "set_epoch")]
+    while pending:
+        owner = pending.pop()
+        if hasattr(owner, "__dict__") and not any(owner is seen for seen in chain):
+            chain.append(owner)
+            pending += [vars(owner)[name] for name in ("sampler", "batch_sampler") if name in vars(owner)]
+    return chain
+
+
+class TrackedBatches:
+    """What ``iter(loader)`` returns: torch's iterator, with its position."""
+
+    def __init__(self, loader: DataLoader[Any], tracker: LoaderTracker) -> None:
+        self.loader, self._tracker = loader, tracker
+        self._steps_at_start = tracker.get_num_steps()
+        self._open(None, 0)
+
+    def _open(self, target: LoaderPosition | None, num_skipped: int) -> None:
+        loader, name = self.loader, "batch_sampler" if self.loader._auto_collation else "sampler"
+        indices = getattr(loader._iterator, "_index_sampler", None)  # persistent workers keep their iterator
+        indices = indices if isinstance(indices, TrackedIndices) else TrackedIndices(loader)
+        indices.target, indices.num_skipped = target, num_skipped
+        indices.position = self.position = LoaderPosition(num_batches=num_skipped)
+        original, vars(loader)[name] = vars(loader)[name], indices
+        try:
+            self._batches = self._tracker.original_iter(loader)
+        finally:
+            vars(loader)[name] = original
+
+    def move_to(self, target: LoaderPosition) -> bool:
+        """Returns False if the epoch now has another order than when ``target`` was saved."""
+        is_stream = isinstance(self.loader.dataset, IterableDataset)
+        self._open(target, 0 if is_stream else max(target.num_batches - 1, 0))
+        count = target.num_batches - self.position.num_batches + target.is_exhausted
+        for _ in range(count):
+            self._fetch()
+        return not count or self.position.order_checksum == target.order_checksum
+
+    def _fetch(self) -> Any:
+        batch, position = next(self._batches, _END), self.position
+        position.is_exhausted = batch is _END
+        position.num_batches += batch is not _END
+        if position.num_batches == 1 and batch is not _END and isinstance(self.loader.dataset, IterableDataset):
+            position.order_checksum = sampled_checksum(batch)
+        return batch
+
+    def __iter__(self) -> TrackedBatches:
+        return self
+
+    def __next__(self) -> Any:
+        if (batch := self._fetch()) is _END:
+            if self._tracker.get_num_steps() > self._steps_at_start:
+                self._tracker.after_training_epoch()
+            raise StopIteration
+        if torch.is_grad_enabled():
+            self._tracker.record_training_batch(self)
+        return batch
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_batches"), name)
+
+
+class LoaderTracker:
+    """Patches ``DataLoader.__iter__``. A loader's ID is the number of steps before its first batch, and a count."""
+
+    def __init__(self, get_num_steps: Callable[[], int], after_training_epoch: Callable[[], None]) -> None:
+        self.get_num_steps, self.after_training_epoch = get_num_steps, after_training_epoch
+        self.original_iter = DataLoader.__iter__
+        self._id_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], tuple[int, int]]()
+        self._all_loaders, self._latest_id = weakref.WeakSet[DataLoader[Any]](), (0, 0)
+        self._batches_by_id = weakref.WeakValueDictionary[tuple[int, int], TrackedBatches]()
+        self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
+        self._latest_batches: Callable[[], TrackedBatches | None] = lambda: None
+        self.epoch, self.is_read_by_thread = 0, False
+
+        @wraps(DataLoader.__iter__)
+        def iterate(loader: DataLoader[Any]) -> TrackedBatches:
+            batches = TrackedBatches(loader, self)
+            if loader in self._id_by_loader:
+                self._batches_by_id[self._id_by_loader[loader]] = batches
+            return batches
+
+        @wraps(original_init := DataLoader.__init__)
+        def init(loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
+            original_init(loader, *args, **kwargs)
+            self._all_loaders.add(loader)
+
+        DataLoader.__iter__, DataLoader.__init__ = iterate, init  # type: ignore[method-assign, assignment]
+
+    def evaluation_loaders(self) -> list[DataLoader[Any]]:
+        """Returns the loaders that have given no batch while gradients were enabled."""
+        return [loader for loader in self._all_loaders if loader not in self._id_by_loader]
+
+    def record_training_batch(self, batches: TrackedBatches) -> None:
+        if self._latest_batches() is batches:
+            return
+        self._latest_batches = weakref.ref(batches)
+        self.is_read_by_thread |= threading.current_thread() is not threading.main_thread()
+        if batches.loader not in self._id_by_loader:
+            num_steps, count = self._latest_id
+            self._latest_id = self.get_num_steps(), (count + 1) * (self.get_num_steps() == num_steps)
+            self._id_by_loader[batches.loader] = self._latest_id
+        self._batches_by_id[self._id_by_loader[batches.loader]] = batches
+
+    def count_epoch_at_step(self) -> None:
+        """Counts an epoch if the step's batch is from another iteration than that of the step before."""
+        if (latest := self._latest_batches()) is not None and latest is not self._epoch_batches():
+            self._epoch_batches, self.epoch = self._latest_batches, self.epoch + 1
+
+    def open_iterations(self) -> dict[tuple[int, int], TrackedBatches]:
+        """Returns the latest iteration over each loader that the script still holds, by the loader's ID."""
+        return dict(sorted(self._batches_by_id.items(), key=lambda item: item[0]))

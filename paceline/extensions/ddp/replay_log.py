@@ -1,0 +1,220 @@
+"""Records a rank's history while its script trains, and answers from that history while the script is replayed."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from paceline.core.steps.call_site import script_call_site
+from paceline.core.variables.checksums import as_byte_array, is_plain_dense
+from paceline.core.worker.runtime import WorkerRuntime
+from paceline.errors import ConfigError
+from paceline.extensions.ddp import history
+from paceline.extensions.ddp.history import CallRecord, HistoryRecord, ScriptSnapshot, StepRecord
+
+MAX_HISTORY_BYTES = 1 << 30
+
+
+class ReplayLog:
+    """``is_replaying``: True until the script has passed the last step that counts."""
+
+    def __init__(self, runtime: WorkerRuntime) -> None:
+        self._calls, self._rank = runtime.lockstep_calls, runtime.rank
+        self.is_replaying = bool(runtime.variable_calls.restart_reason)
+        self.num_steps = 0
+        self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
+        self._records = _load_history(runtime) if self.is_replaying else []
+        self._checkpoint_steps = self._calls.count_checkpoint_steps() if self.is_replaying else None
+        self._pushed_steps_by_registration: list[int] = []
+        self._unsaved = list[HistoryRecord]()
+        self._size_bytes = 0
+        self._step_tensors = list[Tensor]()
+        self._replayed_tensors = deque[bytes]()
+        self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
+        self.training_start_s = self._steps_to_replay[0].time_s if self._steps_to_replay else 0.0
+        self.last_step_s = 0.0  # when the last replayed step was taken
+        self._drop_uncounted_steps()
+        last = self._steps_to_replay[-1].number if self._steps_to_replay else 0
+        if self._checkpoint_steps is not None:  # the ranks' histories may end in different calls after the checkpoint
+            self._records = [r for r in self._records if isinstance(r, StepRecord) or r.num_steps_before < last]
+            self._records = history.compact(self._records, last)
+        elif runtime.job.pace.averages_gradients:  # the last step is in doubt until its optimizer is wrapped
+            self._records = history.compact(self._records, last - 1)
+        self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
+        self._recorded_calls = {(r.is_collective, r.call_id): r for r in self._records if isinstance(r, CallRecord)}
+        self._load_next_tensors()
+        self._save_all()
+
+    # --- which steps count ---
+
+    @property
+    def has_steps_to_replay(self) -> bool:
+        return bool(self._steps_to_replay)
+
+    def register_optimizer(self, index: int) -> int:
+        """Called when an optimizer has shared its parameters. Returns the number of this registration."""
+        self._pushed_steps_by_registration.append(self._calls.count_pushed_steps(index) if self.is_replaying else 0)
+        self._drop_uncounted_steps()
+        return len(self._pushed_steps_by_registration) - 1
+
+    def _is_counted(self, step: StepRecord) -> bool:
+        if (counts := self._checkpoint_steps) is not None:
+            return step.optimizer_index < len(counts) and step.sync_step <= counts[step.optimizer_index]
+        pushed = self._pushed_steps_by_registration
+        return step.registration >= len(pushed) or step.sync_step <= pushed[step.registration]
+
+    def _drop_uncounted_steps(self) -> None:
+        first = next((step.number for step in self._steps_to_replay if not self._is_counted(step)), None)
+        if first is not None:
+            self._steps_to_replay = deque(step for step in self._steps_to_replay if step.number < first)
+            self._records = [r for r in self._records if isinstance(r, CallRecord) or r.number < first]
+
+    def end_replay(self) -> None:
+        self.is_replaying = False
+        self._records = history.compact(self._records, self.num_steps)
+        self._save_all()
+
+    # --- calls ---
+
+    @property
+    def has_next_collective(self) -> bool:
+        """True if a dead process has made the script's next collective call already."""
+        return (True, self._num_calls[True]) in self._recorded_calls
+
+    def collective(self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:
+        """Returns ``combine`` of all ranks' ``data``. Raises ConfigError if a rank is in a call of another ``name``."""
+
+        def gather() -> bytes:
+            self.flush()
+            parts = self._calls.all_gather(self._num_calls[True], name.encode() + b"\n" + data)
+            for rank, part in enumerate(parts):
+                if (other := part[: part.find(b"\n")].decode(errors="replace")) != name:
+                    raise ConfigError(
+                        f"rank {self._rank} is in {name} at {script_call_site()[1]}, but rank {rank} is in {other}",
+                        why="all ranks must make the same collective calls, in the same order",
+                    )
+            return combine([part[len(name) + 1 :] for part in parts])
+
+        return self._call(name, gather, is_collective=True)
+
+    def remember(self, name: str, compute: Callable[[], bytes]) -> bytes:
+        """Returns the result of ``compute``; in a restarted script, the result that it had the first time."""
+        return self._call(name, compute, is_collective=False)
+
+    def _call(self, name: str, compute: Callable[[], bytes], *, is_collective: bool) -> bytes:
+        call_id = self._num_calls[is_collective]
+        if (recorded := self._recorded_calls.pop((is_collective, call_id), None)) is not None:
+            if recorded.name != name:
+                raise self.divergence_error(f"{recorded.name} at {recorded.location}", name)
+            if (result := recorded.result) is None:
+                raise ConfigError(
+                    f"worker {self._rank} cannot be replayed: the result of {name} at {recorded.location} was not kept",
+                    why=f"its collectives since the last snapshot had more than {MAX_HISTORY_BYTES >> 20} MB",
+                    fix="paceline resume continues from a checkpoint, if that is older",
+                )
+        elif self._steps_to_replay:
+            raise self.divergence_error("optimizer.step", name)
+        else:
+            result = compute()
+            kept = result if self._size_bytes + len(result) <= MAX_HISTORY_BYTES else None
+            self._append(CallRecord(is_collective, call_id, self.num_steps, name, script_call_site()[1], kept))
+        self._num_calls[is_collective] += 1
+        return result
+
+    def divergence_error(self, before: str, now: str) -> ConfigError:
+        return ConfigError(
+            f"the restarted script of worker {self._rank} takes another path: after step {self.num_steps} it came to "
+            f"{before} the first time, and now to {now} at {script_call_site()[1]}",
+            why="it decides by something that differs after a restart, such as a clock, a file or an edited setting",
+            fix="let one rank decide, and send the decision with torch.distributed.broadcast",
+        )
+
+    # --- tensors that depend on the weights ---
+
+    def remember_tensors(self, tensors: Sequence[Tensor]) -> None:
+        """In a replay, which computes with newer weights, gives the tensors the values that they had the first time."""
+        for tensor in filter(is_plain_dense, tensors):
+            if not self.is_replaying:
+                self._step_tensors.append(tensor.detach().clone())
+            elif self._replayed_tensors and len(data := self._replayed_tensors.popleft()) == tensor.nbytes:
+                tensor.data = tensor_from_bytes(data, tensor).to(tensor.device)
+
+    # --- steps ---
+
+    def record_step(self, index: int, registration: int, sync_step: int, snapshot: ScriptSnapshot | None) -> None:
+        tensors, self._step_tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors], []
+        self.num_steps += 1
+        self._append(StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, snapshot))
+
+    def compact(self, num_counted_steps: int) -> int:
+        """Shortens and stores the history. Returns how many steps a replay would repeat before the latest snapshot."""
+        self._records = history.compact(self._records, num_counted_steps)
+        self._save_all()
+        steps = [record for record in self._records if isinstance(record, StepRecord)]
+        counted = (n for n, step in enumerate(steps) if step.snapshot and step.number <= num_counted_steps)
+        return max(counted, default=0)
+
+    @property
+    def num_calls(self) -> tuple[int, int]:
+        return self._num_calls[0], self._num_calls[1]
+
+    def replay_step(self, index: int) -> list[StepRecord]:
+        """Returns the record of the step that the script takes now, and those of the steps that it then skips to."""
+        steps = [self._steps_to_replay.popleft()]
+        if steps[0].optimizer_index != index:
+            raise self.divergence_error(f"the step of optimizer {steps[0].optimizer_index}", f"that of {index}")
+        while self._steps_to_replay and self._steps_to_replay[0].number != steps[-1].number + 1:
+            steps.append(self._steps_to_replay.popleft())
+        if (snapshot := steps[-1].snapshot) is not None:
+            self._num_calls = list(snapshot.num_calls)
+        self.num_steps, self.last_step_s = steps[-1].number, steps[-1].time_s
+        self._load_next_tensors()
+        return steps
+
+    def _load_next_tensors(self) -> None:
+        self._replayed_tensors = deque(self._steps_to_replay[0].tensors if self._steps_to_replay else ())
+
+    # --- storage ---
+
+    def _append(self, record: HistoryRecord) -> None:
+        self._records.append(record)
+        self._unsaved.append(record)
+
+    def flush(self) -> None:
+        """Call this before anything that lets other ranks continue: a collective, a gradient norm or a step."""
+        if self._unsaved:
+            data, self._unsaved = history.encode_records(self._unsaved), []
+            self._calls.append_history(data)
+            self._size_bytes += len(data)
+
+    def _save_all(self) -> None:
+        data, self._unsaved = history.encode_records(self._records), []
+        self._calls.replace_history(data)
+        self._size_bytes = len(data)
+
+
+def _load_history(runtime: WorkerRuntime) -> list[HistoryRecord]:
+    try:
+        return history.decode_records(runtime.variable_calls.load_variables(runtime.rank))
+    except ValueError as error:
+        raise ConfigError(f"the stored history of worker {runtime.rank} is damaged: {error}") from None
+
+
+def tensor_to_bytes(tensor: Tensor) -> bytes:
+    return as_byte_array(tensor).tobytes()
+
+
+def tensor_from_bytes(data: bytes, like: Tensor) -> Tensor:
+    """Returns a tensor on the CPU with the dtype and shape of ``like``. Raises ConfigError."""
+    if len(data) != like.nbytes:
+        raise ConfigError(
+            f"a collective at {script_call_site()[1]} got {len(data)} bytes for a tensor of {like.nbytes} bytes",
+            why="the ranks must pass tensors of the same shape and dtype",
+        )
+    if not data:
+        return torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=like.dtype).view(like.shape)

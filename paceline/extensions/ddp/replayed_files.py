@@ -1,0 +1,164 @@
+"""Makes the files look to a restarted script as they did the first time, and keeps it from writing them twice."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import wraps
+from typing import Any
+
+from paceline.core.process.user_traceback import is_user_file
+from paceline.core.variables.created_directories import is_cache_path
+from paceline.core.variables.log_files import is_called_by_script, regular_file_size
+from paceline.core.variables.script_files import ScriptFileTracker
+
+_CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
+_MAX_REPEATED_BYTES, _MAX_WATCHED_PATHS = 1 << 20, 1000
+
+
+class NewFileHider:
+    """Until ``stop``, hides the files that were written after ``start_s``.
+
+    Scripts for torchrun look for their own checkpoint and continue from it. A replay must begin as the first run did.
+    """
+
+    def __init__(self, start_s: float) -> None:
+        self._start_s, self._is_active = start_s, True
+        self._stat, self._listdir, self._scandir = os.stat, os.listdir, os.scandir
+        for function in (self._hiding_stat, self._hiding_listdir, self._hiding_scandir):
+            original = getattr(os, function.__name__.removeprefix("_hiding_"))
+            setattr(os, original.__name__, self._patch(original, function))
+        self._created_paths = set[str]()  # by this process
+        sys.addaudithook(self._hide_from_open)
+
+    def stop(self) -> None:
+        self._is_active = False
+
+    def _patch(self, original: Callable[..., Any], hiding: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(original)
+        def patched(path: Any = ".", *args: Any, **kwargs: Any) -> Any:
+            is_hiding = self._is_active and isinstance(path, str | os.PathLike) and not kwargs.get("dir_fd")
+            return (hiding if is_hiding and is_called_by_script(depth=2) else original)(path, *args, **kwargs)
+
+        for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            if original in supported:
+                supported.add(patched)
+        return patched
+
+    def _is_new(self, path: str) -> bool:
+        """A directory is new if it has only new files."""
+        try:
+            status = self._stat(path)
+            path = os.path.abspath(path)
+            is_other = (
+                path.startswith(("/proc/", "/sys/"))
+                or path in self._created_paths
+                or is_cache_path(path)
+                or not is_user_file(path)
+            )
+            if status.st_mtime < self._start_s or is_other or path.endswith((".py", ".pyc")):
+                return False
+            if not stat.S_ISDIR(status.st_mode):
+                return stat.S_ISREG(status.st_mode)
+            return all(self._is_new(os.path.join(path, name)) for name in self._listdir(path))
+        except OSError:
+            return False
+
+    def _hiding_stat(self, path: Any, **options: Any) -> os.stat_result:
+        status = self._stat(path, **options)
+        if stat.S_ISREG(status.st_mode) and self._is_new(os.fsdecode(path)):
+            raise _hidden_file_error(path)
+        return status
+
+    def _hide_from_open(self, event: str, args: tuple[Any, ...]) -> None:
+        if not (self._is_active and event == "open" and isinstance(args[0], str) and isinstance(args[1], str)):
+            return
+        path = os.path.abspath(args[0])
+        try:
+            is_file = stat.S_ISREG(self._stat(path).st_mode)
+        except OSError:
+            self._created_paths.update([path] * (args[1] != "r"))
+            return
+        if is_file and args[1] == "r" and self._is_new(path) and is_called_by_script(depth=2):
+            raise _hidden_file_error(args[0])
+
+    def _hiding_listdir(self, path: Any) -> list[str]:
+        return [name for name in self._listdir(path) if not self._is_new(os.path.join(path, name))]
+
+    def _hiding_scandir(self, path: Any) -> _DirectoryEntries:
+        with self._scandir(path) as entries:
+            return _DirectoryEntries(iter([entry for entry in entries if not self._is_new(entry.path)]))
+
+
+def _hidden_file_error(path: Any) -> FileNotFoundError:
+    return FileNotFoundError(errno.ENOENT, "written by this run, and hidden from its replay", os.fspath(path))
+
+
+class _DirectoryEntries:
+    """Has the interface of the result of ``os.scandir``."""
+
+    def __init__(self, entries: Iterator[os.DirEntry[str]]) -> None:
+        self._entries = entries
+
+    def __iter__(self) -> _DirectoryEntries:
+        return self
+
+    def __next__(self) -> os.DirEntry[str]:
+        return next(self._entries)
+
+    def __enter__(self) -> _DirectoryEntries:
+        return self
+
+    def __exit__(self, *_: Any) -> None:
+        self.close()
+
+    def close(self) -> None:
+        pass
+
+
+class RepeatedLineRemover:
+    """A restarted script repeats what followed its last counted step, at ``last_step_s``. This removes the lines that
+    it then appends to a log a second time, if they are the same as the log's last ones."""
+
+    def __init__(self, files: ScriptFileTracker, last_step_s: float) -> None:
+        self._logs, self._last_step_s = files.logs, last_step_s - _CLOCK_SLACK_S
+        self._old_size_by_path: dict[str, int] = {}  # of the logs that may still get repeated lines
+        self._seen_paths = set[str]()
+        self._open_paths = {path for _, path in self._logs.open_files()}  # these continue at their ends
+        for path in self._open_paths:
+            self._record_size(path)
+        self._logs.redirect_write_hook = self._record_size
+
+    def _record_size(self, path: str) -> None:
+        if path not in self._seen_paths and len(self._seen_paths) < _MAX_WATCHED_PATHS:
+            self._seen_paths.add(path)
+            if (size := regular_file_size(path)) and os.path.getmtime(path) >= self._last_step_s:
+                self._old_size_by_path[path] = size
+
+    def remove_lines(self) -> None:
+        """Call this now and then: the repeated lines are known once the script has written the last of them."""
+        self._logs.flush()
+        for path in (self._open_paths | self._logs.append_mode_paths) & self._old_size_by_path.keys():
+            old_size = self._old_size_by_path[path]
+            with suppress(OSError), open(path, "r+b") as file:
+                start = file.seek(max(old_size - _MAX_REPEATED_BYTES, 0))
+                old, new = file.read(old_size - start), file.read()
+                if size := count_repeated_bytes(old, new):
+                    file.seek(old_size)
+                    file.write(new[size:])
+                    file.truncate()
+                if size or len(new) > len(old):
+                    del self._old_size_by_path[path]
+
+
+def count_repeated_bytes(old: bytes, new: bytes) -> int:
+    """Returns the size of the most whole lines that are both at the end of ``old`` and at the start of ``new``."""
+    first_line, text = b"\n" + new[: new.find(b"\n") + 1], b"\n" + old
+    start = text.find(first_line) if len(first_line) > 1 and old.endswith(b"\n") else -1
+    while start >= 0 and not new.startswith(memoryview(old)[start:]):
+        start = text.find(first_line, start + 1)
+    return len(old) - start if start >= 0 else 0

@@ -1,0 +1,131 @@
+"""Finds where a script stands during a step: its running functions and generators, and the iterators of their loops."""
+
+from __future__ import annotations
+
+import itertools
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from types import FrameType, GeneratorType
+from typing import Any
+
+from paceline.core.process.user_traceback import defining_module_name
+from paceline.core.variables.checksums import sampled_checksum
+from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position, nested_iterators
+from paceline.core.variables.object_attributes import can_capture_attributes, is_captured_library, state_attributes
+from paceline.core.variables.stack_frames import (
+    CAN_READ_STACK,
+    VariableScope,
+    is_user_code,
+    loop_iterators,
+    user_scopes_on_stack,
+)
+from paceline.extensions.ddp.loader_positions import TrackedBatches
+
+_RANGE_ITERATOR: type = type(iter(range(0)))
+# These have no position of their own, or one that can be set to any number.
+_FREE_ITERATOR_TYPES = (TrackedBatches, enumerate, itertools.islice, zip, map, filter)
+
+
+@dataclass
+class ScriptPosition:
+    """A script can skip from one position to another with the same ``signature``. Keeps the script's values alive."""
+
+    scopes: dict[str, VariableScope] = field(default_factory=dict)
+    signature: list[Any] = field(default_factory=list)
+    loop_counters: list[int] = field(default_factory=list)
+    iterator_objects: list[Any] = field(default_factory=list)  # those whose position is in their attributes
+    immovable_iterators: list[str] = field(default_factory=list)
+
+    @property
+    def site(self) -> int:
+        return zlib.crc32(repr(self.signature).encode())
+
+    def has_generator(self, generator: GeneratorType[Any, Any, Any]) -> bool:
+        return any(scope.frame is generator.gi_frame for scope in self.scopes.values())
+
+
+def find_script_position() -> ScriptPosition:
+    position = ScriptPosition(immovable_iterators=[] if CAN_READ_STACK else ["each loop, in this version of Python"])
+    user_scopes = user_scopes_on_stack()
+    position.scopes = {name: VariableScope(scope.module_globals, scope.frame) for name, scope in user_scopes.items()}
+    for scope in user_scopes.values():
+        for frame in scope.library_frames:
+            if _is_followed(frame):
+                _add_frame(position, frame)
+    visited = 0
+    while visited < len(position.scopes):  # generators add scopes
+        name, scope = list(position.scopes.items())[visited]
+        visited += 1
+        if scope.frame is not None:
+            position.signature.append((name, scope.frame.f_lasti))
+            for iterator in loop_iterators(scope.frame):
+                _add_iterator(position, iterator, name)
+        for generator in _generators_in(scope):
+            _add_generator(position, generator, name)
+    return position
+
+
+def _is_followed(frame: FrameType) -> bool:
+    return is_user_code(frame.f_code) or is_captured_library(str(frame.f_globals.get("__name__")))
+
+
+def _add_frame(position: ScriptPosition, frame: FrameType) -> None:
+    name = f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}"
+    while name in position.scopes:
+        name += "'"
+    position.scopes[name] = VariableScope(None, frame)
+
+
+def _generators_in(scope: VariableScope) -> Iterator[GeneratorType[Any, Any, Any]]:
+    for value in scope.read_variables().values():
+        kind: type = type(value)
+        is_holder = not isinstance(value, type) and can_capture_attributes(kind)
+        for each in (value, *((state_attributes(value) or {}).values() if is_holder else ())):
+            if type(each) is GeneratorType:
+                yield each
+
+
+def is_suspended_in_script(generator: GeneratorType[Any, Any, Any]) -> bool:
+    return generator.gi_suspended and generator.gi_frame is not None and _is_followed(generator.gi_frame)
+
+
+def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, Any], owner: str) -> None:
+    if is_suspended_in_script(generator) and not position.has_generator(generator):
+        assert generator.gi_frame is not None
+        _add_frame(position, generator.gi_frame)
+        if generator.gi_yieldfrom is not None and not isinstance(generator.gi_yieldfrom, TrackedBatches):
+            position.immovable_iterators.append(f"the yield from in {generator.__qualname__}")
+
+
+def _add_iterator(position: ScriptPosition, outer: Any, owner: str) -> None:
+    if type(outer) is GeneratorType and is_suspended_in_script(outer):
+        _add_generator(position, outer, owner)
+        return
+    for iterator in nested_iterators(outer):
+        kind: type = type(iterator)
+        position.signature.append(kind.__name__)
+        if kind is GeneratorType:
+            _add_generator(position, iterator, owner)
+            module = "" if iterator.gi_frame is None else str(iterator.gi_frame.f_globals.get("__name__"))
+            if not (is_suspended_in_script(iterator) or module.startswith(("tqdm", "rich"))):
+                position.immovable_iterators.append(f"the generator {iterator.__qualname__}")
+        elif kind in _FREE_ITERATOR_TYPES:
+            continue
+        elif kind in COUNTING_ITERATOR_TYPES:
+            position.signature.append(_remaining_items(iterator))
+            position.loop_counters.append(iterator_position(iterator))
+        elif can_capture_attributes(kind):
+            position.iterator_objects.append(iterator)
+        else:
+            position.immovable_iterators.append(f"the loop over {defining_module_name(kind)}.{kind.__name__}")
+
+
+def _remaining_items(counter: Any) -> Any:
+    """Returns what must be equal for two iterators to give the same items from the same position on."""
+    if type(counter) is itertools.count:
+        return None
+    items = counter.__reduce__()[1][0]
+    if type(counter) is _RANGE_ITERATOR:
+        return items.stop, items.step
+    return len(items), sampled_checksum(items) if counter.__length_hint__() else None

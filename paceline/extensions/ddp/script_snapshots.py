@@ -1,0 +1,255 @@
+"""Saves a script's state during a step, and puts a restarted script into that state.
+
+The state is what the script and the libraries that run its loop have changed since the first step (``core/variables``),
+the positions of its loops and loaders, and the random generators.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+from types import GeneratorType
+from typing import Any
+
+import msgspec
+from torch import nn
+
+from paceline.core.checkpoint.schedulers import find_schedulers
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.process.user_traceback import defining_module_name
+from paceline.core.variables import value_nodes
+from paceline.core.variables.bytecode import analyze_liveness, innermost_loop_head
+from paceline.core.variables.loop_positions import LoopPositions, loop_positions, restore_loop_positions
+from paceline.core.variables.object_attributes import is_captured_library, state_attributes
+from paceline.core.variables.restore_report import RestoreReport, format_variable_path
+from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
+from paceline.core.variables.stack_frames import VariableScope
+from paceline.core.variables.value_capture import ValueCapture
+from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+from paceline.core.variables.variable_changes import (
+    DescribedVariables,
+    VariableChange,
+    VariablesView,
+    VariableTracker,
+    diff_variables,
+)
+from paceline.errors import ConfigError
+from paceline.extensions.ddp.history import ScriptSnapshot
+from paceline.extensions.ddp.libraries import is_library_machinery
+from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
+from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
+
+_TRAINING_SCOPE = "(training)"  # holds what training changes even if no variable of the script leads to it
+_WEIGHT_INDEPENDENT_KINDS = (value_nodes.IGNORED, value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
+
+
+class _SavedScript(msgspec.Struct, frozen=True):
+    changes: list[VariableChange]
+    loops: LoopPositions
+    loaders: list[LoaderPosition]
+    epoch: int
+    rng_states: list[bytes]
+
+
+class ScriptSnapshotter:
+    def __init__(
+        self,
+        models: Sequence[nn.Module],
+        dist_optimizers: Sequence[DistOptimizerBase],
+        loaders: LoaderTracker,
+        max_bytes: int,
+    ) -> None:
+        self._models, self._dist_optimizers, self._loaders, self._max_bytes = (
+            models,
+            dist_optimizers,
+            loaders,
+            max_bytes,
+        )
+        self._position = ScriptPosition()  # empty between calls
+        self._variables = VariableTracker(self._new_capture, self._scopes)
+        self.unsaved_names: list[str] = []  # why the latest snapshot is not complete
+        self._values_after_restore: DescribedVariables | None = None
+
+    def _new_capture(self) -> ValueCapture:
+        trained = [parameter for each in self._dist_optimizers for parameter in each.parameters]
+        # Libraries make a loader for each evaluation, and saving that would copy its data.
+        ignored = [*(each.optimizer for each in self._dist_optimizers), *self._loaders.evaluation_loaders()]
+        capture = ValueCapture(trained, set(map(id, ignored)))
+        for model in self._models:  # first, so that a large model uses up no other variable's budget
+            capture.describe(model)
+        return capture
+
+    def _scopes(self) -> dict[str, VariableScope]:
+        groups = [_as_object(group) for each in self._dist_optimizers for group in each.optimizer.param_groups]
+        lists = {
+            "model": self._models,
+            "param_group": groups,
+            "scheduler": find_schedulers(self._dist_optimizers),
+            "iterator": self._position.iterator_objects,
+        }
+        objects = {f"{kind}_{index}": item for kind, items in lists.items() for index, item in enumerate(items)}
+        return self._position.scopes | {_TRAINING_SCOPE: VariableScope(objects)}
+
+    def _at_current_position(self, action: Callable[[], Any]) -> Any:
+        self._position = find_script_position()
+        try:
+            self._variables.record_initial_values()
+            return action()
+        finally:
+            self._position = ScriptPosition()
+
+    # --- saving ---
+
+    def take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
+        """A replay skips only between steps of the same ``step_kind``."""
+        snapshot: ScriptSnapshot = self._at_current_position(lambda: self._take(num_calls, step_kind))
+        return snapshot
+
+    def _take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
+        position, view, iterations = self._position, self._variables.current_view(), self._loaders.open_iterations()
+        changes = [each for each in self._variables.collect_changes(view, self._max_bytes) if not _is_machinery(each)]
+        self.unsaved_names = [
+            *position.immovable_iterators,
+            *(format_variable_path(change.path) for change in changes if not _is_saved(change)),
+            *self._hidden_iterators(view),
+        ]
+        modes = [[module.training for module in model.modules()] for model in self._models]
+        trainable = [[parameter.requires_grad for parameter in model.parameters()] for model in self._models]
+        schedulers = [type(scheduler).__name__ for scheduler in find_schedulers(self._dist_optimizers)]
+        position.signature += [list(iterations), step_kind, modes, trainable, schedulers]
+        saved = _SavedScript(
+            changes,
+            loop_positions(position.scopes),
+            [batches.position for batches in iterations.values()],
+            self._loaders.epoch,
+            global_rng_states(),
+        )
+        return ScriptSnapshot(
+            position.site, position.loop_counters, not self.unsaved_names, num_calls, msgspec.msgpack.encode(saved)
+        )
+
+    def _hidden_iterators(self, view: VariablesView) -> list[str]:
+        """Returns the iterators within variables whose position is not saved, and whose changes cannot be seen."""
+        values = view.value_capture.values_by_id.values()
+        generators = (value for value in values if type(value) is GeneratorType and is_suspended_in_script(value))
+        return [
+            *(f"the generator {each.__qualname__}" for each in generators if not self._position.has_generator(each)),
+            *("itertools.cycle" for each in values if type(each) is itertools.cycle),
+            *["a loader that another thread reads"] * self._loaders.is_read_by_thread,
+        ]
+
+    # --- restoring ---
+
+    def pass_snapshot(self) -> None:
+        """Called in a replay where the first process took a snapshot: both must compare with the same first values."""
+        self._at_current_position(lambda: None)
+
+    def restore(self, state: bytes, report: RestoreReport, *, skips: bool) -> None:
+        """``skips``: False if the script has come to the snapshot's step by itself. Raises ConfigError."""
+        try:
+            saved = msgspec.msgpack.decode(state, type=_SavedScript)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ConfigError(f"the stored snapshot of the script is damaged: {error}") from None
+        self._at_current_position(lambda: self._restore(saved, report, skips=skips))
+
+    def _restore(self, saved: _SavedScript, report: RestoreReport, *, skips: bool) -> None:
+        if skips:
+            self._variables.apply_changes(saved.changes, reset_other_changes=True)  # samplers may read variables
+            iterations = list(self._loaders.open_iterations().values())
+            failed = restore_loop_positions(self._position.scopes, saved.loops, is_within_epoch=False)
+            if failed or len(iterations) != len(saved.loaders):
+                raise ConfigError(
+                    f"the restarted script cannot skip to its last step: {(*failed, 'a loader')[0]} is not as it was",
+                    why="the script was edited, or begins elsewhere than the first time",
+                    fix="resume with the unchanged script, or start a new run",
+                )
+            has_same_order = list(map(TrackedBatches.move_to, iterations, saved.loaders))
+            if not all(has_same_order):
+                reason = "its sampler gives another order than before"
+                report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
+        failures = self._variables.apply_changes(saved.changes, reset_other_changes=True)
+        view = self._variables.current_view()
+        for path, reason in failures.items():
+            if not _is_library_state(path, _owner_types(path, view)[-1:]):
+                report.add_unrestored([format_variable_path(path)], reason, suggests_keep=False)
+        for generator, rng_state in zip(global_rngs(), saved.rng_states, strict=False):
+            set_rng_state(generator, rng_state)
+        self._loaders.epoch = saved.epoch
+        self._values_after_restore = view.describe_live_variables()
+
+    def names_changed_since_restore(self, num_steps: int, *, had_true_outputs: bool) -> list[str]:
+        """Returns the variables that may be wrong because the last ``num_steps`` steps were replayed with newer
+        weights. If the model's outputs were the recorded ones, these are only tensors shaped like a parameter."""
+        before, self._values_after_restore = self._values_after_restore or {}, None
+        shapes = [list(parameter.shape) for each in self._dist_optimizers for parameter in each.parameters]
+
+        def may_be_wrong(path: VariablePath, old: DescribedValue, new: DescribedValue) -> bool:
+            if not isinstance(new, ValueNode):
+                is_counter = type(old) is int and type(new) is int and (new - old) % num_steps == 0
+                return not (had_true_outputs or is_counter or isinstance(new, bool))
+            is_tensor, shape = new.kind == value_nodes.TENSOR, new.details[3:]
+            if had_true_outputs:
+                is_kept = len(path) > 2 or (isinstance(old, ValueNode) and old.object_id == new.object_id)
+                return is_tensor and is_kept and shape in shapes and path[-1] not in ("running_mean", "running_var")
+            is_token_batch = is_tensor and len(shape) > 1 and "int" in str(new.details[0])
+            return not is_token_batch and new.kind not in _WEIGHT_INDEPENDENT_KINDS
+
+        def find() -> list[str]:
+            view = self._variables.current_view()
+            return [
+                format_variable_path(path)
+                for path, old, new in diff_variables(before, view.describe_live_variables())
+                if may_be_wrong(path, old, new)
+                and not _is_library_state(path, (base for kind in _owner_types(path, view) for base in kind.__mro__))
+                and _accumulates(path, view)
+            ]
+
+        names: list[str] = self._at_current_position(find)
+        return names
+
+
+def _as_object(attributes: dict[str, Any]) -> argparse.Namespace:
+    """Returns an object that shares the dict, so that restoring the object changes the dict in place."""
+    holder = argparse.Namespace()
+    holder.__dict__ = attributes
+    return holder
+
+
+def _is_saved(change: VariableChange) -> bool:
+    return change.is_saved and not (isinstance(change.value, ValueNode) and change.value.kind == value_nodes.OPAQUE)
+
+
+def _is_machinery(change: VariableChange) -> bool:
+    return isinstance(change.value, ValueNode) and is_library_machinery(change.value)
+
+
+def _owner_types(path: VariablePath, view: VariablesView) -> list[type]:
+    """Returns the classes of the objects that lead to a value, outermost first."""
+    children: Any = view.scopes[str(path[0])].read_variables() if path[0] in view.scopes else {}
+    kinds = list[type]()
+    for key in path[1:-1]:
+        try:
+            owner = children[key]
+        except (LookupError, TypeError):
+            break
+        children = owner if isinstance(owner, dict | list | tuple) else state_attributes(owner) or {}
+        kinds += [type(owner)] * (children is not owner)
+    return kinds
+
+
+def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
+    modules = [defining_module_name(kind) for kind in kinds]
+    # ``evaluate.load`` copies a metric's code to a cache, where it looks like the user's.
+    is_in_library_object = any(is_captured_library(name) or name.startswith("evaluate_modules.") for name in modules)
+    return is_in_library_object or is_captured_library(str(path[0])) or str(path[1]).startswith("param_group_")
+
+
+def _accumulates(path: VariablePath, view: VariablesView) -> bool:
+    """False for a variable that each step sets anew, such as the batch and its loss."""
+    scope = view.scopes[str(path[0])]
+    if scope.frame is None:
+        return True
+    if (head := innermost_loop_head(scope.frame.f_code, scope.frame.f_lasti)) is None:
+        return scope.module_globals is not None or len(path) > 2
+    return path[1] not in analyze_liveness(scope.frame.f_code, head).dead_in_loop_body

@@ -1,0 +1,131 @@
+"""Notices what torch has no hooks for: new optimizers, backward passes, overflows, and evaluations of a model."""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial, wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn, optim
+from torch.amp.grad_scaler import GradScaler
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from paceline.core.params import sparse_kernels
+from paceline.core.params.optimizers import inner_optimizers
+
+
+class OptimizerRegistry:
+    """Lists the script's optimizers in the order of their creation."""
+
+    def __init__(self) -> None:
+        self._all, self._unwrapped = (weakref.WeakValueDictionary[int, optim.Optimizer]() for _ in range(2))
+        self._counter = itertools.count()
+
+    def install(self, on_unwrapped_step: Callable[[optim.Optimizer], None]) -> None:
+        def create(optimizer_class: type[optim.Optimizer], *_: Any, **__: Any) -> optim.Optimizer:
+            optimizer, number = object.__new__(optimizer_class), next(self._counter)
+            self._all[number] = self._unwrapped[number] = optimizer
+            return optimizer
+
+        def before_step(optimizer: optim.Optimizer, *_: Any) -> None:
+            if self._unwrapped and optimizer in self.unwrapped() and inner_optimizers(optimizer) == [optimizer]:
+                on_unwrapped_step(optimizer)
+
+        optim.Optimizer.__new__ = create  # type: ignore[method-assign, assignment]
+        sparse_kernels.internal_optimizer_hooks.add(before_step)
+        register_optimizer_step_pre_hook(before_step)
+
+    def unwrapped(self) -> list[optim.Optimizer]:
+        """Forgets wrappers of other optimizers, and paceline's own, which step plain tensors."""
+        for number, optimizer in list(self._unwrapped.items()):
+            groups = vars(optimizer).get("param_groups", ())
+            if not any(isinstance(tensor, nn.Parameter) for group in groups for tensor in group["params"][:1]):
+                del self._unwrapped[number]
+        return list(self._unwrapped.values())
+
+    @contextmanager
+    def ignore_new(self) -> Iterator[None]:
+        """Leaves out the optimizers that are made in the block, such as the outer one of ``local:H``."""
+        first = next(self._counter)
+        try:
+            yield
+        finally:
+            for number in [number for number in self._unwrapped if number > first]:
+                self._unwrapped.pop(number, None)
+
+    def mark_wrapped(self, optimizer: optim.Optimizer) -> None:
+        for number in [number for number, each in self._unwrapped.items() if each is optimizer]:
+            del self._unwrapped[number]
+
+    def outer_optimizers(self, inner: optim.Optimizer) -> list[optim.Optimizer]:
+        return [each for each in self._all.values() if any(value is inner for value in vars(each).values())]
+
+
+live_optimizers = OptimizerRegistry()
+
+
+def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
+    """Calls ``before_backward`` with the loss and a GradScaler's factor. Makes an overflow on one rank count on all."""
+    original_backward, original_scale, original_unscale = Tensor.backward, GradScaler.scale, GradScaler._unscale_grads_
+    scales: list[float] = []
+
+    @wraps(original_backward)
+    def backward(loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        before_backward(loss, scales.pop() if scales else 1.0)
+        original_backward(loss, *args, **kwargs)  # type: ignore[no-untyped-call]
+
+    @wraps(original_scale)
+    def scale(scaler: GradScaler, outputs: Any) -> Any:
+        scales[:] = [scaler.get_scale()]
+        return original_scale(scaler, outputs)
+
+    @wraps(original_unscale)
+    def unscale(scaler: GradScaler, *args: Any, **kwargs: Any) -> dict[torch.device, Tensor]:
+        found_by_device = original_unscale(scaler, *args, **kwargs)
+        for found_inf in found_by_device.values() if dist.is_initialized() else ():
+            dist.all_reduce(found_inf, dist.ReduceOp.MAX)
+        return found_by_device
+
+    Tensor.backward, GradScaler.scale, GradScaler._unscale_grads_ = backward, scale, unscale  # type: ignore[method-assign, assignment]
+
+
+class EvaluationDetector:
+    """Notices if the script evaluates or saves one of ``models`` between a step and the next training forward pass."""
+
+    def __init__(self, models: Sequence[nn.Module]) -> None:
+        self._models, self._observed = models, list[nn.Module]()
+        self.has_evaluated = False
+        original_train, original_state_dict = nn.Module.train, nn.Module.state_dict
+
+        @wraps(original_train)
+        def train(module: nn.Module, mode: bool = True) -> nn.Module:
+            self.has_evaluated = self.has_evaluated or (not mode and module in models)
+            return original_train(module, mode)
+
+        @wraps(original_state_dict)
+        def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            self.has_evaluated = self.has_evaluated or module in models
+            return original_state_dict(module, *args, **kwargs)
+
+        nn.Module.train, nn.Module.state_dict = train, state_dict  # type: ignore[method-assign, assignment]
+
+    def resume(self) -> None:
+        """Called after a step. Observes calls through the attribute that copies and pickles of a module omit."""
+        self.pause()
+        self.has_evaluated, self._observed = False, [each for each in self._models if each._compiled_call_impl is None]
+        for model in self._observed:
+            vars(model)["_compiled_call_impl"] = partial(self._call_observed, model)
+
+    def pause(self) -> None:
+        while self._observed:
+            vars(self._observed.pop()).pop("_compiled_call_impl", None)
+
+    def _call_observed(self, model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        self.has_evaluated = True
+        self.pause()
+        return model(*args, **kwargs)

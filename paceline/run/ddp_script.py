@@ -1,0 +1,96 @@
+"""Gives a script that is written for torchrun what torchrun gives it: environment variables and a process group."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+
+from paceline.config import Job
+from paceline.core.data.seeds import seed_all
+from paceline.core.process import process_context as contexts
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.call_site import report_call_site_on_wakeup
+from paceline.core.variables import script_files
+from paceline.core.worker.file_write_tracker import make_torch_save_atomic
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.core.worker.runtime import WorkerRuntime
+from paceline.extensions.ddp.data_parallel import patch_distributed_data_parallel
+from paceline.extensions.ddp.ddp_worker import DdpWorker
+from paceline.extensions.ddp.gradient_reads import warn_on_gradient_read
+from paceline.extensions.ddp.libraries import adapt_libraries
+from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
+from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
+from paceline.run.replay_output import StdoutSilencer
+from paceline.run.wrapping import WrappedOptimizer
+
+_REPLAY_NOTICE = "the script repeats its last steps; what it prints there is left out"
+
+
+@contextmanager
+def torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterator[None]:
+    """Run the script within this block. ``host_by_rank``: empty if unknown; each rank then counts as a host."""
+    runtime = _connect_to_run()
+    job, rank = runtime.job, runtime.rank
+    os.environ.update(_environment_variables(job, rank, local_rank, host_by_rank))
+    seed_all(job.seed + rank)  # as under torchrun, ranks differ unless the script sets a seed
+    files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
+    worker = contexts.current_worker = DdpWorker(runtime, files, WrappedOptimizer)
+    make_group = partial(RecordedProcessGroup, rank, job.workers, worker.log, worker.average_local_steps)
+    install_process_group(make_group, worker.log, insecure=job.insecure)
+    patch_distributed_data_parallel(worker)
+    live_optimizers.install(worker.check_unwrapped_step)
+    hook_backward(worker.before_backward)
+    adapt_libraries(worker)
+    if rank == 0 and job.workers > 1 and worker.is_exact:
+        warn_on_gradient_read(runtime.show_notice, lambda parameter: id(parameter) in worker.shared_param_ids)
+    if worker.log.has_steps_to_replay:
+        notify = partial(runtime.show_notice, kind="note") if rank == 0 else lambda _: None
+        StdoutSilencer(lambda: worker.log.has_steps_to_replay, notify, _REPLAY_NOTICE)
+    try:
+        yield
+    except SystemExit as request:
+        if request.code and isinstance(request.__context__, KeyboardInterrupt):  # Lightning's answer to Ctrl-C
+            raise request.__context__ from None
+        if not request.code:
+            worker.finish_script()
+        raise
+    worker.finish_script()
+
+
+def _connect_to_run() -> WorkerRuntime:
+    role = contexts.current_context if contexts.ray_assigned_role is None else contexts.ray_assigned_role[0]
+    if role is not contexts.current_context:
+        make_torch_save_atomic()
+    if isinstance(role, ProcessContext):
+        runtime = LocalRuntime(role)
+        report_call_site_on_wakeup(role)
+        return runtime
+    assert role is not None
+    remote: WorkerRuntime = role.runtime
+    return remote
+
+
+def _environment_variables(job: Job, rank: int, local_rank: int, host_by_rank: Sequence[str]) -> dict[str, str]:
+    host_by_rank = host_by_rank or [*map(str, range(job.workers))]
+    hosts = list(dict.fromkeys(host_by_rank))
+    variables = {
+        **dict.fromkeys(("RANK", "ROLE_RANK"), rank),
+        **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), job.workers),
+        "LOCAL_RANK": local_rank,
+        "LOCAL_WORLD_SIZE": host_by_rank.count(host_by_rank[rank]),
+        "GROUP_RANK": hosts.index(host_by_rank[rank]),
+        "GROUP_WORLD_SIZE": len(hosts),
+        "MASTER_ADDR": "127.0.0.1",  # libraries want these two; nothing listens there
+        "MASTER_PORT": 29500,
+        "TORCHELASTIC_RUN_ID": job.name,
+        "TORCHELASTIC_RESTART_COUNT": 0,
+        "TORCHELASTIC_MAX_RESTARTS": job.restarts,
+        "OMP_NUM_THREADS": torch.get_num_threads(),
+    }
+    if not torch.accelerator.is_available():
+        variables["ACCELERATE_USE_CPU"] = "true"  # as ``accelerate launch --cpu`` sets; else each rank trains alone
+    return {name: str(value) for name, value in variables.items()} | job.script_environment

@@ -1,0 +1,24 @@
+"""The collectives of torch.distributed, and torchrun's variables, have the values that they have with gloo."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.ddp.commands import Oracle, assert_matches_torchrun, start_paceline
+from tests.support.processes.runner import Runner
+
+pytestmark = pytest.mark.timeout(400)
+
+
+@pytest.mark.parametrize(
+    ("num_ranks", "faults"),
+    [
+        (2, ""),
+        pytest.param(3, "", marks=pytest.mark.long),
+        pytest.param(2, "0:after_step:3", marks=pytest.mark.long),
+        pytest.param(2, "1:after_step:6", marks=pytest.mark.long),
+    ],
+)
+def test_collectives_match_gloo(num_ranks: int, faults: str, runner: Runner, oracle: Oracle) -> None:
+    ended = start_paceline(runner, "collectives.py", faults=faults, num_ranks=num_ranks).end()
+    assert_matches_torchrun(ended, oracle("collectives.py", num_ranks), faults)

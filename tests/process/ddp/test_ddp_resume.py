@@ -1,0 +1,76 @@
+"""An unchanged script that is stopped and resumed ends as it does under torchrun, undisturbed."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.support.ddp.commands import LIBRARY_SCRIPTS, TORCH_SCRIPTS, Oracle, assert_matches_torchrun, start_paceline
+from tests.support.ddp.outcomes import assert_close, read_outcome
+from tests.support.processes import pause_points
+from tests.support.processes.resumes import resume_run
+from tests.support.processes.runner import CommandResult, Runner, await_death, open_pids
+
+pytestmark = pytest.mark.timeout(400)
+
+SCRIPTS = [*TORCH_SCRIPTS, *LIBRARY_SCRIPTS]
+
+
+def kill_launcher(runner: Runner, script: str, *, checkpoint_step: int, kill_step: int) -> CommandResult:
+    pause_points.prepare(runner, [kill_step])
+    faults = f"0:before_step:{kill_step}:pause"
+    running = start_paceline(runner, script, "--checkpoint-every", str(checkpoint_step), faults=faults)
+    with pause_points.paused_at(runner, running, kill_step) as events:
+        events.wait_for_output(" saved in ")
+        descendants = open_pids(running.descendant_pids())
+        running.signal(signal.SIGKILL)
+        await_death(descendants)
+    return running.end()
+
+
+@pytest.mark.parametrize(
+    "script",
+    [script if script == "ddp_loop.py" else pytest.param(script, marks=pytest.mark.long) for script in SCRIPTS],
+)
+def test_ctrl_c_and_resume_matches_torchrun(script: str, runner: Runner, oracle: Oracle) -> None:
+    pause_points.prepare(runner, [17])
+    faults = "0:before_step:17:pause"
+    running = start_paceline(runner, script, faults=faults)
+    with pause_points.paused_at(runner, running, 17) as events:
+        running.signal(signal.SIGINT)
+        events.wait_for_output("stopping after this step")
+    stopped = running.end()
+    assert stopped.code == 130, stopped.err
+    assert f"Stopped. Continue with: paceline resume {stopped.directory.name}" in stopped.err
+    assert "warning:" not in stopped.out + stopped.err
+    assert_matches_torchrun(resume_run(runner, stopped), oracle(script), faults)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("num_steps", [17, 24], ids=["within_epoch", "before_evaluation"])
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_step_limit_and_resume_matches_torchrun(script: str, num_steps: int, runner: Runner, oracle: Oracle) -> None:
+    stopped = start_paceline(runner, script, "--steps", str(num_steps), "--checkpoint-every", str(num_steps)).end()
+    assert stopped.code == 0, stopped.err
+    assert stopped.summary["steps"] == num_steps
+    assert "warning:" not in stopped.out + stopped.err
+    assert_matches_torchrun(resume_run(runner, stopped, "--steps", "1000"), oracle(script))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_killed_launcher_and_resume_matches_torchrun(script: str, runner: Runner, oracle: Oracle) -> None:
+    killed = kill_launcher(runner, script, checkpoint_step=19, kill_step=22)
+    assert_matches_torchrun(resume_run(runner, killed), oracle(script), "0:before_step:22:pause")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", ["ddp_loop.py", "trainer.py"])
+def test_resume_matches_torchrun_when_script_has_newer_snapshot(script: str, runner: Runner, oracle: Oracle) -> None:
+    """Both scripts save after step 24, and would load that at their start."""
+    ended = resume_run(runner, kill_launcher(runner, script, checkpoint_step=19, kill_step=27))
+    assert ended.code == 0, ended.err
+    outcome, expected = read_outcome(runner.cwd), oracle(script)
+    assert_close(outcome.ranks, expected.ranks)
+    assert outcome.names == expected.names

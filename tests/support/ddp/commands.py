@@ -1,0 +1,113 @@
+"""Starts the scripts of ``scripts/`` under paceline, and under torchrun, which is the oracle.
+
+A ``command`` is a script's name and its arguments: "ddp_loop.py --accumulate 2". ``scripts/faults.py`` explains
+``faults``.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.support.ddp.outcomes import Outcome, assert_close, read_outcome
+from tests.support.processes.runner import CommandResult, Runner, RunningCommand
+
+Oracle = Callable[..., Outcome]
+
+SCRIPTS = Path(__file__).parent / "scripts"
+TORCH_SCRIPTS = [
+    "ddp_loop.py",
+    "ddp_loop.py --accumulate 2",
+    "ddp_loop.py --num-workers 1",
+    "endless_loop.py",
+    "gan.py",
+]
+LIBRARY_SCRIPTS = ["accelerate_loop.py", "trainer.py", "lightning_module.py"]
+TIMEOUT_S = 200.0
+_LIBRARIES = {
+    "gan.py": ["tqdm"],
+    "accelerate_loop.py": ["accelerate"],
+    "trainer.py": ["transformers", "accelerate"],
+    "lightning_module.py": ["lightning"],
+}
+_VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
+
+
+@pytest.fixture(scope="session")
+def oracle(tmp_path_factory: pytest.TempPathFactory) -> Oracle:
+    """``oracle(command, num_ranks=2)`` returns the outcome under torchrun, computed once for all test processes."""
+    directory = tmp_path_factory.getbasetemp()
+    return partial(cached_torchrun, (directory.parent if "PYTEST_XDIST_WORKER" in os.environ else directory) / "oracle")
+
+
+def cached_torchrun(cache: Path, command: str, num_ranks: int = 2) -> Outcome:
+    name = command.split()[0]
+    key = hashlib.sha256(f"{command} {num_ranks} {(SCRIPTS / name).read_text()}".encode()).hexdigest()[:12]
+    cache.mkdir(parents=True, exist_ok=True)
+    with (cache / f"{name}-{key}.json").open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if not file.seek(0, os.SEEK_END):
+            directory = Path(tempfile.mkdtemp(prefix=f"{name}-{key}-", dir=cache))
+            file.write(json.dumps(vars(run_torchrun(directory, command, num_ranks))))
+        file.seek(0)
+        return Outcome(**json.load(file))
+
+
+def run_torchrun(directory: Path, command: str, num_ranks: int = 2) -> Outcome:
+    copy_script(directory, command)
+    options = ("--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", str(num_ranks))
+    with closing(Runner(directory, TIMEOUT_S)) as runner:
+        ended = runner.python("-m", "torch.distributed.run", *options, *command.split(), **_VARIABLES)
+    assert ended.code == 0, ended.err
+    outcome = read_outcome(directory)
+    assert len(outcome.ranks) == num_ranks
+    return outcome
+
+
+def copy_script(directory: Path, command: str) -> None:
+    """Copies the script and the modules that it imports. Skips the test if a library is missing."""
+    name = command.split()[0]
+    for library in _LIBRARIES.get(name, []):
+        if find_spec(library) is None:  # importing it would take seconds
+            pytest.skip(f"{library} is not installed")
+    for file in (name, "faults.py", "results.py"):
+        shutil.copy(SCRIPTS / file, directory)
+
+
+def start_paceline(runner: Runner, command: str, *options: str, faults: str = "", num_ranks: int = 2) -> RunningCommand:
+    copy_script(runner.cwd, command)
+    name, *args = command.split()
+    return runner.start_run(name, "--workers", str(num_ranks), *options, args=args, FAULTS=faults, **_VARIABLES)
+
+
+def assert_finished(ended: CommandResult, faults: str = "") -> None:
+    """Asserts that the run has succeeded, and that each of the faults has happened."""
+    assert ended.code == 0, ended.out + ended.err
+    planned = [f"fault-{index}" for index, fault in enumerate(faults.split(",")) if fault]
+    assert {path.name for path in ended.cwd.glob("fault-*")} == set(planned), "a fault's place was never reached"
+
+
+def assert_matches_torchrun(ended: CommandResult, expected: Outcome, faults: str = "") -> None:
+    assert_finished(ended, faults)
+    assert_close(read_outcome(ended.cwd), expected)
+    assert "warning:" not in ended.out + ended.err, ended.out + ended.err
+
+
+def assert_refused(ended: CommandResult, pattern: str, *, fix: str = "") -> None:
+    """Asserts that the error matches ``pattern`` before its ``fix:``, and has the text ``fix`` after it."""
+    assert ended.code > 0, ended.out + ended.err
+    problem, _, advice = ended.error.partition("fix:")
+    assert re.search(pattern, problem), ended.err
+    assert fix in advice, ended.err

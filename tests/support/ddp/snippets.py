@@ -1,0 +1,87 @@
+"""Short scripts for torchrun that paceline refuses or warns of."""
+
+SETUP = """\
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+module = torch.nn.Linear(2, 1)
+
+
+def train(model, num_steps=4):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(num_steps):
+        optimizer.zero_grad()
+        model(torch.randn(4, 2)).square().mean().backward()
+        optimizer.step()
+
+"""
+TRAIN = "train(DistributedDataParallel(module))\n"
+
+_SEND = """
+if rank == 0:
+    dist.send(torch.ones(1), 1)
+else:
+    dist.recv(torch.empty(1), 0)
+"""
+_FSDP = """
+from torch.distributed.fsdp import FullyShardedDataParallel
+
+train(FullyShardedDataParallel(module, device_id=torch.device("cpu")))
+"""
+_FULLY_SHARD = """
+from torch.distributed.fsdp import fully_shard
+
+fully_shard(module)
+train(module)
+"""
+_COMM_HOOK = """
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+model = DistributedDataParallel(module)
+model.register_comm_hook(None, allreduce_hook)
+train(model)
+"""
+_JOIN = """
+model = DistributedDataParallel(module)
+with model.join():
+    train(model, 4 + rank)
+"""
+_SPAWN = """\
+import os
+
+import torch
+import torch.distributed as dist
+import torch.multiprocessing as mp
+from torch.nn.parallel import DistributedDataParallel
+
+
+def work(rank, store):
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
+    model = DistributedDataParallel(torch.nn.Linear(2, 1))
+    model(torch.ones(2)).backward()
+    torch.optim.SGD(model.parameters()).step()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    mp.spawn(work, args=(os.path.abspath(f"store-{os.getpid()}"),), nprocs=2)
+"""
+
+# By case: the script, and a regular expression for what the error must name.
+UNSUPPORTED = {
+    "send": (SETUP + _SEND + TRAIN, r"\b(send|recv)\b"),
+    "subgroup": (SETUP + "dist.new_group([0])\n" + TRAIN, "new_group"),
+    "fsdp": (SETUP + _FSDP, "FSDP|FullyShardedDataParallel"),
+    "fully_shard": (SETUP + _FULLY_SHARD, "FSDP|fully_shard"),
+    "comm_hook": (SETUP + _COMM_HOOK, "register_comm_hook"),
+    "join": (SETUP + _JOIN, r"\b[Jj]oin\b"),
+    "spawn": (_SPAWN, r"\bspawn\b"),
+    "no_ddp": (SETUP + "train(module)\n", "DDP|DistributedDataParallel"),
+}
+
+GRAD_LINE = "        print(module.weight.grad.norm())"
+READS_GRAD = SETUP.replace("        optimizer.step()", f"{GRAD_LINE}\n        optimizer.step()") + TRAIN
+GATHERS_OBJECTS = SETUP + "dist.all_gather_object([None, None], {'rank': rank})\n" + TRAIN

@@ -1,0 +1,79 @@
+"""A compacted history replays to the same step as the whole one, and does not grow with the run."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paceline.extensions.ddp.history import (
+    CallRecord,
+    HistoryRecord,
+    ScriptSnapshot,
+    StepRecord,
+    compact,
+    decode_records,
+    encode_records,
+)
+
+
+def record_run(snapshots: list[ScriptSnapshot | None]) -> list[HistoryRecord]:
+    """Returns the history of steps with one collective before each, compacted at each snapshot as a worker does."""
+    records = list[HistoryRecord]()
+    for number, snapshot in enumerate(snapshots, 1):
+        records.append(CallRecord(True, number - 1, number - 1, "barrier", "train.py:1", b""))
+        records.append(StepRecord(number, 0, 0, number, 0.0, [b"loss"], snapshot))
+        if snapshot is not None:
+            records = compact(records, number - 1)
+    return records
+
+
+def snapshot_at(site: int, counter: int = 0, *, is_complete: bool = True) -> ScriptSnapshot:
+    return ScriptSnapshot(site, [counter], is_complete, (0, 0), b"state")
+
+
+def step_numbers(records: list[HistoryRecord]) -> list[int]:
+    return [record.number for record in records if isinstance(record, StepRecord)]
+
+
+def test_history_keeps_first_step_and_steps_since_previous_snapshot() -> None:
+    records = record_run([snapshot_at(7, number) if number % 100 == 0 else None for number in range(1003)])
+    assert step_numbers(records) == [1, *range(901, 1004)]
+    assert step_numbers(compact(records, 1003)) == [1, 1001, 1002, 1003]
+
+
+def test_history_has_one_skip_for_each_phase() -> None:
+    sites = [1] * 50 + [2] * 50
+    records = record_run([snapshot_at(site) if number % 10 == 0 else None for number, site in enumerate(sites)])
+    assert step_numbers(compact(records, 100)) == [1, *range(41, 52), *range(91, 101)]
+
+
+def test_incomplete_snapshots_skip_nothing() -> None:
+    records = record_run([snapshot_at(1, is_complete=False)] * 20)
+    assert step_numbers(compact(records, 20)) == [*range(1, 21)]
+
+
+SNAPSHOTS = st.none() | st.builds(snapshot_at, st.integers(1, 3), st.integers(0, 3), is_complete=st.booleans())
+
+
+@given(st.lists(SNAPSHOTS, min_size=1, max_size=40), st.booleans())
+def test_every_gap_can_be_skipped_and_other_steps_have_calls(
+    snapshots: list[ScriptSnapshot | None], is_last_counted: bool
+) -> None:
+    records = compact(record_run(snapshots), len(snapshots) - (not is_last_counted))
+    steps = [record for record in records if isinstance(record, StepRecord)]
+    calls = {record.num_steps_before for record in records if isinstance(record, CallRecord)}
+    assert (steps[0].number, steps[-1].number) == (1, len(snapshots))
+    for before, after in zip(steps, steps[1:], strict=False):  # noqa: RUF007
+        if after.number == before.number + 1:
+            assert before.number in calls
+        else:
+            assert before.snapshot.can_skip_to(after.snapshot)
+            assert after.snapshot.state
+    assert decode_records(encode_records(records)) == records
+
+
+@pytest.mark.parametrize("size", [3, 12, -1])
+def test_cut_history_is_refused(size: int) -> None:
+    with pytest.raises(ValueError):
+        decode_records(encode_records(record_run([None]))[:size])
