@@ -5,7 +5,8 @@ The class itself is patched, since libraries recognize it with ``isinstance``. B
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import itertools
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -16,9 +17,12 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline.core.data.sample_count import iter_leaves
+from paceline.core.variables.checksums import sampled_checksum
 from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
+BUFFER_SYNC_ATTRIBUTE = "_buffer_sync_state"
+_NUM_FIRST_COMPARISONS, _COMPARISON_INTERVAL = 4, 64  # in forward passes
 _UNSUPPORTED_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision", "device_mesh")
 
 
@@ -34,39 +38,39 @@ class ModelTrainer(Protocol):
     def remember_outputs(self, outputs: list[Tensor]) -> None: ...
 
 
-class ChangingBuffers:
-    """Finds the buffers that forward passes change. Constant ones, such as masks, need no broadcast."""
+class BufferBroadcaster:
+    """Broadcasts those of a model's buffers that differ between ranks. Constant ones, such as masks, cost nothing."""
 
     def __init__(self, model: nn.Module) -> None:
         self._slots = [(layer._buffers, name) for layer in model.modules() for name in layer._buffers]
-        norms = (layer for layer in model.modules() if isinstance(layer, nn.modules.batchnorm._NormBase))
-        norm_ids = {id(layer._buffers) for layer in norms}  # their kernels do not count versions
-        self._is_changing = [id(buffers) in norm_ids for buffers, _ in self._slots]
-        self._versions = self._read_versions()
+        norms = {id(m._buffers) for m in model.modules() if isinstance(m, nn.modules.batchnorm._NormBase)}
+        # ``differs``: for each buffer, True if it is batch norm's or has ever differed between the ranks.
+        self.state = SimpleNamespace(num_syncs=0, differs=[id(buffers) in norms for buffers, _ in self._slots])
 
-    def _read_versions(self) -> list[tuple[int, int]]:
-        tensors = (buffers.get(name) for buffers, name in self._slots)
-        return [(id(each), 0 if each is None or each.is_inference() else each._version) for each in tensors]
-
-    def before_forward(self) -> None:
-        self._versions = self._read_versions()
-
-    def after_forward(self) -> None:
-        changes = zip(self._is_changing, self._versions, self._read_versions(), strict=True)
-        self._is_changing = [is_changing or before != after for is_changing, before, after in changes]
-
-    def __iter__(self) -> Iterator[Tensor]:
-        for (buffers, name), is_changing in zip(self._slots, self._is_changing, strict=True):
-            if is_changing and (buffer := buffers.get(name)) is not None:
-                yield buffer
+    def differing_buffers(self) -> list[Tensor]:
+        tensors = (buffers.get(name) for buffers, name in itertools.compress(self._slots, self.state.differs))
+        return [tensor for tensor in tensors if tensor is not None]
 
     def broadcast(self, rank: int, log: ReplayLog) -> None:
-        if buffers := list(self):
+        self.state.num_syncs = count = self.state.num_syncs + 1
+        if not all(self.state.differs) and (count <= _NUM_FIRST_COMPARISONS or count % _COMPARISON_INTERVAL == 0):
+            self._compare_between_ranks(log)
+        if buffers := self.differing_buffers():
             data = msgspec.msgpack.encode([tensor_to_bytes(buffer) for buffer in buffers] if rank == 0 else [])
             result = log.collective("the broadcast of DistributedDataParallel's buffers", data, lambda parts: parts[0])
             for buffer, part in zip(buffers, msgspec.msgpack.decode(result, type=list[bytes]), strict=False):
                 if len(part) == buffer.nbytes:  # a cache may have grown to another size on each rank
                     buffer.data.copy_(tensor_from_bytes(part, buffer))
+
+    def _compare_between_ranks(self, log: ReplayLog) -> None:
+        def find_differences(parts: list[bytes]) -> bytes:
+            return bytes(len(set(checksums)) > 1 for checksums in zip(*map(msgspec.msgpack.decode, parts), strict=True))
+
+        pairs = list(zip(self._slots, self.state.differs, strict=True))
+        checksums = [0 if differs else sampled_checksum(buffers.get(name)) for (buffers, name), differs in pairs]
+        name = "the comparison of DistributedDataParallel's buffers"
+        found = log.collective(name, msgspec.msgpack.encode(checksums), find_differences)
+        self.state.differs = [differs or bool(is_new) for (_, differs), is_new in zip(pairs, found, strict=True)]
 
 
 def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
@@ -89,24 +93,22 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         if self.forward_sync_buffers is None:
             vars(self)["broadcast_buffers"] = self.forward_sync_buffers = sync_buffers
         self.reducer = SimpleNamespace(_rebuild_buckets=_do_nothing, prepare_for_backward=_do_nothing)  # for Lightning
-        self._changing_buffers = ChangingBuffers(module)
+        _add_buffer_broadcaster(self)
         trainer.register_model(module, sync_buffers=sync_buffers)
 
     def before_forward(self: Any, inputs: Any) -> None:
         is_training = torch.is_grad_enabled()
         if is_training:
             trainer.before_training_forward(inputs, syncs_gradients=self.require_backward_grad_sync)
-        if self.require_forward_param_sync and self.forward_sync_buffers and (trainer.is_exact or not is_training):
-            self._changing_buffers.broadcast(trainer.rank, trainer.log)
-        self._changing_buffers.before_forward()
+        if self.require_forward_param_sync and self.forward_sync_buffers and trainer.is_exact:
+            self._buffer_broadcaster.broadcast(trainer.rank, trainer.log)
 
     def after_forward(self: Any, output: Any) -> None:
-        self._changing_buffers.after_forward()
         self.require_forward_param_sync = torch.is_grad_enabled() and self.require_backward_grad_sync
         if torch.is_grad_enabled():
             trainer.remember_outputs([leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor)])
             if trainer.is_exact:
-                trainer.log.remember_tensors(list(self._changing_buffers))
+                trainer.log.remember_tensors(self._buffer_broadcaster.differing_buffers())
 
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
         outside_compilation(before_forward, self, (args, kwargs))
@@ -129,13 +131,19 @@ def outside_compilation(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def _getstate(model: nn.Module) -> dict[str, Any]:
-    left_out = ("process_group", "reducer", "_changing_buffers")
+    left_out = ("process_group", "reducer", "_buffer_broadcaster", BUFFER_SYNC_ATTRIBUTE)
     return {name: value for name, value in vars(model).items() if name not in left_out}
 
 
 def _setstate(model: Any, state: dict[str, Any]) -> None:
     nn.Module.__setstate__(model, state)
-    model.process_group, model._changing_buffers = torch.distributed.group.WORLD, ChangingBuffers(model.module)
+    model.process_group = torch.distributed.group.WORLD
+    _add_buffer_broadcaster(model)
+
+
+def _add_buffer_broadcaster(model: Any) -> None:
+    model._buffer_broadcaster = BufferBroadcaster(model.module)
+    setattr(model, BUFFER_SYNC_ATTRIBUTE, model._buffer_broadcaster.state)  # where snapshots find it
 
 
 def _do_nothing(*_: Any) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 from torch import Tensor, nn, optim
 
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
@@ -29,11 +30,12 @@ from paceline.errors import ConfigError, format_names, format_warning
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.refusals import refuse
 from paceline.extensions.ddp.replay_log import ReplayLog
-from paceline.extensions.ddp.replayed_files import NewFileHider, RepeatedLineRemover
-from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter
+from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
+from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
 from paceline.extensions.ddp.torch_hooks import EvaluationDetector, live_optimizers
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # of one tensor that a model returns
+_LOOKUPS_CALL = "the search for files"
 _SLOW_REPLAY_S = 60.0
 _FLOAT_STRUCT = struct.Struct("<d")
 
@@ -65,7 +67,10 @@ class DdpWorker(Worker):
         self._samples, self._syncs_gradients = 0, True
         self._loss: Tensor | None = None
         self._has_replayed_gradients = self._has_replayed_evaluation = self._has_warned_of_slow_replay = False
-        self._file_hider = NewFileHider(self.log.training_start_s) if self.log.has_steps_to_replay else None
+        lookups = self.log.find_remembered(_LOOKUPS_CALL) if self.log.has_steps_to_replay else None
+        first_lookups = None if lookups is None else msgspec.msgpack.decode(lookups, type=FileLookups)
+        self._file_hider = NewFileHider(first_lookups, self.log.training_start_s)
+        self._changed_texts = list[str]()
         self._start_s = time.time()
         self._line_remover: RepeatedLineRemover | None = None
         if self.log.is_replaying:
@@ -78,12 +83,7 @@ class DdpWorker(Worker):
     def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
         """Gives the model rank 0's values, as ``DistributedDataParallel`` does. A collective."""
         if not self.models:
-            fingerprint = b"%d" % params_fingerprint(list(model.parameters()))
-            if (
-                self.log.remember("DistributedDataParallel", lambda: fingerprint) != fingerprint
-                and self.log.has_steps_to_replay
-            ):
-                raise _other_initial_weights_error(self.rank)
+            self._check_initial_weights("DistributedDataParallel", list(model.parameters()))
         self._num_registrations += 1
         tensors = [*model.named_parameters(), *(model.named_buffers() if sync_buffers else ())]
         # Trained values are the same on all ranks, but not in a replay.
@@ -102,6 +102,11 @@ class DdpWorker(Worker):
         self.runtime.script_state.models = list(self.models)
         self.shared_param_ids.update(map(id, model.parameters()))
 
+    def _check_initial_weights(self, name: str, parameters: list[nn.Parameter]) -> None:
+        fingerprint = b"%d" % params_fingerprint(parameters)
+        if self.log.remember(name, lambda: fingerprint) != fingerprint and self.log.has_steps_to_replay:
+            raise _other_initial_weights_error(self.rank)
+
     def wrap_new_optimizers(self) -> None:
         """Wraps the optimizers of the models in DistributedDataParallel; with one worker, all. A collective."""
         for optimizer in live_optimizers.unwrapped():
@@ -111,6 +116,8 @@ class DdpWorker(Worker):
                 continue
             if 0 < num_shared < len(parameters) and self.rank == 0:
                 self.runtime.show_notice(_PARTLY_SHARED_WARNING)
+            if not self.dist_optimizers:  # the script may have loaded a checkpoint into DistributedDataParallel
+                self._check_initial_weights("the first forward pass", optimizer.param_groups[0]["params"])
             live_optimizers.mark_wrapped(optimizer)
             self.has_true_outputs &= bool(num_shared)
             self.average_local_steps()
@@ -190,7 +197,8 @@ class DdpWorker(Worker):
             )
         if self.runtime.finished:
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
-        self._stop_hiding_files()
+        if not self.log.num_steps:
+            self._compare_start_of_script()
         self._loaders.count_epoch_at_step()
         samples, loss, self._samples, self._loss = self._samples, self._loss, 0, None
         try:
@@ -284,17 +292,23 @@ class DdpWorker(Worker):
             is_exact = self.has_true_outputs and not self._has_replayed_evaluation
             names = self._snapshotter.names_changed_since_restore(count, had_true_outputs=is_exact)
             reason = f"the last {count} steps before the interruption were computed again, with newer weights"
+            names += ["what follows from an evaluation"] * self._has_replayed_evaluation
             self._restore_report.add_unrestored(names, reason, suggests_keep=False)
         self._end_replay_if_complete(has_stepped=True)
 
-    def _stop_hiding_files(self) -> None:
-        if self._file_hider is not None:
-            self._file_hider.stop()
+    def _compare_start_of_script(self) -> None:
+        """Called in the first step. Records how the script has begun, or compares that with the record."""
+        self._file_hider.stop()
+        self.log.remember(_LOOKUPS_CALL, lambda: msgspec.msgpack.encode(self._file_hider.lookups))
+        texts = texts_with_digits()
+        first = msgspec.msgpack.decode(self.log.remember("the first step", lambda: msgspec.msgpack.encode(texts)))
+        self._changed_texts = [name for name in texts if first.get(name, texts[name]) != texts[name]]
 
     def _end_replay_if_complete(self, *, has_stepped: bool) -> None:
         if not self.log.is_replaying or self.log.has_steps_to_replay:
             return
-        self._stop_hiding_files()
+        reason = "has another value at each start; if it names a directory, the earlier files are in the old one"
+        self._restore_report.add_unrestored(self._changed_texts, reason, suggests_keep=False)
         self.log.end_replay()
         gradients = [(parameter, parameter.grad) for each in self.dist_optimizers for parameter in each.parameters]
         self._lockstep.join_after_replay(has_stepped)

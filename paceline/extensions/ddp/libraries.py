@@ -218,6 +218,8 @@ def _choose_ddp(strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     """Sets the strategy and the devices of a ``Trainer`` or ``Fabric`` to what the run has."""
     strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
     size, local_size = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
+    if (strategy, devices) == ("auto", 1) and torch.distributed.is_initialized():
+        return  # after training, Lightning advises one device for a test
     if isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
         options["strategy"] = "ddp"
     elif not isinstance(strategy, strategy_class) or getattr(strategy, "_start_method", "popen") != "popen":

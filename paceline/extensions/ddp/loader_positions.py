@@ -10,6 +10,7 @@ import itertools
 import threading
 import weakref
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any
@@ -32,7 +33,7 @@ class SamplerState(msgspec.Struct, array_like=True, frozen=True):
 class LoaderPosition(msgspec.Struct, array_like=True):
     at_iter: SamplerState | None = None
     at_first_index: SamplerState | None = None
-    order_checksum: int = 0  # of the first batch's indices; for a stream, of that batch
+    order_checksum: int = 0  # of the latest batch's indices; for a stream, of its first batch
     num_batches: int = 0
     is_exhausted: bool = False
 
@@ -46,6 +47,10 @@ class TrackedIndices:
         self.position = LoaderPosition()
         self.target: LoaderPosition | None = None
         self.num_skipped = 0
+        # The latest batches' numbers and indices. Loader processes take them ahead of the script.
+        self.recent_indices = deque[tuple[int, Any]](
+            maxlen=1 + loader.num_workers * ((loader.prefetch_factor or 0) + 1)
+        )
 
     def __len__(self) -> int:
         return len(self._sampler)
@@ -58,9 +63,10 @@ class TrackedIndices:
         self, indices: Iterator[Any], position: LoaderPosition, target: LoaderPosition | None, num_skipped: int
     ) -> Iterator[Any]:
         position.at_first_index = self._synchronize(None if target is None else target.at_first_index)
-        first = list(itertools.islice(indices, 1))
-        position.order_checksum = zlib.crc32(repr(first).encode())
-        yield from itertools.islice(itertools.chain(first, indices), num_skipped, None)
+        self.recent_indices.clear()
+        for number, batch_indices in itertools.islice(enumerate(indices, 1), num_skipped, None):
+            self.recent_indices.append((number, batch_indices))
+            yield batch_indices
 
     def _synchronize(self, state: SamplerState | None) -> SamplerState:
         """Loads ``state``, or returns the present one if that is None."""
@@ -106,13 +112,20 @@ class TrackedBatches:
         loader, name = self.loader, "batch_sampler" if self.loader._auto_collation else "sampler"
         indices = getattr(loader._iterator, "_index_sampler", None)  # persistent workers keep their iterator
         indices = indices if isinstance(indices, TrackedIndices) else TrackedIndices(loader)
-        indices.target, indices.num_skipped = target, num_skipped
+        indices.target, indices.num_skipped, self._indices = target, num_skipped, indices
         indices.position = self.position = LoaderPosition(num_batches=num_skipped)
         original, vars(loader)[name] = vars(loader)[name], indices
         try:
             self._batches = self._tracker.original_iter(loader)
         finally:
             vars(loader)[name] = original
+
+    def checked_position(self) -> LoaderPosition:
+        """Returns the position with its ``order_checksum``."""
+        if not isinstance(self.loader.dataset, IterableDataset):
+            latest = dict(self._indices.recent_indices).get(self.position.num_batches)
+            self.position.order_checksum = zlib.crc32(repr(latest).encode())
+        return self.position
 
     def move_to(self, target: LoaderPosition) -> bool:
         """Returns False if the epoch now has another order than when ``target`` was saved."""
@@ -121,7 +134,7 @@ class TrackedBatches:
         count = target.num_batches - self.position.num_batches + target.is_exhausted
         for _ in range(count):
             self._fetch()
-        return not count or self.position.order_checksum == target.order_checksum
+        return not count or self.checked_position().order_checksum == target.order_checksum
 
     def _fetch(self) -> Any:
         batch, position = next(self._batches, _END), self.position

@@ -105,6 +105,10 @@ class ReplayLog:
         """Returns the result of ``compute``; in a restarted script, the result that it had the first time."""
         return self._call(name, compute, is_collective=False)
 
+    def find_remembered(self, name: str) -> bytes | None:
+        """Returns what a later ``remember`` of the replay will return."""
+        return next((call.result for call in self._recorded_calls.values() if call.name == name), None)
+
     def _call(self, name: str, compute: Callable[[], bytes], *, is_collective: bool) -> bytes:
         call_id = self._num_calls[is_collective]
         if (recorded := self._recorded_calls.pop((is_collective, call_id), None)) is not None:

@@ -11,22 +11,39 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
+import msgspec
+
 from paceline.core.process.user_traceback import is_user_file
 from paceline.core.variables.created_directories import is_cache_path
 from paceline.core.variables.log_files import is_called_by_script, regular_file_size
 from paceline.core.variables.script_files import ScriptFileTracker
 
 _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
-_MAX_REPEATED_BYTES, _MAX_WATCHED_PATHS = 1 << 20, 1000
+_MAX_REPEATED_BYTES, _MAX_PATHS = 1 << 20, 5000
+
+
+class FileLookups(msgspec.Struct, array_like=True):
+    """What a script's first process found when it looked for files, before its first step."""
+
+    missing_paths: set[str] = set()
+    names_by_directory: dict[str, set[str]] = {}  # of the small directories that it listed
+
+    def was_missing(self, path: str) -> bool:
+        directory, name = os.path.split(path)
+        if path in self.missing_paths or name not in self.names_by_directory.get(directory, (name,)):
+            return True
+        return directory != path and self.was_missing(directory)
 
 
 class NewFileHider:
-    """Until ``stop``, hides the files that were written after ``start_s``.
+    """Until ``stop``, hides the files that the first process did not find, and that were written after ``start_s``.
 
     Scripts for torchrun look for their own checkpoint and continue from it. A replay must begin as the first run did.
+    Without ``first_lookups``, this is the first process, which only fills ``lookups``.
     """
 
-    def __init__(self, start_s: float) -> None:
+    def __init__(self, first_lookups: FileLookups | None, start_s: float) -> None:
+        self._first_lookups, self.lookups = first_lookups, FileLookups()
         self._start_s, self._is_active = start_s, True
         self._stat, self._listdir, self._scandir = os.stat, os.listdir, os.scandir
         for function in (self._hiding_stat, self._hiding_listdir, self._hiding_scandir):
@@ -37,6 +54,7 @@ class NewFileHider:
 
     def stop(self) -> None:
         self._is_active = False
+        os.stat, os.listdir, os.scandir = self._stat, self._listdir, self._scandir
 
     def _patch(self, original: Callable[..., Any], hiding: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
@@ -51,25 +69,35 @@ class NewFileHider:
 
     def _is_new(self, path: str) -> bool:
         """A directory is new if it has only new files."""
+        path = os.path.abspath(path)
+        if self._first_lookups is None or path in self._created_paths or not self._first_lookups.was_missing(path):
+            return False
         try:
             status = self._stat(path)
-            path = os.path.abspath(path)
-            is_other = (
-                path.startswith(("/proc/", "/sys/"))
-                or path in self._created_paths
-                or is_cache_path(path)
-                or not is_user_file(path)
-            )
-            if status.st_mtime < self._start_s or is_other or path.endswith((".py", ".pyc")):
-                return False
-            if not stat.S_ISDIR(status.st_mode):
-                return stat.S_ISREG(status.st_mode)
+            if status.st_mtime < self._start_s or not stat.S_ISDIR(status.st_mode):
+                return status.st_mtime >= self._start_s
             return all(self._is_new(os.path.join(path, name)) for name in self._listdir(path))
         except OSError:
             return False
 
+    def _stat_and_record(self, path: Any, **options: Any) -> os.stat_result:
+        try:
+            return self._stat(path, **options)
+        except FileNotFoundError:
+            if (
+                _is_recorded(path := os.path.abspath(os.fsdecode(path)))
+                and len(self.lookups.missing_paths) < _MAX_PATHS
+            ):
+                self.lookups.missing_paths.add(path)
+            raise
+
+    def _record_listing(self, path: Any, names: list[str]) -> None:
+        listings = self.lookups.names_by_directory
+        if _is_recorded(path := os.path.abspath(path)) and len(names) + sum(map(len, listings.values())) < _MAX_PATHS:
+            listings.setdefault(path, set(filter(str.isprintable, names)))
+
     def _hiding_stat(self, path: Any, **options: Any) -> os.stat_result:
-        status = self._stat(path, **options)
+        status = self._stat_and_record(path, **options)
         if stat.S_ISREG(status.st_mode) and self._is_new(os.fsdecode(path)):
             raise _hidden_file_error(path)
         return status
@@ -77,21 +105,31 @@ class NewFileHider:
     def _hide_from_open(self, event: str, args: tuple[Any, ...]) -> None:
         if not (self._is_active and event == "open" and isinstance(args[0], str) and isinstance(args[1], str)):
             return
-        path = os.path.abspath(args[0])
+        if not (_is_recorded(path := os.path.abspath(args[0])) and is_called_by_script(depth=2)):
+            return
         try:
-            is_file = stat.S_ISREG(self._stat(path).st_mode)
+            is_file = stat.S_ISREG((self._stat_and_record if args[1] == "r" else self._stat)(path).st_mode)
         except OSError:
             self._created_paths.update([path] * (args[1] != "r"))
             return
-        if is_file and args[1] == "r" and self._is_new(path) and is_called_by_script(depth=2):
+        if is_file and args[1] == "r" and self._is_new(path):
             raise _hidden_file_error(args[0])
 
     def _hiding_listdir(self, path: Any) -> list[str]:
-        return [name for name in self._listdir(path) if not self._is_new(os.path.join(path, name))]
+        self._stat_and_record(path)
+        self._record_listing(path, names := self._listdir(path))
+        return [name for name in names if not self._is_new(os.path.join(path, name))]
 
     def _hiding_scandir(self, path: Any) -> _DirectoryEntries:
-        with self._scandir(path) as entries:
-            return _DirectoryEntries(iter([entry for entry in entries if not self._is_new(entry.path)]))
+        self._stat_and_record(path)
+        with self._scandir(path) as scan:
+            entries = list(scan)
+        self._record_listing(path, [entry.name for entry in entries])
+        return _DirectoryEntries(iter([entry for entry in entries if not self._is_new(entry.path)]))
+
+
+def _is_recorded(path: str) -> bool:
+    return is_user_file(path) and path.isprintable() and not (is_cache_path(path) or path.startswith(("/proc", "/sys")))
 
 
 def _hidden_file_error(path: Any) -> FileNotFoundError:
@@ -134,7 +172,7 @@ class RepeatedLineRemover:
         self._logs.redirect_write_hook = self._record_size
 
     def _record_size(self, path: str) -> None:
-        if path not in self._seen_paths and len(self._seen_paths) < _MAX_WATCHED_PATHS:
+        if path not in self._seen_paths and len(self._seen_paths) < _MAX_PATHS:
             self._seen_paths.add(path)
             if (size := regular_file_size(path)) and os.path.getmtime(path) >= self._last_step_s:
                 self._old_size_by_path[path] = size

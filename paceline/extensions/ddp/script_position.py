@@ -60,9 +60,9 @@ def find_script_position() -> ScriptPosition:
         if scope.frame is not None:
             position.signature.append((name, scope.frame.f_lasti))
             for iterator in loop_iterators(scope.frame):
-                _add_iterator(position, iterator, name)
+                _add_iterator(position, iterator)
         for generator in _generators_in(scope):
-            _add_generator(position, generator, name)
+            _add_generator(position, generator)
     return position
 
 
@@ -90,7 +90,7 @@ def is_suspended_in_script(generator: GeneratorType[Any, Any, Any]) -> bool:
     return generator.gi_suspended and generator.gi_frame is not None and _is_followed(generator.gi_frame)
 
 
-def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, Any], owner: str) -> None:
+def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, Any]) -> None:
     if is_suspended_in_script(generator) and not position.has_generator(generator):
         assert generator.gi_frame is not None
         _add_frame(position, generator.gi_frame)
@@ -98,15 +98,15 @@ def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, 
             position.immovable_iterators.append(f"the yield from in {generator.__qualname__}")
 
 
-def _add_iterator(position: ScriptPosition, outer: Any, owner: str) -> None:
+def _add_iterator(position: ScriptPosition, outer: Any) -> None:
     if type(outer) is GeneratorType and is_suspended_in_script(outer):
-        _add_generator(position, outer, owner)
+        _add_generator(position, outer)
         return
     for iterator in nested_iterators(outer):
         kind: type = type(iterator)
         position.signature.append(kind.__name__)
         if kind is GeneratorType:
-            _add_generator(position, iterator, owner)
+            _add_generator(position, iterator)
             module = "" if iterator.gi_frame is None else str(iterator.gi_frame.f_globals.get("__name__"))
             if not (is_suspended_in_script(iterator) or module.startswith(("tqdm", "rich"))):
                 position.immovable_iterators.append(f"the generator {iterator.__qualname__}")

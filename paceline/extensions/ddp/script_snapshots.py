@@ -7,9 +7,12 @@ the positions of its loops and loaders, and the random generators.
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import itertools
+import re
 from collections.abc import Callable, Iterable, Sequence
-from types import GeneratorType
+from pathlib import PurePath
+from types import GeneratorType, SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -24,7 +27,7 @@ from paceline.core.variables.loop_positions import LoopPositions, loop_positions
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.restore_report import RestoreReport, format_variable_path
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
-from paceline.core.variables.stack_frames import VariableScope
+from paceline.core.variables.stack_frames import VariableScope, user_scopes_on_stack
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.variable_changes import (
@@ -35,6 +38,7 @@ from paceline.core.variables.variable_changes import (
     diff_variables,
 )
 from paceline.errors import ConfigError
+from paceline.extensions.ddp.data_parallel import BUFFER_SYNC_ATTRIBUTE
 from paceline.extensions.ddp.history import ScriptSnapshot
 from paceline.extensions.ddp.libraries import is_library_machinery
 from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
@@ -121,7 +125,7 @@ class ScriptSnapshotter:
         saved = _SavedScript(
             changes,
             loop_positions(position.scopes),
-            [batches.position for batches in iterations.values()],
+            [batches.checked_position() for batches in iterations.values()],
             self._loaders.epoch,
             global_rng_states(),
         )
@@ -209,6 +213,19 @@ class ScriptSnapshotter:
         return names
 
 
+def texts_with_digits() -> dict[str, str]:
+    """Returns the script's strings and paths that could hold a time or a random name, also those in its settings."""
+    texts = {}
+    for scope in user_scopes_on_stack().values():
+        for name, value in scope.read_variables().items():
+            is_settings = type(value) in (argparse.Namespace, SimpleNamespace) or dataclasses.is_dataclass(type(value))
+            members = getattr(value, "__dict__", {}) if is_settings else {}
+            for label, each in {name: value, **{f"{name}.{key}": members[key] for key in members}}.items():
+                if isinstance(each, str | PurePath) and len(text := str(each)) < 500 and re.search(r"\d{4}", text):
+                    texts[label] = ascii(text)
+    return texts
+
+
 def _as_object(attributes: dict[str, Any]) -> argparse.Namespace:
     """Returns an object that shares the dict, so that restoring the object changes the dict in place."""
     holder = argparse.Namespace()
@@ -242,7 +259,8 @@ def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
     modules = [defining_module_name(kind) for kind in kinds]
     # ``evaluate.load`` copies a metric's code to a cache, where it looks like the user's.
     is_in_library_object = any(is_captured_library(name) or name.startswith("evaluate_modules.") for name in modules)
-    return is_in_library_object or is_captured_library(str(path[0])) or str(path[1]).startswith("param_group_")
+    is_own = BUFFER_SYNC_ATTRIBUTE in path or str(path[1]).startswith("param_group_")
+    return is_own or is_in_library_object or is_captured_library(str(path[0]))
 
 
 def _accumulates(path: VariablePath, view: VariablesView) -> bool:

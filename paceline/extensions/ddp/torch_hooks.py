@@ -95,7 +95,10 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
 
 
 class EvaluationDetector:
-    """Notices if the script evaluates or saves one of ``models`` between a step and the next training forward pass."""
+    """Notices if the script evaluates or saves one of ``models`` between a step and the next training forward pass.
+
+    Without such models, as with one worker and no DistributedDataParallel, any module counts.
+    """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
         self._models, self._observed = models, list[nn.Module]()
@@ -104,12 +107,12 @@ class EvaluationDetector:
 
         @wraps(original_train)
         def train(module: nn.Module, mode: bool = True) -> nn.Module:
-            self.has_evaluated = self.has_evaluated or (not mode and module in models)
+            self.has_evaluated = self.has_evaluated or (not mode and (module in models or not models))
             return original_train(module, mode)
 
         @wraps(original_state_dict)
         def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-            self.has_evaluated = self.has_evaluated or module in models
+            self.has_evaluated = self.has_evaluated or module in models or not models
             return original_state_dict(module, *args, **kwargs)
 
         nn.Module.train, nn.Module.state_dict = train, state_dict  # type: ignore[method-assign, assignment]

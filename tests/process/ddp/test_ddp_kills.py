@@ -17,7 +17,7 @@ from tests.support.ddp.commands import (
     assert_matches_torchrun,
     start_paceline,
 )
-from tests.support.ddp.outcomes import assert_equal_parameters_on_all_ranks, read_outcome
+from tests.support.ddp.outcomes import assert_close, assert_equal_parameters_on_all_ranks, read_outcome
 from tests.support.processes.runner import Runner
 
 pytestmark = pytest.mark.timeout(400)
@@ -114,6 +114,13 @@ def test_three_workers_match_torchrun(faults: str, runner: Runner, oracle: Oracl
 def test_grad_scaler_overflow_on_one_rank_matches_torchrun(faults: str, runner: Runner, oracle: Oracle) -> None:
     ended = start_paceline(runner, "grad_scaler.py", faults=faults).end()
     assert_matches_torchrun(ended, oracle("grad_scaler.py"), faults)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("faults", ["", "0:after_step:35,1:after_step:66"])
+def test_buffer_changed_through_data_matches_torchrun(faults: str, runner: Runner, oracle: Oracle) -> None:
+    assert_finished(start_paceline(runner, "codebook.py", faults=faults).end(), faults)
+    assert_close(read_outcome(runner.cwd), oracle("codebook.py"))
 
 
 @pytest.mark.long

@@ -74,3 +74,13 @@ def test_resume_matches_torchrun_when_script_has_newer_snapshot(script: str, run
     outcome, expected = read_outcome(runner.cwd), oracle(script)
     assert_close(outcome.ranks, expected.ranks)
     assert outcome.names == expected.names
+
+
+@pytest.mark.long
+def test_resumed_script_sees_file_copied_again_since_start(runner: Runner) -> None:
+    runner.write("settings.json", "[1]")
+    stopped = start_paceline(runner, "codebook.py", "--steps", "25", "--checkpoint-every", "25").end()
+    runner.write("settings.json", "[1]")
+    resumed = resume_run(runner, stopped, "--steps", "1000")
+    assert resumed.code == 0, resumed.err
+    assert [result["settings"] for result in read_outcome(runner.cwd).ranks] == [[1], [1]]
