@@ -120,6 +120,8 @@ def _notifications() -> list[Any]:
     notes.report_batch_norm()
     notes.set_clip_coef(0.5)
     notes.release_batch_claim()
+    notes.append_history(b"\1")
+    notes.report_batches(32, 1)
     return made
 
 
@@ -180,6 +182,12 @@ def _calls() -> list[Any]:
     proxy.num_missed_batches()
     proxy.wait_for_peer_snapshot(0)
     proxy.wait_for_store(0)
+    proxy.all_gather(3)
+    proxy.save_history(True)
+    proxy.count_pushed_steps(0)
+    proxy.count_checkpoint_steps()
+    proxy.join_after_replay(True)
+    proxy.average_local_steps({0: settings})
     return made
 
 
