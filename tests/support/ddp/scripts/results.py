@@ -1,7 +1,10 @@
 """Writes what a rank has computed to result-RANK.json."""
 
+import ctypes
 import json
 import os
+
+import torch.distributed as dist
 
 
 def write(model=None, **values):
@@ -10,3 +13,7 @@ def write(model=None, **values):
         values |= {"parameters": dict(model.named_parameters()), "buffers": dict(model.named_buffers())}
     with open(f"result-{os.environ['RANK']}.json", "w") as file:
         json.dump(values, file, default=lambda tensor: tensor.tolist())
+    # In torch 2.13, DDP may free gloo's group while it holds the GIL. That waits for a thread which may need the GIL
+    # to free a tensor, so a rank under torchrun can hang at its end. A group that is never freed cannot.
+    if dist.is_initialized() and dist.get_backend() == "gloo":
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(dist.group.WORLD))
