@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support.processes.runner import Runner
@@ -61,11 +63,12 @@ print("the end")
 """
 
 
+# On a busy machine, steps are slow, and the limit grows with them.
 MESSAGES = {
-    "spins": ("worker", "has not finished a step for 2 s while others wait for it"),
+    "spins": ("worker", r"has not finished a step for \d+ s while others wait for it"),
     "stops": ("worker", "has been stopped for 1."),
     "server": ("server", "has been stopped for 1."),
-    "hangs": ("worker", "has done nothing for 2 s while others wait for it"),
+    "hangs": ("worker", r"has done nothing for \d+ s while others wait for it"),
 }
 
 
@@ -86,7 +89,7 @@ def test_hung_process_is_replaced(faults: str, options: str, runner: Runner) -> 
     stuck, died = ([event for event in ended.events if event.get("kind") == kind] for kind in ("stuck", "died"))
     assert [event["role"] for event in stuck] == [event["role"] for event in died] == [role for role, _ in expected]
     for event, (_, message) in zip(stuck, expected, strict=True):
-        assert message in event["text"]
+        assert re.search(message, event["text"])
     assert ended.log(1).splitlines()[-1] == "the end"
 
 
