@@ -140,8 +140,9 @@ def test_sigterm_during_startup_stops_at_first_step(runner: Runner) -> None:
     ended = running.end()
     assert_interrupted(ended, "SIGTERM")
     first_round = ["training", "round 1", "interrupted after round 1", "cleaned up", "left"]
-    # On a machine so slow that the patience with a first Ctrl-C ends before the scripts begin, they never do.
-    assert ended.out.splitlines()[:-1] in (first_round, [])
+    # On a machine so slow that the patience with a first Ctrl-C ends before their first round, they are killed.
+    lines = ended.out.splitlines()[:-1]
+    assert lines == (first_round[: len(lines)] if "have not stopped within" in ended.err else first_round)
 
 
 @pytest.mark.no_fork_server
