@@ -103,7 +103,8 @@ for epoch in range(4):
     print(epoch, file=log)
 log.close()
 """
-    first_lines = "log = open('log.txt', 'w')\nprint('epoch', file=log)"
+    # A log that was emptied before ``paceline.init`` gets an old time, as after a slow import.
+    first_lines = "import os\nlog = open('log.txt', 'w')\nos.utime(log.fileno(), (1, 1))\nprint('epoch', file=log)"
     ended = runner.run(first_lines + TOP + script, "--workers", "1", "--save-variables", megabytes)
     assert (ended.code, (runner.cwd / "died").exists()) == (0, True), ended.err
     assert (runner.cwd / "log.txt").read_text().split() == ["epoch", "0", "1", "2", "3"]

@@ -40,5 +40,6 @@ def install_file_tracker(context: ProcessContext) -> None:
     if stored := variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank)):
         with suppress(msgspec.DecodeError, RecursionError):
             saved = msgspec.msgpack.decode(stored[1], type=SavedVariables)
-    if stored or context.resume_checkpoint is not None or any(context.run_state.data_positions):
+    has_trained = any(context.run_state.loader_trained) or any(context.run_state.data_positions)
+    if stored or context.resume_checkpoint is not None or has_trained:
         current_tracker.start_write_protection(saved)
