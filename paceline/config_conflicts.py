@@ -52,18 +52,17 @@ def _check_data(job: JobView) -> None:
 
 def _check_servers(job: JobView) -> None:
     hosts, text = job.server_hosts, job.server_hosts_text
-    if job.engine in ("local", "ssh") and (job.servers_apart or hosts > 1):
+    if job.engine == "local" and (job.servers_apart or hosts > 1):
         options: dict[str, object] = {"engine": "ray", "servers": max(job.servers, hosts, 1)}
-        options |= {"hosts": None} if job.hosts else {}
         options["server_hosts"] = text if job.servers_apart else hosts
-        location = "this run is on one machine" if not job.hosts else "with --hosts, servers are on this machine"
-        raise UsageError(f"server-hosts is {text}; {location}", options=options)
+        why = "it needs several: --hosts, Ray or torchrun"
+        raise UsageError(f"server-hosts is {text}; this run is on one machine", why=why, options=options)
     if job.servers_apart and not job.servers:
         what = f"server-hosts is {text}, but the run has no servers"
         raise UsageError(what, options={"servers": max(hosts, 1)})
     if hosts <= 1:
         return
-    if not job.servers_apart and job.engine != "ray":
+    if not job.servers_apart and job.engine == "torchrun":
         raise UsageError(
             f"server-hosts is {hosts}; under torchrun it must be own:{hosts}",
             why="under torchrun, several machines with servers cannot have workers as well",
@@ -105,8 +104,6 @@ def _check_layout(job: JobView) -> None:
     if not job.has_remote_stages:
         return
     layout_text = f"layout {job.layout} over several machines"
-    if job.engine == "ssh":
-        raise UsageError(f"{layout_text} needs Ray or torchrun", options={"hosts": None, "engine": "ray"})
     if job.workers > 1 and not job.pace.averages_gradients:
         raise UsageError(
             f"pace {job.pace} does not work with {layout_text} and {job.workers} workers",

@@ -103,7 +103,7 @@ class NotBack(WorkersLost):
 
 
 class ServerLost(WorkersLost):
-    """A parameter server on another machine was lost. With Ray, the run restarts from its latest checkpoint."""
+    """A parameter server on another machine was lost. With SSH and Ray, the run restarts from its latest checkpoint."""
 
 
 class Diverged(PacelineError):
@@ -115,4 +115,7 @@ class Poisoned(Diverged):
 
 
 class Interrupted(PacelineError):
+    """``stopped_by``: the signal with which the user has stopped the run, or ""."""
+
     exit_code = 130
+    stopped_by = ""

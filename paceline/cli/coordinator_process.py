@@ -26,7 +26,6 @@ from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
 from paceline.config import Job, translate_old_options
 from paceline.config_values import MAX_SERVERS, parse_layout
 from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
-from paceline.core.launcher.run_local import run_local
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Record, Started, Summary
@@ -41,6 +40,8 @@ from paceline.starters.coordinator_address import (
 )
 from paceline.starters.copies.received_run import LocalRunPaths
 from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.starter import Placement
+from paceline.starters.supervisor import Supervisor
 from paceline.starters.torchrun.torchrun_coordinator import (
     FETCHING_REPORT,
     REPLICATION_REPORT,
@@ -53,6 +54,7 @@ from paceline.starters.torchrun.torchrun_replication import (
     ReplicaNodeLinks,
     fetch_latest_run_from_nodes,
 )
+from paceline.starters.torchrun.torchrun_starter import TorchrunStarter
 from paceline.system.map_via_proc import host_id
 
 _HASH_SEED_NOTE = (
@@ -128,16 +130,11 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
                     exit_stack.callback(copier.close)
             watch(record)
 
-        return run_local(
-            job,
-            program,
-            watch=on_record,
-            argv=[str(program.path), *program.args],
-            resume=resume,
-            roles=lambda job, exit_stack: endpoint.proxy_role_overrides(),
-            report_fd=config.report_fd,
-            files=config.file_snapshot,
+        starter = TorchrunStarter(Placement(job, endpoint), config.report_fd)
+        supervisor = Supervisor(
+            starter, job, program, argv=[str(program.path), *program.args], files=config.file_snapshot
         )
+        return supervisor.run(resume, on_record)
 
     def before_training(console: Console) -> None:
         consoles.append(console)

@@ -23,8 +23,9 @@ from paceline.events import Record, Summary
 from paceline.run_lock import agent_directory
 from paceline.starters.coordinator_address import reserve_proxy_ports
 from paceline.starters.ssh.agent_messages import AgentCoordinatorChannel, FailoverConfig
-from paceline.starters.ssh.ssh_coordinator import NO_CHECKPOINT_TEXT, SshCoordinator, latest_checkpoint_or_reset
+from paceline.starters.ssh.ssh_coordinator import SshCoordinator
 from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
+from paceline.starters.supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
 from paceline.system.prctl import die_with_parent
 
 
@@ -57,7 +58,7 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
             count_with_plural_noun(len(surviving_ranks), "worker"),
         )
         coordination = SshCoordinator(
-            config, to_agent, ranks, len(surviving_ranks), reserve_proxy_ports(address[0], job)
+            config, to_agent, ranks, takeover.surviving_hosts, reserve_proxy_ports(address[0], job)
         )
         notice = f"{lost_host} is lost; {local_host.display_name} continues {resume_text} with {workers}"
         return coordination.run(resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice)

@@ -186,6 +186,7 @@ class ScaleRequest(Message, frozen=True, tag=41):
 
     workers: int | None = None
     servers: int | None = None
+    hosts: str | None = None  # only for ``starters/ssh/scale_hosts.py``
 
 
 class HostStatusChanged(Message, frozen=True, tag=60):
@@ -195,6 +196,10 @@ class HostStatusChanged(Message, frozen=True, tag=60):
     rank: NonNegativeInt
     host: str
     is_reconnected: bool
+
+
+class StopForRestart(Message, frozen=True, tag=62):
+    """Asks the launcher to save a checkpoint and end, as after Ctrl-C. The user's next Ctrl-C counts as the first."""
 
 
 class ScaleResponse(Message, frozen=True, tag=42):

@@ -31,3 +31,9 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
     file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
     run_directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own
+
+    @property
+    def process_index(self) -> int:
+        """A number that no other worker, stage or server of the run has. A worker without stages has its rank."""
+        num_worker_processes = len(self.endpoint.worker_ports) * self.num_stages
+        return num_worker_processes + self.rank if self.is_server else self.rank * self.num_stages + self.stage

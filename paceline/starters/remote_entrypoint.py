@@ -102,7 +102,9 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
         warn_if_script_never_wraps(task.file_snapshot, worker.notify_user)
     try:
         if worker.job.is_ddp_script:
-            main_module.run_ddp_script(task.script, task.args, task.local_rank, task.host_by_rank)
+            # Ray shows each actor only its own GPUs, so that each counts as a host with one local rank.
+            hosts = () if worker.job.engine == "ray" else task.host_by_rank
+            main_module.run_ddp_script(task.script, task.args, task.local_rank, hosts)
         else:
             main_module.run_as_main(task.script, task.args)
     except SystemExit as script_exit:

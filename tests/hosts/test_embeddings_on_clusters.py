@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import signal
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -18,12 +16,12 @@ import pytest
 from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 from tests.support.hosts.ray_nodes import offline_ray as offline_ray
+from tests.support.hosts.ray_nodes import start_ray_cluster as start_ray_cluster
 from tests.support.processes.runner import CommandResult, Runner, RunningCommand
 
 pytestmark = pytest.mark.timeout(600)
 long = pytest.mark.long
 HostFactory = Callable[[int], Sequence[Host]]
-RAY = "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus", "1", "--disable-usage-stats"
 # Makes worker 0 of dense_reference.py wait after step 30 until the file ``gone`` appears.
 _WAITS = """
         optimizer.step()
@@ -105,31 +103,6 @@ def test_torchrun_resumes_after_embedding_server_loss(runner: Runner, make_hosts
     assert "continues after step" in ended.out
 
 
-@pytest.fixture
-def start_ray_cluster(
-    runner: Runner, offline_ray: None, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
-    """Starts a node of Ray on each host, and returns the start of a command that trains there."""
-    # Without these, the head node of Ray 2.60 requires a token if ~/.ray has one, and the other nodes send none.
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
-    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # the paths of Ray's sockets must be short
-
-        def start(hosts: Sequence[Host]) -> tuple[str, ...]:
-            head = f"{hosts[0].address}:6379"
-            for host in hosts:
-                first = "--head", "--include-dashboard", "false", "--temp-dir", short
-                own = "--node-ip-address", host.address, "--object-store-memory", "80000000"
-                role = first if host is hosts[0] else ("--address", head)
-                runner.start_in(host.exec_prefix, *RAY, *own, *role, PYTHONUNBUFFERED="1").wait_for_output(
-                    "Ray runtime started"
-                )
-            return "-m", "paceline", "run", "--engine", "ray", "--ray-address", head, "--workers", str(len(hosts))
-
-        yield start
-        runner.close()
-
-
 @long
 def test_ray_missing_cluster_token_is_reported(
     runner: Runner, make_hosts: HostFactory, start_ray_cluster: Callable
@@ -170,5 +143,5 @@ def test_ray_survives_killed_processes_and_lost_node(
     (runner.cwd / "gone").touch()
     ended = running.end()
     checked_result(ended, 8)
-    assert "the run continues from step" in ended.out + ended.err
+    assert "the run continues from the checkpoint of step" in ended.out + ended.err
     assert not [*runner.cwd.glob("paceline-rows-*")]

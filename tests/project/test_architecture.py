@@ -232,7 +232,7 @@ def test_the_overview_names_each_directory() -> None:
         ("system/segment.py", "paceline.protocol.messages"),
         ("hosts/proxy/rows.py", "paceline.extensions.embeddings"),
         ("extensions/layouts/hosts/stage.py", "paceline.extensions.columns.party"),
-        ("starters/ssh/agent.py", "paceline.starters.ray.ray_actors"),
+        ("starters/ssh/agent.py", "paceline.starters.ray.ray_starter"),
         ("starters/remote_process.py", "paceline.starters.torchrun.pod"),
         # rule 3
         ("core/worker/worker.py", "paceline.protocol.hosts.rpc_methods"),

@@ -116,7 +116,7 @@ def test_run_continues_with_fewer_workers_until_node_is_added(runner: Runner, cl
     running = runner.start_run("forever.py", *options, "--min-workers", "2", "--checkpoint-every", "9")
     running.wait_for_output(" saved in ")
     cluster.remove_node(lost, allow_graceful=False)
-    running.wait_for_output("the run continues from step")
+    running.wait_for_output("the run continues from the checkpoint of step")
     running.wait_for_output("with 2 workers")
     assert_third_worker_joins(running, cluster)
 
@@ -149,7 +149,7 @@ def test_lost_stage_resumes_from_checkpoint_automatically(runner: Runner, cluste
     ended = runner.start_run("train.py", *options, "--checkpoint-every", "5").end()
     assert ended.code == 0, ended.err
     assert "stage 1 of worker 0 was lost" in ended.err
-    assert "the run continues from step 10, with 1 worker" in ended.err
+    assert "the run continues from the checkpoint of step 10 with 1 worker" in ended.err
     spread = parameters(runner)
     runner.python("train.py")  # alone it kills nothing any more
     for a, b in zip(spread, parameters(runner), strict=True):

@@ -94,9 +94,9 @@ def test_too_few_nodes_is_reported(runner: Runner, cluster: Any) -> None:
 @pytest.mark.parametrize(
     ("pace", "every", "message"),
     [
-        ("sync", "3", "the run continues from step "),
-        ("async", "3", "the run continues from step "),
-        ("sync", "5m", "no checkpoint yet: the run starts again"),
+        ("sync", "3", "the run continues from the checkpoint of step "),
+        ("async", "3", "the run continues from the checkpoint of step "),
+        ("sync", "5m", "the run continues from the start, as there is no checkpoint"),
     ],
 )
 def test_colocated_servers_spread_and_server_loss_rolls_back(

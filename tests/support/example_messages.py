@@ -26,7 +26,8 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.OversizedMessageStub(70_000), [36, 70_000]),
     (messages.ProcessJoined(2), [40, 2]),
     (messages.EmbeddingServersStarted(b"x"), [61, b"x"]),
-    (messages.ScaleRequest(4, 2), [41, 4, 2]),
+    (messages.ScaleRequest(4, 2, "h"), [41, 4, 2, "h"]),
+    (messages.StopForRestart(), [62]),
     (messages.ScaleResponse(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f"]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]

@@ -23,7 +23,7 @@ from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
-from paceline.starters.ssh.ssh_hosts import local_names_and_addresses, parse_worker_hosts, threads_per_worker
+from paceline.starters.ssh.ssh_hosts import hosts_of_worker_processes, local_names_and_addresses, threads_per_worker
 from paceline.system.host_limits import usable_cores
 
 ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown even if they have their default value
@@ -107,7 +107,9 @@ def format_effective_option_value(job: Job, option: str) -> str:
     """Returns an option's value as text. Computes default values that depend on the machine, such as ``threads``."""
     match option:
         case "threads" if job.engine == "ssh" and not job.threads:
-            return _format_threads_by_host(parse_worker_hosts(job.hosts or ""))
+            return _format_threads_by_host(
+                hosts_of_worker_processes(job.hosts or "", job.server_hosts if job.servers_apart else 0)
+            )
         case "threads" if job.engine != "ray":
             return str(job.threads_at_home(usable_cores(), job.workers))
         case "threads":

@@ -43,7 +43,7 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     if settings.script is None:
         why = "paceline resume starts scripts; this run has trained a function, with paceline.launch or paceline.fit"
         raise UsageError(f"run {run_files.name!r} cannot be resumed", why=why, fix="start your program again")
-    _check_working_directory(run_files, settings.script)
+    check_working_directory(run_files, settings.script, ["resume"])
     program = resolve_script((), settings)
     job = settings.to_job(program.name)
     _check_ddp_script_unchanged(job, run_files)
@@ -206,13 +206,13 @@ def _check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> No
         )
 
 
-def _check_working_directory(run_files: RunDirectoryContents, script: str | None) -> None:
+def check_working_directory(run_files: RunDirectoryContents, script: str | None, command_words: Sequence[str]) -> None:
     """Raises UsageError with a ``cd`` command if the script exists only in the directory where the run was started."""
     if script is None or script == MODULE_FLAG or Path(script).exists():
         return
     for directory in run_files.directory.resolve().parents[1:]:
         if (directory / script).exists():
-            command = shlex.join(["paceline", "resume", str(run_files.directory.resolve())])
+            command = shlex.join(["paceline", *command_words, str(run_files.directory.resolve())])
             raise UsageError(
                 f"script {script!r} of run {run_files.name!r} is not in this directory",
                 why=f"the run was started in {directory}",

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
@@ -44,6 +44,9 @@ from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
 from paceline.system.host_limits import usable_cores
 from paceline.system.signals import handle_signals
+
+if TYPE_CHECKING:
+    from paceline.starters.ssh.ssh import SshClusterRunner
 
 MULTI_HOST_OPTIONS = ("ray_address", "gpus", "interface", "port", "standby", "insecure", "codec", "return_timeout")
 
@@ -143,16 +146,9 @@ def train_via_ray_or_ssh(
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
     from."""
     from paceline.starters.ray.ray import RayClusterRunner
-    from paceline.starters.ssh.ssh import SshClusterRunner
     from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
-    cluster: RayClusterRunner | SshClusterRunner = RayClusterRunner(job, resume)
-    if job.engine == "ssh":
-        words = literals_and_names_by_file(program)
-        named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
-        named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
-        data = [*map(os.path.abspath, sorted(named_paths))]
-        cluster = SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
+    cluster = create_ssh_runner(job, program, resume) if job.engine == "ssh" else RayClusterRunner(job, resume)
 
     def open_cluster(console: Console) -> None:
         before_training(console)
@@ -169,6 +165,16 @@ def train_via_ray_or_ssh(
         return train_and_report(job, program, show, engine, before_training=open_cluster)
     finally:
         cluster.close()
+
+
+def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None = None) -> SshClusterRunner:
+    from paceline.starters.ssh.ssh import SshClusterRunner
+
+    words = literals_and_names_by_file(program)
+    named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
+    named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
+    data = [*map(os.path.abspath, sorted(named_paths))]
+    return SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
 
 
 def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:

@@ -42,7 +42,11 @@ SIMULATE_OPTIONS = {
     "--slow SHARE:Nx": "make this fraction of the workers N times slower: 2%:3x [default: none]",
     "--rate RATE": "speed of each machine's network, such as 100mbit [default: 10gbit]",
 }
-SCALE_OPTIONS = {"--workers, -n N": "new number of workers", "--servers K": "new number of parameter servers"}
+SCALE_OPTIONS = {
+    "--workers, -n N": "new number of workers",
+    "--servers K": "new number of parameter servers",
+    "--hosts LIST": "all machines to continue on, if the run was started with --hosts",
+}
 PEER_OPTION = {
     "--peer HOST[:PORT]": "also predict the speed with a second machine, which runs paceline doctor --listen"
 }

@@ -220,7 +220,7 @@ Examples:
     ),
     "scale": Command(
         "paceline.cli.commands.scale:scale_run",
-        "Add or remove workers or parameter servers during a run.",
+        "Add or remove workers, parameter servers or machines during a run.",
         "[OPTIONS] [RUN]",
         RUN_ARGUMENT,
         {"Options": SCALE_OPTIONS | RUN_DIR_OPTION},
@@ -229,10 +229,13 @@ A new worker starts the script from its first line, and quickly repeats the
 finished epochs: one batch for each, without training. Then the worker trains
 with the others. The workers with the highest numbers are removed first.
 
+With --hosts, the run saves a checkpoint, and all workers continue from it.
+
 Without options, the command prints the current number of workers.
 
 Examples:
   paceline scale --workers 4
+  paceline scale --hosts localhost,10.0.0.7,10.0.0.8
   paceline scale 20260131-0900-train-sync --workers 1 --servers 2""",
     ),
     "attach": Command(

@@ -27,11 +27,12 @@ from paceline.config import (
     TRACKERS,
     Job,
     option_name,
+    translate_old_options,
 )
-from paceline.config_values import parse_duration_s
+from paceline.config_values import parse_duration_s, parse_layout
 from paceline.errors import UsageError, format_warning
 from paceline.paces import parse_pace
-from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
+from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself. docs/cli.md must have the same descriptions.
@@ -246,7 +247,10 @@ def resolve_options(
             if defaults and option in defaults:
                 values[option] = defaults[option]
     if values.get("hosts") and values.get("engine", "local") in ("local", "ssh"):
-        workers = len(parse_worker_hosts(values["hosts"]))
+        fields = translate_old_options(values)
+        num_server_only_hosts = max(fields.get("server_hosts", 1), 1) if fields.get(DEPRECATED_OPTION) else 0
+        num_stages, _ = parse_layout(values.get("layout", "none"))
+        workers = count_workers_on_hosts(values["hosts"], num_stages, num_server_only_hosts)
         values |= {"engine": "ssh", "workers": workers, "max_workers": workers}
     if isinstance(values.get("server_hosts"), str):  # `--server-hosts own` also sets servers_apart
         sources[DEPRECATED_OPTION] = sources["server_hosts"]

@@ -138,7 +138,7 @@ class Autotuner:
             self._run_state.pace_doublings = (value // self._initial_bound_or_local_steps).bit_length() - 1
             self._run_state.wake_all_futex_waiters()
             return
-        response = scale(ScaleRequest(**{change.setting: value}))
+        response = scale(ScaleRequest(**dict[str, Any]({change.setting: value})))
         if response.error_class:
             self._policy.freeze_setting(change.setting)
             self._reporter.show_notice("adapt", f"the number of {change.setting} stays: {response.what}")

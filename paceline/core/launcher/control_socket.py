@@ -1,6 +1,6 @@
 """Sends requests of ``paceline scale`` to a running job, over a Unix socket in the run's directory.
 
-Only the run's user and root can connect. With Ray, the socket is also used to end the run if a server cannot start.
+Only the run's user and root can connect. The supervisor of a run on several machines uses the socket too.
 """
 
 from __future__ import annotations

@@ -305,6 +305,11 @@ class Launcher:
         if isinstance(request, messages.ProcessFailed | messages.UserNotice):
             self._handle_message("launcher", 0, request)
             return messages.ScaleResponse()
+        if isinstance(request, messages.StopForRestart):
+            if self._coordinator.is_ending or self._reporter.run_info.status != "running":
+                return messages.ScaleResponse(error_class="UsageError", what="the run is starting or ending")
+            self._stop_workers_on_interrupt(1)
+            return messages.ScaleResponse()
         if isinstance(request, messages.Interrupt):
             # Count only one stop request: a second would end the run without a checkpoint.
             if not self._interrupt_counter.num_stop_requests:

@@ -235,13 +235,12 @@ def _wait_or_kill(forkserver: subprocess.Popen[bytes]) -> None:
 def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str, directory: Path) -> errors.PacelineError:
     error_class = errors.error_class_by_name(failure.error_class)
     fix = failure.fix.replace("tail logs/", f"tail {shlex.quote(str(directory))}/logs/")
-    if error_class is errors.Interrupted and stopped_by:
-        return error_class(f"stopped by {stopped_by}", why=failure.why, fix=fix)
     if error_class is errors.ScriptError:
         error = errors.ScriptError(failure.what, why=failure.why, fix=fix, traceback=failure.traceback)
         error.exit_code = failure.exit_code or error.exit_code
         return error
-    exception = error_class(failure.what, why=failure.why, fix=fix)
-    if isinstance(exception, errors.WorkersLost):
+    what = f"stopped by {stopped_by}" if error_class is errors.Interrupted and stopped_by else failure.what
+    exception = error_class(what, why=failure.why, fix=fix)
+    if isinstance(exception, errors.WorkersLost | errors.Interrupted):
         exception.stopped_by = stopped_by
     return exception

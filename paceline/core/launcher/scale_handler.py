@@ -86,9 +86,11 @@ class ScaleRequestValidator:
             fix = f"--workers {job.min_workers}"
         elif workers == 1 and job.audit:
             what, fix = "workers is 1; --audit needs 2 or more", "--workers 2"
-        elif job.engine in ("torchrun", "ssh"):
-            what, fix = "paceline cannot change the number of workers of this run", ""
-            why = "torchrun has started them" if job.engine == "torchrun" else "--hosts has set it"
+        elif job.engine == "torchrun":
+            what, why, fix = "paceline cannot change the number of workers of this run", "torchrun has started them", ""
+        elif job.engine == "ssh":
+            what, why = "--hosts sets the number of workers of this run", "HOST:N starts N workers on a machine"
+            fix = f"paceline scale --hosts {job.hosts}   (with the machines to continue on)"
         elif job.has_remote_stages:
             why = f"with layout {job.layout} each worker's parameters are in {job.stages} processes on several machines"
             fix = f"{fix} --workers {workers}"

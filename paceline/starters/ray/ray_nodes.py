@@ -11,7 +11,7 @@ the coordinator's node, because checkpoints go through memory that it shares wit
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from paceline.config import Job
@@ -111,6 +111,10 @@ class RayNodePlacement:
         group = self._ray.util.placement_group(bundles, strategy="PACK" if stages == 1 else "SPREAD", **options)
         self._placement_by_rank |= {rank: (group, first + index * stages) for index, rank in enumerate(ranks)}
         self._server_placement_by_node |= {node: (group, index) for index, (node, _) in enumerate(servers)}
+
+    def renumber_workers(self, old_ranks: Sequence[int]) -> None:
+        """Gives worker 0 the resources of worker ``old_ranks[0]``, and so on."""
+        self._placement_by_rank = {rank: self._placement_by_rank[old_rank] for rank, old_rank in enumerate(old_ranks)}
 
     def actor_options(self, role: str, rank: int, stage: int) -> dict[str, Any]:
         options: dict[str, Any]

@@ -266,7 +266,7 @@ class Agent:
                 start.task, file_snapshot=files, run_directory=os.path.abspath(self._agent_config.run_directory)
             )
             process = self._standby_worker.start(task) if task.is_standby else start_worker_process(task)
-            self._worker_processes.add(start.task.rank, start.attempt, process)
+            self._worker_processes.add(task.process_index, start.attempt, process)
         elif self._coordinator_channel is not None and not self._links.send(
             start.host_index, replace(start, term=self._election.term)
         ):

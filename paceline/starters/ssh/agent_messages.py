@@ -44,7 +44,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
     argv: tuple[str, ...]
     hash_seed: str
     hosts: tuple[RunHostDescription, ...] = msgspec.field(name="machines")
-    # Rank -> index of the worker's machine at the start of the run.
+    # Rank -> index of the worker's machine at the start of the run. With --layout, each stage has a rank here.
     host_by_rank: tuple[int, ...] = msgspec.field(name="ranks")
     min_workers: int = msgspec.field(name="fewest")  # the fewest workers with which the run can continue
     has_standby: bool
@@ -90,10 +90,10 @@ class FailoverConfig(msgspec.Struct, frozen=True):
 
 
 class StartWorker(msgspec.Struct, frozen=True, tag=1):
-    """Tells a machine's agent to start a worker. The agent first kills any earlier process of this worker."""
+    """Tells a machine's agent to start a worker, stage or server. The agent kills its earlier process."""
 
     host_index: NonNegativeInt
-    attempt: NonNegativeInt  # how often the worker was started before
+    attempt: NonNegativeInt  # counts the coordinator's requests, of all processes
     task: RemoteProcessTask
     term: Term = Term()  # the election term, set by the agent on the coordinator's machine; stale requests are ignored
 
@@ -102,7 +102,7 @@ class WorkerExited(msgspec.Struct, frozen=True, tag=2):
     """Tells the coordinator that a worker's process has ended. Sent by the agent of the worker's machine."""
 
     rank: NonNegativeInt
-    attempt: NonNegativeInt
+    attempt: NonNegativeInt  # that of the StartWorker message
     exit_code: int
     last_output: str  # the last output of the process
 

@@ -1,9 +1,6 @@
 """Starts ``paceline run --hosts``: checks the machines, and starts an agent process on each over SSH.
 
-launcher, proxies --report: "1 waits"--> agent_manager.py --> the machines' agents (agent.py) --> the worker
-(remote_entrypoint.py)
-   ^                                                                                        |
-   +--------------------------- link: gradients, parameters, output ------------------------+
+supervisor --> ssh_starter.py --> the machines' agents (agent.py) --> the worker (remote_entrypoint.py)
 """
 
 from __future__ import annotations
@@ -27,6 +24,7 @@ from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.process.process_config import encode_job
+from paceline.errors import Interrupted, PacelineError, format_warning
 from paceline.events import Record, Summary
 from paceline.network.advertised_address import AdvertisedAddress, detect_local_address
 from paceline.network.job_key import KEY_BYTES
@@ -39,11 +37,16 @@ from paceline.starters.coordinator_address import (
 )
 from paceline.starters.ssh import agent, host_report, ssh_hosts
 from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
-from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError, SshCoordinator, min_viable_workers
+from paceline.starters.ssh.ssh_coordinator import (
+    AGENT_EXIT_TIMEOUT_S,
+    CoordinatorSteppedDownError,
+    HostsChangedError,
+    SshCoordinator,
+    min_viable_workers,
+)
 from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, HostReport
 from paceline.starters.ssh.ssh_paths import HostPythonAndPaths, HostRequirements, probe_and_sync_hosts
-
-_AGENT_EXIT_TIMEOUT_S = 10.0  # time limit for this machine's agent to tell the other machines that the run has ended
+from paceline.starters.supervisor import describe_restart, latest_checkpoint_or_reset
 
 
 class SshClusterRunner:
@@ -53,31 +56,51 @@ class SshClusterRunner:
         self, job: Job, resume: LoadedCheckpoint | None, snapshot: FileSnapshot, *, files: list[str], data: list[str]
     ) -> None:
         """``files``: the script and its modules. ``data``: other files and directories that the script may read."""
-        self._file_snapshot = snapshot
-        self._job, self._resume_checkpoint, self._source_files, self._data_paths = job, resume, files, data
-        self._host_name_by_rank = ssh_hosts.parse_worker_hosts(job.hosts or "")
+        self._file_snapshot, self._source_files, self._data_paths = snapshot, files, data
+        self._job, self._resume_checkpoint = job, resume
+        self._run_directory = None if resume is None else resume.path.parent.parent
         self._local_host_names = ssh_hosts.local_names_and_addresses()
-        # a remote worker 0 needs the file with the initial weights
-        if job.begin_with is not None and self._host_name_by_rank[0] not in self._local_host_names:
-            self._data_paths = [*data, os.path.abspath(job.begin_with)]
-        self._host_names = list[str]()  # the names of the run's machines, this one first
         self._exit_stack = ExitStack()
+
+    @property
+    def _host_name_by_rank(self) -> list[str]:
+        job = self._job
+        return ssh_hosts.hosts_of_worker_processes(job.hosts or "", job.server_hosts if job.servers_apart else 0)
+
+    @property
+    def _host_names(self) -> list[str]:
+        """The run's machines, this one first."""
+        names = dict.fromkeys(ssh_hosts.parse_worker_hosts(self._job.hosts or ""))
+        return ["localhost", *(name for name in names if name not in self._local_host_names)]
+
+    def _describe_requirements(self, address: str, port: int) -> HostRequirements:
+        data_paths, weights = self._data_paths, self._job.begin_with
+        if weights is not None and self._host_name_by_rank[0] not in self._local_host_names:
+            data_paths = [*data_paths, os.path.abspath(weights)]  # worker 0 reads the initial weights
+        return HostRequirements(self._source_files, data_paths, address, port)
+
+    def sync_hosts(self, log: Callable[[str], None]) -> None:
+        """Copies to each host what it lacks, so that a later ``open`` is quick. Raises ConfigError, HostError."""
+        ssh_hosts.check_hosts_fit_layout(self._job, self._local_host_names)
+        self._probe_and_sync_hosts(self._describe_requirements("", 0), log)
+
+    def _probe_and_sync_hosts(self, requirements: HostRequirements, log: Callable[[str], None]) -> HostReport:
+        """Returns this machine's report."""
+        local_needs = replace(requirements, launcher_address="127.0.0.1")
+        local_report = msgspec.convert(host_report.report(*local_needs.host_report_call_args), HostReport)
+        self._setup_by_host = probe_and_sync_hosts(self._host_names[1:], requirements, local_report, log)
+        return local_report
 
     def open(self, log: Callable[[str], None]) -> None:
         """Checks what each host has, and reserves the proxies' ports. Raises ConfigError, HostError."""
-        job = self._job
+        job, self._log = self._job, log
+        ssh_hosts.check_hosts_fit_layout(job, self._local_host_names)
         advertised = detect_local_address(job.interface) if job.interface else None
-        remote_hosts = [host for host in dict.fromkeys(self._host_name_by_rank) if host not in self._local_host_names]
+        remote_hosts = self._host_names[1:]
         with open_listening_socket("", job.port) as endpoint:
-            requirements = HostRequirements(
-                self._source_files,
-                self._data_paths,
-                advertised.address if advertised else "",
-                endpoint.getsockname()[1],
-            )
-            local_needs = replace(requirements, launcher_address="127.0.0.1")
-            local_report = msgspec.convert(host_report.report(*local_needs.host_report_call_args), HostReport)
-            self._setup_by_host = probe_and_sync_hosts(remote_hosts, requirements, local_report, log)
+            address = advertised.address if advertised else ""
+            requirements = self._describe_requirements(address, endpoint.getsockname()[1])
+            local_report = self._probe_and_sync_hosts(requirements, log)
         for host, setup in self._setup_by_host.items():
             if setup.report.kills_at_logout and job.standby != "none":
                 log(ssh_hosts.logout_kill_warning(host))
@@ -120,8 +143,34 @@ class SshClusterRunner:
             warn_insecure()
 
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
-        """Runs the job until it ends. Raises SteppedDownError if another machine has taken over the run."""
-        config = self._build_agent_config(job, program, argv)
+        """Runs the job until it ends. Raises CoordinatorSteppedDownError if another machine has taken over the run."""
+        self._job, notice = job, ""
+        while True:
+            try:
+                return self._run_on_current_hosts(program, watch, argv, notice)
+            except HostsChangedError as change:
+                notice = self._change_hosts(change.job)
+
+    def _change_hosts(self, job: Job) -> str:
+        """Prepares to continue on the hosts of ``job``, or else on the present ones. Returns a notice for the user."""
+        assert self._run_directory is not None
+        previous_job, self._job, warning = self._job, job, ""
+        try:
+            self._resume_checkpoint = latest_checkpoint_or_reset(self._run_directory)
+            try:
+                self.open(self._log)
+            except PacelineError as error:
+                self.close()
+                self._job, warning = previous_job, format_warning(error.what, why=error.why, fix=error.fix) + "\n"
+                self.open(self._log)
+        except KeyboardInterrupt:
+            raise Interrupted("stopped while the run was moving to other machines") from None
+        return f"{warning}{describe_restart(self._resume_checkpoint, self._job.workers)} on {self._job.hosts}"
+
+    def _run_on_current_hosts(
+        self, program: Script, watch: Callable[[Record], None], argv: Sequence[str], notice: str
+    ) -> Summary:
+        config = self._build_agent_config(self._job, program, argv)
         parent_socket, child_socket = socket.socketpair()
         self._agent_port_socket.close()  # releases the reserved port, at which this machine's agent will listen
         with child_socket:
@@ -132,17 +181,17 @@ class SshClusterRunner:
                 pass_fds=(child_socket.fileno(),),
                 start_new_session=True,
             )
-        wait_s = _AGENT_EXIT_TIMEOUT_S
+        wait_s = AGENT_EXIT_TIMEOUT_S
         try:
             coordinator = SshCoordinator(
                 config,
                 AgentCoordinatorChannel(parent_socket),
                 config.host_by_rank,
-                job.workers,
+                range(len(config.hosts)),
                 self._reserved_port_sockets,
                 self._start_remote_agent,
             )
-            return coordinator.run(self._resume_checkpoint, watch)
+            return coordinator.run(self._resume_checkpoint, watch, notice)
         except CoordinatorSteppedDownError:
             wait_s = 0.0
             raise
@@ -154,13 +203,7 @@ class SshClusterRunner:
     def _build_agent_config(self, job: Job, program: Script, argv: Sequence[str]) -> AgentConfig:
         if job.begin_with is not None:  # a relative path is also valid in a host's copy of the working directory
             job = replace(job, begin_with=os.path.relpath(job.begin_with))
-        directory = (
-            create_run_directory(job) if self._resume_checkpoint is None else self._resume_checkpoint.path.parent.parent
-        )
-        self._host_names = [
-            "localhost",
-            *(host for host in dict.fromkeys(self._host_name_by_rank) if host not in self._local_host_names),
-        ]
+        directory = self._run_directory = self._run_directory or create_run_directory(job)
         hosts = [
             RunHostDescription(
                 display_name=self._coordinator_address if name == "localhost" and len(self._host_names) > 1 else name,
@@ -174,7 +217,7 @@ class SshClusterRunner:
             for setup in [self._setup_by_host[name]]
         ]
         required_workers = min_viable_workers(job) if len(hosts) > 1 else job.workers
-        can_continue = job.data == "shared" and job.checkpoint_every != NEVER
+        can_continue = job.data == "shared" and job.checkpoint_every != NEVER and job.stages == 1
         return AgentConfig(
             session_id=secrets.token_hex(8),
             job_key_hex=secrets.token_hex(KEY_BYTES),  # each run has a key of its own, which only its processes know

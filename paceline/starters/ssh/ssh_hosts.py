@@ -7,10 +7,12 @@ import platform
 import re
 import shlex
 import socket
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 
+from paceline.config import Job
 from paceline.errors import ConfigError, HostError, PacelineError, UsageError, WorkersLost, format_warning
 from paceline.network.advertised_address import list_local_interfaces
 from paceline.paces import MAX_WORKERS
@@ -79,6 +81,47 @@ def parse_worker_hosts(text: str) -> list[str]:
     return hosts
 
 
+def hosts_of_worker_processes(text: str, num_server_only_hosts: int) -> list[str]:
+    """Returns the host of each worker, or of each pipeline stage. The first hosts of ``text`` have only servers."""
+    hosts = parse_worker_hosts(text)
+    server_only_hosts = list(dict.fromkeys(hosts))[:num_server_only_hosts]
+    return [host for host in hosts if host not in server_only_hosts]
+
+
+def count_workers_on_hosts(text: str, num_stages: int, num_server_only_hosts: int) -> int:
+    """Consecutive processes form one worker. Raises UsageError."""
+    num_processes = len(hosts_of_worker_processes(text, num_server_only_hosts))
+    if not num_processes:
+        raise UsageError(
+            f"hosts is {text}: no machine is left for workers",
+            why=f"--server-hosts own:{num_server_only_hosts} gives the first {num_server_only_hosts} to the servers",
+            fix="name more machines in --hosts",
+        )
+    if num_processes % num_stages:
+        raise UsageError(
+            f"hosts has {num_processes} process{'es' * (num_processes > 1)}, and each worker needs {num_stages}",
+            why=f"with --layout pipeline:{num_stages}, each host, or each of HOST:N, is one pipeline stage",
+            fix=f"name a multiple of {num_stages} in --hosts",
+        )
+    return num_processes // num_stages
+
+
+def check_hosts_fit_layout(job: Job, local_names: Collection[str]) -> None:
+    """Raises UsageError unless stages and servers can be where ``--hosts`` puts them."""
+    first, *others = dict.fromkeys(parse_worker_hosts(job.hosts or ""))
+    if job.stages > 1 or job.servers_apart:
+        option = f"--layout {job.layout}" if job.stages > 1 else f"--server-hosts {job.server_hosts_text}"
+        what = f"with {option}, the first of --hosts must be this machine"
+        why = "checkpoints are written here, from the memory of " + ("worker 0" if job.stages > 1 else "the servers")
+        if first not in local_names:
+            raise UsageError(what, why=why, fix=f"run the command on {first}, or begin --hosts with localhost")
+        if job.servers_apart and any(host in local_names for host in others):
+            raise UsageError(f"with {option}, --hosts may name this machine only once", why="it has no workers")
+    if (num_hosts := 1 + len({first, *others} - set(local_names))) < job.server_hosts:
+        what = f"server-hosts is {job.server_hosts_text}, and the run has {num_hosts} machine{'s' * (num_hosts > 1)}"
+        raise UsageError(what, options={"server_hosts": num_hosts})
+
+
 def local_names_and_addresses() -> set[str]:
     """Returns the names and addresses of this machine; workers on these hosts start without SSH."""
     addresses = {address for interface in list_local_interfaces() for address in interface.addresses}
@@ -129,13 +172,13 @@ def is_ssh_server_overloaded(code: int, output: str) -> bool:
     )
 
 
-def worker_never_connected_error(rank: int, host: str, output: str) -> PacelineError:
-    """Explains why worker ``rank`` has ended before it was connected. ``output``: its last output."""
+def never_connected_error(process: str, host: str, output: str) -> PacelineError:
+    """Explains why a process has ended before it was connected. ``output``: its last output."""
     why = f"its last output: {output}" if output else ""
     fix = "check that its host can reach this machine; --interface chooses another address"
     if "ImportError" in output or "ModuleNotFoundError" in output:
         fix = f"install what is missing on {host}"
-    return WorkersLost(f"worker {rank} on {host} has ended before it was connected", why=why, fix=fix)
+    return WorkersLost(f"{process} on {host} has ended before it was connected", why=why, fix=fix)
 
 
 def has_same_paceline_and_torch(local: HostReport, remote: HostReport) -> bool:

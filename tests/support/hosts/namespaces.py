@@ -9,6 +9,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 # Writes every frame that passes an interface into a file, and says so once it listens.
 CAPTURE = """
@@ -66,6 +67,11 @@ class Host:
 
     def plug(self) -> None:
         _ip("link", "set", self.bridge_interface, "master", _bridge_name(self.namespace.split("-")[1]))
+
+    def count_bytes(self) -> int:
+        """How many bytes this host has sent and received."""
+        statistics = Path("/sys/class/net", self.bridge_interface, "statistics")
+        return sum(int((statistics / name).read_text()) for name in ("rx_bytes", "tx_bytes"))
 
     def count_tcp_timeouts(self) -> int:
         """How often TCP has sent something once more here, as nobody had confirmed it."""

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import secrets
 import signal
+import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
 from typing import Any
 
 import pytest
 
+from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import TRAIN_SCRIPT
-from tests.support.processes.runner import RunningCommand
+from tests.support.processes.runner import Runner, RunningCommand
+
+_RAY_START = "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus", "1", "--disable-usage-stats"
 
 # Writes how often each sample was counted, and what the schedule has come to. In its third step of epoch 1 each worker
 # reads a byte from a pipe: it waits until the test has taken a node away.
@@ -99,3 +104,28 @@ RAY_TRAIN_SCRIPT = TRAIN_SCRIPT.replace("nn.utils.clip_grad_norm_(model.paramete
     "run = paceline.init()",
     "run = paceline.init()\nimport os\nopen(f'node-{run.rank}', 'w').write(os.environ['RAY_RAYLET_PID'])",
 )
+
+
+@pytest.fixture
+def start_ray_cluster(
+    runner: Runner, offline_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
+    """Starts a node of Ray on each host, and returns the start of a command that trains there."""
+    # Without these, the head node of Ray 2.60 requires a token if ~/.ray has one, and the other nodes send none.
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # the paths of Ray's sockets must be short
+
+        def start(hosts: Sequence[Host]) -> tuple[str, ...]:
+            head = f"{hosts[0].address}:6379"
+            for host in hosts:
+                first = "--head", "--include-dashboard", "false", "--temp-dir", short
+                own = "--node-ip-address", host.address, "--object-store-memory", "80000000"
+                role = first if host is hosts[0] else ("--address", head)
+                runner.start_in(host.exec_prefix, *_RAY_START, *own, *role, PYTHONUNBUFFERED="1").wait_for_output(
+                    "Ray runtime started"
+                )
+            return "-m", "paceline", "run", "--engine", "ray", "--ray-address", head, "--workers", str(len(hosts))
+
+        yield start
+        runner.close()

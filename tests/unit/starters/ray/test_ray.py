@@ -13,7 +13,10 @@ import pytest
 from paceline.cli.main import run_command_line
 from paceline.config import Job
 from paceline.errors import ConfigError
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.ray.ray import _connect_to_cluster
+from paceline.starters.ray.ray_actor import move_task_to_host
 from paceline.starters.ray.ray_nodes import RayNodePlacement
 
 
@@ -75,3 +78,16 @@ def test_cluster_with_killed_head_is_not_awaited(monkeypatch: pytest.MonkeyPatch
         ray.exceptions = SimpleNamespace(RayError=RuntimeError)
         _connect_to_cluster(ray, Job("a", engine="ray"))
     assert [how["address"] for how in started] == ["local"]
+
+
+@pytest.mark.parametrize(
+    ("rank", "host", "hosts", "keeps_store"),
+    [(1, "b", ("a", "b"), True), (1, "c", ("a", "c"), False), (2, "a", ("a", "b", "a"), False)],
+)
+def test_moved_worker_stays_out_of_allreduce(
+    rank: int, host: str, hosts: tuple, keeps_store: bool
+) -> None:
+    endpoints = ProxyEndpoints("127.0.0.1", (1, 2, 3), "job", 1)
+    task = RemoteProcessTask(False, rank, 0, 1, endpoints, "train.py", (), 1, "0", "", 2, 1, 1, 7, 0, ("a", "b"))
+    moved = move_task_to_host(task, host)
+    assert (moved.host_by_rank, bool(moved.tcp_store_port)) == (hosts, keeps_store)

@@ -21,7 +21,7 @@ from paceline.starters.ssh.file_sync_manifest import (
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.ssh.file_sync_receiver import SyncedTree, create_private_cache
-from paceline.starters.ssh.ssh_hosts import has_older_libc, worker_never_connected_error
+from paceline.starters.ssh.ssh_hosts import has_older_libc, never_connected_error
 
 
 class SyncedHost:
@@ -210,5 +210,6 @@ def test_older_glibc_host_must_import_needed_packages(fake_host: SyncedHost) -> 
 
 def test_failed_import_is_not_blamed_on_network() -> None:
     assert (
-        worker_never_connected_error(1, "node7", "ImportError: libgomp.so.1").fix == "install what is missing on node7"
+        never_connected_error("worker 1", "node7", "ImportError: libgomp.so.1").fix
+        == "install what is missing on node7"
     )

@@ -11,13 +11,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from paceline.cli.main import run_command_line
+from paceline.config import Job
 from paceline.errors import ConfigError, UsageError
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh.host_report import logind_kills_at_logout, report
+from paceline.starters.ssh.scale_hosts import move_job_to_hosts
 from paceline.starters.ssh.ssh_hosts import (
     HostReport,
     cd_and_exec_prefix,
     check_cpu_and_glibc_compatible,
+    count_workers_on_hosts,
     has_same_paceline_and_torch,
     has_same_script,
     is_ssh_server_overloaded,
@@ -177,3 +181,47 @@ def test_host_reports_if_logind_kills_at_logout(
     (tmp_path / "etc/systemd/logind.conf").write_text(f"[Login]\n{main}\n")
     (tmp_path / "etc/systemd/logind.conf.d/site.conf").write_text(f"[Login]\n{drop_in}\n")
     assert logind_kills_at_logout(str(tmp_path)) == kills
+
+
+@pytest.mark.parametrize(
+    ("text", "num_stages", "num_server_only_hosts", "num_workers"),
+    [("a,b:3", 1, 0, 4), ("a,b:3", 2, 0, 2), ("a:2,b,c:3,a", 1, 2, 3)],
+)
+def test_stages_and_server_hosts_reduce_number_of_workers(
+    text: str, num_stages: int, num_server_only_hosts: int, num_workers: int
+) -> None:
+    assert count_workers_on_hosts(text, num_stages, num_server_only_hosts) == num_workers
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--hosts localhost:3 --layout pipeline:2", "hosts has 3 processes, and each worker needs 2"),
+        ("--hosts localhost --servers 1 --server-hosts own", "no machine is left for workers"),
+        ("--hosts other.invalid,localhost --layout pipeline:2", "the first of --hosts must be this machine"),
+        ("--hosts localhost:2 --servers 2 --server-hosts 2", "server-hosts is 2, and the run has 1 machine"),
+    ],
+)
+def test_hosts_that_do_not_fit_layout_are_refused_before_any_connection(
+    options: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))  # without ssh
+    (tmp_path / "train.py").touch()
+    assert run_command_line(["run", *options.split(), "train.py"]) == UsageError.exit_code
+    assert message in capsys.readouterr().err
+    assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"engine": "local", "hosts": None}, "it was started without --hosts"),
+        ({"checkpoint_every": "never"}, "--checkpoint-every never"),
+        ({"data": "own"}, "hosts has 3 workers; this run needs 2"),
+    ],
+)
+def test_scale_hosts_refuses_run_that_cannot_continue_there(options: dict, message: str) -> None:
+    job = Job("train", **{"engine": "ssh", "hosts": "a,b", "workers": 2, "max_workers": 2} | options)
+    with pytest.raises(UsageError, match=message):
+        move_job_to_hosts(job, "a,b,c")

@@ -1,0 +1,55 @@
+"""Decides whether a run on several machines restarts from its newest checkpoint, and on which machines."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from paceline.errors import ServerLost, WorkersLost
+
+
+@dataclass(frozen=True)
+class RestartPolicy:
+    """A lost server or pipeline stage takes parameters with it, so all processes must return to a checkpoint.
+
+    They do so at most ``max_restarts`` times to the same checkpoint. ``checkpoint_step`` is None without one.
+    """
+
+    max_restarts: int
+    has_stages: bool
+    checkpoint_step: int | None
+    num_restarts: int = 0
+
+    def applies_to(self, lost: WorkersLost) -> bool:
+        return not lost.stopped_by and (isinstance(lost, ServerLost) or self.has_stages)
+
+    def after_restart(self, checkpoint_step: int | None) -> RestartPolicy | None:
+        """Counts a restart from this checkpoint. Returns None if that is one too many."""
+        is_newer = checkpoint_step is not None and (
+            self.checkpoint_step is None or checkpoint_step > self.checkpoint_step
+        )
+        num_restarts = 1 if is_newer else self.num_restarts + 1
+        if num_restarts > self.max_restarts:
+            return None
+        return RestartPolicy(self.max_restarts, self.has_stages, checkpoint_step, num_restarts)
+
+
+def order_ranks_by_availability(
+    host_by_rank: Sequence[int], available_hosts: Collection[int], min_ranks: int
+) -> tuple[list[int], int]:
+    """Gives the lowest ranks to the available hosts. Returns each rank's host, and how many ranks start at once.
+
+    If fewer than ``min_ranks`` are available, nothing changes, and the run waits for all.
+    """
+    available = [host for host in host_by_rank if host in available_hosts]
+    if len(available) < min_ranks:
+        return list(host_by_rank), len(host_by_rank)
+    return [*available, *(host for host in host_by_rank if host not in available_hosts)], len(available)
+
+
+def choose_server_hosts(
+    coordinator_host: int, available_hosts: Collection[int], excluded_hosts: Collection[int], max_hosts: int
+) -> list[int]:
+    """Returns the hosts of the parameter servers. The coordinator's is the first, even if it is excluded."""
+    others = sorted(set(available_hosts) - {coordinator_host, *excluded_hosts})
+    return [coordinator_host, *others][:max_hosts]

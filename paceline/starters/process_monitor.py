@@ -1,0 +1,99 @@
+"""Has the starter start each process that a proxy waits for, and handles processes that end too early.
+
+A process that has connected is watched by its proxy. Pipeline stages have no proxy, so they are watched here.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import threading
+import time
+from collections import Counter
+
+from paceline.errors import HostError, PacelineError, ScriptError, WorkersLost
+from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_WAITING
+from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.starter import ProcessEnded, ProcessId, Starter
+
+_POLL_INTERVAL_S = 0.1
+_RETRY_DELAY_S = 2.0
+_MAX_FIRST_STARTS = 3  # for a process that is killed before it has ever connected
+
+
+class ProcessMonitor(threading.Thread):
+    """Runs from ``start`` to ``close``. ``report_fd``: the pipe with the proxies' reports, which ``close`` closes."""
+
+    def __init__(self, starter: Starter, launcher: LauncherClient, report_fd: int, num_stages: int) -> None:
+        super().__init__(name="paceline-supervisor", daemon=True)
+        self._starter, self._launcher, self._num_stages = starter, launcher, num_stages
+        self._report_fd, self._partial_report = report_fd, b""
+        self._awaited, self._ever_connected = set[ProcessId](), set[ProcessId]()
+        self._num_failed_starts = Counter[ProcessId]()
+        self._retry_time_s_by_process = dict[ProcessId, float]()
+        self._is_closed = threading.Event()
+
+    def close(self) -> None:
+        self._is_closed.set()
+        self.join()
+        os.close(self._report_fd)
+
+    def run(self) -> None:
+        try:
+            while not self._is_closed.is_set():
+                for label, state in self._read_reports():
+                    self._on_report(ProcessId.from_proxy_label(label), state)
+                for ended in self._starter.poll(self._launcher):
+                    if (error := self._on_process_ended(ended)) is not None:
+                        self._launcher.fail_run(error)
+                self._start_due_retries()
+                self._launcher.flush()
+        except Exception as error:  # noqa: BLE001  the thread's outermost line; Ray has many kinds
+            reason = str(error).strip().partition("\n")[0]
+            self._launcher.fail_run(HostError("workers cannot be started", why=f"{type(error).__name__}: {reason}"))
+            while not self._is_closed.wait(_POLL_INTERVAL_S):
+                self._launcher.flush()
+
+    def _read_reports(self) -> list[list[str]]:
+        poll = select.poll()
+        poll.register(self._report_fd, select.POLLIN)
+        if not poll.poll(_POLL_INTERVAL_S * 1000):
+            return []
+        if not (data := os.read(self._report_fd, 1 << 16)):
+            self._is_closed.wait(_POLL_INTERVAL_S)
+        *lines, self._partial_report = (self._partial_report + data).split(b"\n")
+        return [line.decode().split() for line in lines]
+
+    def _on_report(self, process: ProcessId, state: str) -> None:
+        self._awaited.discard(process)
+        self._retry_time_s_by_process.pop(process, None)
+        if state == STATE_CONNECTED:
+            self._ever_connected.add(process)
+            return
+        if state == STATE_WAITING:
+            self._awaited.add(process)
+        for stage in range(self._num_stages if process.role == "worker" else 1):
+            (self._starter.start if state == STATE_WAITING else self._starter.stop)(process._replace(stage=stage))
+
+    def _on_process_ended(self, ended: ProcessEnded) -> PacelineError | None:
+        process, why = ended.process, f"exit code {ended.exit_code}; its last output: {ended.last_output}"
+        if process.stage and ended.exit_code < 0:
+            return WorkersLost(f"{process} was lost", why=why)
+        if process.stage and ended.exit_code > 0:
+            return ScriptError(f"the script has failed in {process}", why=why)
+        if process not in self._awaited:
+            return None
+        self._num_failed_starts[process] += 1
+        # A process that has worked before is retried until its proxy gives up, after --reconnect-timeout.
+        if process in self._ever_connected or (
+            ended.exit_code < 0 and self._num_failed_starts[process] < _MAX_FIRST_STARTS
+        ):
+            self._retry_time_s_by_process[process] = time.monotonic() + _RETRY_DELAY_S
+            return None
+        return self._starter.on_start_failure(ended)
+
+    def _start_due_retries(self) -> None:
+        for process, retry_time_s in list(self._retry_time_s_by_process.items()):
+            if time.monotonic() >= retry_time_s:
+                del self._retry_time_s_by_process[process]
+                self._starter.start(process)

@@ -1,0 +1,70 @@
+"""The Ray actor that starts a worker, a pipeline stage or a server in a process of its own on its node."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.coordinator_address import start_module_process
+from paceline.system.map_via_proc import host_id
+
+_OUTPUT_TAIL_BYTES = 2000  # how many characters of a process's last output an error message shows
+
+
+class ProcessRunnerActor:
+    def get_host_id(self) -> str:
+        return host_id()
+
+    def run(self, encoded_task: bytes, directory: str, files: bytes) -> tuple[int, str]:
+        """Runs a process to its end. Returns its exit code and its last output. ``directory``: the driver's working
+        directory, which may have the script on this node too. ``files``: the encoded snapshot of the user's files."""
+        task = move_task_to_host(msgspec.json.decode(encoded_task, type=RemoteProcessTask), host_id())
+        process = start_module_process(
+            "paceline.starters.remote_entrypoint",
+            replace(task, file_snapshot=msgspec.msgpack.decode(files, type=FileSnapshot)),
+            os.getpid(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            cwd=_find_working_directory(task, directory),
+            env=os.environ | {"PYTHONHASHSEED": task.hash_seed},
+        )
+        assert process.stdout is not None
+        output_tail = b""
+        while data := os.read(process.stdout.fileno(), 1 << 15):
+            output_tail = (output_tail + data)[-_OUTPUT_TAIL_BYTES:]
+        return process.wait(), output_tail.decode(errors="replace").strip()
+
+
+def move_task_to_host(task: RemoteProcessTask, host: str) -> RemoteProcessTask:
+    """Corrects the task of a worker that Ray has placed after the start of the run, or has moved to another node.
+
+    The other workers do not expect it on this host, so it gets no store, and takes no part in their all-reduce.
+    """
+    hosts, rank = task.host_by_rank, task.rank
+    if not hosts or hosts[rank : rank + 1] == (host,):
+        return task
+    return replace(
+        task,
+        host_by_rank=(*hosts[:rank], *[host] * max(rank - len(hosts), 0), host, *hosts[rank + 1 :]),
+        tcp_store_port=0,
+    )
+
+
+def _find_working_directory(task: RemoteProcessTask, driver_directory: str) -> str:
+    for directory in (driver_directory, os.getcwd()):
+        if task.script == MODULE_FLAG:
+            if any(Path(directory).glob(f"{task.args[0].partition('.')[0]}*")):
+                return directory
+        elif (Path(directory) / task.script).exists():
+            return directory
+    if task.script == MODULE_FLAG:  # the package may be installed
+        return os.getcwd()
+    raise FileNotFoundError(f"node {socket.gethostname()} has no {task.script} in {driver_directory} or {os.getcwd()}")

@@ -1,0 +1,267 @@
+"""Starts the processes of a ``--hosts`` run through the machines' agents, and tells the launcher which machines are
+lost, and which are back."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import time
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import msgspec
+
+from paceline.config import Job
+from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.process_config import decode_job
+from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
+from paceline.events import Metric, Record, Started, read_records
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.protocol import messages
+from paceline.protocol.hosts.restart_policy import choose_server_hosts, order_ranks_by_availability
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.coordinator_address import worker_and_server_ports
+from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.ssh.agent_manager import RESTART_DELAY_S, AgentManager
+from paceline.starters.ssh.agent_messages import (
+    HOST_UNREACHABLE_EXIT_CODE,
+    AgentConfig,
+    StartWorker,
+    TrainingProgress,
+)
+from paceline.starters.ssh.scale_hosts import ScaleHostsListener
+from paceline.starters.ssh.ssh_hosts import never_connected_error, threads_per_worker
+from paceline.starters.starter import Placement, ProcessEnded, ProcessId
+from paceline.starters.task_factory import TaskFactory
+
+_FIRST_CONNECT_TIMEOUT_S = 180.0  # time limit for a worker's first connection: a slow machine imports torch in a minute
+_HOST_LOSS_WAIT_S = 4.0  # after a server or stage is lost, how long to wait to learn whether its machine is lost too
+_UNREACHABLE_RETRY_DELAY_S = 600.0  # pause before retrying a worker that could not connect, as behind a firewall
+_POLL_INTERVAL_S = 0.1
+
+
+class SshStarter:
+    """A ``Starter``. ``host_by_rank``: as in ``AgentConfig``. Training begins on ``available_hosts``.
+    ``reserved_port_sockets`` reserve the proxies' ports."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        agents: AgentManager,
+        scale_listener: ScaleHostsListener,
+        host_by_rank: Sequence[int],
+        available_hosts: Collection[int],
+        reserved_port_sockets: Sequence[socket.socket],
+    ) -> None:
+        self._config, self._agents, self._scale_listener = config, agents, scale_listener
+        self._host_by_rank, self._available_hosts = host_by_rank, available_hosts
+        self._requested_job, self._reserved_port_sockets = decode_job(config.encoded_job), reserved_port_sockets
+        self._launcher: LauncherClient | None = None  # None until training has started for the first time
+        self._attempts = count(1)
+        self._progress: TrainingProgress | None = None
+        self._last_sent_progress: TrainingProgress | None = None
+
+    @property
+    def can_restart(self) -> bool:
+        return not self._agents.should_stop_training
+
+    def place(self, resume: LoadedCheckpoint | None) -> Placement:
+        config = self._config
+        if self._launcher is not None:
+            self._available_hosts = self._wait_for_surviving_hosts(self._launcher)
+        self._host_by_rank, num_ranks = order_ranks_by_availability(
+            self._host_by_rank, self._available_hosts, config.min_workers * self._requested_job.stages
+        )
+        job = self._job = self._fit_job_to_hosts(num_ranks // self._requested_job.stages)
+        self._due_time_s_by_process = dict[ProcessId, float]()  # processes to start
+        self._process_by_attempt = dict[int, ProcessId]()  # only the newest attempt of each process
+        # rank that is not in the run -> earliest time at which it may join
+        self._rejoin_time_s_by_rank = dict.fromkeys(range(num_ranks, len(self._host_by_rank)), 0.0)
+        # Rank that the launcher must remove -> seconds until it may join again.
+        self._rejoin_delay_by_rank_to_remove = dict[int, float]()
+        self._has_reported_lost_parameters = False
+        self._initial_progress, self._progress = _progress_at_checkpoint(config.run_directory, resume), None
+        hosts = [config.hosts[host] for host in self._host_by_rank[:: job.stages]]
+        ports, server_ports = worker_and_server_ports(
+            job, self._reserved_port_sockets[: job.worker_limit + len(job.servers_elsewhere)]
+        )
+        endpoints = ProxyEndpoints(
+            self._reserved_port_sockets[0].getsockname()[0],
+            ports,
+            os.urandom(8).hex(),
+            os.getpid(),
+            job.insecure,
+            server_ports,
+            _FIRST_CONNECT_TIMEOUT_S,
+            tuple(host.display_name for host in hosts),
+        )
+        placement = Placement(job, endpoints)
+        self._tasks = TaskFactory(placement, [host.host_id for host in hosts], config.job_key_hex, config.hash_seed)
+        return placement
+
+    def _wait_for_surviving_hosts(self, launcher: LauncherClient) -> Collection[int]:
+        """Waits a moment, since a process's loss may be noticed before that of its machine. Pipeline stages then wait
+        for all their machines. Raises WorkersLost if one does not return, Interrupted if the run is stopped."""
+        agents, start_s = self._agents, time.monotonic()
+        needed_hosts = set(self._host_by_rank) if self._job.stages > 1 else set()
+        has_lost_host = False
+        while True:
+            agents.poll(launcher)
+            waited_s = time.monotonic() - start_s
+            has_lost_host |= any(map(agents.is_lost, self._available_hosts))
+            if agents.should_stop_training:
+                raise Interrupted("stopped while the run was returning to its last checkpoint")
+            if not needed_hosts <= set(agents.connected_hosts):
+                if waited_s > self._job.return_timeout:
+                    raise WorkersLost("a machine with pipeline stages has not returned")
+            elif has_lost_host or waited_s > _HOST_LOSS_WAIT_S:
+                return agents.connected_hosts
+            time.sleep(_POLL_INTERVAL_S)
+
+    def _fit_job_to_hosts(self, num_workers: int) -> Job:
+        """Chooses the servers' hosts too. After a takeover by a machine with workers, servers share that machine."""
+        config, job = self._config, self._requested_job
+        worker_hosts = set(config.host_by_rank) if job.servers_apart else set()
+        self._server_hosts = choose_server_hosts(
+            config.host_index, self._available_hosts, worker_hosts, job.server_hosts
+        )
+        return replace(
+            job,
+            workers=num_workers,
+            min_workers=config.min_workers if config.min_workers < job.workers else job.setting("min_workers"),
+            server_hosts=len(self._server_hosts),
+            servers_apart=job.servers_apart and config.host_index not in worker_hosts,
+        )
+
+    def _host_of(self, process: ProcessId) -> int:
+        if process.role == "server":
+            return self._server_hosts[process.rank % len(self._server_hosts)]
+        return self._host_by_rank[process.rank * self._job.stages + process.stage]
+
+    def record_progress(self, record: Record) -> None:
+        """Counts steps and samples, by which agents compare coordinators. May be called during other methods."""
+        if isinstance(record, Started):
+            self._progress = self._initial_progress
+        elif isinstance(record, Metric) and self._progress is not None:
+            self._progress = TrainingProgress(record.step, self._progress.samples + max(record.samples, 1))
+
+    # --- processes ---
+
+    def start(self, process: ProcessId) -> None:
+        self._forget(process)
+        self._due_time_s_by_process[process] = 0.0
+
+    def stop(self, process: ProcessId) -> None:
+        self._forget(process)
+        self._rejoin_time_s_by_rank[process.rank] = time.monotonic() + RESTART_DELAY_S
+
+    def _forget(self, process: ProcessId) -> None:
+        self._due_time_s_by_process.pop(process, None)
+        self._process_by_attempt = {
+            attempt: started for attempt, started in self._process_by_attempt.items() if started != process
+        }
+
+    def poll(self, launcher: LauncherClient) -> Iterator[ProcessEnded]:
+        self._launcher = launcher
+        for exited in self._agents.poll(launcher):
+            if (process := self._process_by_attempt.pop(exited.attempt, None)) is None:
+                continue
+            self._agents.restart_failure_reason = exited.last_output.rpartition("\n")[2]
+            if exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
+                self._due_time_s_by_process[process] = time.monotonic() + RESTART_DELAY_S
+            else:
+                yield ProcessEnded(process, exited.exit_code, exited.last_output)
+        if self._agents.new_coordinator_host is not None:
+            return
+        self._request_due_starts()
+        self._fail_if_parameters_lost(launcher)
+        self._update_worker_membership(launcher)
+        self._scale_listener.serve_pending_requests(launcher)
+        if (progress := self._progress) is not None and progress != self._last_sent_progress:
+            self._last_sent_progress = progress
+            self._agents.send(progress)
+
+    def _request_due_starts(self) -> None:
+        for process, due_time_s in list(self._due_time_s_by_process.items()):
+            if time.monotonic() >= due_time_s and self._host_of(process) in self._agents.connected_hosts:
+                del self._due_time_s_by_process[process]
+                self._process_by_attempt[attempt := next(self._attempts)] = process
+                self._agents.send(StartWorker(self._host_of(process), attempt, self._make_task(process)))
+
+    def _make_task(self, process: ProcessId) -> RemoteProcessTask:
+        config, job, host_index = self._config, self._job, self._host_of(process)
+        host = config.hosts[host_index]
+        num_processes = self._host_by_rank.count(host_index) or len(
+            job.servers_on(self._server_hosts.index(host_index))
+        )
+        task = self._tasks.make_task(
+            process, Script(Path(host.script), host.args), threads_per_worker(job.threads, host.cores, num_processes)
+        )
+        if process.role == "server" or job.stages > 1:
+            return task
+        standby = min(set(self._host_by_rank[: job.workers]) - {config.host_index}, default=None)
+        local_rank = self._host_by_rank[: process.rank].count(host_index)
+        is_standby = config.has_standby and host_index == standby and not local_rank
+        return msgspec.structs.replace(task, local_rank=local_rank, is_standby=is_standby)
+
+    def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
+        process, host = ended.process, self._host_of(ended.process)
+        error = never_connected_error(str(process), self._agents.host_name(host), ended.last_output)
+        if self._agents.has_ssh_access or host == self._config.host_index or process.role == "server":
+            return error
+        assert self._launcher is not None  # after a takeover, the run continues without this worker
+        self._launcher.notify_user(f"warning: {error}")
+        self._rejoin_delay_by_rank_to_remove[process.rank] = _UNREACHABLE_RETRY_DELAY_S
+        return None
+
+    def release(self) -> None:
+        """Does nothing: processes end with their links, and agents kill those that are left."""
+
+    # --- lost machines ---
+
+    def _fail_if_parameters_lost(self, launcher: LauncherClient) -> None:
+        """Ends this attempt if a machine with servers or stages is lost. Their links would notice that only later."""
+        hosts = self._host_by_rank if self._job.stages > 1 else self._server_hosts[1:]
+        if not self._has_reported_lost_parameters and (lost := [*filter(self._agents.is_lost, hosts)]):
+            self._has_reported_lost_parameters, name = True, self._agents.host_name(lost[0])
+            if self._job.stages > 1:
+                fix = "check that machine; --reconnect-timeout S waits longer for it"
+                launcher.fail_run(WorkersLost(f"the layers on {name} are lost", why="it does not answer", fix=fix))
+            else:
+                launcher.fail_run(ServerLost(f"the servers on {name} are lost", why="it does not answer"))
+
+    def _update_worker_membership(self, launcher: LauncherClient) -> None:
+        """Removes the workers of lost machines if enough are left, and adds them again when their machine is back."""
+        agents, now_s = self._agents, time.monotonic()
+        if self._config.min_workers == self._requested_job.workers:
+            return
+        present = agents.connected_hosts
+        has_enough_workers = sum(host in present for host in self._host_by_rank) >= self._config.min_workers
+        for rank, host in enumerate(self._host_by_rank):
+            if agents.is_lost(host) and has_enough_workers and rank not in self._rejoin_time_s_by_rank:
+                self._rejoin_delay_by_rank_to_remove.setdefault(rank, RESTART_DELAY_S)
+            change = partial(messages.HostStatusChanged, rank, agents.host_name(host))
+            if rank in self._rejoin_delay_by_rank_to_remove:
+                if launcher.try_request(change(is_reconnected=False)):
+                    self._forget(ProcessId("worker", rank))
+                    self._rejoin_time_s_by_rank[rank] = now_s + self._rejoin_delay_by_rank_to_remove.pop(rank)
+            elif (
+                host in present
+                and now_s >= self._rejoin_time_s_by_rank.get(rank, math.inf)
+                and launcher.try_request(change(is_reconnected=True))
+            ):
+                del self._rejoin_time_s_by_rank[rank]
+
+
+def _progress_at_checkpoint(directory: Path, resume: LoadedCheckpoint | None) -> TrainingProgress:
+    if resume is None:
+        return TrainingProgress(0, 0)
+    metrics = read_records(directory / "metrics.jsonl", Metric)
+    return TrainingProgress(
+        resume.step, sum(max(metric.samples, 1) for metric in metrics if metric.step <= resume.step)
+    )

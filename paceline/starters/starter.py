@@ -1,0 +1,76 @@
+"""The interface between the supervisor (``supervisor.py``) and the ways to start processes: SSH, Ray and torchrun."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from paceline.config import Job
+from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.errors import PacelineError
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.starters.launcher_client import LauncherClient
+
+
+class ProcessId(NamedTuple):
+    """Identifies a worker, one of its pipeline stages, or a parameter server."""
+
+    role: str
+    rank: int
+    stage: int = 0
+
+    @staticmethod
+    def from_proxy_label(label: str) -> ProcessId:
+        """In the reports of proxies, "1" is worker 1 and "s1" is server 1."""
+        return ProcessId("server", int(label[1:])) if label.startswith("s") else ProcessId("worker", int(label))
+
+    @property
+    def proxy_label(self) -> str:
+        return f"s{self.rank}" if self.role == "server" else str(self.rank)
+
+    def __str__(self) -> str:
+        return f"stage {self.stage} of worker {self.rank}" if self.stage else f"{self.role} {self.rank}"
+
+
+@dataclass(frozen=True)
+class ProcessEnded:
+    """``exit_code`` is negative if the process was killed, or lost with its machine."""
+
+    process: ProcessId
+    exit_code: int
+    last_output: str
+
+
+@dataclass(frozen=True)
+class Placement:
+    """``job``: the user's job, with as many workers and server hosts as the machines allow now."""
+
+    job: Job
+    endpoints: ProxyEndpoints
+
+
+class Starter(Protocol):
+    """Starts a run's processes on machines. The supervisor never calls two methods at the same time."""
+
+    @property
+    def can_restart(self) -> bool:
+        """True if ``place`` may be called again, after a server or stage was lost."""
+
+    def place(self, resume: LoadedCheckpoint | None) -> Placement:
+        """Chooses the machines, before training starts or restarts. May wait for them. Raises PacelineError."""
+
+    def start(self, process: ProcessId) -> None:
+        """Starts a process as soon as its machine is there. Its earlier process is killed, and not reported."""
+
+    def stop(self, process: ProcessId) -> None:
+        """Gives up a process that has not reconnected in time. The starter may ask the launcher to add it again."""
+
+    def poll(self, launcher: LauncherClient) -> Iterable[ProcessEnded]:
+        """Returns the processes that have ended, and tells ``launcher`` of lost and new machines. Does not block."""
+
+    def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
+        """Returns the error that ends the run, since a process could never connect; None if the run does without it."""
+
+    def release(self) -> None:
+        """Frees what ``place`` has taken, after training has ended or failed."""

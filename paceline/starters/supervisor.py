@@ -1,0 +1,143 @@
+"""Supervises a run on several machines, whether SSH, Ray or torchrun starts its processes.
+
+    launcher, proxies --"worker 1 waits"--> process_monitor.py --start--> Starter --> the worker, on some machine
+       ^                                                                                  |
+       +------------------------ link: gradients, parameters, output ---------------------+
+
+The launcher replaces lost workers. If a server or a pipeline stage is lost, so is its part of the parameters: then the
+supervisor has the starter choose machines again, and restarts all processes from the newest checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from paceline.config import Job
+from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.epochs import epoch_hashes, reduce_history
+from paceline.core.launcher.run_local import run_local
+from paceline.core.launcher.scale_handler import format_count_with_noun
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.errors import Interrupted, PacelineError, WorkersLost
+from paceline.events import Record, Started, Summary
+from paceline.protocol.hosts.restart_policy import RestartPolicy
+from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.process_monitor import ProcessMonitor
+from paceline.starters.starter import Placement, Starter
+from paceline.system.signals import handle_signals
+
+NO_CHECKPOINT_TEXT = "from the start, as there is no checkpoint,"
+
+
+class Supervisor:
+    """``job``: as the user has requested it. ``directory``: the run's directory, if the caller has created it."""
+
+    def __init__(
+        self,
+        starter: Starter,
+        job: Job,
+        program: Script,
+        *,
+        argv: Sequence[str],
+        files: FileSnapshot,
+        directory: Path | None = None,
+    ) -> None:
+        self._starter, self._job, self._program, self._argv, self._files = starter, job, program, argv, files
+        self._run_directory, self._launcher = directory, LauncherClient()
+        self._last_summary: Summary | None = None
+
+    def run(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None], notice: str = "") -> Summary:
+        """Trains until the run ends, and raises its error. ``notice``: a first line for the run's events.
+
+        Of the summaries, one for each restart, ``watch`` gets only the last.
+        """
+        if notice:
+            self._launcher.notify_user(notice)
+        try:
+            # SIGTERM acts as Ctrl-C also while no launcher runs.
+            with handle_signals([signal.SIGTERM], signal.default_int_handler):
+                return self._train_with_restarts(resume, watch)
+        except KeyboardInterrupt:
+            if self._last_summary is None:
+                raise Interrupted("stopped") from None
+            raise Interrupted("stopped while the run was returning to its last checkpoint") from None
+        finally:
+            self._starter.release()
+            if self._last_summary is not None:
+                watch(self._last_summary)
+
+    def _train_with_restarts(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None]) -> Summary:
+        policy = RestartPolicy(self._job.restarts, self._job.stages > 1, None if resume is None else resume.step)
+        placement = self._starter.place(resume)
+        while True:
+            try:
+                return self._train(placement, resume, watch)
+            except WorkersLost as lost:
+                if not policy.applies_to(lost) or not self._starter.can_restart or self._run_directory is None:
+                    raise
+                self._starter.release()
+                try:
+                    resume = latest_checkpoint_or_reset(self._run_directory)
+                    next_policy = policy.after_restart(None if resume is None else resume.step)
+                    if next_policy is None:
+                        raise
+                    policy, placement = next_policy, self._starter.place(resume)
+                except PacelineError as error:  # no checkpoint is intact, or too few machines are left
+                    raise (error if isinstance(error, Interrupted) else lost) from None
+                for warning in () if resume is None else resume.warnings:
+                    self._launcher.notify_user(f"warning: {warning}; the checkpoint before it is used")
+                self._launcher.notify_user(
+                    f"{lost.what.partition(',')[0]}; {describe_restart(resume, placement.job.workers)}"
+                )
+
+    def _train(self, placement: Placement, resume: LoadedCheckpoint | None, watch: Callable[[Record], None]) -> Summary:
+        def on_record(record: Record) -> None:
+            if isinstance(record, Summary):
+                self._last_summary = record
+                return
+            watch(record)
+            if isinstance(record, Started):
+                self._run_directory = self._launcher.run_directory = Path(record.directory)
+
+        readable, writable = os.pipe()
+        monitor = ProcessMonitor(self._starter, self._launcher, readable, placement.job.stages)
+        monitor.start()
+        try:
+            with closing(monitor):
+                return run_local(
+                    placement.job,
+                    self._program,
+                    watch=on_record,
+                    argv=self._argv,
+                    resume=resume,
+                    requested_job=self._job,
+                    roles=lambda job, exit_stack: placement.endpoints.proxy_role_overrides(),
+                    report_fd=writable,
+                    directory=self._run_directory,
+                    files=self._files,
+                )
+        finally:
+            self._launcher.disconnect()
+
+
+def describe_restart(resume: LoadedCheckpoint | None, num_workers: int) -> str:
+    origin = NO_CHECKPOINT_TEXT if resume is None else f"from the checkpoint of step {resume.step:,}"
+    return f"the run continues {origin} with {format_count_with_noun(num_workers, 'worker')}"
+
+
+def latest_checkpoint_or_reset(directory: Path) -> LoadedCheckpoint | None:
+    """Returns the checkpoint from which a run continues.
+
+    If there is none, the run starts again: deletes its records of past epochs and sums, and returns None.
+    """
+    checkpoints = CheckpointStore(directory)
+    if checkpoints.list_checkpoint_paths():
+        return checkpoints.load_documents()
+    for name in (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME):
+        (directory / name).unlink(missing_ok=True)
+    return None

@@ -1,0 +1,53 @@
+"""Describes the processes that SSH and Ray start (``actor_task.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+from paceline.config_values import parse_layout
+from paceline.core.process.entrypoint import Script
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.coordinator_address import start_tcp_store_server
+from paceline.starters.starter import Placement, ProcessId
+
+
+class TaskFactory:
+    """Makes the tasks of one placement. ``host_id_by_rank`` may include ranks that join later; it is empty if the hosts
+    are unknown. ``job_key_hex``, ``hash_seed``: see ``RemoteProcessTask``."""
+
+    def __init__(self, placement: Placement, host_id_by_rank: Sequence[str], job_key_hex: str, hash_seed: str) -> None:
+        self._job, self._endpoints = placement.job, placement.endpoints
+        self._host_id_by_rank = tuple(host_id_by_rank) if placement.job.stages == 1 else ()
+        self._job_key_hex, self._hash_seed = job_key_hex, hash_seed
+
+    def make_task(self, process: ProcessId, script: Script, threads: int) -> RemoteProcessTask:
+        job, endpoints, rank, is_server = self._job, self._endpoints, process.rank, process.role == "server"
+        is_initial_worker = not is_server and rank < job.workers
+        hosts = self._host_id_by_rank[: job.workers] if is_initial_worker else self._host_id_by_rank
+        # Two workers without a codec exchange their gradients through their proxies.
+        may_allreduce = is_initial_worker and len(set(hosts)) > 1 and (job.workers > 2 or job.codec != "none")
+        return RemoteProcessTask(
+            is_server=is_server,
+            rank=rank,
+            stage=process.stage,
+            proxy_port=(endpoints.server_ports if is_server else endpoints.worker_ports)[rank],
+            endpoint=endpoints,
+            script=str(script.path),
+            args=script.args,
+            threads=threads,
+            hash_seed=self._hash_seed,
+            job_key_hex="" if job.insecure else self._job_key_hex,
+            num_workers=job.workers,
+            num_stages=job.stages,
+            num_micro_batches=parse_layout(job.layout)[1],
+            tcp_store_port=self._store.port if may_allreduce or job.stages > 1 else 0,
+            seed=job.seed,
+            host_by_rank=() if is_server else hosts,
+        )
+
+    @cached_property
+    def _store(self) -> Any:
+        """The key-value store through which workers of several hosts, and pipeline stages, find each other."""
+        return start_tcp_store_server(self._endpoints.host)
